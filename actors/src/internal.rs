@@ -5,8 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quartermaster_kit::provider::{Members, Value};
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::helper::HelperReply;
+use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_proto::internal::PolicyCaller;
 use quartermaster_runtime::config::Faults;
 
@@ -18,6 +19,7 @@ pub use crate::fleet::view::{FailureGroup, FleetOverview, HostPage, HostQuery, H
 pub use crate::host::ports::{ClaimEnd, ClaimedHost};
 pub use crate::host::provider_steps::step_of_server;
 pub use crate::host::reply_check::key_problem;
+pub use crate::host::step_roots::{helper_root, unknown_roots};
 use crate::host::{ReplyCheck, SiteSteps};
 pub use crate::journal::origin::MOVED_FILE;
 pub use crate::link::seams::*;
@@ -34,7 +36,7 @@ pub use crate::rollout::settings::{RenewalSettings, StagingSettings};
 pub use crate::rollout::wiring::RolloutSettings;
 use crate::rollout::{Decider, RehearsalPort, Rollout, UnixMillis};
 pub use crate::rules::table::fuzz_inventory;
-use crate::rules::{Rules, RulesSite};
+use crate::rules::{EMPTY_PAGE, Rules, RulesError, RulesSite};
 use crate::vault::KnownNetwork;
 pub use crate::vault::certificates::{CertificateSettings, LocalCa, VaultPki};
 pub use crate::vault::examine::{examine_keys, examine_name};
@@ -136,4 +138,18 @@ pub fn has_rules(rollout: &Rollout) -> bool {
 /// The logins with which the instances call servers back.
 pub fn fleet_logins(network: &KnownNetwork) -> Vec<PolicyCaller> {
     network.logins()
+}
+
+/// Looks a server up for its steps.
+pub async fn row_roots(rules: &Rules, input: &HelperInput) -> Result<Members, RulesError> {
+    rules.row_roots(input).await
+}
+
+/// The same for a row that is known.
+pub fn roots_of_row(row: Value) -> Members {
+    Members::from([("row".to_owned(), row), (EMPTY_PAGE.to_owned(), false.into())])
+}
+
+pub async fn reply_of_rules(rules: &Rules, input: &HelperInput) -> Result<HelperReply, RulesError> {
+    rules.pin().await.decide(input).await
 }

@@ -18,4 +18,7 @@ pub mod internal {
     pub use crate::provider::timeouts::Timeouts;
     pub use crate::steps::config::{StepConfig, StepsConfig};
     pub use crate::steps::reopen::continue_run;
+    pub use crate::steps::resolve::{
+        FailingStep, KnownStep, ResolvedStep, StepProblem, failing_at_renewal, resolve_steps,
+    };
 }

@@ -7,8 +7,9 @@ use quartermaster_actors::host::SiteSteps;
 use quartermaster_actors::internal::step_of_server;
 use quartermaster_actors::journal::RestoredState;
 use quartermaster_actors::metrics::MetricsError;
-use quartermaster_providers::internal::StepConfig;
-use quartermaster_providers::provider::ProviderHandle;
+use quartermaster_kit::provider::Schema;
+use quartermaster_providers::internal::{KnownStep, StepConfig};
+use quartermaster_providers::provider::{ProviderHandle, ProviderSource};
 use quartermaster_providers::steps::{Ledger, OnFailure, Providers, StepEntry, StepError, StepSpec};
 use serde_json::Value;
 
@@ -85,4 +86,25 @@ pub(super) fn needed_for_renewal(config: &Config, providers: &[ProviderHandle]) 
         .filter(|provider| steps().any(|step| step.provider == provider.name()))
         .cloned()
         .collect()
+}
+
+/// A step with what the schema of its provider says about it.
+pub(crate) fn known_step(
+    config: &Config,
+    step: &StepConfig,
+    schema: Option<&Arc<Schema>>,
+) -> Result<KnownStep, StepError> {
+    let source = config.providers.get(&step.provider).map(|provider| &provider.source);
+    Ok(KnownStep {
+        spec: step_of_server(step.spec()?),
+        once: step.once,
+        action: schema.and_then(|schema| schema.actions.get(&step.action)).cloned(),
+        is_builtin: matches!(source, Some(ProviderSource::Builtin(_))),
+    })
+}
+
+/// The valid steps, with the schemas that were found when the configuration was checked.
+pub(crate) fn known_steps(config: &Config) -> Vec<KnownStep> {
+    let schema = |step: &StepConfig| config.providers.get(&step.provider)?.probed.as_ref();
+    config.steps.all().filter_map(|step| known_step(config, step, schema(step)).ok()).collect()
 }

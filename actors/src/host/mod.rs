@@ -18,6 +18,7 @@ pub(crate) mod reply_check;
 mod rescue;
 mod settings;
 mod snapshot;
+pub(crate) mod step_roots;
 #[cfg(test)]
 mod tests;
 mod token;

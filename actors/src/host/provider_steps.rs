@@ -11,7 +11,6 @@
 //! A cycle whose leadership or claim has expired must do nothing more, not even undo, because another
 //! instance may be at work.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quartermaster_kit::provider::{Mask, Members, Value};
@@ -21,11 +20,11 @@ use quartermaster_providers::steps::{
     UndoResult, WriteRecord, mask, pruned,
 };
 use rand::RngExt as _;
-use secrecy::ExposeSecret as _;
 use tokio::time::Instant;
 use tracing::{Instrument as _, info_span};
 
 use super::cycle::{Cycle, CycleStop};
+use super::step_roots::helper_root;
 use super::{Resume, SiteSteps};
 use crate::journal::is_open_setting;
 use crate::model::{CycleError, CycleOutcome, RetryRule, Step};
@@ -341,7 +340,7 @@ impl Cycle {
             roots = pruned(&roots, references(&steps.before).chain(references(&steps.after)));
         }
 
-        roots.insert("helper".to_owned(), self.helper_root());
+        roots.insert("helper".to_owned(), self.decision.as_deref().map_or_else(Value::empty, helper_root));
         roots.insert(IS_NEW.to_owned(), (!self.context.rollout.records.has_served(&self.identity)).into());
         roots.extend(self.server.row.clone());
         if let Some(machine) = &self.server.machine {
@@ -366,30 +365,6 @@ impl Cycle {
 
         let server = input.server_value(inventory, paths);
         server.map_err(|error| CycleError::InvalidReply { step: Step::Inventory, reason: error.to_string() })
-    }
-
-    /// What the site's rules or helper program have decided for the server.
-    fn helper_root(&self) -> Value {
-        let Some(reply) = self.decision.as_deref() else { return Value::empty() };
-        let map = |map: &BTreeMap<String, String>| -> Value {
-            map.iter().map(|(name, text)| (name.clone(), Value::from(text.as_str()))).collect()
-        };
-
-        [
-            ("defer", reply.defer.into()),
-            ("shutdown", reply.shutdown.into()),
-            ("msg", reply.msg.as_str().into()),
-            ("key", reply.key.as_ref().map_or("", |key| key.expose_secret()).into()),
-            ("certificate", reply.certificate.as_str().into()),
-            ("ca", reply.ca.as_str().into()),
-            ("ssldir", reply.ssldir.as_str().into()),
-            ("configuration", map(&reply.configuration)),
-            ("action_policies", map(&reply.action_policies)),
-            ("opa_policies", map(&reply.opa_policies)),
-            ("upgrade", reply.upgrade.as_str().into()),
-        ]
-        .into_iter()
-        .collect()
     }
 }
 

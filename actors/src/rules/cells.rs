@@ -13,7 +13,7 @@ use super::file::Rule;
 
 /// A name in the scope that rules can't write. It is true if `row` is a whole response of an HTTP inventory
 /// that lists no match. Rules that read `row.count` need that response, but `row == null` must still be true.
-pub(super) const EMPTY_PAGE: &str = "empty page";
+pub const EMPTY_PAGE: &str = "empty page";
 
 const NULL: StepTemplate = StepTemplate::Literal(Value::Null);
 

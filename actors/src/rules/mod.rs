@@ -33,7 +33,7 @@ use quartermaster_runtime::internal::spawn_blocking;
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
-pub(crate) use self::cells::interpret_step;
+pub(crate) use self::cells::{EMPTY_PAGE, interpret_step};
 pub use self::evaluate::{RuleVerdict, RulesDecision, RulesReply};
 use self::file::RuleSet;
 pub(crate) use self::pinned::PinnedRules;

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use quartermaster_kit::provider::Segment;
+use quartermaster_kit::provider::{Members, Segment};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_providers::steps::StepTemplate;
@@ -62,6 +62,10 @@ impl<'a> PinnedRules<'a> {
             }
         }
         false
+    }
+
+    pub async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesError> {
+        self.set.row_roots(input).await
     }
 
     pub async fn decide(&self, input: &HelperInput) -> Result<HelperReply, RulesError> {

@@ -15,6 +15,7 @@ mod inserted;
 mod ledger;
 mod record;
 pub(crate) mod reopen;
+pub(crate) mod resolve;
 mod retry;
 mod scope;
 #[cfg(test)]
@@ -36,7 +37,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_kit::provider::{Members, UndoRequest, ValidationError, Value};
+use quartermaster_kit::provider::{Members, UndoRequest};
 
 use self::call::{CallEnd, PendingCall, reason};
 
@@ -217,28 +218,14 @@ impl StepContext {
 
     /// Evaluates the step's condition and attributes. Returns `None` if the condition is false.
     fn start(&self, spec: &StepSpec, scope: &Scope) -> Result<Option<PendingCall>, String> {
-        let wrong = |part: &str, complaints: Vec<ValidationError>| {
-            let first = complaints.first().map(ToString::to_string).unwrap_or_default();
-            reason(&format!("{part}: {first}"))
-        };
-
-        if let Some(when) = &spec.when
-            && when.condition(scope).map_err(|complaints| wrong("when", complaints))? != Some(true)
-        {
+        let step = resolve::resolve_step(spec, None, self.port.is_builtin(&spec.provider), scope);
+        if let Some(problem) = step.problems.first() {
+            return Err(reason(&problem.to_string()));
+        }
+        if step.runs != Some(true) {
             return Ok(None);
         }
-
-        let attrs = spec.attrs.evaluate(scope).map_err(|complaints| wrong("attrs", complaints))?;
-        let PartialValue::Known(Value::Object(attrs)) = attrs else {
-            return Err("attrs: expected an object".to_owned());
-        };
-
-        // Values in `${…}` must not become syntax in a path or command. Only for our own providers do we know
-        // how attributes are read.
-        if self.port.is_builtin(&spec.provider) {
-            inserted::check_attributes(&TracedValue::of(&spec.attrs, scope))
-                .map_err(|error| reason(&format!("attrs: {error}")))?;
-        }
+        let attrs = step.known_attrs().ok_or("attrs: a value is not known")?;
 
         let call = StepCall {
             step: spec.name.clone(),

@@ -3,16 +3,15 @@
 
 use std::collections::BTreeSet;
 
-use quartermaster_actors::internal::{call_back_obstacle, known_replies};
+use quartermaster_actors::internal::{call_back_obstacle, known_replies, unknown_roots};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::Security;
-use quartermaster_kit::provider::Segment;
 use quartermaster_proto::internal::policy_findings;
-use quartermaster_providers::internal::StepConfig;
-use quartermaster_providers::steps::StepTemplate;
+use quartermaster_providers::internal::failing_at_renewal;
 use quartermaster_runtime::config::Faults;
 
 use crate::app::settings;
+use crate::app::steps::known_steps;
 use crate::config::settings::Config;
 
 /// Warns of settings that don't protect servers as the site may expect.
@@ -134,34 +133,16 @@ fn steps_at_renewal(config: &Config, faults: &mut Faults) {
             let what = format!("each renewal runs the step {:?} again, as for a new server", step.name);
             faults.warning(&step.path, what, "add `once: true`, or `once: false` if it can be repeated");
         }
-
-        let mut earlier = config.steps.all().filter(|other| other.once);
-        if !step.once
-            && let Some(skipped) = earlier.find(|other| needs_outputs(step, &other.name))
-        {
-            let what = format!(
-                "it fails at each renewal, which skips the step {:?} whose outputs it reads",
-                skipped.name
-            );
-            faults.warning(&step.path, what, "add `once: true` here too, or use `try`");
-        }
-    }
-}
-
-/// Whether a step reads a member of another one's outputs in each run, without a default.
-fn needs_outputs(step: &StepConfig, other: &str) -> bool {
-    fn reads(template: &StepTemplate, other: &str) -> bool {
-        match template {
-            StepTemplate::Reference(reference) => {
-                matches!(reference.below("steps"), Some([Segment::Key(name), _, ..]) if name == other)
-            }
-            StepTemplate::Try(_) | StepTemplate::Conditional(_) => false,
-            _ => template.parts().into_iter().any(|part| reads(part, other)),
-        }
     }
 
-    step.spec().is_ok_and(|spec| match &spec.when {
-        Some(condition) => reads(condition, other),
-        None => reads(&spec.attrs, other),
-    })
+    // A step with an error fails for new servers too.
+    if !faults.may_start() {
+        return;
+    }
+    for failing in failing_at_renewal(&known_steps(config), unknown_roots(*config.cycle.features)) {
+        let Some(step) = config.steps.all().find(|step| step.name == failing.name) else { continue };
+        let when = if failing.is_certain { "each renewal" } else { "a renewal where its condition holds" };
+        let what = format!("it fails at {when}, which skips the steps with `once`: {}", failing.problem);
+        faults.warning(&step.path, what, "add `once: true` here too, or use `try`");
+    }
 }

@@ -7,25 +7,24 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quartermaster_kit::provider::{
-    ActionSchema, AttrSchema, Declared as _, Field, Limits, Members, Path, Schema, Type, ValidationError,
-    Value, validate,
+use quartermaster_actors::internal::unknown_roots;
+use quartermaster_kit::provider::{ActionSchema, Declared as _, Members, Schema, ValidationError, Value};
+use quartermaster_proto::helper::schema_problems;
+use quartermaster_providers::internal::{
+    ProviderSettings, ResolvedStep, StepConfig, StepProblem, resolve_steps,
 };
-use quartermaster_proto::helper::{HelperInput, schema_problems};
-use quartermaster_providers::internal::{ProviderSettings, StepConfig};
 use quartermaster_providers::provider::{CallError, HELPER_PROVIDER};
-use quartermaster_providers::steps::{PartialValue, Scope, StepTemplate};
+use quartermaster_providers::steps::{PartialValue, StepTemplate};
 use quartermaster_runtime::config::{FaultKind, Faults};
 
 use crate::app::settings;
+use crate::app::steps::known_step;
 use crate::commands::provider::{SchemaWithWarnings, cached_schema};
 use crate::config::HelperProtocol;
 use crate::config::settings::Config;
 
 /// Help for errors in the values of a step.
 const VALUES: &str = "see docs/providers/steps.md#references for the possible values";
-/// The maximum number of allowed values that an error lists.
-const MAX_CHOICES_SHOWN: usize = 20;
 
 /// The steps as far as they are known before any of them runs.
 #[derive(Debug)]
@@ -65,30 +64,25 @@ pub(super) fn require_rules_for_row(config: &Config, faults: &mut Faults) {
 }
 
 /// Checks all steps and evaluates them as far as possible. `sample` has the values of `server` and `helper`
-/// (see `roots`) that are known.
+/// that are known.
 pub fn plan<'c>(config: &'c Config, sample: &Members, faults: &mut Faults) -> PlannedSteps<'c> {
     let schemas = schemas(config, faults);
-    let mut scope = Scope { roots: roots(config), steps: BTreeMap::new() };
-    let sample = sample.iter().map(|(name, value)| (name.clone(), PartialValue::Known(value.clone())));
-    scope.roots.extend(sample);
+    let mut roots = unknown_roots(*config.cycle.features);
+    roots.extend(sample.iter().map(|(name, value)| (name.clone(), PartialValue::Known(value.clone()))));
 
-    let mut steps = Vec::new();
+    let mut configured = Vec::new();
+    let mut known = Vec::new();
     for step in config.steps.all() {
-        let planned = plan_step(step, schemas.get(&step.provider), &scope, faults);
-
-        // Later steps may refer to the outputs of this one.
-        let outputs = match &planned {
-            Some(PlannedStep { runs: Some(false), .. }) => PartialValue::Known(Value::Null),
-            // An action that doesn't declare its outputs may return anything.
-            Some(PlannedStep { action: ActionSchema { outputs: Some(outputs), .. }, .. }) => {
-                PartialValue::Unknown(outputs.ty.clone())
-            }
-            _ => PartialValue::Unknown(Type::Any),
-        };
-        scope.steps.insert(step.name.clone(), outputs);
-        steps.extend(planned);
+        if let Ok(readable) = known_step(config, &readable_part(step, faults), schemas.get(&step.provider)) {
+            configured.push(step);
+            known.push(readable);
+        }
     }
 
+    let resolved = configured.into_iter().zip(resolve_steps(&known, roots, false));
+    let steps = resolved
+        .filter_map(|(step, resolved)| plan_step(step, schemas.get(&step.provider), resolved, faults))
+        .collect();
     PlannedSteps { steps, schemas }
 }
 
@@ -205,59 +199,17 @@ fn provider_config(provider: &ProviderSettings, schema: &Schema, faults: &mut Fa
     }
 }
 
-/// The types of the values that steps can refer to, which depend on the enabled features. `server` is what
-/// the server reports, `machine` has its verified host key and labels, `helper` is the helper's reply, and
-/// `row` is from the inventory of the rules.
-fn roots(config: &Config) -> BTreeMap<String, PartialValue> {
-    let input = HelperInput::example(*config.cycle.features).members(&Limits::PROVIDER);
-    let mut server: BTreeMap<_, _> = input.keys().map(|name| (name.as_str(), Type::Any)).collect();
-    server.extend([("identity", Type::String), ("version", Type::String), ("facts", Type::Any)]);
-
-    let texts = || Type::Map(Box::new(Type::String));
-    let helper = BTreeMap::from([
-        ("defer", Type::Bool),
-        ("shutdown", Type::Bool),
-        ("msg", Type::String),
-        ("key", Type::String),
-        ("certificate", Type::String),
-        ("ca", Type::String),
-        ("ssldir", Type::String),
-        ("upgrade", Type::String),
-        ("configuration", texts()),
-        ("action_policies", texts()),
-        ("opa_policies", texts()),
-    ]);
-
-    // Steps refer to `machine` directly, and not as a member of `server`.
-    server.remove("machine");
-    let machine = BTreeMap::from([("key", Type::Any), ("evidence", Type::Any), ("labels", texts())]);
-
-    let roots = [("server", server), ("machine", machine), ("helper", helper)];
-    let mut roots = BTreeMap::from(roots.map(|(name, fields)| (name.to_owned(), object(fields))));
-    roots.insert("row".to_owned(), PartialValue::Unknown(Type::Any));
-    roots
-}
-
-/// An object whose fields have known types and unknown values.
-fn object(fields: BTreeMap<&str, Type>) -> PartialValue {
-    let fields = fields.into_iter().map(|(name, ty)| (name.to_owned(), Field { ty, optional: false }));
-    PartialValue::Unknown(Type::Object(fields.collect()))
-}
-
 /// Checks one step. Returns `None` if its action isn't known.
 fn plan_step<'c>(
     step: &'c StepConfig,
     schema: Option<&Arc<Schema>>,
-    scope: &Scope,
+    ResolvedStep { runs, mut attrs, problems }: ResolvedStep,
     faults: &mut Faults,
 ) -> Option<PlannedStep<'c>> {
-    let runs = match condition(step, scope) {
-        Ok(runs) => runs,
-        Err(complaints) => {
-            complain(step, "when", complaints, faults);
-            None
-        }
-    };
+    for StepProblem { part, attribute, error } in problems {
+        let part = attribute.map_or_else(|| part.to_owned(), |name| format!("{part}.{name}"));
+        complain(step, &part, vec![error], faults);
+    }
 
     let action = schema.and_then(|schema| schema.actions.get(&step.action));
     if let Some(schema) = schema
@@ -268,52 +220,42 @@ fn plan_step<'c>(
         faults.error(&format!("{}.action", step.path), what, &format!("known: {}", known.join(", ")));
     }
 
-    // What a skipped step refers to may be missing, so its attributes are not evaluated.
-    let is_skipped = runs == Some(false);
-    let mut attrs = if is_skipped { BTreeMap::new() } else { given_attributes(step, action, scope, faults) };
-
     let action = action?.clone();
+    if runs != Some(false) {
+        check_attribute_names(step, &action, faults);
+    }
     add_defaults(&mut attrs, step, &action, faults);
     Some(PlannedStep { config: step, action, runs, attrs })
 }
 
-/// Whether the step runs; `None` if that depends on values that aren't known yet.
-fn condition(step: &StepConfig, scope: &Scope) -> Result<Option<bool>, Vec<ValidationError>> {
-    let Some(when) = &step.when else { return Ok(Some(true)) };
-    StepTemplate::read(when)?.condition(scope)
+/// Reports the templates that can't be read, and returns the step without them, so that its other mistakes show too.
+fn readable_part(step: &StepConfig, faults: &mut Faults) -> StepConfig {
+    let mut is_readable = |part: &str, value: &Value| {
+        let complaints = StepTemplate::read(value).err();
+        complaints.map(|complaints| complain(step, part, complaints, faults)).is_none()
+    };
+
+    let mut readable = step.clone();
+    readable.when.take_if(|when| !is_readable("when", when));
+    readable.attrs.retain(|name, value| is_readable(&format!("attrs.{name}"), value));
+    readable
 }
 
-/// Evaluates the attributes that the step sets, and checks them against its action if that is known.
-fn given_attributes(
-    step: &StepConfig,
-    action: Option<&ActionSchema>,
-    scope: &Scope,
-    faults: &mut Faults,
-) -> BTreeMap<String, PartialValue> {
-    let mut attrs = BTreeMap::new();
-    for (name, value) in &step.attrs {
-        let declared = action.and_then(|action| action.attrs.get(name));
-        if let Some(action) = action
-            && declared.is_none()
-        {
+/// Reports the attributes that the action doesn't have, or has deprecated.
+fn check_attribute_names(step: &StepConfig, action: &ActionSchema, faults: &mut Faults) {
+    for name in step.attrs.keys() {
+        let key = format!("{}.attrs.{name}", step.path);
+        let Some(declared) = action.attrs.get(name) else {
             let known: Vec<&str> = action.attrs.keys().map(String::as_str).collect();
             let what = format!("action {:?} has no such attribute", step.action);
-            let key = format!("{}.attrs.{name}", step.path);
             faults.error(&key, what, &format!("known: {}", known.join(", ")));
-        }
+            continue;
+        };
 
-        match attribute(value, declared, scope) {
-            Ok(value) => {
-                attrs.insert(name.clone(), value);
-            }
-            Err(complaints) => complain(step, &format!("attrs.{name}"), complaints, faults),
-        }
-
-        if let Some(why) = declared.and_then(|attr| attr.deprecated.as_ref()) {
-            faults.warning(&format!("{}.attrs.{name}", step.path), format!("it is deprecated: {why}"), "");
+        if let Some(why) = &declared.deprecated {
+            faults.warning(&key, format!("it is deprecated: {why}"), "");
         }
     }
-    attrs
 }
 
 /// Adds the defaults of the attributes that the step leaves out, and reports those that are required.
@@ -335,27 +277,6 @@ fn add_defaults(
             None => {}
         }
     }
-}
-
-/// Evaluates an attribute and checks its type and whether its value is allowed.
-fn attribute(
-    value: &Value,
-    declared: Option<&AttrSchema>,
-    scope: &Scope,
-) -> Result<PartialValue, Vec<ValidationError>> {
-    let value = StepTemplate::read(value)?.evaluate(scope)?;
-    let Some(declared) = declared else { return Ok(value) };
-    value.check(&declared.ty)?;
-
-    let Some(known) = value.known() else { return Ok(value) };
-    let known = validate(&declared.ty, known)?;
-    if declared.choices.is_empty() || known.is_null() || declared.choices.contains(&known) {
-        return Ok(PartialValue::Known(known));
-    }
-
-    let allowed: Vec<String> = declared.choices.iter().take(MAX_CHOICES_SHOWN).map(Value::to_json).collect();
-    let message = format!("it is not one of the allowed values: {}", allowed.join(", "));
-    Err(vec![ValidationError { path: Path::default(), message }])
 }
 
 /// Reports what is wrong with a part of a step, such as `attrs.name`.

@@ -169,7 +169,7 @@ fn configuration(args: &HelperTestArgs) -> Option<(Config, Option<Rules>)> {
 }
 
 /// Loads the YAML file with the given choria.cfg, or with one that is known to belong to it.
-fn load_files(yaml: &Path, choria: Option<&Path>, system: &SystemContext<'_>) -> Loaded {
+pub(super) fn load_files(yaml: &Path, choria: Option<&Path>, system: &SystemContext<'_>) -> Loaded {
     if choria.is_some() {
         return load(yaml, choria, system);
     }

@@ -9,6 +9,7 @@ pub(crate) mod key;
 mod migrate;
 pub(crate) mod output;
 pub(crate) mod record;
+mod sample;
 pub(crate) mod scenario;
 pub(crate) mod session;
 pub(crate) mod undo;
@@ -23,29 +24,27 @@ use std::sync::{Arc, OnceLock};
 use clap::Subcommand;
 use quartermaster_actors::host::SiteSteps;
 use quartermaster_kit::provider::{
-    DiagnosticSeverity, Execute, Extension, Members, Path as ValuePath, Segment, ValidationError, Value,
+    DiagnosticSeverity, Execute, Extension, Members, Path as ValuePath, ValidationError,
 };
 use quartermaster_providers::provider::{ProviderCall, ProviderReply, ProviderRequest};
-use quartermaster_providers::steps::{
-    Ledger, LedgerRecord, StepSpec, StepTemplate, StepsOutcome, helper_secrets,
-};
+use quartermaster_providers::steps::{Ledger, LedgerRecord, StepSpec, StepsOutcome};
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::exit::Exit;
-use quartermaster_runtime::file::{DATA_FILE, read_text};
 use quartermaster_runtime::signals::Signals;
 use quartermaster_runtime::text::causes;
 use tokio_util::sync::CancellationToken;
 
 use self::output::{RunOutput, StepsView, to_json, to_text};
 use self::record::{RecordError, RunHeader, RunRecord, RunSecrets};
+use self::sample::{refuse_unknown_values, sample};
 use self::session::{RunProviders, Schemas, StepsSession};
 use self::undo::{UndoOptions, undo};
 use crate::app::steps::site;
 use crate::app::trace::{TraceError, TraceFile};
 use crate::commands::check::steps::{PlannedStep, PlannedSteps, complain, plan};
 use crate::commands::check::{Style, render};
-use crate::commands::provider::{explained, json_object};
+use crate::commands::provider::explained;
 use crate::config::loading::load_steps;
 use crate::config::settings::Config;
 use crate::machine::system_context;
@@ -67,6 +66,12 @@ pub struct InputArgs {
     /// keys
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
+    /// A real server: its facts come from the running instance, and its row and reply from the rules
+    #[arg(long, value_name = "NAME", conflicts_with = "server")]
+    pub identity: Option<String>,
+    /// The choria.cfg with which that instance is asked, unless the YAML file names it
+    #[arg(long, value_name = "FILE", requires = "identity")]
+    pub choria_config: Option<PathBuf>,
     /// A sample server, to which the steps refer as `server`: JSON like the input of a helper
     #[arg(long, value_name = "FILE")]
     pub server: Option<PathBuf>,
@@ -166,7 +171,8 @@ pub(crate) enum StepsError {
 pub fn run(command: &StepsCommand, out: &mut Out) -> Exit {
     let ended = match command {
         StepsCommand::Plan(args) => show_plan(args, out),
-        StepsCommand::Apply(args) => actix_rt::System::new().block_on(apply(args)),
+        StepsCommand::Apply(args) => sample(&args.input)
+            .and_then(|(sample, secrets)| actix_rt::System::new().block_on(apply(args, sample, secrets))),
         StepsCommand::Undo(args) => actix_rt::System::new().block_on(undo(args, UndoOptions::default())),
     };
     exit(ended)
@@ -191,9 +197,8 @@ fn show_plan(args: &PlanArgs, out: &mut Out) -> Result<Exit, StepsError> {
     Ok(Exit::Success)
 }
 
-async fn apply(args: &ApplyArgs) -> Result<Exit, StepsError> {
+async fn apply(args: &ApplyArgs, sample: Members, secrets: RunSecrets) -> Result<Exit, StepsError> {
     let interrupts = Interrupts::listen()?;
-    let (sample, secrets) = sample(&args.input)?;
     let (config, mut faults) = load(&args.input.file)?;
     let planned = plan(&config, &sample, &mut faults);
     report_faults(&faults)?;
@@ -330,66 +335,6 @@ fn print(faults: &Faults) {
 fn report_faults(faults: &Faults) -> Result<(), StepsError> {
     print(faults);
     if faults.may_start() { Ok(()) } else { Err(StepsError::Faults) }
-}
-
-/// Reads the values of `server` and `helper`, as far as they are given, and the secrets among them.
-fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsError> {
-    let mut sample = Members::new();
-    if let Some(file) = &args.server {
-        let mut input = read(file)?;
-        // Steps refer to these directly, and not as members of `server`.
-        sample.extend(["machine", "row"].into_iter().filter_map(|root| input.remove_entry(root)));
-        sample.insert("server".to_owned(), server(input, file)?);
-    }
-    if let Some(file) = &args.helper {
-        sample.insert("helper".to_owned(), read(file)?.into());
-    }
-
-    let secrets = RunSecrets::default();
-    secrets.add(helper_secrets(&sample));
-    Ok((sample, secrets))
-}
-
-fn read(file: &Path) -> Result<Members, StepsError> {
-    let text = read_text(file, DATA_FILE).map_err(|source| StepsError::Read(file.to_owned(), source))?;
-    object(&text, file)
-}
-
-fn object(text: &str, file: &Path) -> Result<Members, StepsError> {
-    json_object(text).map_err(|why| StepsError::Json { file: file.to_owned(), why })
-}
-
-/// Converts the input of a helper to the values of `server`. The inventory is JSON in a string there; `facts`
-/// and `version` are parts of it, but can also be given directly.
-fn server(mut input: Members, file: &Path) -> Result<Value, StepsError> {
-    if let Some(Value::String(text)) = input.get("inventory") {
-        let inventory = object(text, file)?;
-        for name in ["facts", "version"] {
-            let value = inventory.get(name).cloned().unwrap_or_default();
-            input.entry(name.to_owned()).or_insert(value);
-        }
-        input.insert("inventory".to_owned(), inventory.into());
-    }
-    Ok(input.into())
-}
-
-/// Fails if a step refers to a value that wasn't given, so that a run doesn't stop halfway for lack of it.
-fn refuse_unknown_values(specs: &[StepSpec], sample: &Members) -> Result<(), StepsError> {
-    let templates = specs.iter().flat_map(|spec| std::iter::once(&spec.attrs).chain(&spec.when));
-    for reference in templates.flat_map(StepTemplate::references) {
-        if let Some(Segment::Key(root)) = reference.path.first()
-            && root != "steps"
-            && !sample.contains_key(root)
-        {
-            let remedy = if root == "machine" {
-                "use --server FILE with a file that has the member `machine`".to_owned()
-            } else {
-                format!("add --{root} FILE")
-            };
-            return Err(StepsError::Input(format!("the steps refer to `{reference}`: {remedy}")));
-        }
-    }
-    Ok(())
 }
 
 /// Asks the providers that support it to check their steps, before anything is executed.

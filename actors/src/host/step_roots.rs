@@ -1,0 +1,73 @@
+//! The values that a server's steps can refer to, and their types for as long as the values are unknown.
+
+use std::collections::BTreeMap;
+
+use quartermaster_kit::provider::{Field, Limits, Type, Value};
+use quartermaster_proto::helper::{Features, HelperInput, HelperReply};
+use quartermaster_providers::steps::PartialValue;
+use secrecy::ExposeSecret as _;
+
+use crate::rules::EMPTY_PAGE;
+
+/// The types of the values that steps can refer to, which depend on the enabled features. `server` is what
+/// the server reports, `machine` has its verified host key and labels, `helper` is the helper's reply, and
+/// `row` is from the inventory of the rules.
+pub fn unknown_roots(features: Features) -> BTreeMap<String, PartialValue> {
+    let input = HelperInput::example(features).members(&Limits::PROVIDER);
+    let mut server: BTreeMap<_, _> = input.keys().map(|name| (name.as_str(), Type::Any)).collect();
+    server.extend([("identity", Type::String), ("version", Type::String), ("facts", Type::Any)]);
+
+    let texts = || Type::Map(Box::new(Type::String));
+    let helper = BTreeMap::from([
+        ("defer", Type::Bool),
+        ("shutdown", Type::Bool),
+        ("msg", Type::String),
+        ("key", Type::String),
+        ("certificate", Type::String),
+        ("ca", Type::String),
+        ("ssldir", Type::String),
+        ("upgrade", Type::String),
+        ("configuration", texts()),
+        ("action_policies", texts()),
+        ("opa_policies", texts()),
+    ]);
+
+    // Steps refer to `machine` directly, and not as a member of `server`.
+    server.remove("machine");
+    let machine = BTreeMap::from([("key", Type::Any), ("evidence", Type::Any), ("labels", texts())]);
+
+    let roots = [("server", server), ("machine", machine), ("helper", helper)];
+    let mut roots = BTreeMap::from(roots.map(|(name, fields)| (name.to_owned(), object(fields))));
+    roots.insert("row".to_owned(), PartialValue::Unknown(Type::Any));
+    roots.insert(EMPTY_PAGE.to_owned(), PartialValue::Unknown(Type::Bool));
+    roots
+}
+
+/// An object whose fields have known types and unknown values.
+fn object(fields: BTreeMap<&str, Type>) -> PartialValue {
+    let fields = fields.into_iter().map(|(name, ty)| (name.to_owned(), Field { ty, optional: false }));
+    PartialValue::Unknown(Type::Object(fields.collect()))
+}
+
+/// What the site's rules or helper program have decided for the server.
+pub fn helper_root(reply: &HelperReply) -> Value {
+    let map = |map: &BTreeMap<String, String>| -> Value {
+        map.iter().map(|(name, text)| (name.clone(), Value::from(text.as_str()))).collect()
+    };
+
+    [
+        ("defer", reply.defer.into()),
+        ("shutdown", reply.shutdown.into()),
+        ("msg", reply.msg.as_str().into()),
+        ("key", reply.key.as_ref().map_or("", |key| key.expose_secret()).into()),
+        ("certificate", reply.certificate.as_str().into()),
+        ("ca", reply.ca.as_str().into()),
+        ("ssldir", reply.ssldir.as_str().into()),
+        ("configuration", map(&reply.configuration)),
+        ("action_policies", map(&reply.action_policies)),
+        ("opa_policies", map(&reply.opa_policies)),
+        ("upgrade", reply.upgrade.as_str().into()),
+    ]
+    .into_iter()
+    .collect()
+}
