@@ -25,16 +25,18 @@ pub use crate::journal::origin::MOVED_FILE;
 pub use crate::link::seams::*;
 use crate::link::{LinkHandle, Servers};
 use crate::model::RehearsalReason;
+pub use crate::model::conditions::{ConditionGap, ConditionKind, ConditionStatus, RenewalCondition};
 pub use crate::model::failure::{decider, shown_cause};
 pub use crate::model::reason::FailureReason;
-pub use crate::model::rehearsal::detail_for;
+pub use crate::model::rehearsal::{detail_for, gaps_of, policy_warnings};
 pub use crate::model::states::{STATE_GROUPS, state_group};
 use crate::rehearsal::Rehearser;
 pub use crate::rehearsal::programs::SitePrograms;
 pub use crate::rehearsal::site::RehearsalSite;
+pub use crate::rollout::servers::Questioner;
 pub use crate::rollout::settings::{RenewalSettings, StagingSettings};
 pub use crate::rollout::wiring::RolloutSettings;
-use crate::rollout::{Decider, RehearsalPort, Rollout, UnixMillis};
+use crate::rollout::{CallPlan, Decider, RehearsalPort, Rollout, UnixMillis};
 pub use crate::rules::table::fuzz_inventory;
 use crate::rules::{EMPTY_PAGE, Rules, RulesError, RulesSite};
 use crate::vault::KnownNetwork;
@@ -152,4 +154,25 @@ pub fn roots_of_row(row: Value) -> Members {
 
 pub async fn reply_of_rules(rules: &Rules, input: &HelperInput) -> Result<HelperReply, RulesError> {
     rules.pin().await.decide(input).await
+}
+
+pub fn conditions_of(rollout: &Rollout, host: &Identity) -> Vec<RenewalCondition> {
+    rollout.outlook.conditions(host)
+}
+
+/// What the latest rehearsals of these servers have found about their policies.
+pub fn policy_warnings_of<'a>(
+    rollout: &Rollout,
+    hosts: impl IntoIterator<Item = &'a Identity>,
+) -> Vec<String> {
+    rollout.outlook.policy_warnings(hosts)
+}
+
+/// Asks these servers again whether they would obey a call.
+pub async fn ask_again(rollout: &Rollout, hosts: &[Identity], timeout: Duration) {
+    rollout.renewal.ask_again(hosts, timeout).await;
+}
+
+pub fn policy_warnings_in(calls: &CallPlan) -> &[String] {
+    &calls.policy_warnings
 }

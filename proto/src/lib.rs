@@ -12,6 +12,7 @@ pub mod helper;
 /// What our packages share only with each other. Any release may change or remove it.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::choria::question::{CallAnswer, CallQuestion};
     pub use crate::choria::throwaway::{ThrowawayError, ThrowawayKey, throwaway_ed25519};
     pub use crate::helper::input::{DRY_RUN, dry_run_json};
     pub use crate::helper::needs::call_back_obstacle;

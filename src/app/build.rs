@@ -14,7 +14,7 @@ use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrive
 use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot};
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
 use quartermaster_actors::host::{CycleContext, ReplyCheck};
-use quartermaster_actors::internal::{RolloutSettings, SitePrograms};
+use quartermaster_actors::internal::RolloutSettings;
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkHandle, SinkFull};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
@@ -34,10 +34,10 @@ use tokio::sync::watch;
 use super::cluster::{self, ClusterActors};
 use super::network::NetworkAccess;
 use super::providers::ProviderFactory;
-use super::rehearsal::{BrokerAccess, SiteDecider, rehearser};
+use super::rehearsal::{BrokerAccess, SiteDecider, rehearser, site_programs};
 use super::revision::RevisionDigest;
 use super::service::ControlService;
-use super::steps::{needed_for_renewal, site, step_providers};
+use super::steps::{site, step_providers};
 use super::{AppError, NetworkTimeouts, RunOptions, rollout, settings};
 use crate::config::settings::Config;
 use crate::config::{ClaimsConnection, ClusterMode, HelperProtocol};
@@ -178,8 +178,7 @@ pub(super) fn build(
 
     let cycle = Arc::new(settings::cycle(config, site(config)?, link.reserved_names()));
     let bindings = admissions.clone().map(|all| -> BindingLookup { Box::new(move |name| all.binding(name)) });
-    let dry_runs = config.helper_dry_run.then(|| helper.clone());
-    let programs = SitePrograms::new(dry_runs, needed_for_renewal(config, &providers));
+    let programs = site_programs(config, &helper, &providers);
     // It predicts from stored facts what a running server would get if it were provisioned again.
     let rehearser = rehearser(
         config,
@@ -217,6 +216,7 @@ pub(super) fn build(
         recorder: recorder.clone(),
         clock: Arc::new(quartermaster_runtime::clock::now),
         once_steps: config.steps.all().filter(|step| step.once).map(|step| step.name.clone()).collect(),
+        questioner: rollout::questioner(config, &fleet_links),
         rehearser: Some(Arc::new(rehearser)),
         earlier_digests: Box::new(move || digest.earlier()),
     };

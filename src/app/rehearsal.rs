@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use quartermaster_actors::helper::HelperHandle;
 use quartermaster_actors::host::{CycleSettings, SiteSteps};
 use quartermaster_actors::internal::{self, RehearsalSite, SitePrograms};
 use quartermaster_actors::link::{LinkHandle, Servers};
@@ -10,9 +11,12 @@ use quartermaster_actors::rehearsal::{BindingLookup, Rehearser};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::snapshot::SnapshotKeys;
 use quartermaster_actors::vault::{VaultEnvironment, VaultHandle};
+use quartermaster_providers::provider::ProviderHandle;
 
 use super::network::NetworkAccess;
 use super::settings;
+use super::steps::{known_steps, needed_for_renewal};
+use crate::config::HelperProtocol;
 use crate::config::settings::Config;
 
 /// The keys that encrypt snapshots. `state_dir` is that of the instance; it is passed separately because a
@@ -25,6 +29,21 @@ pub fn snapshot_keys(config: &Config, state_dir: Option<&Path>) -> SnapshotKeys 
 pub struct SiteDecider {
     pub rules: Option<Arc<Rules>>,
     pub programs: SitePrograms,
+}
+
+pub(super) fn site_programs(
+    config: &Config,
+    helper: &HelperHandle,
+    providers: &[ProviderHandle],
+) -> SitePrograms {
+    let needed = needed_for_renewal(config, providers);
+    let configured = needed.iter().filter_map(|provider| config.providers.get(provider.name()));
+    let provider_files = configured.map(|provider| provider.program().to_owned()).collect();
+    let starts_helper = config.rules.is_none() && config.helper_protocol == HelperProtocol::Exec;
+    let helper_file = starts_helper.then(|| settings::helper(config).program.into());
+
+    let dry_runs = config.helper_dry_run.then(|| helper.clone());
+    SitePrograms::new(dry_runs, needed, known_steps(config)).with_files(helper_file, provider_files)
 }
 
 /// How a rehearsal sees where a server's brokers lead.

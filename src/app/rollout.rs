@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quartermaster_actors::admission::{AdmissionBucket, Admissions};
+use quartermaster_actors::internal::Questioner;
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::{BucketSpec, EventSubscription, GovernorSpec, LinkHandle};
 use quartermaster_actors::metrics::Recorder;
@@ -140,4 +141,10 @@ pub(super) fn admissions(
     let bucket = shared
         .map(|shared| AdmissionBucket::new(shared.link.clone(), shared.bucket.clone(), &settings.secret));
     Some(Arc::new(settings.open(bucket, journal.clone(), recorder.clone(), clock)))
+}
+
+/// `None` unless servers are asked whether they would obey a call.
+pub(super) fn questioner(config: &Config, links: &[LinkHandle]) -> Option<Questioner> {
+    let asks = config.renewal.enabled && config.renewal.ask_servers;
+    asks.then(|| Questioner { links: links.to_vec(), network: settings::network(config) })
 }

@@ -29,6 +29,8 @@ const SLOW_PAGE: usize = 8;
 pub const SLOW_PAGE_WITHIN: Duration = Duration::from_secs(80);
 /// Maximum number of servers on a page.
 const MAX_PAGE: usize = 2048;
+/// How long `diff` waits for servers to say whether they would obey a call.
+const ANSWERS_WITHIN: Duration = Duration::from_millis(700);
 /// Half of what brokers accept by default, in bytes.
 pub(super) const MAX_PAGE_BYTES: usize = 512 << 10;
 
@@ -200,6 +202,8 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
     let rest = selection.after(request.after.as_deref());
     let mut hosts: Vec<_> = rest.take(request.most.unwrap_or(MAX_PAGE)).cloned().collect();
 
+    internal::ask_again(rollout, &hosts, ANSWERS_WITHIN).await;
+
     // `done` is the number of servers, from the first on, that were rehearsed in time.
     let mut done = rollout.outlook.refresh(&hosts, REHEARSE_FOR).await;
     if done == 0 {
@@ -225,7 +229,7 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
         total: selection.hosts.len(),
         next: selection.next(hosts.last()),
         missing: selection.missing,
-        warnings: (operator.warnings)(),
+        warnings: [(operator.warnings)(), internal::policy_warnings_of(rollout, &hosts)].concat(),
         unapplied,
         since_ms,
         groups,

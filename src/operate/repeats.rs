@@ -2,6 +2,8 @@
 //!
 //! One fault often has several consequences, whose texts all end with its message.
 
+use quartermaster_actors::internal::ConditionStatus;
+
 use super::HostReport;
 
 /// A shorter message is repeated, because `as above` would save nothing.
@@ -32,6 +34,18 @@ impl ShownTexts {
 }
 
 impl HostReport {
+    /// What to do about the weakest condition, unless the rehearsal has a remedy.
+    pub(crate) fn remedy_of_conditions(&self) -> Option<String> {
+        let weakest = self.conditions.iter().min_by_key(|condition| condition.status)?;
+        match (self.rehearsal.as_ref()?.reason, weakest.status) {
+            (Some(reason), _) if reason.is_failure() => None,
+            (_, ConditionStatus::True) => None,
+            // Without its facts or its reply, the other conditions can't be known either.
+            (Some(reason), ConditionStatus::Unknown) => Some(reason.remedy(&self.host)),
+            _ => Some(weakest.remedy.clone()),
+        }
+    }
+
     /// With each message only in the first of its places on the server's page.
     pub(crate) fn without_repeats(mut self) -> Self {
         let mut shown = ShownTexts::default();
@@ -48,6 +62,11 @@ impl HostReport {
         }
         shorten(self.rehearsal.as_mut().map(|rehearsal| &mut rehearsal.detail));
 
+        for condition in
+            self.conditions.iter_mut().filter(|condition| condition.status != ConditionStatus::True)
+        {
+            shorten(Some(&mut condition.detail));
+        }
         for attempt in self.running.iter_mut().chain(self.history.iter_mut().rev()) {
             shorten(attempt.error.as_mut());
             for step in &mut attempt.steps {

@@ -11,7 +11,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use quartermaster_actors::internal::{
-    FailureReason, FleetOverview, HostPage, HostQuery, HostView, has_rules,
+    FailureReason, FleetOverview, HostPage, HostQuery, HostView, RenewalCondition, conditions_of, has_rules,
 };
 use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
 use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal};
@@ -267,6 +267,9 @@ pub struct HostReport {
     /// What it would get if it were called back, as last rehearsed. Null unless it has been configured.
     #[serde(default)]
     pub rehearsal: Option<Rehearsal>,
+    /// It can be renewed if all of these are true. Empty unless it has been configured, and the instance has the login `fleet`.
+    #[serde(default)]
+    pub conditions: Vec<RenewalCondition>,
     /// True if the machine that is pending under this name was removed, or may have been.
     #[serde(default)]
     pub removed: bool,
@@ -403,6 +406,7 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
         history,
         details,
         rehearsal,
+        conditions: conditions_of(&operator.rollout, &identity),
         has_rules: has_rules(&operator.rollout),
     })
 }

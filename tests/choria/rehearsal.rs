@@ -1,10 +1,13 @@
 //! Compares what rehearsals predict with what real servers then do.
+use quartermaster_proto::choria::chain::sign_claims;
+use quartermaster_proto::choria::sign::SigningKey;
+use quartermaster_proto::choria::token::parse_provisioning;
 use serde_json::{Value, json};
 
 use super::first_server::five_commands;
 use super::support::folder::{Folder, block, blocks};
 use super::support::process::Process;
-use super::support::{PATIENCE, eventually_blocking_within};
+use super::support::{PATIENCE, choria, eventually_blocking_within};
 
 const CONFIG: &str = "provisioner/provisioner.yaml";
 const RULES: &str = "provisioner/rules.yaml";
@@ -290,4 +293,89 @@ fn name_alone_shows_a_missing_row() {
         ["unknown", "facts_unknown", ["web1.example.net"]]
     ]);
     assert_eq!(site.diff(""), expected);
+}
+
+impl TutorialNetwork {
+    fn has_condition(&self, server: &str, kind: &str, reason: &str) {
+        self.folder.answer(&format!("host {server}.example.net"), |host| {
+            host["conditions"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .any(|found| found["kind"] == kind && found["reason"] == reason)
+        });
+    }
+
+    /// With such a provisioning.jwt, a server obeys a call that has any string as its token.
+    fn drop_provisioning_token(&self) {
+        let old = self.folder.text("image/provisioning.jwt");
+        let mut claims = parse_provisioning(old.trim()).unwrap();
+        claims.cht.clear();
+        let key = SigningKey::from_seed(
+            &hex::decode(self.folder.run("cat offline/i*.seed").trim()).unwrap().try_into().unwrap(),
+        );
+        std::fs::write(self.folder.file("image/provisioning.jwt"), sign_claims(&claims, &key).unwrap())
+            .unwrap();
+    }
+}
+
+fn question_restarts_nobody(option: &str) {
+    let mut site = TutorialNetwork::start(option, "");
+    site.stop_instance();
+    site.folder.run("sed -i '/^jwt_verify_token/d' provisioner/provisioner.yaml; printf 'web%s.example.net,rome\\n' 3 4 >> provisioner/hosts.csv");
+    site.start_instance();
+    for old in ["web2", "web4"] {
+        site.folder.install(old, choria::OLD);
+    }
+    let _with_token = site.serve(&["web1", "web2"]);
+    site.drop_provisioning_token();
+    let _without_token = site.serve(&["web3", "web4"]);
+
+    let names = ["web1", "web2", "web3", "web4"];
+    let configurations = names.map(|name| site.file(name, "server.conf"));
+    for name in names {
+        site.has_condition(name, "obeys", "answered");
+    }
+
+    for (change, reason) in [("mv policies away", "would_refuse"), ("mv away policies", "answered")] {
+        site.folder.run(&format!("for server in servers/*/; do (cd $server; {change}); done"));
+        site.exits(0, "diff");
+        for name in names {
+            site.has_condition(name, "obeys", reason);
+        }
+    }
+    // A server that obeys replaces this file before it replies.
+    assert_eq!(names.map(|name| site.file(name, "server.conf")), configurations);
+    assert!(configurations.iter().all(|text| text.contains("collectives=")));
+}
+
+#[test]
+fn question_restarts_nobody_with_tokens_slow() {
+    question_restarts_nobody("");
+}
+
+#[test]
+fn question_restarts_nobody_with_certificates_slow() {
+    question_restarts_nobody("--certificates");
+}
+
+#[test]
+fn server_with_aaasvc_is_renewed_and_steps_take_its_row() {
+    let steps = "providers: {run: {source: builtin/exec}}\nsteps: {before: [{name: a, provider: run, action: run, once: false, attrs: {command: [echo, '${row.site}', '${helper.configuration.identity}']}}]}";
+    let mut site = TutorialNetwork::start("", steps);
+    site.folder.change(RULES, "enable_default: true", "enable_default: true\n    rpcauthprovider: aaasvc");
+    site.exits(0, "diff");
+    let _machines = site.serve(&["web1"]);
+    assert!(site.file("web1", "server.conf").contains("aaasvc"));
+
+    site.has_condition("web1", "obeys", "answered");
+    site.has_condition("web1", "steps", "rehearsed");
+    site.exits(0, "reprovision --all --wait --why test");
+
+    assert!(
+        site.folder
+            .run(&format!("quartermaster steps plan {CONFIG} --identity web1.example.net"))
+            .contains("london")
+    );
+    site.folder.run(&format!("quartermaster steps apply {CONFIG} --identity web1.example.net"));
 }

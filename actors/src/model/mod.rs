@@ -2,6 +2,7 @@
 //! either.
 
 mod attendance;
+pub(crate) mod conditions;
 pub(crate) mod failure;
 mod keys;
 mod link;

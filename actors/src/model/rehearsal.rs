@@ -7,8 +7,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use quartermaster_kit::named_enum;
+use quartermaster_kit::text::escape_bounded;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+
+use super::conditions::{ConditionGap, RehearsalChecks};
 
 named_enum! {
     /// What a host would get if it were called back now, compared with what it has.
@@ -161,6 +164,16 @@ rehearsal_reasons! {
     /// so rehearsals only run it if you [allow dry runs](helpers.md#dry-runs).
     /// `quartermaster helper test --identity NAME` runs it with this server's input.
     HelperDecides = "helper_decides",
+    /// A step that each renewal runs can't be filled in for this server. Most often it reads a fact or a
+    /// column that is missing, or the outputs of a step with `once`, which a renewal skips. Correct the
+    /// step, for example with `try` or `once: true`, and restart Quartermaster. `quartermaster diff NAME`
+    /// shows whether that has worked.
+    StepFails = "step_fails",
+    /// The server [was asked](renewal.md#the-question) whether it would obey a call, and has refused. Most
+    /// often its policy was changed on the machine, and Choria's log there says which. Let it allow
+    /// `reprovision` to the login `fleet`. With `rpcauthprovider = aaasvc`, make that login with
+    /// `--agents choria_provision.reprovision`. `quartermaster diff NAME` asks again. Calls are still tried.
+    WouldRefuse = "would_refuse",
     /// The server has not been rehearsed yet, or a later version has found a reason that this one doesn't
     /// know. `quartermaster diff NAME` rehearses it now.
     #[serde(other)]
@@ -176,6 +189,11 @@ impl RehearsalReason {
     /// Whether the server might never arrive here, or get the configuration of another kind of machine.
     pub(crate) const fn forbids_last_call(self) -> bool {
         matches!(self, Self::ProvisioningJwt | Self::BrokerGone | Self::BrokerSilent | Self::LabelsUnknown)
+    }
+
+    /// The gravest sorts first. A failure that forbids even a last call must not be hidden by another.
+    pub(crate) const fn gravity(self) -> (bool, bool, Self) {
+        (!self.forbids_last_call(), !self.is_failure(), self)
     }
 
     /// What to do about this server and others with the same reason. A command comes last, for copying.
@@ -217,6 +235,11 @@ impl RehearsalReason {
             }
             Self::RulesFail | Self::WouldDefer | Self::ReplyUnfit => {
                 "correct the rules, their table or the helper; see: quartermaster helper test --identity {host}"
+            }
+            Self::StepFails => "correct the step and restart Quartermaster, then: quartermaster diff {host}",
+            Self::WouldRefuse => {
+                "let its policy allow `reprovision` to the login `fleet`, or with `aaasvc`, make that login with \
+                 `--agents choria_provision.reprovision`; then: quartermaster diff {host}"
             }
             Self::CannotSign => "quartermaster check --connect",
             Self::FactsUnknown | Self::RouteUnknown => {
@@ -284,6 +307,8 @@ pub struct Rehearsal {
     pub(crate) name_at: Vec<usize>,
     /// The known differences. A host that has some is out of date, whatever the result.
     pub changes: Vec<PartChange>,
+    #[serde(skip)]
+    pub(crate) checks: RehearsalChecks,
 }
 
 impl Rehearsal {
@@ -296,7 +321,37 @@ impl Rehearsal {
             Some(_) => RehearsalResult::Unknown,
             None => RehearsalResult::Same,
         };
-        Self { result, reason, detail: detail.unwrap_or_default(), name_at: Vec::new(), changes }
+        Self {
+            result,
+            reason,
+            detail: detail.unwrap_or_default(),
+            name_at: Vec::new(),
+            changes,
+            checks: RehearsalChecks::default(),
+        }
+    }
+
+    /// The result for the server with this name.
+    pub(crate) fn of_checks(mut checks: RehearsalChecks, changes: Vec<PartChange>, name: &str) -> Self {
+        checks.findings.sort_by_key(|(reason, _)| reason.gravity());
+        let gravest =
+            checks.findings.first().map(|(reason, detail)| (*reason, escape_bounded(detail, usize::MAX)));
+        let found = Self::new(gravest, changes).without_name(name);
+
+        // Cutting them earlier would let the length of the name decide the group.
+        for (_, detail) in &mut checks.findings {
+            *detail = escape_bounded(detail, MAX_DETAIL);
+        }
+        Self { detail: escape_bounded(&found.detail, MAX_DETAIL), checks, ..found }
+    }
+
+    /// The result once the server has shown that one finding was wrong.
+    pub(crate) fn without(mut self, reason: RehearsalReason, name: &str) -> Self {
+        if self.checks.findings.iter().all(|(found, _)| *found != reason) {
+            return self;
+        }
+        self.checks.findings.retain(|(found, _)| *found != reason);
+        Self::of_checks(self.checks, self.changes, name)
     }
 
     /// Replaces the server's name, so that servers with the same problem form one group.
@@ -348,6 +403,25 @@ impl Rehearsal {
 }
 
 const NAME: &str = "NAME";
+/// Maximum length of a reason, in characters.
+const MAX_DETAIL: usize = 400;
+const MAX_WARNINGS: usize = 10;
+
+/// What these rehearsals have found about policies, each finding once.
+pub fn policy_warnings<'a>(found: impl IntoIterator<Item = (&'a str, &'a Rehearsal)>) -> Vec<String> {
+    let mut examples = BTreeMap::new();
+    for (host, rehearsal) in found {
+        for warning in &rehearsal.checks.warnings {
+            examples.entry(warning).or_insert((host, 0)).1 += 1;
+        }
+    }
+
+    let worded = examples.into_iter().take(MAX_WARNINGS).map(|(warning, (host, count))| match count {
+        1 => format!("{host}: {warning}"),
+        _ => format!("{host} and {} more: {warning}", count - 1),
+    });
+    worded.collect()
+}
 
 /// The detail of a rehearsal as it was found for this server.
 pub fn detail_for(rehearsal: &Rehearsal, host: &str) -> String {
@@ -382,7 +456,8 @@ impl RehearsalGroup {
     pub fn collect<'a>(found: impl IntoIterator<Item = (&'a str, &'a Rehearsal)>, named: usize) -> Vec<Self> {
         let mut by_rehearsal = BTreeMap::<_, Vec<&str>>::new();
         for (host, rehearsal) in found {
-            by_rehearsal.entry(rehearsal).or_default().push(host);
+            let shown = Rehearsal { checks: RehearsalChecks::default(), ..rehearsal.clone() };
+            by_rehearsal.entry(shown).or_default().push(host);
         }
 
         let mut groups = Vec::new();
@@ -390,7 +465,7 @@ impl RehearsalGroup {
             hosts.sort_unstable();
             let remedy = rehearsal.reason.zip(hosts.first()).map(|(reason, host)| reason.remedy(host));
             groups.push(Self {
-                rehearsal: rehearsal.clone(),
+                rehearsal,
                 hosts: hosts.len(),
                 names: hosts.into_iter().take(named).map(str::to_owned).collect(),
                 remedy: remedy.unwrap_or_default(),
@@ -452,4 +527,12 @@ pub struct FleetOutlook {
     /// Whether rules decide what servers get, and not a helper.
     #[serde(default)]
     pub has_rules: bool,
+    /// The serving hosts with a condition that is not true, unless a member above counts them for it. Null for versions before 0.5.0.
+    #[serde(default)]
+    pub(crate) gaps: Option<Vec<ConditionGap>>,
+}
+
+/// `None` if the instance doesn't know conditions.
+pub fn gaps_of(outlook: &FleetOutlook) -> Option<&[ConditionGap]> {
+    outlook.gaps.as_deref()
 }

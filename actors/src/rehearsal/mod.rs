@@ -1,7 +1,7 @@
 //! Works out what would happen to a running server if it were called back into provisioning mode now.
 //!
 //! A rehearsal repeats the decisions of a cycle from the server's snapshot. It sends nothing to the server,
-//! and runs no step. `batch.rs` has the sequence, `programs.rs` asks the site's helper if that is allowed,
+//! and runs no step. `batch` has the sequence, `programs.rs` asks the site's helper if that is allowed,
 //! and `route.rs` checks whether the server's provisioning.jwt still leads to our brokers. See docs/diff.md.
 
 mod batch;

@@ -1,11 +1,15 @@
 //! What a rehearsal asks of the site's own programs: a dry run of the helper, and whether the providers of steps
 //! can be started. No step is run.
 
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_proto::internal::throwaway_ed25519;
+use quartermaster_providers::internal::KnownStep;
 use quartermaster_providers::provider::ProviderHandle;
 use quartermaster_runtime::text::chain;
 
@@ -20,20 +24,38 @@ pub struct SitePrograms {
     /// `None` unless the site allows dry runs of it.
     pub(super) helper: Option<HelperHandle>,
     providers: Vec<ProviderHandle>,
+    pub(super) steps: Vec<KnownStep>,
+    /// The program that is started for each server.
+    helper_file: Option<PathBuf>,
+    /// The programs of `providers`.
+    provider_files: Vec<PathBuf>,
     /// One of the providers did not start when it was last tried.
     has_failed: AtomicBool,
 }
 
 impl SitePrograms {
     /// `providers` are those without which no renewal succeeds.
-    pub const fn new(helper: Option<HelperHandle>, providers: Vec<ProviderHandle>) -> Self {
-        Self { helper, providers, has_failed: AtomicBool::new(false) }
+    pub fn new(helper: Option<HelperHandle>, providers: Vec<ProviderHandle>, steps: Vec<KnownStep>) -> Self {
+        Self { helper, providers, steps, ..Self::default() }
+    }
+
+    /// Adds the paths of the programs, so that a missing one shows without being run.
+    #[must_use]
+    pub fn with_files(self, helper_file: Option<PathBuf>, provider_files: Vec<PathBuf>) -> Self {
+        Self { helper_file, provider_files, ..self }
+    }
+
+    pub(super) fn check_helper(&self) -> Option<Finding> {
+        let file = self.helper_file.as_ref().filter(|file| is_unusable(file))?;
+        Some((Reason::HelperFails, format!("the helper {} is missing or not executable", file.display())))
     }
 
     /// A provider that is idle may have stopped on purpose, so it is only started before a call or after a failure.
     pub(super) async fn check_providers(&self, is_before_call: bool) -> Option<Finding> {
         let is_disabled = |provider: &ProviderHandle| provider.snapshot().failure.is_some();
-        let is_in_doubt = self.has_failed.load(Ordering::Relaxed) || self.providers.iter().any(is_disabled);
+        let is_in_doubt = self.has_failed.load(Ordering::Relaxed)
+            || self.providers.iter().any(is_disabled)
+            || self.provider_files.iter().any(|file| is_unusable(file));
         if !is_before_call && !is_in_doubt {
             return None;
         }
@@ -47,6 +69,17 @@ impl SitePrograms {
 
         self.has_failed.store(false, Ordering::Relaxed);
         None
+    }
+}
+
+/// Whether no user could run it. The helper's may see files that we can't.
+fn is_unusable(program: &Path) -> bool {
+    const EXECUTABLE: u32 = 0o111;
+
+    match program.metadata() {
+        _ if program.is_relative() => false,
+        Ok(file) => file.mode() & EXECUTABLE == 0,
+        Err(error) => error.kind() == ErrorKind::NotFound,
     }
 }
 

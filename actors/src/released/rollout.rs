@@ -107,6 +107,7 @@ impl From<RolloutSettings> for living::RolloutSettings {
             recorder: settings.recorder,
             clock: settings.clock,
             once_steps: BTreeSet::new(),
+            questioner: None,
             rehearser: None,
             earlier_digests: Box::new(Vec::new),
         }

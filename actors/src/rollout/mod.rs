@@ -11,7 +11,7 @@
 //! | `staging` | lets cycles go on while few enough servers are unconfirmed |
 //! | `census` | finds out which servers are running |
 //! | `outlook` | keeps the latest rehearsal of each server |
-//! | `renewal` | calls servers back |
+//! | `renewal` | calls servers back, and asks them whether they would obey |
 //!
 //! Running servers can only be reached with the optional login `fleet`.
 
@@ -21,7 +21,7 @@ mod outlook;
 mod records;
 mod renewal;
 mod report;
-mod servers;
+pub(crate) mod servers;
 pub(crate) mod settings;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod single;
@@ -115,6 +115,7 @@ impl wiring::RolloutSettings {
             census: Arc::clone(&census),
             outlook: Arc::clone(&outlook),
             counted_at: Mutex::default(),
+            question_wanted: tokio::sync::Notify::new(),
         });
 
         Arc::new(Rollout {
@@ -141,6 +142,7 @@ impl Rollout {
                     rollout.census.run().boxed_local(),
                     rollout.outlook.run().boxed_local(),
                     rollout.renewal.renew_servers().boxed_local(),
+                    rollout.renewal.ask_servers().boxed_local(),
                     rollout.records.run().boxed_local(),
                     rollout.report().boxed_local(),
                 ];

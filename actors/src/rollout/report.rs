@@ -278,6 +278,12 @@ impl Rollout {
             ));
         }
 
+        if let Some(name) = state.records.questions.obeyed() {
+            warnings.push(format!(
+                "{name} took the question for a call, so no server is asked any more: set `renewal.ask_servers: false`, \
+                 or upgrade its Choria and run `quartermaster forget {name} --why upgraded`"
+            ));
+        }
         warnings.extend(unreadable_debts(&state).filter(|_| self.records.has_once_steps()));
         warnings.extend(self.credential_warnings(&state, &view.credentials));
         warnings

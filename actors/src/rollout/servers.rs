@@ -15,12 +15,14 @@ use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::agents::{MessageReply, ShutdownInput, decode_output};
 use quartermaster_proto::choria::rpc::{self, RpcError};
 use quartermaster_proto::choria::{Identity, discovery};
+use quartermaster_proto::internal::{CallAnswer, CallQuestion};
 use secrecy::{ExposeSecret as _, SecretString};
 use zeroize::Zeroizing;
 
+use crate::digest::short_digest;
 use crate::link::{Addressee, AgentCall, ConflictFlag, LinkError, LinkHandle, LinkState, SinkFull};
 use crate::rollout::state::credential::ServerCredential;
-use crate::vault::VaultHandle;
+use crate::vault::{KnownNetwork, VaultHandle};
 
 /// Maximum size of all tokens of one discovery, in bytes: enough for 100,000 servers.
 const MAX_TOKEN_BYTES: usize = 128 << 20;
@@ -254,6 +256,37 @@ impl FleetLogin {
             return Ok(());
         }
         Err(format!("it refused `{action}`: {refusal}; check its action policy and `token`"))
+    }
+}
+
+/// Asks running servers whether they would obey a call. Unlike [`FleetLogin`], it doesn't have the provisioning token.
+pub struct Questioner {
+    pub links: Vec<LinkHandle>,
+    pub network: Arc<KnownNetwork>,
+}
+
+impl Questioner {
+    /// Changes with all of our login by which servers decide.
+    pub(super) fn login(&self) -> u64 {
+        let login = self.network.login();
+        let parts: Vec<_> = login.id.into_iter().chain(login.agents.unwrap_or_default()).collect();
+        short_digest(parts.join(" ").as_bytes())
+    }
+
+    /// `None` if it has failed for a reason that says nothing about the server.
+    pub(super) async fn ask(
+        &self,
+        host: &Identity,
+        route: ServerRoute,
+        question: CallQuestion,
+    ) -> Option<CallAnswer> {
+        let data = Zeroizing::new(question.data().to_owned());
+        let request = call(host, "choria_provision", "reprovision", data, &route.addressee);
+        match self.links.get(route.collective)?.call_with_offset(request, route.clock_offset).await {
+            Ok(reply) => Some(CallAnswer::of_reply(&reply.payload)),
+            Err(LinkError::TimedOut { .. } | LinkError::Malformed { .. }) => Some(CallAnswer::Unclear),
+            Err(_) => None,
+        }
     }
 }
 

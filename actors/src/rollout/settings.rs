@@ -71,6 +71,9 @@ section! {
         /// If a server that was called back gets no new configuration, give it its last one again, with credentials that end when
         /// the old ones did. Read SECURITY.md first if the site has neither rules nor `admission`.
         put_back: bool = false;
+        /// Ask each server about once a day whether it would obey a call. That changes nothing, but shows as `reprovision` in its
+        /// audit log, see docs/renewal.md#the-question.
+        ask_servers: bool = true;
         /// Call due servers back only at these times. Requests, and servers that would expire first, don't wait.
         window: Option<RenewalWindow> = None;
     }

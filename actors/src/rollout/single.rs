@@ -70,6 +70,7 @@ impl RolloutSettings {
             recorder,
             clock: Arc::new(|| quartermaster_kit::time::WallClock::from_seconds(0)),
             once_steps: BTreeSet::new(),
+            questioner: None,
             rehearser: None,
             earlier_digests: Box::new(Vec::new),
         }

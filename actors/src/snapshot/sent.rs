@@ -94,6 +94,10 @@ impl SentParts {
         self.show_list(ROOTS, root_fingerprints(pem).iter().map(String::as_str));
     }
 
+    pub fn has_policies(&self) -> bool {
+        self.hidden.keys().any(|name| name.ends_with(".policy)"))
+    }
+
     pub fn signer(&self) -> Option<String> {
         self.shown.get(SIGNER).cloned()
     }

@@ -116,7 +116,11 @@ func (s site) decide() (*reply, error) {
 			"plugin.security.issuer.choria.public": s.issuer,
 		},
 		// Without it, the server can never be renewed.
-		Policies: map[string]string{"choria_provision.policy": "policy default deny\nallow\t" + s.renewer + "\treprovision\t*\t*\n"},
+		// They replace all policies of the server, so add what your operators may do.
+		Policies: map[string]string{
+			"choria_provision.policy": "policy default deny\nallow\t" + s.renewer + "\treprovision\t*\t*\n",
+			"rpcutil.policy":          "policy default deny\nallow\tchoria=admin\tping\t*\t*\n",
+		},
 	}
 	if facts.Upgradable && s.version != "" && facts.Version != s.version {
 		answer.Upgrade = s.version

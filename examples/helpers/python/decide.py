@@ -35,7 +35,11 @@ def decide(site, server):
             "plugin.security.provider": "file",
         },
         # Without it, the server can never be renewed.
-        "action_policies": {"choria_provision.policy": f"policy default deny\nallow\t{renewer}\treprovision\t*\t*\n"},
+        # They replace all policies of the server, so add what your operators may do.
+        "action_policies": {
+            "choria_provision.policy": f"policy default deny\nallow\t{renewer}\treprovision\t*\t*\n",
+            "rpcutil.policy": "policy default deny\nallow\tchoria=admin\tping\t*\t*\n",
+        },
     }
     if server["csr"]:
         for key, name in [("certificate", "certificate.pem"), ("key", "private.pem"), ("ca", "ca.pem")]:

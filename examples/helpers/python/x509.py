@@ -68,8 +68,8 @@ def main():
         ca = file.read()
 
     reply = {
-        # Nothing is signed in a dry run. Leave out your other side effects in the same way.
-        "certificate": None if server.get("dry_run") else certify(options.ca, identity, server["csr"]["csr"]),
+        # A dry run signs too, for a throwaway key, so that a broken CA shows before a server is called back.
+        "certificate": certify(options.ca, identity, server["csr"]["csr"]),
         "ca": ca,
         "ssldir": ssldir,
         # Every value is a string, numbers and booleans too.
@@ -87,6 +87,8 @@ def main():
         "action_policies": {
             # Without it, the server can never be renewed.
             "choria_provision.policy": f"policy default deny\nallow\t{options.renewer}\treprovision\t*\t*\n",
+            # These replace all policies of the server, so add what your operators may do.
+            "rpcutil.policy": "policy default deny\nallow\tchoria=admin\tping\t*\t*\n",
             "rpcutil.policy": "policy default deny\nallow\t*\tping inventory\t*\t*\n",
         },
     }

@@ -26,7 +26,11 @@ exec jq --arg brokers "$brokers" --arg domain "${2:-example.net}" --arg renewer 
           "plugin.security.file.ca": "\(.csr.ssldir)/ca.pem"
         } else {} end),
         # Without it, the server can never be renewed.
-        action_policies: {"choria_provision.policy": "policy default deny\nallow\t\($renewer)\treprovision\t*\t*\n"}
+        # They replace all policies of the server, so add what your operators may do.
+        action_policies: {
+            "choria_provision.policy": "policy default deny\nallow\t\($renewer)\treprovision\t*\t*\n",
+            "rpcutil.policy": "policy default deny\nallow\tchoria=admin\tping\t*\t*\n"
+        }
       }
     else
       {defer: true, msg: "the machine has no role yet"}

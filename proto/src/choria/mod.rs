@@ -16,6 +16,7 @@ pub mod identity;
 pub mod ksuid;
 pub mod network;
 pub mod pem;
+pub(crate) mod question;
 pub mod rpc;
 pub mod sign;
 pub mod subject;

@@ -62,6 +62,7 @@ const KEYS_OUTSIDE_REVISION: &[&str] = &[
     "operators",
     "queue",
     "rego_policy",
+    "renewal.ask_servers",
     "renewal.between",
     "renewal.rate",
     "renewal.window",

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 
 use crate::app::rehearsal::SiteDecider;
 use crate::app::settings;
+use crate::app::steps::known_steps;
 use crate::commands::check::{Style, render};
 use crate::config::loading::load;
 use crate::config::settings::Config;
@@ -89,7 +90,7 @@ impl Candidate {
     pub fn decider(&self) -> SiteDecider {
         SiteDecider {
             rules: self.rules.clone(),
-            programs: SitePrograms::new(self.helper.clone(), Vec::new()),
+            programs: SitePrograms::new(self.helper.clone(), Vec::new(), known_steps(&self.config)),
         }
     }
 

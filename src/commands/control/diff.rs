@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
+use quartermaster_actors::internal::policy_warnings;
 use quartermaster_actors::model::{Rehearsal, RehearsalGroup, RehearsalResult};
 use quartermaster_actors::rollout::{RehearsalCase, RehearsalPort as _};
 use quartermaster_proto::choria::Identity;
@@ -83,6 +84,7 @@ pub(super) async fn run(
     let mut diff = compared?;
 
     let groups = RehearsalGroup::collect(diff.found.iter().map(|(name, found)| (&**name, found)), usize::MAX);
+    diff.warnings.extend(policy_warnings(diff.found.iter().map(|(name, found)| (&**name, found))));
     let has_findings = diff.found.values().any(|found| found.would_fail() || found.is_outdated());
     let is_all_unknown =
         !diff.found.is_empty() && diff.found.values().all(|found| found.result == RehearsalResult::Unknown);
@@ -241,6 +243,11 @@ impl FleetDiff {
             let page: DiffPage = instances.ask_one(instance, "diff", &fields, SLOW_PAGE_WITHIN).await?;
             for group in page.groups {
                 self.found.extend(group.names.into_iter().map(|name| (name, group.rehearsal.clone())));
+            }
+            for warning in page.warnings {
+                if !self.warnings.contains(&warning) {
+                    self.warnings.push(warning);
+                }
             }
 
             let Some(next) = page.next else { return Ok(()) };

@@ -146,6 +146,8 @@ pub(super) fn host(report: &HostReport) -> String {
         }
     }
 
+    conditions(&mut out, report);
+
     // Each attempt keeps its own error, so only the lines above it are shortened.
     if Terminal::of_stdout().is_some() {
         out = without_repeats(&out);
@@ -160,6 +162,27 @@ pub(super) fn host(report: &HostReport) -> String {
         attempt(&mut out, record, report);
     }
     out
+}
+
+fn conditions(out: &mut String, report: &HostReport) {
+    if report.conditions.is_empty() {
+        return;
+    }
+
+    out.push_str("  conditions for its renewal:\n");
+    for condition in &report.clone().without_repeats().conditions {
+        let observed = condition.observed.map(|at| format!(" ({})", rfc3339(at))).unwrap_or_default();
+        let _ = writeln!(
+            out,
+            "    {:8}{}: {}{observed}",
+            condition.status.word(),
+            condition.kind.statement(),
+            condition.detail
+        );
+    }
+    if let Some(remedy) = report.remedy_of_conditions() {
+        let _ = writeln!(out, "    what to do: {remedy}");
+    }
 }
 
 fn without_repeats(text: &str) -> String {

@@ -7,9 +7,11 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
+use quartermaster_actors::internal::policy_warnings_in;
 use quartermaster_actors::rollout::{CallPlan, CallProgress, LeftOut};
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::telemetry::plain_text;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -173,6 +175,9 @@ pub(super) fn plan(calls: &CallPlan, state: &str) -> String {
         );
     }
     list(&mut text, &plan.left_out, "left out");
+    for warning in policy_warnings_in(calls) {
+        let _ = write!(text, "\n  warning: {}", plain_text(warning, false));
+    }
 
     // A rehearsal predicts what the servers will get. Outside of a dry run, only the bad news is shown.
     let mut shown = calls.rehearsal.clone();

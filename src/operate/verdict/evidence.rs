@@ -5,6 +5,7 @@
 //! (`sees_servers`). An `Unproven` finding keeps the verdict from being good; a `Note` does not.
 
 use quartermaster_actors::fleet::CANNOT_CONFIRM;
+use quartermaster_actors::internal::{ConditionGap, ConditionStatus, gaps_of};
 use quartermaster_actors::model::{Counts, RehearsalResult};
 
 use super::servers::ServerFigures;
@@ -86,13 +87,22 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
     // The reasons are those of failures and of unknown results. `servers.rs` reports the failures.
     let mut unknown = figures.reasons();
     unknown.retain(|group| group.rehearsal.result != RehearsalResult::WouldFail);
-    let total: usize = unknown.iter().map(|group| group.hosts).sum();
+    let conditions = figures.gaps();
+    let unobserved = conditions.iter().filter(|gap| gap.condition.status == ConditionStatus::Unknown);
+    let total: usize = unknown.iter().map(|group| group.hosts).chain(unobserved.map(|gap| gap.hosts)).sum();
     let summary = format!("renewal unknown for {}", total.min(figures.all()));
 
     let mut gaps = Vec::new();
     for group in unknown {
         let text = format!("renewal is unknown for {}: {}", servers(group.hosts), group.rehearsal.detail);
         gaps.push(Finding::note(FindingKind::Unknown, &summary).text(text).remedy(group.remedy));
+    }
+
+    gaps.extend(conditions.into_iter().map(|gap| of_condition(gap, &summary)));
+    if figures.any(|outlook| outlook.renews && gaps_of(outlook).is_none()) {
+        let finding = Finding::note(FindingKind::Unknown, "renewal unknown")
+            .text("an instance of an earlier version does not ask servers");
+        gaps.push(finding.remedy("upgrade the instances"));
     }
 
     // These are the four results of a rehearsal. `unrehearsed` counts the servers that have had none since
@@ -109,4 +119,17 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
         gaps.push(Finding::new(level, FindingKind::Unknown, summary).remedy("quartermaster diff"));
     }
     gaps
+}
+
+/// `unknown` is the summary of all that is unknown.
+fn of_condition(ConditionGap { hosts, example, condition }: ConditionGap, unknown: &str) -> Finding {
+    let such_as = format!("such as {example}: {}", condition.detail);
+    let finding = if condition.status == ConditionStatus::False {
+        let summary = format!("{} cannot be renewed", servers(hosts));
+        Finding::note(FindingKind::WouldFail, &summary).text(format!("{summary}, {such_as}"))
+    } else {
+        Finding::note(FindingKind::Unknown, unknown)
+            .text(format!("renewal is unknown for {}, {such_as}", servers(hosts)))
+    };
+    finding.remedy(condition.remedy)
 }

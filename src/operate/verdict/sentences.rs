@@ -62,6 +62,8 @@ pub(super) const fn would_fail(reason: RehearsalReason) -> Option<&'static str> 
         Reason::RulesFail => "the rules fail",
         Reason::HelperFails => "the helper fails",
         Reason::ProviderDown => "a provider cannot be started",
+        Reason::StepFails => "a step would fail",
+        Reason::WouldRefuse => "the call would be refused",
         Reason::WouldDefer => "provisioning would be deferred",
         Reason::ReplyUnfit => "the new configuration would not work",
         Reason::CannotSign => "no credentials can be signed",

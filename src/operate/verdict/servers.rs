@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use quartermaster_actors::internal::{FailureReason, detail_for};
+use quartermaster_actors::internal::{ConditionGap, FailureReason, detail_for, gaps_of};
 use quartermaster_actors::model::{Counts, FleetOutlook, HostState, RehearsalGroup, RehearsalReason};
 
 use super::{Finding, FindingKind, FindingLevel, SiteReports, StatusReport, by_number, sentences, servers};
@@ -90,6 +90,24 @@ impl<'a> ServerFigures<'a> {
         let mut groups: Vec<_> = by_reason.into_values().collect();
         groups.sort_by_key(|group| Reverse(group.hosts));
         groups
+    }
+
+    /// The same for the conditions that are not true although no rehearsal says so.
+    pub fn gaps(&self) -> Vec<ConditionGap> {
+        let cause = |gap: &ConditionGap| (gap.condition.kind, gap.condition.reason.clone());
+        let all = self.outlooks().filter_map(gaps_of).flatten();
+        let mut by_cause: BTreeMap<_, _> = all.map(|gap| (cause(gap), gap.clone())).collect();
+
+        for (key, gap) in &mut by_cause {
+            gap.hosts = self.count(|outlook| {
+                gaps_of(outlook)
+                    .into_iter()
+                    .flatten()
+                    .find(|own| cause(own) == *key)
+                    .map_or(0, |own| own.hosts)
+            });
+        }
+        by_cause.into_values().collect()
     }
 
     pub fn findings(&self) -> Vec<Finding> {

@@ -22,7 +22,7 @@ fn report(changes: &Value) -> StatusReport {
     let link = std::sync::Arc::new(move || tests::link(state.clone()));
 
     let mut status = json!(Operator { link, ..tests::parts(overseer) }.status());
-    let outlook = json!({"same": 9, "sees_servers": true, "has_census": true, "renews": true});
+    let outlook = json!({"same": 9, "sees_servers": true, "has_census": true, "renews": true, "gaps": []});
     merge(&mut status, &json!({"instance": "p1", "fleet": {"serving": 9}, "outlook": outlook}));
     merge(&mut status, changes);
     serde_json::from_value(status).unwrap()

@@ -231,6 +231,7 @@ pub(in crate::web) fn host_parts(report: &HostReport) -> Vec<Part> {
         @if let Some(host) = &report.now { (current_state(host, report, is_in_history)) }
         @else { p.calm { "This server is not in the fleet now; this is its history." } }
         @if let Some(rehearsal) = &report.rehearsal { (super::outdated::of_host(rehearsal, &report.host)) }
+        @if !report.conditions.is_empty() { (super::outdated::conditions(report)) }
         @if let Some(known) = &report.details { (details(known)) }
     };
 

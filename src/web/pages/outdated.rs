@@ -2,9 +2,11 @@
 
 use maud::{Markup, html};
 use quartermaster_actors::model::{Rehearsal, RehearsalGroup, RehearsalResult};
+use quartermaster_runtime::clock::rfc3339;
 use quartermaster_runtime::page::{Text, count, in_url};
 
 use super::table_head;
+use crate::operate::HostReport;
 
 /// Maximum number of groups on the page.
 const MAX_GROUPS: usize = 200;
@@ -30,6 +32,21 @@ pub(super) fn of_host(rehearsal: &Rehearsal, host: &str) -> Markup {
     html! {
         p { "Last rehearsal: " strong { (label(rehearsal.result)) } }
         (findings(rehearsal, &remedy))
+    }
+}
+
+pub(super) fn conditions(report: &HostReport) -> Markup {
+    html! {
+        p { "Conditions for its renewal:" }
+        ul {
+            @for condition in &report.conditions {
+                li {
+                    (condition.kind.statement()) ": " strong { (condition.status.word()) } ", " (Text(&condition.detail))
+                    @if let Some(at) = condition.observed { " (" (rfc3339(at)) ")" }
+                }
+            }
+        }
+        @if let Some(remedy) = report.remedy_of_conditions() { p { "What to do: " (Text(&remedy)) } }
     }
 }
 

@@ -169,6 +169,7 @@ fn host(name: &str) -> Result<Value, OperateError> {
     let host = samples::hosts().into_iter().find(|host| host.identity.as_str() == name);
     let now = host.ok_or_else(|| OperateError::UnknownHost { name: name.to_owned() })?;
     let report = HostReport {
+        conditions: Vec::new(),
         has_rules: false,
         rehearsal: None,
         removed: false,

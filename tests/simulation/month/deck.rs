@@ -173,11 +173,22 @@ kinds! {
     BrokerLosesDisk: Broker, 1;
     /// The same for a broker's connections to its peers. It keeps its clients.
     BrokerCutOff: Broker, 3;
+    /// The rest have no cards for a storm, and one of them ends each month. Here, policies are changed on machines.
+    PolicyEdited: Machines, 0;
+    /// Servers run without their provisioning.jwt, and so without the agent that obeys calls.
+    JwtRemoved: Machines, 0;
+    /// A server is installed again with a provisioning.jwt that ends before its renewal.
+    JwtEndsSoon: Machines, 0;
 }
 
 impl Kind {
     pub fn subject(self) -> Subject {
         DECK.iter().find(|(kind, ..)| *kind == self).unwrap().1
+    }
+
+    /// Whether it only tests the promise, after everything else.
+    pub fn is_last(self) -> bool {
+        DECK.iter().any(|(kind, _, cards)| *kind == self && *cards == 0)
     }
 
     pub fn changes_revision(self, layout: Layout) -> bool {

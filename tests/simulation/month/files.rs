@@ -114,7 +114,7 @@ impl Files {
         files.set_data("", None);
         files.set_broker_in_code(None);
         files.write("shared.key", "only the instances know this");
-        files.write_image();
+        files.write_image(10 * YEAR);
         files.write_verify_key(true);
 
         if layout.has_certificates {
@@ -219,7 +219,7 @@ impl Files {
         InstanceFiles { yaml: self.path(&yaml), choria: self.path(&choria), state: self.state_of(instance) }
     }
 
-    fn write_image(&self) {
+    fn write_image(&self, life: i64) {
         let urls = "nats://broker.example.net:4222";
         let token = ImageToken {
             token: TOKEN,
@@ -231,9 +231,17 @@ impl Files {
         };
         self.write(
             "provisioning.jwt",
-            &token.sign(&SigningKey::from_seed(&IMAGE_KEY), token_terms(10 * YEAR)).unwrap(),
+            &token.sign(&SigningKey::from_seed(&IMAGE_KEY), token_terms(life)).unwrap(),
         );
         self.write("signer.seed", &hex::encode(IMAGE_KEY));
+    }
+
+    /// Like [`Self::network`], with a provisioning.jwt that lasts so many seconds.
+    pub fn network_for(&self, life: i64, urls: &[String]) -> Network {
+        self.write_image(life);
+        let network = self.network(urls);
+        self.write_image(10 * YEAR);
+        network
     }
 
     /// For emulated servers whose provisioning.jwt names these brokers.

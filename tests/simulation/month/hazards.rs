@@ -80,7 +80,7 @@ pub fn judge_calls(world: &World, requested: &BTreeMap<String, u32>, tally: &mut
     }
 }
 
-fn hazards(world: &World) -> impl Iterator<Item = &Spell> {
+pub fn hazards(world: &World) -> impl Iterator<Item = &Spell> {
     world.history.present().filter(|spell| spell.kind.knowable_reason().is_some() && spell.is_in_effect)
 }
 

@@ -325,12 +325,19 @@ impl Machines {
 
     /// The same for machines that were new while the rules gave them a policy that refuses every call.
     pub fn reset_locked_out(&self) {
-        let (file, text) = ADMIN_ONLY;
-        for (name, _) in self.all.iter().filter(|(_, machine)| machine.group == Group::Branch) {
-            if self.fleet(Group::Branch).policy(name, file).is_some_and(|policy| policy == text) {
-                self.switch(name, Power::Reset);
-            }
+        for name in self.all.keys().filter(|name| self.refuses_calls(name)) {
+            self.switch(name, Power::Reset);
         }
+    }
+
+    pub fn refuses_calls(&self, name: &str) -> bool {
+        let (file, text) = ADMIN_ONLY;
+        self.all[name].group == Group::Branch
+            && self.fleet(Group::Branch).policy(name, file).is_some_and(|policy| policy == text)
+    }
+
+    pub fn alter_branch(&self, change: &dyn Fn(&mut EmulatorSettings)) {
+        self.fleet(Group::Branch).alter(change);
     }
 
     /// Changes the facts of [`Group::Branch`].

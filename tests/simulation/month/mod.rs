@@ -14,6 +14,7 @@ mod machines;
 mod operator;
 pub mod plan;
 mod probes;
+mod promise;
 mod put_back;
 mod real;
 mod reasons;
@@ -87,6 +88,7 @@ struct Month {
 
 impl Month {
     async fn live(&mut self, cards: &[Card]) {
+        let (last, cards): (Vec<Card>, Vec<Card>) = cards.iter().partition(|card| card.kind.is_last());
         let (mut alone, storm): (VecDeque<Card>, _) = cards.iter().partition(|card| card.at.is_none());
         self.bring_into_service(alone.pop_front_if(|card| card.kind == Kind::OldCa)).await;
 
@@ -98,6 +100,9 @@ impl Month {
         if !storm.is_empty() {
             self.weather(storm).await;
             self.recover().await;
+        }
+        for card in last {
+            self.test_promise(card).await;
         }
     }
 
@@ -259,6 +264,7 @@ impl Month {
         operator.judge(world, tally, accounts, can_renew);
         owed.judge(world, can_renew, tally);
         hazards::judge_verdicts(world, accounts, tally);
+        promise::judge(world, accounts, tally);
         steps::judge(world, operator.is_steady, tally);
         put_back::judge(world, accounts, operator.is_steady, tally);
 

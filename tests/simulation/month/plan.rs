@@ -40,7 +40,11 @@ impl Plan {
     pub fn of(seed: u64) -> Self {
         let layout = Layout::of(seed);
         let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let mut deck: Vec<_> = DECK.iter().filter(|(kind, ..)| layout.permits(*kind)).collect();
+        let (last, mut deck): (Vec<_>, Vec<_>) = DECK
+            .iter()
+            .filter(|(kind, ..)| layout.permits(*kind))
+            .copied()
+            .partition(|(kind, ..)| kind.is_last());
         deck.shuffle(&mut random);
 
         let (alone, others) = deck.split_at(CARDS_ALONE);
@@ -55,6 +59,7 @@ impl Plan {
         }
 
         cards.sort_by_key(|card| (card.at, card.kind != Kind::OldCa));
+        cards.push(card(last[random.random_range(0..last.len())].0, None, &mut random));
         Self { seed, layout, cards }
     }
 

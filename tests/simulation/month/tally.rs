@@ -54,6 +54,9 @@ checks! {
     BadVerdict: 45, 30;
     // Rehearsals take a sample every 30 s.
     Foresight: 60, 30;
+    // The same, or the timeout of a question.
+    Promise: 60, 45;
+    PromiseKept: 240, 60;
     // An instance that was silent is reported for 1 min.
     GoodVerdict: 150, 150;
     Handover: 30, 30;

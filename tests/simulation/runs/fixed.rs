@@ -31,6 +31,9 @@ plans! {
     dead_machines_hold_no_slots: "0 off 1 rules PolicyChange:0+1@0 DieInCycle:0+400@2 Kill:0+1@200",
     renamed_server_is_not_sighted_twice_slow: "101 shared 1 certificates rules admission put_back Retire:5+207 \
         LoginExpires:3+156 DieInCycle:5+54@23 Pause:11+9@43 Kill:8+122@60 BucketsLost:6+14@183",
+    edited_policy_ends_the_promise: "0 off 1 rules PolicyEdited:3+1",
+    removed_jwt_ends_the_promise_slow: "0 election 1 dry_runs JwtRemoved:9+1",
+    ending_jwt_ends_the_promise_slow: "0 shared 1 rules admission JwtEndsSoon:15+1",
     old_record_is_not_believed: "0 off 1 Restore:0+200@0",
     failing_helper_takes_no_server_down: "0 off 1 put_back HelperFails:0+200",
     large_facts_take_no_server_down: "0 off 1 certificates put_back FactsGrow:0+5",

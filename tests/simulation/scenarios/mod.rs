@@ -15,6 +15,7 @@ mod duplicates;
 mod failures;
 mod once;
 mod open_cycle;
+mod promise;
 mod put_back;
 mod records;
 mod running;

@@ -105,6 +105,10 @@ drills! {
         rehearsals::helper_fails => ["helper_fails"],
         steps::provider_down => ["provider_down"],
     }
+    broken_promises in tokens {
+        rehearsals::would_refuse => ["would_refuse"],
+        rehearsals::step_fails => ["step_fails"],
+    }
     refused_calls in tokens {
         rehearsals::call_refused => ["call_refused"],
         rehearsals::caller_denied => ["caller_denied"],

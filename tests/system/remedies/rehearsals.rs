@@ -247,3 +247,31 @@ async fn retired_server_is_absent() {
     assert_eq!(scene.host(&machine)["state"], "absent");
     assert_eq!(scene.process().status()["fleet"]["deferred"], 0);
 }
+
+pub async fn would_refuse(scene: &mut Scene) {
+    scene.restart("renewal: {enabled: true}").await;
+    let machine =
+        scene.boot(|settings| settings.faults = FaultPlan::parse("denies_calls=all").unwrap()).await;
+    let remedy = scene.reports("would_refuse").await;
+
+    remedy.says("let its policy allow `reprovision`");
+    machine.fleet.alter(|settings| settings.faults = FaultPlan::default());
+    scene.run(&remedy.command("diff")).await;
+    scene.recovers(&machine, 1).await;
+}
+
+pub async fn step_fails(scene: &mut Scene) {
+    let steps = |value: &str| {
+        let step = json!({"name": "note", "provider": "run", "action": "run", "attrs": {"command": ["echo", value]}});
+        json!({"providers": {"run": {"source": "builtin/exec"}}, "steps": {"before": [step]}}).to_string()
+    };
+    let machine = scene.serving().await;
+    scene.restart(&steps("${server.facts.rack}")).await;
+    let remedy = is_spared(scene, &machine, "step_fails").await;
+
+    remedy.says("correct the step and restart Quartermaster");
+    scene.restart(&steps(r#"${try(server.facts.rack, "none")}"#)).await;
+    scene.serves(&machine, 2).await;
+    scene.run(&remedy.command("diff")).await;
+    scene.recovers(&machine, 2).await;
+}

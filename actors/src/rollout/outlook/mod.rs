@@ -15,7 +15,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, RemoteHandle, join_all};
 use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::internal::CallAuthority;
+use quartermaster_proto::internal::{CallAnswer, CallAuthority};
 use quartermaster_runtime::internal::{cores, spawn, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -249,6 +249,10 @@ impl Outlook {
             found = without_comparison(found);
         }
 
+        if state.records.questions.answer(record).is_some_and(|answer| answer.says == CallAnswer::Allows) {
+            found = found.without(RehearsalReason::CallerDenied, host.as_str());
+        }
+
         let old = state.keep_rehearsal(host, found.clone(), at);
         let has_other_reason = old.as_ref().is_none_or(|old| old.reason != found.reason);
 
@@ -435,6 +439,7 @@ impl Outlook {
 fn without_comparison(mut found: Rehearsal) -> Rehearsal {
     if found.would_fail() {
         found.changes.clear();
+        found.checks.observed.clear();
         return found;
     }
 

@@ -1,6 +1,5 @@
 //! What operators see of the rehearsals: for one server, in groups, and as counts for the whole fleet.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -9,6 +8,8 @@ use tokio::time::Instant;
 
 use super::Outlook;
 use super::port::Decider;
+use crate::model::conditions::{ConditionGap, ConditionStatus, RenewalCondition};
+use crate::model::rehearsal::policy_warnings;
 use crate::model::{FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult};
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::record::{RecordPhase, ServerRecord};
@@ -16,6 +17,8 @@ use crate::rollout::time::UnixSeconds;
 
 /// Number of servers that a summary names for each reason.
 const NAMED: usize = 5;
+/// See [`FleetOutlook::blocked`].
+const BLOCKED_WITHIN: Duration = Duration::from_hours(30 * 24);
 /// How long a summary is reused while no record and no result changes.
 const SUMMARY_KEPT: Duration = Duration::from_secs(1);
 
@@ -68,8 +71,23 @@ impl Outlook {
     pub fn of(&self, host: &Identity) -> Option<Rehearsal> {
         let state = self.records.read();
         let record = state.records.get(host).filter(|record| record.is_configured())?;
-        let found = state.forecast(host, record, &state.calm_conditions(""), self.records.now_ms()).outlook;
-        Some(found.map_or_else(Rehearsal::not_yet, Cow::into_owned))
+        let Some(found) = state.records.rehearsals.get(host) else { return Some(Rehearsal::not_yet()) };
+        Some(state.conditions_of(host, record, self.records.now_ms()).fold_into(found).into_owned())
+    }
+
+    /// Empty unless it is one of [`Self::servers`], and we can call servers back.
+    pub(crate) fn conditions(&self, host: &Identity) -> Vec<RenewalCondition> {
+        let state = self.records.read();
+        let record =
+            state.records.get(host).filter(|record| record.is_configured() && self.records.sees_servers());
+        let conditions =
+            record.into_iter().flat_map(|record| state.conditions_of(host, record, self.records.now_ms()).0);
+        conditions.map(|condition| condition.view(host)).collect()
+    }
+
+    pub(crate) fn policy_warnings<'a>(&self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {
+        let rehearsals = &self.records.read().records.rehearsals;
+        policy_warnings(hosts.into_iter().filter_map(|host| Some((host.as_str(), rehearsals.get(host)?))))
     }
 
     /// The latest rehearsals of these servers, with at most `named` names in each group.
@@ -103,7 +121,7 @@ impl Outlook {
 
     fn summarize(&self, state: &RolloutState) -> FleetOutlook {
         let now = self.records.now_ms();
-        let fleet = state.calm_conditions("");
+        let mut gaps = BTreeMap::new();
         let mut reasons = BTreeMap::new();
         let decider = self.settings.rehearser.as_ref().map(|rehearser| rehearser.decider());
         let mut summary = FleetOutlook {
@@ -123,14 +141,36 @@ impl Outlook {
             if state.records.rehearsals.stale().contains(host) {
                 summary.unrehearsed += 1;
             }
-            let forecast = state.forecast(host, record, &fleet, now);
-            if let Some(obstacle) = forecast.gains_no_time.filter(|_| record.phase() == RecordPhase::Serving)
-            {
+            let conditions = state.conditions_of(host, record, now);
+            let is_serving = record.phase() == RecordPhase::Serving;
+            let blocked_by = conditions.gains_no_time().filter(|_| {
+                is_serving && state.subject(host, record, now).is_due(now.seconds() + BLOCKED_WITHIN)
+            });
+            if let Some(obstacle) = blocked_by {
                 summary.blocked += 1;
                 summary.blocked_by.get_or_insert_with(|| obstacle.to_string());
             }
 
-            let Some(found) = forecast.outlook else { continue };
+            let Some(found) = state.records.rehearsals.get(host) else { continue };
+            let found = conditions.fold_into(found);
+            let is_counted = blocked_by.is_some() || found.would_fail() || found.shuts_down();
+            if is_serving
+                && !state.is_silent(host)
+                && !is_counted
+                && let Some(weakest) = conditions.weakest()
+            {
+                // An unknown result is counted below, and a stale one above.
+                let is_unknown = found.reason.is_some() || state.records.rehearsals.predates_change(host);
+                if weakest.status() == ConditionStatus::False || !is_unknown {
+                    let first = || ConditionGap {
+                        hosts: 0,
+                        example: host.to_string(),
+                        condition: weakest.view(host),
+                    };
+                    gaps.entry((weakest.kind, weakest.reason())).or_insert_with(first).hosts += 1;
+                }
+            }
+
             if found.is_outdated() {
                 summary.outdated += 1;
             }
@@ -156,7 +196,11 @@ impl Outlook {
             count_reason(&mut reasons, host, &found);
         }
 
-        FleetOutlook { reasons: reasons.into_values().collect(), ..summary }
+        FleetOutlook {
+            reasons: reasons.into_values().collect(),
+            gaps: Some(gaps.into_values().collect()),
+            ..summary
+        }
     }
 
     /// Adds what is known of a server without a rehearsal. It is retired if we have shut it down, locked out

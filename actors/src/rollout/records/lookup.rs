@@ -12,6 +12,7 @@ use std::time::Duration;
 use quartermaster_proto::choria::Identity;
 
 use super::Records;
+use crate::model::conditions::ConditionStatus;
 use crate::model::{CredentialView, HostState};
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::away::Away;
@@ -215,17 +216,18 @@ impl Records {
             return Some(format!("its {credential} expired while it was absent, so it cannot connect again"));
         }
 
-        // A failing rehearsal comes before all obstacles except an expired provisioning.jwt.
-        let forecast = state.forecast(host, record, &state.calm_conditions(""), now);
-        if forecast.obstacle != Some(CallObstacle::ProvisioningExpired)
-            && record.is_configured()
-            && let Some(outlook) = forecast.outlook
-            && outlook.would_fail()
-        {
-            return Some(outlook.detail.clone());
+        if !record.is_configured() {
+            return record.failure.clone();
         }
 
-        forecast.obstacle.map(|obstacle| obstacle.to_string()).or_else(|| record.failure.clone())
+        let conditions = state.conditions_of(host, record, now);
+        let weakest = conditions.weakest()?;
+        if weakest.status() == ConditionStatus::False {
+            return Some(weakest.detail());
+        }
+
+        let needs_request = self.settings.renewal.enabled && state.has_unknown_token(host);
+        needs_request.then(|| CallObstacle::ProvisioningUnknown.to_string())
     }
 
     /// Explains the server's state to operators.

@@ -51,8 +51,11 @@ impl Records {
     pub fn open(settings: Arc<RolloutSettings>) -> Self {
         let RolloutSettings { staging, token_validity, .. } = *settings;
         let schedule = RenewalSchedule::new(settings.renewal.clone(), token_validity, staging.confirm_within);
-        let table = RecordTable::new(Brakes::new(staging), schedule, settings.servers.is_none());
+        let mut table = RecordTable::new(Brakes::new(staging), schedule, settings.servers.is_none());
 
+        if let Some(questioner) = &settings.questioner {
+            table.ask_as(questioner.login());
+        }
         let shared = SharedState::new(RolloutState::new(table, staging));
         let earlier = EarlierRevisions::new(&settings.journal);
         let records = Self { settings, shared, write_turns: WriteTurns::default(), earlier };

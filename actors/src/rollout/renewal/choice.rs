@@ -35,7 +35,7 @@ fn best_probe(
     let Some(RenewalHold::Probing(lost)) = &fleet.pace.hold else { return None };
 
     let ranked = candidates.iter().enumerate().filter_map(|(position, host)| {
-        let CallDecision::Call { urgency, .. } = state.decision(host, fleet, now)? else { return None };
+        let CallDecision::Call { urgency } = state.decision(host, fleet, now)? else { return None };
         let likeness = (urgency < Urgency::Expiring).then(|| common_prefix(lost, host));
         Some((likeness, position))
     });

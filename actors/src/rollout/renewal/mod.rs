@@ -13,6 +13,7 @@
 //! machines would answer our requests.
 
 mod choice;
+mod questions;
 pub(super) mod requests;
 
 use std::collections::VecDeque;
@@ -23,6 +24,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::internal::spawn;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::census::CensusTaker;
@@ -62,6 +64,7 @@ pub struct Renewal {
     pub outlook: Arc<Outlook>,
     /// When silent candidates last caused a census.
     pub counted_at: Mutex<Option<Instant>>,
+    pub question_wanted: Notify,
 }
 
 enum CallAttempt {
@@ -331,7 +334,7 @@ impl Renewal {
 
         let server = state.subject(host, record, now);
         let fleet = self.conditions(state, &digest, candidates);
-        let CallDecision::Call { urgency, .. } = decide(&server, &fleet, now) else {
+        let CallDecision::Call { urgency } = decide(&server, &fleet, now) else {
             state.plan_again(host);
             return false;
         };

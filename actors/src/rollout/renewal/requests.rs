@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quartermaster_proto::choria::Identity;
+use quartermaster_proto::internal::CallAnswer;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use utoipa::ToSchema;
@@ -86,6 +87,9 @@ pub struct CallPlan {
     /// Names and patterns that match no host.
     #[serde(default)]
     pub missing: Vec<String>,
+    /// What the rehearsals have found about policies, such as that unknown ones would be replaced.
+    #[serde(default)]
+    pub(crate) policy_warnings: Vec<String>,
     /// Why a failover may lose the request.
     #[serde(skip)]
     pub unshared: Option<String>,
@@ -158,6 +162,7 @@ impl Renewal {
     pub async fn request_calls(&self, hosts: &BTreeSet<Identity>, options: CallOptions) -> CallPlan {
         let mut calls = self.plan_calls(hosts, options);
         calls.plan.dry_run = options.dry_run;
+        calls.policy_warnings = self.outlook.policy_warnings(hosts);
 
         let per_minute = u64::from(self.settings.renewal.rate.max(1));
         calls.plan.seconds = (calls.plan.hosts as u64 * 60).div_ceil(per_minute);
@@ -288,6 +293,7 @@ impl Renewal {
         let mut progress =
             CallProgress { is_blocked: !is_connected || !self.may_call(), ..CallProgress::default() };
 
+        let may_ask = self.may_ask();
         let state = self.records.read();
         let fleet = self.conditions(&state, &digest, 0);
         let mut stuck = LeftOutGroups::default();
@@ -300,12 +306,19 @@ impl Renewal {
             }
 
             let failure = record.failure.as_deref().unwrap_or_default();
-            if record.phase().is_under_way() {
+            let must_agree = is_met && record.change.as_ref().is_some_and(|change| !change.is_forced);
+            let says = state.records.questions.answer(record).map(|answer| answer.says);
+            let owes_answer =
+                must_agree && may_ask && says.is_none() && state.records.questions.is_awaited(host);
+
+            if record.phase().is_under_way() || owes_answer {
                 progress.away += 1;
             } else if record.phase().is_stranded() {
                 stuck.add(host, &format!("it is not serving: {failure}"));
             } else if is_met && record.is_retired() {
                 progress.retired += 1;
+            } else if must_agree && says == Some(CallAnswer::Refuses) {
+                stuck.add(host, "it serves again, but would refuse its next call; see `quartermaster diff`");
             } else if is_met {
                 progress.done += 1;
             } else if let Some(why) = state.why_not_called(host, &fleet, now) {

@@ -1,5 +1,4 @@
-//! May we call this server? [`decide`] is the only answer: the loop acts on it, and `hosts`, `diff`, the
-//! metrics and the verdict show it.
+//! May we call this server? [`decide`] is the only answer: the loop acts on it, and `reprovision` shows it.
 //!
 //! It asks three things in turn. Is a call wanted? Would it do good? Is this the moment? An obstacle to the
 //! second needs a change at the site, while a reason to wait passes by itself or with its own brake.
@@ -11,18 +10,15 @@ use super::schedule::RenewalSchedule;
 use crate::model::{Rehearsal, RehearsalReason};
 use crate::rollout::time::{UnixMillis, UnixSeconds};
 
-/// `despite` is an obstacle that is overruled, as by a last call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CallDecision<'a> {
     Call {
         urgency: Urgency,
-        despite: Option<CallObstacle<'a>>,
     },
     Wait {
         /// `None` if it doesn't depend on the time alone.
         until: Option<UnixSeconds>,
         because: WaitReason,
-        despite: Option<CallObstacle<'a>>,
     },
     Blocked {
         because: CallObstacle<'a>,
@@ -95,7 +91,7 @@ impl CallObstacle<'_> {
     }
 }
 
-impl<'a> CallDecision<'a> {
+impl CallDecision<'_> {
     /// Whether nothing but the state of the fleet keeps the server from being called.
     pub const fn is_in_line(&self) -> bool {
         use WaitReason::{Brake, Paused, Turn, UnknownIsAway};
@@ -103,14 +99,6 @@ impl<'a> CallDecision<'a> {
             self,
             Self::Call { .. } | Self::Wait { because: Paused | UnknownIsAway | Brake(_) | Turn, .. }
         )
-    }
-
-    /// What an operator has to put right, even if the server is called all the same.
-    pub const fn obstacle(&self) -> Option<CallObstacle<'a>> {
-        match self {
-            Self::Call { despite, .. } | Self::Wait { despite, .. } => *despite,
-            Self::Blocked { because } => Some(*because),
-        }
     }
 }
 
@@ -136,6 +124,16 @@ impl CallSubject<'_> {
         let reason = self.rehearsal.and_then(|found| found.reason);
         self.record.credential.provisioning_expires.is_none()
             || matches!(reason, Some(RehearsalReason::FactsUnknown | RehearsalReason::RouteUnknown))
+    }
+
+    /// Whether a call would change the server, make it known, or clear a finding. Remedies recommend such calls.
+    fn gains_more_than_time(&self) -> bool {
+        let record = self.record;
+        let has_finding = record.put_back.is_some() || record.refusal.is_some() || record.owes_steps();
+        has_finding
+            || self.is_unknown()
+            || self.may_be_outdated
+            || self.rehearsal.is_some_and(Rehearsal::is_outdated)
     }
 
     pub fn is_due(&self, now: UnixSeconds) -> bool {
@@ -181,32 +179,32 @@ impl CallConditions<'_> {
 pub fn decide<'a>(server: &CallSubject<'a>, fleet: &CallConditions<'_>, now: UnixMillis) -> CallDecision<'a> {
     let phase = server.record.phase();
     if phase.is_under_way() || phase == RecordPhase::Returned {
-        return CallDecision::Wait { until: None, because: WaitReason::InProgress, despite: None };
+        return CallDecision::Wait { until: None, because: WaitReason::InProgress };
     }
     if server.request.is_none() && !server.is_due(now.seconds()) {
-        return CallDecision::Wait { until: server.renews, because: WaitReason::NotDue, despite: None };
+        return CallDecision::Wait { until: server.renews, because: WaitReason::NotDue };
     }
 
-    let (urgency, despite) = match weigh(server, fleet, now.seconds()) {
+    let urgency = match weigh(server, fleet, now.seconds()) {
         Ok(found) => found,
         Err(because) => return CallDecision::Blocked { because },
     };
 
     if let Some((until, because)) = own_delay(server, fleet, urgency, now.seconds()) {
-        return CallDecision::Wait { until: Some(until), because, despite };
+        return CallDecision::Wait { until: Some(until), because };
     }
     match fleet_delay(server, fleet, urgency, now) {
-        Some(because) => CallDecision::Wait { until: None, because, despite },
-        None => CallDecision::Call { urgency, despite },
+        Some(because) => CallDecision::Wait { until: None, because },
+        None => CallDecision::Call { urgency },
     }
 }
 
-/// Whether a wanted call would do good, how urgent it is, and which obstacle it overrules.
+/// Whether a wanted call would do good, and how urgent it is.
 fn weigh<'a>(
     server: &CallSubject<'a>,
     fleet: &CallConditions<'_>,
     now: UnixSeconds,
-) -> Result<(Urgency, Option<CallObstacle<'a>>), CallObstacle<'a>> {
+) -> Result<Urgency, CallObstacle<'a>> {
     let schedule = fleet.schedule;
     let credential = &server.record.credential;
     let is_requested = server.request.is_some();
@@ -222,14 +220,12 @@ fn weigh<'a>(
     let urgency =
         if is_called_to_wait { Urgency::LastCall } else { schedule.urgency(credential, is_requested, now) };
     if server.is_forced(now) {
-        return Ok((urgency, None));
+        return Ok(urgency);
     }
 
-    let despite = date_obstacle(server.record, schedule, is_requested, now);
-    if let Some(obstacle) = despite {
+    if let Some(obstacle) = date_obstacle(server.record, schedule, is_requested, now) {
         let may_get_new_ca = obstacle == CallObstacle::CaEndsFirst && schedule.may_have_new_ca(now);
-        let brings_a_change =
-            is_requested && obstacle.gains_no_time() && server.rehearsal.is_some_and(Rehearsal::is_outdated);
+        let brings_a_change = is_requested && obstacle.gains_no_time() && server.gains_more_than_time();
         if !(is_called_to_wait || may_get_new_ca || brings_a_change) {
             return Err(obstacle);
         }
@@ -247,9 +243,9 @@ fn weigh<'a>(
             && schedule.is_short_of_time(credential, now);
 
         return if is_last_moment && !reason.forbids_last_call() {
-            Ok((Urgency::LastCall, despite.or(Some(failure))))
+            Ok(Urgency::LastCall)
         } else if is_worth_a_try {
-            Ok((Urgency::Hurried, despite.or(Some(failure))))
+            Ok(Urgency::Hurried)
         } else {
             Err(failure)
         };
@@ -260,16 +256,37 @@ fn weigh<'a>(
     }
 
     match &server.record.put_back {
-        Some(_) if is_last_moment => Ok((Urgency::LastCall, despite)),
+        Some(_) if is_last_moment => Ok(Urgency::LastCall),
         Some(put_back) if put_back.retry_at(fleet.changes(), schedule.confirm_within).is_none() => {
             Err(CallObstacle::OutOfRetries)
         }
-        _ => Ok((urgency, despite)),
+        _ => Ok(urgency),
     }
 }
 
 /// What the expiry dates of the server, our signer and the CA say against a call.
 fn date_obstacle(
+    record: &ServerRecord,
+    schedule: &RenewalSchedule,
+    is_requested: bool,
+    now: UnixSeconds,
+) -> Option<CallObstacle<'static>> {
+    if !can_return(record, schedule, now) {
+        return Some(CallObstacle::ProvisioningExpired);
+    }
+
+    // Such a server may be unable to return, so only an operator can take that risk.
+    let is_unknown = record.credential.provisioning_expires.is_none() && !is_requested;
+    why_no_time_is_gained(record, schedule, is_requested, now)
+        .or_else(|| is_unknown.then_some(CallObstacle::ProvisioningUnknown))
+}
+
+/// Whether its provisioning.jwt would outlast a call at this time, as far as we know.
+pub(super) fn can_return(record: &ServerRecord, schedule: &RenewalSchedule, at: UnixSeconds) -> bool {
+    record.credential.provisioning_expires.is_none_or(|expires| expires > at + schedule.confirm_within)
+}
+
+pub(super) fn why_no_time_is_gained(
     record: &ServerRecord,
     schedule: &RenewalSchedule,
     is_requested: bool,
@@ -283,17 +300,12 @@ fn date_obstacle(
         .token_validity
         .map(|validity| if is_requested { signer_ends } else { signer_ends.min(now + validity) });
 
-    if credential.provisioning_expires.is_some_and(|expires| expires <= now + schedule.confirm_within) {
-        Some(CallObstacle::ProvisioningExpired)
-    } else if new_token_expiry.is_some_and(|expiry| expiry <= old_expiry) {
+    if new_token_expiry.is_some_and(|expiry| expiry <= old_expiry) {
         Some(CallObstacle::SignerEndsFirst)
     } else if credential.ca_expires.is_some()
         && schedule.ca.is_some_and(|ca| credential.ends_with(ca.expires))
     {
         Some(CallObstacle::CaEndsFirst)
-    // Such a server may be unable to return, so only an operator can take that risk.
-    } else if credential.provisioning_expires.is_none() && !is_requested {
-        Some(CallObstacle::ProvisioningUnknown)
     } else if credential.not_extended && !is_requested {
         Some(CallObstacle::NotExtended)
     } else {

@@ -34,6 +34,10 @@ impl Rehearsals {
         self.found.iter().map(|(host, (found, _))| (host, found))
     }
 
+    pub fn found_at(&self, host: &Identity) -> Option<UnixMillis> {
+        self.found.get(host).map(|(_, at)| *at)
+    }
+
     /// When the server's result was worked out. `None` if it has none, or a stale one.
     pub fn current_at(&self, host: &Identity) -> Option<UnixMillis> {
         self.found.get(host).filter(|_| !self.stale.contains(host)).map(|(_, at)| *at)

@@ -164,7 +164,7 @@ impl RolloutState {
 
             let (longest, until) = match decision {
                 CallDecision::Blocked { .. } => (MAX_OBSTACLE_DELAY, None),
-                CallDecision::Wait { because: WaitReason::PutBack | WaitReason::Window, until, .. } => {
+                CallDecision::Wait { because: WaitReason::PutBack | WaitReason::Window, until } => {
                     (MAX_OBSTACLE_DELAY, until)
                 }
                 // A silent server is planned again when it answers.

@@ -11,10 +11,12 @@ use tokio::time::Instant;
 
 use super::brake::Brakes;
 use super::pace::RenewalPace;
+use super::questions::QuestionSchedule;
 use super::record::{RecordPhase, ServerRecord};
 use super::rehearsals::Rehearsals;
 use super::results::{ChangeOutcome, ChangeResult, ChangeResults};
 use super::schedule::RenewalSchedule;
+use crate::model::RehearsalReason;
 use crate::rollout::time::{UnixMillis, UnixSeconds};
 use crate::snapshot::SealedSnapshot;
 
@@ -46,6 +48,7 @@ pub struct RecordTable {
     pub(super) schedule: RenewalSchedule,
     /// What a call of each server would lead to. It is predicted from the snapshot in its record.
     pub rehearsals: Rehearsals,
+    pub questions: QuestionSchedule,
     /// Servers that an operator wants called back, and that have not been called yet.
     pub(super) requested: BTreeSet<Identity>,
     /// Servers in service that owe a step with `once`.
@@ -153,6 +156,18 @@ impl RecordTable {
     /// The numbers of the slots that servers hold.
     pub fn slots(&self) -> impl ExactSizeIterator<Item = u64> {
         self.slots.values().copied()
+    }
+
+    /// Answers to another login don't count.
+    pub fn ask_as(&mut self, login: u64) {
+        if self.questions.login.replace(login) == Some(login) {
+            return;
+        }
+
+        self.generation += 1;
+        for (host, record) in &self.servers {
+            self.questions.note(host, Some(record));
+        }
     }
 
     /// The due server that expires first.
@@ -300,12 +315,19 @@ impl RecordTable {
         match (old, new) {
             (_, None) => self.rehearsals.remove(host),
             (Some(old), Some(new)) if old.snapshot == new.snapshot => {
-                if old.verified != new.verified {
+                // An answer can refute what was expected of its policy.
+                let is_in_doubt = self
+                    .rehearsals
+                    .get(host)
+                    .is_some_and(|found| found.reason == Some(RehearsalReason::CallerDenied));
+                if old.verified != new.verified || (is_in_doubt && old.answer != new.answer) {
                     self.rehearsals.doubt(host);
                 }
             }
             (_, Some(_)) => self.rehearsals.reset(host),
         }
+
+        self.questions.note(host, new);
 
         let in_service = new.filter(|new| new.is_configured() && new.has_served() && !new.is_in_renewal());
         if in_service.is_some_and(|new| new.owes_steps() || new.has_unreadable_debt()) {

@@ -102,15 +102,15 @@ impl Case {
 }
 
 const fn call(urgency: Urgency) -> CallDecision<'static> {
-    CallDecision::Call { urgency, despite: None }
+    CallDecision::Call { urgency }
 }
 
-const fn last_call(despite: CallObstacle<'static>) -> CallDecision<'static> {
-    CallDecision::Call { urgency: Urgency::LastCall, despite: Some(despite) }
+const fn obstacle<'a>(decision: &CallDecision<'a>) -> Option<CallObstacle<'a>> {
+    if let CallDecision::Blocked { because } = decision { Some(*because) } else { None }
 }
 
 const fn wait(until: i64, because: WaitReason) -> CallDecision<'static> {
-    CallDecision::Wait { until: Some(at(until)), because, despite: None }
+    CallDecision::Wait { until: Some(at(until)), because }
 }
 
 const fn blocked(because: CallObstacle<'static>) -> CallDecision<'static> {
@@ -129,10 +129,7 @@ fn server_is_called_when_it_is_due_or_requested() {
 fn pause_holds_even_a_forced_call() {
     let paused = Case { is_paused: true, ..Case::plain().requested(true) };
 
-    assert_eq!(
-        paused.on(DUE),
-        CallDecision::Wait { until: None, because: WaitReason::Paused, despite: None }
-    );
+    assert_eq!(paused.on(DUE), CallDecision::Wait { until: None, because: WaitReason::Paused });
 }
 
 #[test]
@@ -155,8 +152,8 @@ fn server_is_only_called_if_it_can_return_with_better_credentials() {
         case.schedule.signer_expires = signer.map(at);
         case.schedule.add(&host(1), &case.record);
 
-        assert_eq!(case.on(DUE).obstacle(), automatic, "{credential:?}");
-        assert_eq!(case.requested(false).on(DUE).obstacle(), requested, "{credential:?}");
+        assert_eq!(obstacle(&case.on(DUE)), automatic, "{credential:?}");
+        assert_eq!(obstacle(&case.requested(false).on(DUE)), requested, "{credential:?}");
     }
 }
 
@@ -189,7 +186,7 @@ fn call_that_would_fail_needs_force_or_the_last_moment() {
     assert_eq!(deferred().on(DUE), blocked(failure));
     assert_eq!(deferred().requested(false).on(DUE), blocked(failure));
     assert_eq!(deferred().requested(true).on(DUE), call(Urgency::Hurried));
-    assert_eq!(deferred().on(LAST_DAY), last_call(failure));
+    assert_eq!(deferred().on(LAST_DAY), call(Urgency::LastCall));
 
     assert_eq!(Case { may_be_outdated: true, ..deferred() }.on(LAST_DAY), blocked(failure));
     for reason in [RehearsalReason::BrokerGone, RehearsalReason::BrokerSilent, RehearsalReason::LabelsUnknown]
@@ -202,9 +199,11 @@ fn call_that_would_fail_needs_force_or_the_last_moment() {
 #[test]
 fn token_gets_a_last_call_unless_its_server_returns_by_itself() {
     let obstacle = CallObstacle::SignerEndsFirst;
-    for (returns, expected) in
-        [(Some(true), blocked(obstacle)), (Some(false), last_call(obstacle)), (None, last_call(obstacle))]
-    {
+    for (returns, expected) in [
+        (Some(true), blocked(obstacle)),
+        (Some(false), call(Urgency::LastCall)),
+        (None, call(Urgency::LastCall)),
+    ] {
         let mut case = Case::plain();
         case.record.credential.returns_by_itself = returns;
         case.schedule.signer_expires = Some(at(START + YEAR));

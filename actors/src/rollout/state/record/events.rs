@@ -6,6 +6,7 @@ use crate::rollout::state::credential::ServerCredential;
 use crate::rollout::state::failure::RecordFailure;
 use crate::rollout::state::once::OnceSteps;
 use crate::rollout::state::put_back::PutBack;
+use crate::rollout::state::questions::ServerAnswer;
 use crate::rollout::time::UnixMillis;
 use crate::snapshot::SealedSnapshot;
 
@@ -55,6 +56,8 @@ pub enum RecordEvent {
     /// It must not be put back, for example because it is about to be shut down.
     WayBackClosed,
     Explained(LossInsight),
+    /// It was asked whether it would obey a call.
+    Asked(ServerAnswer),
     /// A step with `once` has become owed, or was done or undone.
     Steps(Box<OnceSteps>),
 }
@@ -158,6 +161,9 @@ impl ServerRecord {
             RecordEvent::Verified => {
                 (self.phase(), Self { version, verified: now.seconds(), ..self.clone() })
             }
+            RecordEvent::Asked(answer) => {
+                (self.phase(), Self { version, answer: Some(answer), ..self.clone() })
+            }
             RecordEvent::WayBackClosed => (self.phase(), Self { version, ..self.without_way_back() }),
             RecordEvent::Explained(insight) => {
                 (self.phase(), Self { version, change: self.change_with(Some(insight)), ..self.clone() })
@@ -174,6 +180,10 @@ impl ServerRecord {
             return None;
         }
 
+        // Nobody is asked again until an operator has seen this.
+        if self.has_obeyed_question() {
+            next.answer = self.answer;
+        }
         // Our own knowledge of the debts replaces what we can't read.
         if next.owes_steps() {
             next.sealed_debt = None;
@@ -241,6 +251,7 @@ impl ServerRecord {
             snapshot,
             request: None,
             refusal: None,
+            answer: None,
             sealed: self.sealed.clone().filter(|_| self.has_unreadable_debt()),
             put_back: None,
             seen: now,
@@ -281,6 +292,7 @@ impl ServerRecord {
             snapshot,
             request: self.request.or(before.request),
             refusal: None,
+            answer: None,
             sealed: self.sealed.clone().filter(|_| self.has_unreadable_debt()),
             put_back,
             seen: now,
@@ -327,7 +339,9 @@ impl ServerRecord {
     /// Notes in `change` which request it meets: the open one, or else the one that the last change has met.
     fn meeting_request(&self, change: ServerChange) -> ServerChange {
         let earlier = self.change.as_ref().and_then(|change| change.request);
-        ServerChange { request: self.request.map(|request| request.at).or(earlier), ..change }
+        let was_forced = self.change.as_ref().is_some_and(|change| change.is_forced);
+        let is_forced = self.request.map_or(was_forced, |request| request.is_forced);
+        ServerChange { request: self.request.map(|request| request.at).or(earlier), is_forced, ..change }
     }
 
     fn failed(self, failure: RecordFailure) -> Self {

@@ -21,6 +21,7 @@ use super::credential::{ServerCredential, token_digest, token_id};
 use super::failure::RecordFailureKind;
 use super::once::OnceSteps;
 use super::put_back::PutBack;
+use super::questions::ServerAnswer;
 use super::rescue::ServerRescue;
 use crate::model::HostState;
 use crate::rollout::time::{DAY, UnixMillis, UnixSeconds};
@@ -107,6 +108,9 @@ pub struct ServerChange {
     /// The operator's request that this change fulfils, identified by its `CallRequest::at`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<UnixMillis>,
+    /// That request was made with `--force`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_forced: bool,
     /// Set if the server was locked out, and has returned to provisioning mode without a call.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rescue: Option<ServerRescue>,
@@ -225,6 +229,9 @@ pub struct ServerRecord {
     /// An operator's open request for a call. It stays until the server is configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<CallRequest>,
+    /// What it has said since it was configured, when it was asked whether it would obey a call.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub answer: Option<ServerAnswer>,
     /// Why its last call had no effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,

@@ -9,6 +9,8 @@
 //! `features` are the optional parts of a cycle: `jwt` checks the server's provisioning.jwt, `pki` gives it a
 //! certificate, and `ed25519` a token. A trial token or certificate only shows whether we could sign one.
 
+mod steps;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -17,7 +19,7 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::EvidenceError;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine};
-use quartermaster_proto::internal::PolicyCaller;
+use quartermaster_proto::internal::{CallQuestion, PolicyCaller, policy_findings};
 use quartermaster_runtime::clock;
 use quartermaster_runtime::text::chain;
 use secrecy::ExposeSecret as _;
@@ -29,6 +31,7 @@ use super::{Finding, Rehearser};
 use crate::admission::Applicant;
 use crate::helper::HelperHandle;
 use crate::host::{HelperWish, ReplyRecipient, ServerSoftware, update_request};
+use crate::model::conditions::{ConditionKind, RehearsalChecks};
 use crate::model::{CycleError, PartChange, Rehearsal, RehearsalReason as Reason};
 use crate::rehearsal::site::RehearsalSite;
 use crate::rollout::RehearsalCase;
@@ -36,8 +39,8 @@ use crate::rules::{PinnedRules, RulesError};
 use crate::snapshot::{SentParts, ServerSnapshot, Signer, short_digest};
 use crate::vault::{TrialCertificate, VaultError};
 
-/// Maximum length of a reason, in characters.
-const MAX_DETAIL: usize = 400;
+/// Maximum length of a version, in characters.
+const MAX_VERSION: usize = 400;
 
 /// What the rehearsals of several servers have in common is worked out once.
 pub(super) struct RehearsalBatch<'a> {
@@ -47,6 +50,7 @@ pub(super) struct RehearsalBatch<'a> {
     is_before_call: bool,
     /// Why the steps of every renewal would fail.
     provider_failure: Option<Finding>,
+    helper_failure: Option<Finding>,
     /// One version of the rules for the whole batch. `None` with a helper.
     rules: Option<PinnedRules<'a>>,
     /// The ID under which servers see our requests.
@@ -66,11 +70,32 @@ struct RehearsedServer<'a> {
     claims: Option<Arc<ProvisioningClaims>>,
     /// What it would get now that differs from its last cycle. With any, the server is out of date.
     changes: Vec<PartChange>,
+    checks: RehearsalChecks,
+    /// What the site has decided to configure it with.
+    reply: Option<HelperReply>,
+    machine: Option<VerifiedMachine>,
 }
 
 impl RehearsedServer<'_> {
     fn unknown(&self) -> Finding {
         (Reason::FactsUnknown, format!("facts unknown: {}", self.why_unknown))
+    }
+
+    fn policy_warnings(&self) -> Vec<String> {
+        let mut warnings = self.reply.as_ref().map(policy_findings).unwrap_or_default();
+
+        let has_ours = self.snapshot.as_ref().map(|snapshot| snapshot.sent.has_policies());
+        let gets_some = self.reply.as_ref().map(|reply| !reply.action_policies.is_empty());
+        match (has_ours, gets_some) {
+            (None | Some(false), Some(true)) => warnings
+                .push("its present policies are unknown, and a call would replace all of them".to_owned()),
+            (None, None) => warnings.push(
+                "its present policies are unknown, and a call would replace all of them if the reply has any"
+                    .to_owned(),
+            ),
+            _ => {}
+        }
+        warnings
     }
 
     fn csr(&self) -> Option<&str> {
@@ -89,6 +114,7 @@ impl<'a> RehearsalBatch<'a> {
             programs,
             routes,
             is_before_call,
+            helper_failure: programs.check_helper(),
             provider_failure: programs.check_providers(is_before_call).await,
             rules,
             caller: site.network.login(),
@@ -106,19 +132,18 @@ impl<'a> RehearsalBatch<'a> {
         let findings = [
             self.verify_jwt(&mut server).await.err(),
             self.check_route(&server).await,
-            self.check_call(&server),
+            self.check_token(&mut server),
+            self.check_policy(&mut server),
             self.check_name(&server),
             self.decide(&mut server).await.err(),
             self.check_signer(&server).await.err(),
-            self.provider_failure.clone().filter(|_| server.changes != [PartChange::shutdown()]),
+            self.check_steps(&mut server).await.err(),
+            self.helper_failure.clone(),
         ];
 
-        let finding = gravest(findings.into_iter().flatten());
-        let finding = finding.map(|(reason, detail)| (reason, escape_bounded(&detail, usize::MAX)));
-        let mut found = Rehearsal::new(finding, server.changes).without_name(server.name.as_str());
-        // Cutting it earlier would let the length of the name decide the group.
-        found.detail = escape_bounded(&found.detail, MAX_DETAIL);
-        found
+        server.checks.findings = findings.into_iter().flatten().collect();
+        server.checks.warnings = server.policy_warnings();
+        Rehearsal::of_checks(server.checks, server.changes, server.name.as_str())
     }
 
     fn load_server<'c>(&self, case: &'c RehearsalCase) -> RehearsedServer<'c> {
@@ -126,7 +151,16 @@ impl<'a> RehearsalBatch<'a> {
             Ok(snapshot) => (Some(snapshot), "the decision needs more than was stored"),
             Err(why) => (None, why),
         };
-        RehearsedServer { name: &case.host, snapshot, why_unknown, claims: None, changes: Vec::new() }
+        RehearsedServer {
+            name: &case.host,
+            snapshot,
+            why_unknown,
+            claims: None,
+            changes: Vec::new(),
+            checks: RehearsalChecks::default(),
+            reply: None,
+            machine: None,
+        }
     }
 
     /// The error tells operators why the server's facts are unknown.
@@ -167,7 +201,11 @@ impl<'a> RehearsalBatch<'a> {
         };
         known.insert(digest, verified.clone());
 
-        server.claims = Some(verified?);
+        let claims = server.claims.insert(verified?);
+        // Without this claim, it may not start after its call.
+        if claims.chpd && self.site.calls_back {
+            server.checks.observed.push(ConditionKind::Returns);
+        }
         Ok(())
     }
 
@@ -183,8 +221,8 @@ impl<'a> RehearsalBatch<'a> {
         self.routes.check(brokers, last_route).await
     }
 
-    /// Whether the server would accept `reprovision` from us.
-    fn check_call(&self, server: &RehearsedServer<'_>) -> Option<Finding> {
+    /// Whether the server would accept our provisioning token.
+    fn check_token(&self, server: &mut RehearsedServer<'_>) -> Option<Finding> {
         if !self.site.calls_back {
             return None;
         }
@@ -199,7 +237,20 @@ impl<'a> RehearsalBatch<'a> {
             return Some((Reason::OtherToken, detail.to_owned()));
         }
 
-        let refusal = server.snapshot.as_ref()?.authority().refusal(&self.caller)?;
+        server.checks.observed.extend(server.claims.is_some().then_some(ConditionKind::Obeys));
+        None
+    }
+
+    fn check_policy(&self, server: &mut RehearsedServer<'_>) -> Option<Finding> {
+        let snapshot = server.snapshot.as_ref().filter(|_| self.site.calls_back)?;
+        let authority = snapshot.authority();
+        server.checks.is_askable = CallQuestion::for_version(&snapshot.version).is_some();
+        server.checks.is_allowed = authority.allows(&self.caller) == Some(true);
+        if server.checks.is_allowed {
+            return None;
+        }
+
+        let refusal = authority.refusal(&self.caller)?;
         Some((Reason::CallerDenied, format!("would refuse its call: {refusal}")))
     }
 
@@ -211,6 +262,7 @@ impl<'a> RehearsalBatch<'a> {
     /// The steps of a cycle from the check of the machine's right to its name up to signing.
     async fn decide(&self, server: &mut RehearsedServer<'_>) -> Result<(), Finding> {
         let machine = self.admit(server, None)?;
+        server.machine.clone_from(&machine);
         let (input, reply) = match (&self.rules, &self.programs.helper) {
             (Some(rules), _) => self.ask_rules(server, machine, rules).await?,
             (None, Some(helper)) => self.ask_helper(server, machine, helper).await?,
@@ -228,17 +280,32 @@ impl<'a> RehearsalBatch<'a> {
             HelperWish::Configure => {}
         }
 
+        let judged = self.judge_reply(server, &input, &reply).await;
+        server.reply = Some(reply);
+        judged
+    }
+
+    async fn judge_reply(
+        &self,
+        server: &mut RehearsedServer<'_>,
+        input: &HelperInput,
+        reply: &HelperReply,
+    ) -> Result<(), Finding> {
         // A failure to sign is only returned later, so that the changes are still worked out.
-        let mut sent = SentParts::of(&reply);
-        let helper_signs = self.helper_would_sign(server, &reply);
-        let signed = self.sign(server, &reply, helper_signs, &mut sent).await;
+        let mut sent = SentParts::of(reply);
+        let helper_signs = self.helper_would_sign(server, reply);
+        let signed = self.sign(server, reply, helper_signs, &mut sent).await;
+        if signed.is_ok() && !helper_signs && server.snapshot.is_some() {
+            server.checks.observed.push(ConditionKind::Signed);
+        }
+
         let Some(snapshot) = &server.snapshot else {
             signed?;
             return Err(server.unknown());
         };
         server.changes = snapshot.sent.changes_to(&sent);
 
-        if let Some(upgrade) = self.upgrade(snapshot, &reply)? {
+        if let Some(upgrade) = self.upgrade(snapshot, reply)? {
             server.changes.push(upgrade);
             // With its new version, it may get another reply.
             if self.rules.as_ref().is_none_or(|rules| rules.reads_facts) {
@@ -258,11 +325,12 @@ impl<'a> RehearsalBatch<'a> {
         };
         self.site
             .cycle
-            .require_fit(&reply, recipient, clock::now().seconds())
+            .require_fit(reply, recipient, clock::now().seconds())
             .map_err(|error| failure(&error))?;
 
         // Check again, because only the reply tells whether the server gets another name.
         self.admit(server, reply.serves_as().as_ref())?;
+        server.checks.observed.push(ConditionKind::Decided);
         signed
     }
 
@@ -392,8 +460,8 @@ impl<'a> RehearsalBatch<'a> {
         match update_request(reply, software, cycle.repository(), "") {
             Some(Ok(_)) => Ok(Some(PartChange {
                 name: "(version)".to_owned(),
-                from: Some(escape_bounded(&snapshot.version, MAX_DETAIL)),
-                to: Some(escape_bounded(&reply.upgrade, MAX_DETAIL)),
+                from: Some(escape_bounded(&snapshot.version, MAX_VERSION)),
+                to: Some(escape_bounded(&reply.upgrade, MAX_VERSION)),
             })),
             Some(Err(why)) if !cycle.upgrades_optional => {
                 Err(failure(&CycleError::Update { version: reply.upgrade.clone(), reason: why.to_owned() }))
@@ -440,6 +508,9 @@ impl<'a> RehearsalBatch<'a> {
             }
             sent.set_signer(self.token_signer().await?);
             server.changes = snapshot.sent.changes_to(&sent);
+            if snapshot.is_certified || self.site.cycle.features.ed25519 {
+                server.checks.observed.push(ConditionKind::Signed);
+            }
         }
 
         Err((Reason::HelperDecides, "a helper decides, and `helper_dry_run` is not set".to_owned()))
@@ -517,14 +588,15 @@ fn failure(error: &CycleError) -> Finding {
     }
 }
 
-/// Failures sort before unknown results. One that forbids even a last call must not be hidden by another.
-fn gravest(findings: impl Iterator<Item = Finding>) -> Option<Finding> {
-    findings.min_by_key(|(reason, _)| (!reason.forbids_last_call(), *reason))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn gravest(findings: impl Iterator<Item = Finding>) -> Option<Finding> {
+        let checks = RehearsalChecks { findings: findings.collect(), ..RehearsalChecks::default() };
+        let found = Rehearsal::of_checks(checks, Vec::new(), "web1");
+        Some((found.reason?, found.detail))
+    }
 
     #[test]
     fn failed_lookup_hides_nothing_that_loses_the_server() {

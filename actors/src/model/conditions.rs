@@ -1,0 +1,128 @@
+//! The parts of the promise that a server can be renewed. Each is true, false or unknown.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::RehearsalReason;
+
+/// What a renewal depends on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ConditionKind {
+    /// The host would obey the call.
+    Obeys,
+    /// It can return to provisioning mode.
+    Returns,
+    /// The site has a usable reply for it.
+    Decided,
+    /// It can get credentials that last longer.
+    Signed,
+    /// Its steps resolve.
+    Steps,
+    /// Its last attempt did not fail.
+    LastAttempt,
+    /// A condition of a later version.
+    #[serde(other)]
+    Other,
+}
+
+impl ConditionKind {
+    pub const fn statement(self) -> &'static str {
+        match self {
+            Self::Obeys => "it would obey the call",
+            Self::Returns => "it can return",
+            Self::Decided => "the site decides for it",
+            Self::Signed => "its credentials can be signed",
+            Self::Steps => "its steps resolve",
+            Self::LastAttempt => "its last attempt did not fail",
+            Self::Other => "a condition of a later version holds",
+        }
+    }
+
+    pub(crate) const fn of(reason: RehearsalReason) -> Self {
+        use RehearsalReason as Reason;
+
+        match reason {
+            Reason::OtherToken | Reason::CallerDenied | Reason::WouldRefuse => Self::Obeys,
+            Reason::ProvisioningJwt | Reason::BrokerGone | Reason::BrokerSilent | Reason::RouteUnknown => {
+                Self::Returns
+            }
+            Reason::HelperFails
+            | Reason::LabelsUnknown
+            | Reason::LookupFailed
+            | Reason::NotAdmitted
+            | Reason::RulesFail
+            | Reason::WouldDefer
+            | Reason::ReplyUnfit
+            | Reason::FactsUnknown
+            | Reason::HelperDecides
+            | Reason::NotRehearsed => Self::Decided,
+            Reason::NameRefused | Reason::CannotSign => Self::Signed,
+            Reason::ProviderDown | Reason::StepFails => Self::Steps,
+            Reason::PutBack | Reason::CallRefused => Self::LastAttempt,
+        }
+    }
+}
+
+/// Whether a condition holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ConditionStatus {
+    /// There is a known obstacle.
+    False,
+    /// Evidence is missing.
+    Unknown,
+    /// There is evidence for it.
+    True,
+}
+
+impl ConditionStatus {
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::False => "no",
+            Self::Unknown => "unknown",
+            Self::True => "yes",
+        }
+    }
+}
+
+/// One condition for the renewal of a host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RenewalCondition {
+    /// What it is about.
+    pub kind: ConditionKind,
+    /// Whether it holds.
+    pub status: ConditionStatus,
+    /// Name of the evidence, of the obstacle, or of what is missing.
+    pub reason: String,
+    /// The same in words.
+    pub detail: String,
+    /// What to do. Empty if it holds.
+    pub remedy: String,
+    /// Time of the observation, Unix time in seconds. Null if there is none.
+    pub observed: Option<i64>,
+}
+
+/// Hosts for which a condition is not true, for the same reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ConditionGap {
+    /// Number of hosts.
+    pub hosts: usize,
+    /// Name of the first of them.
+    pub example: String,
+    /// Its condition.
+    pub condition: RenewalCondition,
+}
+
+/// All that one rehearsal has found. Its result only names the gravest.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RehearsalChecks {
+    pub findings: Vec<(RehearsalReason, String)>,
+    /// The conditions whose checks were made with all that they need. For `Obeys`, that is the check of the token.
+    pub observed: Vec<ConditionKind>,
+    /// The policy that the server was sent allows our call.
+    pub is_allowed: bool,
+    pub is_askable: bool,
+    /// About the policies that it would get.
+    pub warnings: Vec<String>,
+}

@@ -1,0 +1,91 @@
+//! Fills in the steps of a renewal with all that is known of the server. None is run.
+
+use std::collections::BTreeMap;
+
+use quartermaster_kit::provider::{Segment, Type, Value};
+use quartermaster_proto::helper::{HelperInput, HelperReply};
+use quartermaster_providers::internal::{KnownStep, failing_at_renewal};
+use quartermaster_providers::steps::{PartialValue, StepReference, StepTemplate};
+
+use super::{Finding, RehearsalBatch, RehearsedServer, rules_failure};
+use crate::host::step_roots::{helper_root, unknown_roots};
+use crate::model::conditions::ConditionKind;
+use crate::model::{PartChange, RehearsalReason as Reason};
+
+type Roots = BTreeMap<String, PartialValue>;
+
+impl RehearsalBatch<'_> {
+    pub(super) async fn check_steps(&self, server: &mut RehearsedServer<'_>) -> Result<(), Finding> {
+        let steps = &self.programs.steps;
+        if server.changes == [PartChange::shutdown()] || steps.iter().all(|step| step.once) {
+            server.checks.observed.push(ConditionKind::Steps);
+            return Ok(());
+        }
+        if let Some(failure) = &self.provider_failure {
+            return Err(failure.clone());
+        }
+
+        let known = self.known_roots(server).await?;
+        let is_known = |reference: &StepReference| matches!(reference.path.first(), Some(Segment::Key(root)) if root == "steps" || known.contains_key(root));
+        let knows_all = references(steps).all(is_known);
+        let mut roots = unknown_roots(*self.site.cycle.features);
+        roots.extend(known);
+
+        let failing = failing_at_renewal(steps, roots);
+        if let Some(step) = failing.iter().find(|step| step.is_certain) {
+            return Err((Reason::StepFails, format!("the step {} would fail: {}", step.name, step.problem)));
+        }
+        if knows_all && failing.is_empty() {
+            server.checks.observed.push(ConditionKind::Steps);
+        }
+        Ok(())
+    }
+
+    async fn known_roots(&self, server: &RehearsedServer<'_>) -> Result<Roots, Finding> {
+        let mut roots = Roots::new();
+        roots.extend(server.reply.as_ref().map(|reply| ("helper".to_owned(), unsigned_reply(reply))));
+        roots.extend(
+            server
+                .machine
+                .as_ref()
+                .map(|machine| ("machine".to_owned(), PartialValue::Known(machine.value()))),
+        );
+
+        let Some(snapshot) = server.snapshot.as_ref().filter(|snapshot| snapshot.has_facts()) else {
+            return Ok(roots);
+        };
+        let input = HelperInput {
+            identity: server.name.to_string(),
+            jwt: server.claims.as_ref().and_then(|claims| claims.helper_json().ok()),
+            machine: server.machine.clone(),
+            ..snapshot.input.clone()
+        };
+        let paths =
+            |root| references(&self.programs.steps).filter_map(move |reference| reference.below(root));
+        if let Ok(value) = input.server_value(&input.inventory, paths("server")) {
+            roots.insert("server".to_owned(), PartialValue::Known(value));
+        }
+
+        let needs_row = server.reply.is_some() && paths("row").next().is_some();
+        if needs_row && let Some(rules) = &self.rules {
+            let row = rules.row_roots(&input).await.map_err(|error| rules_failure(&error))?;
+            roots.extend(row.into_iter().map(|(name, value)| (name, PartialValue::Known(value))));
+        }
+        Ok(roots)
+    }
+}
+
+/// Those of the steps that a renewal runs.
+fn references(steps: &[KnownStep]) -> impl Iterator<Item = &StepReference> {
+    let specs = steps.iter().filter(|step| !step.once).map(|step| &step.spec);
+    specs.flat_map(|spec| spec.when.iter().chain([&spec.attrs])).flat_map(StepTemplate::references)
+}
+
+/// A dry run may leave out the key and the certificate.
+fn unsigned_reply(reply: &HelperReply) -> PartialValue {
+    let Value::Object(members) = helper_root(reply) else { return PartialValue::Unknown(Type::Any) };
+    let mut members: Roots =
+        members.into_iter().map(|(name, value)| (name, PartialValue::Known(value))).collect();
+    members.extend(["key", "certificate"].map(|name| (name.to_owned(), PartialValue::Unknown(Type::String))));
+    PartialValue::Object(members)
+}

@@ -1,0 +1,177 @@
+//! Asks running servers whether they would obey a call. An answer may be forged, so none holds a call back.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::internal::{CallAnswer, CallQuestion};
+use tokio::time::{Instant, sleep};
+
+use super::{POLL, Renewal};
+use crate::rollout::servers::{PingResult, Questioner};
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::questions::ServerAnswer;
+use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
+use crate::rollout::time::DAY;
+
+/// The time between two questions: if an operator waits, usually, and while servers are being provisioned.
+const URGENT_GAP: Duration = Duration::from_millis(5);
+const GAP: Duration = Duration::from_millis(50);
+const BUSY_GAP: Duration = Duration::from_secs(1);
+const MAX_OPEN: usize = 64;
+/// When a server is tried again that was not reached.
+const RETRY_AFTER: Duration = Duration::from_mins(2);
+/// An answer that repeats a younger one is not worth a write.
+const NEWS_AFTER: Duration = Duration::from_mins(1);
+/// A request for more than [`MAX_OPEN`] servers leaves out those that have agreed within this time.
+const RECENT: Duration = Duration::from_hours(1);
+
+impl Renewal {
+    pub async fn ask_servers(&self) {
+        let Some(questioner) = &self.settings.questioner else { return };
+        let mut open = FuturesUnordered::new();
+        let mut last = Instant::now();
+        self.records.change().records.questions.open.clear();
+
+        loop {
+            let login = questioner.login();
+            self.records.change().records.ask_as(login);
+
+            let next = self.next_question().filter(|_| open.len() < MAX_OPEN);
+            let wait = next.as_ref().map_or(POLL, |(_, gap)| gap.saturating_sub(last.elapsed()));
+            if wait.is_zero()
+                && let Some((host, _)) = next
+            {
+                self.records.change().records.questions.open.insert(host.clone());
+                open.push(self.ask(questioner, login, host));
+                last = Instant::now();
+                continue;
+            }
+
+            tokio::select! {
+                biased;
+                Some(()) = open.next() => {}
+                () = self.question_wanted.notified() => {}
+                () = sleep(wait) => {}
+            }
+        }
+    }
+
+    pub(super) fn may_ask(&self) -> bool {
+        let is_on = self.records.read().records.questions.asks_as().is_some();
+        is_on
+            && self.may_call()
+            && self.settings.servers.as_ref().is_some_and(|servers| servers.problem().is_none())
+    }
+
+    /// The server whose turn it is, and how long after the last question it may be asked.
+    fn next_question(&self) -> Option<(Identity, Duration)> {
+        let (host, is_urgent) = self.records.read().records.questions.next(self.records.now())?;
+        if !self.may_ask() {
+            return None;
+        }
+        if is_urgent {
+            return Some((host, URGENT_GAP));
+        }
+
+        let digest = self.records.digest();
+        let state = self.records.read();
+        let is_paused = state.applied_brake(&digest, self.records.now_ms()).is_some();
+        let is_busy = state.records.awaited_records().any(|(_, record)| record.phase().is_under_way());
+        (!is_paused).then_some((host, if is_busy { BUSY_GAP } else { GAP }))
+    }
+
+    async fn ask(&self, questioner: &Questioner, login: u64, host: Identity) {
+        let record = self.records.read().records.get(&host).cloned().unwrap_or_default();
+        let says = self.answer_of(questioner, &host, &record).await;
+
+        let now = self.records.now();
+        let state = &mut *self.records.change();
+        state.records.questions.open.remove(&host);
+        // A change of the server has given it a new turn.
+        let has_obeyed = says == Ok(CallAnswer::Obeyed);
+        if !has_obeyed && !still_serves(state, &host, &record) {
+            return;
+        }
+
+        let says = match says {
+            Ok(says) => says,
+            Err(delay) => return state.records.questions.move_to(&host, now + delay),
+        };
+        let repeated = state.records.questions.answer(&record).filter(|old| old.says == says);
+        if repeated.is_some_and(|old| now.since(old.at) < NEWS_AFTER) {
+            return state.records.questions.note(&host, Some(&record));
+        }
+
+        self.records.apply(state, &host, RecordEvent::Asked(ServerAnswer { says, at: now, login }));
+        // One reply may have been lost.
+        if says == CallAnswer::Unclear && repeated.is_none() {
+            state.records.questions.move_to(&host, now + RETRY_AFTER);
+        }
+    }
+
+    /// The error is the time until the next attempt.
+    async fn answer_of(
+        &self,
+        questioner: &Questioner,
+        host: &Identity,
+        record: &ServerRecord,
+    ) -> Result<CallAnswer, Duration> {
+        // Unlike the record, its snapshot can't be forged.
+        let question = || {
+            let snapshot = self.settings.rehearser.as_ref()?.keys().open(host, record.snapshot.as_ref()?)?;
+            CallQuestion::for_version(&snapshot.version)
+        };
+        let question = question().ok_or(DAY)?;
+
+        let running = record.serves_as.as_ref().unwrap_or(host);
+        let servers = self.settings.servers.as_deref().ok_or(DAY)?;
+        let PingResult::Answered { route, token } = self.records.ping(servers, running).await else {
+            return Err(RETRY_AFTER);
+        };
+
+        // Another machine with this name may have any version.
+        let is_known = {
+            let state = self.records.read();
+            still_serves(&state, host, record) && state.holds_its_reply(host, record, token.as_deref())
+        };
+        if !is_known || !self.may_ask() {
+            return Err(self.records.census_interval());
+        }
+        questioner.ask(running, route, question).await.ok_or(RETRY_AFTER)
+    }
+
+    /// Has these servers asked again, and waits at most this long for the answers of a few.
+    pub async fn ask_again(&self, hosts: &[Identity], timeout: Duration) {
+        if !self.may_ask() {
+            return;
+        }
+
+        let are_few = hosts.len() <= MAX_OPEN;
+        let now = self.records.now();
+        for host in hosts {
+            let records = &mut self.records.change().records;
+            let answer = records.get(host).and_then(|record| records.questions.answer(record));
+            let has_agreed = answer
+                .is_some_and(|answer| answer.says == CallAnswer::Allows && now.since(answer.at) < RECENT);
+            if are_few || !has_agreed {
+                records.questions.request(host, are_few);
+            }
+        }
+        self.question_wanted.notify_one();
+
+        let end = Instant::now() + timeout;
+        let is_awaited = |host| self.records.read().records.questions.is_awaited(host);
+        while are_few && Instant::now() < end && hosts.iter().any(is_awaited) {
+            sleep(URGENT_GAP).await;
+        }
+    }
+}
+
+fn still_serves(state: &RolloutState, host: &Identity, asked: &ServerRecord) -> bool {
+    state
+        .records
+        .get(host)
+        .is_some_and(|record| record.phase() == RecordPhase::Serving && record.since == asked.since)
+}

@@ -1,0 +1,67 @@
+//! Asks a server whether it would obey `reprovision`.
+//!
+//! Choria authorises a request, then decodes its data, and only then acts. The question has a number where the
+//! token belongs, so it ends at the second step. Any string, or none, would be obeyed by a server without a
+//! provisioning token. Early releases decode nothing, and would obey even this.
+
+use serde::{Deserialize, Serialize};
+
+use super::rpc::{StatusCode, decode_reply};
+
+const SAFE_FROM: (u32, u32) = (0, 29);
+/// Choria's builds from its main branch have this version, however old they are.
+const NIGHTLY: (u32, u32) = (0, 99);
+
+/// It has no room for a token, and only exists for versions that are safe to ask.
+#[derive(Debug, Clone, Copy)]
+pub struct CallQuestion(());
+
+impl CallQuestion {
+    pub fn for_version(version: &str) -> Option<Self> {
+        let mut numbers = version.split('.').map(str::parse::<u32>);
+        let release = (numbers.next()?.ok()?, numbers.next()?.ok()?);
+        (release >= SAFE_FROM && release != NIGHTLY).then_some(Self(()))
+    }
+
+    pub const fn data(self) -> &'static str {
+        r#"{"token":0}"#
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CallAnswer {
+    Allows,
+    Refuses,
+    /// It has taken the question for a call.
+    Obeyed,
+    /// It was silent, or has said something else.
+    #[serde(other)]
+    Unclear,
+}
+
+impl CallAnswer {
+    pub fn of_reply(payload: &[u8]) -> Self {
+        match decode_reply(payload).map(|reply| reply.statuscode) {
+            Ok(StatusCode::InvalidData) => Self::Allows,
+            Ok(StatusCode::Aborted) => Self::Refuses,
+            Ok(StatusCode::Ok) => Self::Obeyed,
+            _ => Self::Unclear,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_known_releases_from_0_29_are_asked() {
+        for version in ["0.29.0", "0.30.0", "0.100.1", "1.0.0"] {
+            assert!(CallQuestion::for_version(version).is_some(), "{version}");
+        }
+        for version in ["", "development", "0.28.9", "0.3.0", "0.99.0.20180101", "29", "0.x"] {
+            assert!(CallQuestion::for_version(version).is_none(), "{version}");
+        }
+    }
+}
