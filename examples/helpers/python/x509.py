@@ -88,7 +88,6 @@ def main():
             # Without it, the server can never be renewed.
             "choria_provision.policy": f"policy default deny\nallow\t{options.renewer}\treprovision\t*\t*\n",
             # These replace all policies of the server, so add what your operators may do.
-            "rpcutil.policy": "policy default deny\nallow\tchoria=admin\tping\t*\t*\n",
             "rpcutil.policy": "policy default deny\nallow\t*\tping inventory\t*\t*\n",
         },
     }

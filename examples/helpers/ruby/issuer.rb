@@ -54,7 +54,6 @@ puts JSON.generate(
     # Without it, the server can never be renewed.
     "choria_provision.policy" => "policy default deny\nallow\t#{options[:renewer]}\treprovision\t*\t*\n",
     # These replace all policies of the server, so add what your operators may do.
-    "rpcutil.policy" => "policy default deny\nallow\tchoria=admin\tping\t*\t*\n",
     "rpcutil.policy" => "policy default deny\nallow\t*\tping\t*\t*\n"
   },
   "opa_policies" => {

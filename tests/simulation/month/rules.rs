@@ -84,7 +84,7 @@ impl SiteRules {
             branch,
             {"names": ["*.example.net"]},
         ]);
-        format!("lookup: {{file: hosts.csv}}\nall: {all}\nrules: {rules}\n")
+        json!({"lookup": {"file": "hosts.csv"}, "all": all, "rules": rules}).to_string()
     }
 
     pub fn table(&self) -> String {
