@@ -8,6 +8,7 @@ mod commitment;
 mod contest;
 mod cycle;
 mod decision;
+mod diff;
 mod once;
 pub(crate) mod ports;
 mod progress;

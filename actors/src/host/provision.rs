@@ -537,6 +537,7 @@ impl Cycle {
             return Err(CycleOutcome::Deferred { message }.into());
         }
 
+        change.diff = self.admitted_diff(decision, token, &change.revision).await?;
         change.snapshot = self.snapshot(decision, token, &credential).await;
         // This fails if the same reply has already locked the server out twice.
         self.examine_return(decision, &mut change)?;

@@ -266,13 +266,21 @@ pub struct PartChange {
 }
 
 impl PartChange {
+    pub(crate) const VERSION: &str = "(version)";
+    const STATE: &str = "(state)";
+
     pub(crate) fn is_setting(&self) -> bool {
         !self.name.starts_with('(')
     }
 
+    /// False for an upgrade and a shutdown.
+    pub(crate) fn is_of_reply(&self) -> bool {
+        ![Self::VERSION, Self::STATE].contains(&self.name.as_str())
+    }
+
     pub(crate) fn shutdown() -> Self {
         Self {
-            name: "(state)".to_owned(),
+            name: Self::STATE.to_owned(),
             from: Some("serving".to_owned()),
             to: Some("shut down".to_owned()),
         }
@@ -381,6 +389,12 @@ impl Rehearsal {
     /// Whether the server would certainly serve again after a call.
     pub(crate) fn is_known_to_stay(&self) -> bool {
         self.reason.is_none() && !self.shuts_down()
+    }
+
+    /// Whether it is unknown what the server would get, even if nothing fails.
+    pub(crate) fn lacks_reply(&self) -> bool {
+        let mut reasons = self.checks.findings.iter().map(|(reason, _)| *reason).chain(self.reason);
+        reasons.any(|reason| matches!(reason, RehearsalReason::HelperDecides | RehearsalReason::FactsUnknown))
     }
 
     pub fn would_fail(&self) -> bool {

@@ -95,7 +95,14 @@ impl Rollout {
         if let Some(error) = state.signer_error() {
             return Some(format!("renewal calls no server while no token can be issued: {error}"));
         }
-        state.conditions(digest, false, 0, self.records.now_ms()).pace.hold.map(|hold| hold.to_string())
+
+        let fleet = state.conditions(digest, false, 0, self.records.now_ms());
+        let held_diff = fleet.diffs.held().next().map(|held| {
+            format!("{held}. Correct the rules or the helper, or run `quartermaster resume --why REASON`")
+        });
+        let holds: Vec<_> =
+            fleet.pace.hold.map(|hold| hold.to_string()).into_iter().chain(held_diff).collect();
+        (!holds.is_empty()).then(|| holds.join("; "))
     }
 
     /// A summary visits every record, so it is reused until a record changes or [`Self::report`] discards it.

@@ -19,7 +19,7 @@ mod put_back;
 mod real;
 mod reasons;
 mod renewals;
-mod rules;
+pub mod rules;
 pub mod steps;
 mod stories;
 pub mod tally;

@@ -13,6 +13,7 @@ mod compared;
 mod dry_runs;
 mod duplicates;
 mod failures;
+mod mistakes;
 mod once;
 mod open_cycle;
 mod promise;

@@ -459,7 +459,7 @@ impl<'a> RehearsalBatch<'a> {
         let software = ServerSoftware { version: &snapshot.version, is_upgradable: snapshot.is_upgradable };
         match update_request(reply, software, cycle.repository(), "") {
             Some(Ok(_)) => Ok(Some(PartChange {
-                name: "(version)".to_owned(),
+                name: PartChange::VERSION.to_owned(),
                 from: Some(escape_bounded(&snapshot.version, MAX_VERSION)),
                 to: Some(escape_bounded(&reply.upgrade, MAX_VERSION)),
             })),

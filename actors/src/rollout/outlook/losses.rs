@@ -21,7 +21,7 @@ fn is_lost_with_reply(record: &ServerRecord) -> bool {
 }
 
 impl Outlook {
-    /// Ends the losses of the servers to which the rules would give other settings now.
+    /// Ends the losses of the servers to which the site would give another reply now.
     pub(super) fn explain_corrected(&self) {
         if !self.records.is_responsible() {
             return;
@@ -30,21 +30,23 @@ impl Outlook {
         let digest = self.records.digest();
         let state = &mut *self.records.change();
 
-        // Other rules are another revision, and the losses count again if the site goes back to these.
-        let has_same_rules = |record: &ServerRecord| {
-            record.change.as_ref().is_some_and(|change| change.revision.starts_with(&digest))
-        };
         let rehearsals = &state.records.rehearsals;
-        let gets_other_settings = |host: &Identity| {
+        let is_corrected = |(host, record): &(&Identity, &ServerRecord)| {
             let found = rehearsals.get(host).filter(|_| rehearsals.current_at(host).is_some());
-            found.is_some_and(|found| !found.would_fail() && found.changes.iter().any(PartChange::is_setting))
+            let Some((found, change)) = found.filter(|found| !found.would_fail()).zip(record.change.as_ref())
+            else {
+                return false;
+            };
+
+            if change.is_renewal {
+                return found.changes.iter().any(PartChange::is_of_reply);
+            }
+            // New machines count for their revision, and do so again if the site goes back to it.
+            change.revision.starts_with(&digest) && found.changes.iter().any(PartChange::is_setting)
         };
 
-        let lost = state
-            .records
-            .awaited_records()
-            .filter(|(_, record)| is_lost_with_reply(record) && has_same_rules(record));
-        let corrected: Vec<_> = lost.map(|(host, _)| host.clone()).filter(gets_other_settings).collect();
+        let lost = state.records.awaited_records().filter(|(_, record)| is_lost_with_reply(record));
+        let corrected: Vec<_> = lost.filter(is_corrected).map(|(host, _)| host.clone()).collect();
         for host in corrected {
             let insight = LossInsight::Corrected(self.records.now_ms());
             self.records.apply(state, &host, RecordEvent::Explained(insight));
@@ -88,8 +90,7 @@ fn snapshots_to_compare(state: &RolloutState) -> (Snapshots, Snapshots) {
         |(host, record): (&Identity, &ServerRecord)| Some((host.clone(), record.snapshot.clone()?));
 
     let unexplained = state.records.awaited_records().filter(|(host, record)| {
-        let is_counted =
-            state.records.brakes().counts_loss(host) || state.records.renewals().get(host).is_some();
+        let is_counted = state.records.brakes().counts_loss(host) || record.is_in_renewal();
         is_lost_with_reply(record) && record.insight().is_none() && is_counted
     });
     let mut lost: Snapshots = unexplained.filter_map(with_snapshot).collect();

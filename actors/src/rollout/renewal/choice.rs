@@ -89,7 +89,7 @@ impl Renewal {
         hosts: impl IntoIterator<Item = &'a Identity>,
     ) -> Vec<Identity> {
         let now = self.records.now_ms();
-        let fleet = state.calm_conditions(digest);
+        let fleet = state.line_conditions(digest, &state.latest_diffs(digest));
         let is_in_line =
             |host: &&Identity| state.decision(host, &fleet, now).is_some_and(|found| found.is_in_line());
         hosts.into_iter().filter(is_in_line).cloned().collect()
@@ -107,8 +107,9 @@ impl Renewal {
             kept.into_iter().partition(|host| state.is_silent(host));
         let room = size.saturating_sub(chosen.len());
 
+        let diffs = state.latest_diffs(&digest);
         while chosen.len() < size
-            && let Some(host) = state.take_due(&digest, now)
+            && let Some(host) = state.take_due(&digest, &diffs, now)
         {
             if state.is_silent(&host) { &mut silent } else { &mut chosen }.push(host);
         }
@@ -144,7 +145,7 @@ impl Renewal {
                     return None;
                 }
                 Some(CallDecision::Wait {
-                    because: WaitReason::UnknownIsAway | WaitReason::Brake(_),
+                    because: WaitReason::UnknownIsAway | WaitReason::DiffIsFull | WaitReason::Brake(_),
                     ..
                 }) => {}
                 // It is called, or else it leaves the list.

@@ -15,6 +15,7 @@
 mod choice;
 mod questions;
 pub(super) mod requests;
+pub(super) mod returned;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -351,6 +352,7 @@ impl Renewal {
 
         let change = ServerChange {
             started: now,
+            diff: server.diff(&fleet.revision),
             revision: fleet.revision,
             by: self.settings.identity.clone(),
             is_renewal: true,

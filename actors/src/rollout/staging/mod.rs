@@ -191,7 +191,11 @@ impl Staging {
         // A renewal counts from its call. After a rescue, that attempt has failed and a new one begins.
         let continues_call = is_renewal && planned.rescue.is_none();
         let call = if continues_call { known.and_then(|known| known.change.as_ref()) } else { None };
+        // Only the call has the diff that a server is spared.
+        let withheld = known.and_then(ServerRecord::withheld_diff).filter(|_| planned.put_back.is_some());
         let change = ServerChange {
+            diff: withheld.cloned().or_else(|| planned.diff.take()),
+            is_withheld: withheld.is_some(),
             started: call.map_or_else(|| self.records.now_ms(), |call| call.started),
             by: self.settings.identity.clone(),
             is_renewal,
@@ -323,9 +327,11 @@ impl Staging {
         let digest = self.records.digest();
         let state = self.records.read();
         let now = self.records.now_ms();
+        let fleet = state.conditions(&digest, false, 0, now);
 
         state.inherited_pause().is_some()
-            || state.conditions(&digest, false, 0, now).pace.hold.is_some()
+            || fleet.pace.hold.is_some()
+            || fleet.diffs.held().next().is_some()
             || state.records.awaited_records().any(|(_, record)| self.withholds_reply(&state, record))
             || state.applied_brake(&digest, now).is_some()
     }

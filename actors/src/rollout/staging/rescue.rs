@@ -58,7 +58,8 @@ impl Staging {
         // After `resume`, or after trial servers have ended the pause, earlier losses no longer count.
         let brake = state.records.brakes().get(&planned.revision);
         let is_lost_as_new = brake.is_some_and(|brake| brake.lost().any(|(lost, _)| lost == host));
-        let is_lost_in_renewal = state.records.renewals().get(host).is_some_and(ChangeResult::is_lost);
+        let is_lost_in_renewal = ChangeResult::of(&record)
+            .is_some_and(|result| result.change.is_renewal && state.counts_as_lost(&result));
         Ok(Some(ServerRescue { cause, is_repetition, is_counted: is_lost_as_new || is_lost_in_renewal }))
     }
 

@@ -3,6 +3,7 @@
 //! It asks three things in turn. Is a call wanted? Would it do good? Is this the moment? An obstacle to the
 //! second needs a change at the site, while a reason to wait passes by itself or with its own brake.
 
+use super::diffs::{DiffStanding, DiffTallies, ReplyDiff};
 use super::pace::{Pace, RenewalHold, Urgency};
 use super::put_back::SiteChanges;
 use super::record::{CallRequest, RecordPhase, ServerRecord};
@@ -43,6 +44,8 @@ pub enum WaitReason {
     Paused,
     #[error("another server of which little is known goes first")]
     UnknownIsAway,
+    #[error("other servers are trying the change that it would get")]
+    DiffIsFull,
     #[error(transparent)]
     Brake(RenewalHold),
     #[error("it waits for its turn")]
@@ -82,6 +85,10 @@ pub enum CallObstacle<'a> {
         "it was put back each time; correct the cause, then run `quartermaster reprovision NAME --why REASON`"
     )]
     OutOfRetries,
+    #[error(
+        "other servers did not serve again with the change that it would get; see `quartermaster status`"
+    )]
+    DiffIsHeld,
 }
 
 impl CallObstacle<'_> {
@@ -94,10 +101,11 @@ impl CallObstacle<'_> {
 impl CallDecision<'_> {
     /// Whether nothing but the state of the fleet keeps the server from being called.
     pub const fn is_in_line(&self) -> bool {
-        use WaitReason::{Brake, Paused, Turn, UnknownIsAway};
+        use WaitReason::{Brake, DiffIsFull, Paused, Turn, UnknownIsAway};
         matches!(
             self,
-            Self::Call { .. } | Self::Wait { because: Paused | UnknownIsAway | Brake(_) | Turn, .. }
+            Self::Call { .. }
+                | Self::Wait { because: Paused | UnknownIsAway | DiffIsFull | Brake(_) | Turn, .. }
         )
     }
 }
@@ -136,6 +144,21 @@ impl CallSubject<'_> {
             || self.rehearsal.is_some_and(Rehearsal::is_outdated)
     }
 
+    /// What a call would change, by its rehearsal or else by its last call under this revision.
+    pub fn diff(&self, revision: &str) -> Option<ReplyDiff> {
+        if let Some(found) = self.rehearsal.filter(|found| !found.lacks_reply()) {
+            return Some(ReplyDiff::of(&found.changes));
+        }
+
+        let is_current = self.record.put_back.as_ref().is_some_and(|put_back| put_back.revision == revision);
+        self.record.withheld_diff().filter(|_| is_current).cloned()
+    }
+
+    /// Old dates must not take a server down that may have plenty of time.
+    fn is_at_last_moment(&self, schedule: &RenewalSchedule, now: UnixSeconds) -> bool {
+        self.is_due(now) && !self.may_be_outdated && schedule.is_about_to_expire(&self.record.credential, now)
+    }
+
     pub fn is_due(&self, now: UnixSeconds) -> bool {
         self.renews.is_some_and(|at| at <= now)
     }
@@ -164,6 +187,7 @@ pub struct CallConditions<'a> {
     pub data_changed: UnixMillis,
     pub is_paused: bool,
     pub pace: Pace,
+    pub diffs: DiffTallies,
     /// A server of which little is known has been called, and has not returned yet.
     pub is_unknown_away: bool,
     /// Such a server has returned since the last request.
@@ -190,13 +214,33 @@ pub fn decide<'a>(server: &CallSubject<'a>, fleet: &CallConditions<'_>, now: Uni
         Err(because) => return CallDecision::Blocked { because },
     };
 
+    let standing = diff_standing(server, fleet);
+    let urgency = match &standing {
+        DiffStanding::Held(_) if !server.is_at_last_moment(fleet.schedule, now.seconds()) => {
+            return CallDecision::Blocked { because: CallObstacle::DiffIsHeld };
+        }
+        DiffStanding::Held(held) if !held.was_confirmed => Urgency::LastCall,
+        _ => urgency,
+    };
+
     if let Some((until, because)) = own_delay(server, fleet, urgency, now.seconds()) {
         return CallDecision::Wait { until: Some(until), because };
     }
     match fleet_delay(server, fleet, urgency, now) {
         Some(because) => CallDecision::Wait { until: None, because },
+        None if standing == DiffStanding::Full && urgency < Urgency::LastCall => {
+            CallDecision::Wait { until: None, because: WaitReason::DiffIsFull }
+        }
         None => CallDecision::Call { urgency },
     }
+}
+
+/// An unknown diff is judged in the server's cycle.
+fn diff_standing(server: &CallSubject<'_>, fleet: &CallConditions<'_>) -> DiffStanding {
+    if fleet.diffs.is_empty() {
+        return DiffStanding::Open;
+    }
+    server.diff(&fleet.revision).map_or(DiffStanding::Open, |diff| fleet.diffs.standing(&diff))
 }
 
 /// Whether a wanted call would do good, and how urgent it is.
@@ -209,9 +253,7 @@ fn weigh<'a>(
     let credential = &server.record.credential;
     let is_requested = server.request.is_some();
 
-    // Old dates must not take a server down that may have plenty of time.
-    let is_last_moment =
-        server.is_due(now) && !server.may_be_outdated && schedule.is_about_to_expire(credential, now);
+    let is_last_moment = server.is_at_last_moment(schedule, now);
     // New credentials would end no later, and with expired ones it could not even be called.
     let is_called_to_wait = is_last_moment
         && credential.provisioning_expires.is_some()

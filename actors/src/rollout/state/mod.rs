@@ -13,6 +13,7 @@ pub(super) mod census;
 pub(super) mod conditions;
 pub(super) mod credential;
 pub(super) mod decision;
+pub(super) mod diffs;
 pub(super) mod failure;
 pub(super) mod governor;
 pub(super) mod once;

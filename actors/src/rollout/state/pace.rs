@@ -5,16 +5,20 @@
 //! More are only away at once in a hurry: after `quartermaster reprovision`, when they are about to expire,
 //! or if the due servers would otherwise use up half of their remaining time.
 //!
-//! Each hold has one cause, and says by itself when a single server may test whether that is gone. No hold
+//! A loss that a new reply may have caused only holds what that reply changes; see `diffs.rs`. The holds here are for
+//! all servers. Each has one cause, and says by itself when a single server may test whether that is gone. No hold
 //! keeps servers back that are about to expire (by default, in the last tenth of their credential's life),
 //! unless many were lost and cycles fail too.
 //!
 //! - While the helper fails, only servers that are about to expire are called. The failures of a single
 //!   server may be its own, so another one is tried after `confirm_within`.
-//! - While a called server is lost, one server is called at a time. After `canary` losses, only those that
-//!   are about to expire are called, until the revision changes or an operator runs `resume`. If their
-//!   replies are not to blame and the site has worked before, single servers are tried first, until two of
-//!   them are lost too.
+//! - After any other loss, one server is called at a time, until `canary` in a row are renewed. After `canary`
+//!   such losses, only those that are about to expire are called, until the revision changes or an operator
+//!   runs `resume`. If their replies are not to blame and the site has worked before, single servers are tried
+//!   first, until two of them are lost too.
+//! - Four times `canary` losses within a week hold renewal, however many were renewed in between. A closed
+//!   firewall changes no reply, and a mistake may give each server another diff.
+//! - So does a server that waits in provisioning mode because its diff is withheld.
 //! - After a server was put back, the next one is called after `confirm_within`, or at once on request. From
 //!   `canary` such servers in a row on, that delay doubles, up to an hour. One renewal ends it.
 
@@ -24,6 +28,7 @@ use std::time::Duration;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::backoff::Backoff;
 
+use super::diffs::{ConfirmedDiffs, DiffTallies, ReplyDiff};
 use super::results::{ChangeOutcome, ChangeResult, ChangeResults};
 use crate::rollout::counted;
 use crate::rollout::settings::StagingSettings;
@@ -31,8 +36,11 @@ use crate::rollout::time::UnixMillis;
 
 /// The longest delay between two servers that test whether renewal works again.
 const MAX_DELAY: Duration = Duration::from_hours(1);
-/// After so many lost probes, the machines are no longer a likely cause.
-const MAX_FAILED_PROBES: usize = 2;
+/// How many servers may be lost beyond `canary`, to find out whether the cause is still there.
+pub(super) const PROBES: usize = 2;
+/// So many times `canary` losses within this time hold renewal, whatever their cause.
+const MAX_LOSSES: usize = 4;
+const LOSSES_COUNT_FOR: Duration = Duration::from_hours(7 * 24);
 /// Maximum number of servers of which it is remembered that their cycles fail.
 const MAX_FAILING: usize = 10_000;
 /// In a hurry, this many servers may be away for each one that was confirmed.
@@ -66,6 +74,10 @@ pub enum RenewalHold {
     )]
     Stopped(usize, Identity),
     #[error(
+        "renewal only calls servers that are about to expire, because {0} waits in provisioning mode and must not get {1}"
+    )]
+    Withholding(Identity, ReplyDiff),
+    #[error(
         "renewal only calls servers that are about to expire, because the last {0} were shut down after their call, such as {1}. \
          If that is intended, run `quartermaster resume --why REASON`"
     )]
@@ -93,6 +105,9 @@ pub struct PaceInputs<'a> {
     pub data_changed: Option<UnixMillis>,
     /// The number of servers that are due.
     pub backlog: usize,
+    /// The lost servers that still count, however long ago they were called.
+    pub losses: &'a [(&'a Identity, ChangeResult)],
+    pub diffs: &'a DiffTallies,
 }
 
 /// The pace at one moment.
@@ -154,6 +169,7 @@ type Hold = (RenewalHold, Option<UnixMillis>);
 #[derive(Debug, Default)]
 pub struct RenewalPace {
     results: ChangeResults,
+    confirmed_diffs: ConfirmedDiffs,
     /// Only confirmations of later calls allow more than one at a time.
     careful_since: UnixMillis,
     /// The latest failure of the helper or our keys, unless a cycle has succeeded since.
@@ -169,9 +185,10 @@ impl RenewalPace {
     pub fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
         match result {
             Some(result) => {
-                if matches!(result.outcome, ChangeOutcome::PutBack(_)) {
+                if put_back_cause(&result).is_some() {
                     self.careful_since = self.careful_since.max(result.at);
                 }
+                self.confirmed_diffs.note(&result);
                 self.results.insert(host, result);
             }
             None if self.results.get(host).is_some_and(ChangeResult::is_confirmed) => {}
@@ -187,6 +204,10 @@ impl RenewalPace {
 
     pub const fn results(&self) -> &ChangeResults {
         &self.results
+    }
+
+    pub const fn confirmed_diffs(&self) -> &ConfirmedDiffs {
+        &self.confirmed_diffs
     }
 
     /// About how long this many renewals take, `canary` at a time.
@@ -230,14 +251,14 @@ impl RenewalPace {
         self.failure = None;
     }
 
-    /// Forgets losses after enough good renewals, and notices an idle time. `resumed`: when an operator last
+    /// Ends the probing after enough good renewals, and notices an idle time. `resumed`: when an operator last
     /// released the brakes.
     pub fn advance(&mut self, now: UnixMillis, resumed: UnixMillis, settings: &StagingSettings) {
         // `streak` is when the latest `canary` confirmed renewals in a row began. If that is after a loss,
         // `start_over` drops all earlier results.
         let streak = self.results.latest_streak(settings.canary, |_| true);
-        let first_loss =
-            self.results.values().filter(|result| result.is_lost()).map(|result| result.change.started).min();
+        let losses = self.results.values().filter(|result| result.is_general_loss());
+        let first_loss = losses.map(|result| result.change.started).min();
         let recovered = match (first_loss, streak) {
             (Some(loss), Some(streak)) if loss < streak => streak,
             _ => UnixMillis::default(),
@@ -257,7 +278,9 @@ impl RenewalPace {
         &'a self,
         revision: &'a str,
     ) -> impl DoubleEndedIterator<Item = (&'a Identity, &'a ChangeResult)> + Clone {
-        self.results.iter().filter(move |(_, result)| result.is_lost() && result.change.revision == revision)
+        self.results
+            .iter()
+            .filter(move |(_, result)| result.is_general_loss() && result.change.revision == revision)
     }
 
     fn recent_failure(&self, now: UnixMillis, settings: &StagingSettings) -> Option<&String> {
@@ -272,8 +295,13 @@ impl RenewalPace {
 
         let losses = self.losses(inputs, settings);
         let (many_losses, few_losses) = if has_lost_many { (losses, None) } else { (None, losses) };
+        let scattered = scattered_losses(inputs, now, settings);
+        let withholding = withholding(inputs);
+        let is_stopped = has_lost_many || scattered.is_some() || withholding.is_some();
         let graver = [
             self.pending(inputs).map(|hold| (hold, None)),
+            scattered.map(|hold| (hold, None)),
+            withholding.map(|hold| (hold, None)),
             many_losses,
             failure.map(|why| (RenewalHold::Failing(why.clone()), None)),
             self.retiring(inputs, settings),
@@ -284,7 +312,7 @@ impl RenewalPace {
         holds.extend(self.putting_back(revision, now, settings));
         holds.extend(inputs.is_suspect.then_some((RenewalHold::Suspect, None)));
 
-        let needs_operator = has_lost_many
+        let needs_operator = is_stopped
             || self.put_back(revision).count() >= settings.canary && !holds.is_empty()
             || holds.iter().any(|hold| {
                 matches!(
@@ -332,7 +360,7 @@ impl RenewalPace {
             let is_blameless = lost.clone().all(|(_, loss)| loss.is_reply_blameless);
             failed_probes = lost.clone().filter(|(_, loss)| loss.change.started > last_canary.at).count();
 
-            if !has_worked || !is_blameless || failed_probes >= MAX_FAILED_PROBES {
+            if !has_worked || !is_blameless || failed_probes >= PROBES {
                 return Some((RenewalHold::Stopped(lost.count(), latest.clone()), None));
             }
         }
@@ -355,12 +383,8 @@ impl RenewalPace {
         revision: &'a str,
     ) -> impl Iterator<Item = (&'a Identity, &'a ChangeResult, &'a str)> {
         let latest = self.results.iter().rev().take_while(|(_, result)| !result.is_confirmed());
-        latest.filter_map(move |(host, result)| match &result.outcome {
-            ChangeOutcome::PutBack(cause) if result.change.revision == revision => {
-                Some((host, result, cause.as_str()))
-            }
-            _ => None,
-        })
+        let own = latest.filter(move |(_, result)| result.change.revision == revision);
+        own.filter_map(|(host, result)| Some((host, result, put_back_cause(result)?)))
     }
 
     /// The delay grows once `canary` attempts in a row have failed. Servers that were away together count as one.
@@ -410,6 +434,35 @@ impl RenewalPace {
         };
         limit.min(settings.max_unconfirmed)
     }
+}
+
+/// `None` also if it was put back to spare it a diff, which says nothing about servers with other diffs.
+fn put_back_cause(result: &ChangeResult) -> Option<&str> {
+    match &result.outcome {
+        ChangeOutcome::PutBack(cause) if !result.change.is_withheld => Some(cause),
+        _ => None,
+    }
+}
+
+fn scattered_losses(
+    inputs: &PaceInputs<'_>,
+    now: UnixMillis,
+    settings: &StagingSettings,
+) -> Option<RenewalHold> {
+    let recent = inputs.losses.iter().filter(|(_, loss)| {
+        loss.is_general_loss() && !loss.is_waiting && now.since(loss.at) < LOSSES_COUNT_FOR
+    });
+
+    let count = recent.clone().count() + inputs.diffs.losses();
+    let example = recent.map(|(host, _)| *host).min().or_else(|| inputs.diffs.example())?;
+    (count >= MAX_LOSSES * settings.canary).then(|| RenewalHold::Stopped(count, example.clone()))
+}
+
+/// The next server might have to wait too, because nothing shows its diff before its call.
+fn withholding(inputs: &PaceInputs<'_>) -> Option<RenewalHold> {
+    let waiting = inputs.losses.iter().filter(|(_, loss)| loss.waits_for_diff());
+    let (host, loss) = waiting.min_by_key(|(host, _)| *host)?;
+    Some(RenewalHold::Withholding((*host).clone(), loss.change.diff.clone()?))
 }
 
 fn backoff(settings: &StagingSettings, cap: Duration, failures: usize) -> Duration {

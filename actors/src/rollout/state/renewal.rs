@@ -6,6 +6,7 @@ use std::time::Duration;
 use quartermaster_proto::choria::Identity;
 
 use super::decision::{CallConditions, CallDecision, CallSubject, WaitReason, decide};
+use super::diffs::DiffTallies;
 use super::failure::RecordFailureKind;
 use super::pace::{Pace, PaceInputs};
 use super::record::{CallRequest, RecordPhase, ServerRecord};
@@ -74,7 +75,11 @@ impl RolloutState {
         let has_probe = self.records.pace.has_retired()
             && self.records.rehearsals.iter().any(|(_, found)| found.is_known_to_stay());
 
+        let losses: Vec<_> = self.open_renewals().filter(|(_, result)| result.is_lost()).collect();
+        let diffs = self.diff_tallies(&calm.revision, None);
         let inputs = PaceInputs {
+            losses: &losses,
+            diffs: &diffs,
             revision: &calm.revision,
             is_suspect: self.applied_brake(digest, now).is_some_and(|applied| !applied.brake.may_probe()),
             has_proven_revision: self.records.brakes.is_any_proven(),
@@ -84,7 +89,7 @@ impl RolloutState {
         };
 
         let pace = self.records.pace.at(&inputs, now, &self.staging);
-        CallConditions { is_paused, pace, is_unknown_away, ..calm }
+        CallConditions { is_paused, pace, diffs, is_unknown_away, ..calm }
     }
 
     /// The fleet as it is once pauses and brakes have ended, and no server is away.
@@ -96,9 +101,20 @@ impl RolloutState {
             data_changed: self.records.rehearsals.edition_changed(),
             is_paused: false,
             pace: Pace::OPEN,
+            diffs: DiffTallies::default(),
             is_unknown_away: false,
             has_unknown_returned: self.renewal.has_unknown_returned,
         }
+    }
+
+    /// The diffs under the latest revision.
+    pub fn latest_diffs(&self, digest: &str) -> DiffTallies {
+        self.diff_tallies(&self.records.brakes.latest(digest), None)
+    }
+
+    /// The fleet for the choice of candidates. Servers whose diff is held must not take the places of others.
+    pub fn line_conditions(&self, digest: &str, diffs: &DiffTallies) -> CallConditions<'_> {
+        CallConditions { diffs: diffs.clone(), ..self.calm_conditions(digest) }
     }
 
     /// `None` if the server has no record.
@@ -156,10 +172,10 @@ impl RolloutState {
 
     /// Gives out the due server that expires first, among those that are in line for a call. Every server that
     /// is looked at is planned again, in case it gets no new credentials.
-    pub fn take_due(&mut self, digest: &str, now: UnixMillis) -> Option<Identity> {
+    pub fn take_due(&mut self, digest: &str, diffs: &DiffTallies, now: UnixMillis) -> Option<Identity> {
         loop {
             let (host, expires) = self.records.pop_due(now.seconds())?;
-            let decision = self.decision(&host, &self.calm_conditions(digest), now)?;
+            let decision = self.decision(&host, &self.line_conditions(digest, diffs), now)?;
             let is_in_line = decision.is_in_line();
 
             let (longest, until) = match decision {
@@ -217,12 +233,12 @@ impl RolloutState {
 
     /// Keeps a result. Returns the previous one.
     pub fn keep_rehearsal(&mut self, host: &Identity, found: Rehearsal, at: UnixMillis) -> Option<Rehearsal> {
-        let standing = |found: &Rehearsal| (found.reason, found.shuts_down());
+        let standing = |found: &Rehearsal| (found.reason, found.changes.clone());
         let new = standing(&found);
         let old = self.records.rehearsals.insert(host, found, at);
 
         // The loop has passed the server over because of the old result.
-        if old.as_ref().is_some_and(|old| (old.would_fail() || old.shuts_down()) && standing(old) != new) {
+        if old.as_ref().is_some_and(|old| (old.would_fail() || old.is_outdated()) && standing(old) != new) {
             self.plan_again(host);
         }
         old

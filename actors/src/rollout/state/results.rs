@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use quartermaster_proto::choria::Identity;
 
+use super::diffs::ReplyDiff;
 use super::failure::RecordFailureKind;
 use super::record::{LossInsight, RecordPhase, ServerChange, ServerRecord};
 use crate::rollout::time::UnixMillis;
@@ -34,8 +35,10 @@ pub struct ChangeResult {
     pub outcome: ChangeOutcome,
     /// Since when it has this outcome.
     pub at: UnixMillis,
-    /// Its server was lost before it could use a reply, or with one that works elsewhere.
+    /// Its server was lost before it could use a reply, or with one that works elsewhere or has worked for it.
     pub is_reply_blameless: bool,
+    /// Its server is back in provisioning mode after its call, and gets no reply.
+    pub is_waiting: bool,
 }
 
 impl ChangeResult {
@@ -75,9 +78,12 @@ impl ChangeResult {
         };
 
         let change = record.change.clone()?;
-        let is_reply_blameless = record.failure_kind == Some(RecordFailureKind::NoReturn)
+        let is_waiting = record.phase() == RecordPhase::Returned;
+        let has_same_reply = !record.is_called() && change.diff.as_ref().is_some_and(ReplyDiff::is_empty);
+        let is_reply_blameless = has_same_reply
+            || record.failure_kind == Some(RecordFailureKind::NoReturn)
             || matches!(change.insight, Some(LossInsight::ReplyWorks | LossInsight::NotRestarted));
-        Some(Self { change, outcome, at: record.since, is_reply_blameless })
+        Some(Self { change, outcome, at: record.since, is_reply_blameless, is_waiting })
     }
 
     /// The result of a server as a new machine, which is what limits the provisioning of other new ones. It
@@ -90,7 +96,33 @@ impl ChangeResult {
         }
 
         let (change, at) = record.admitted.clone()?;
-        Some(Self { change, outcome: ChangeOutcome::Confirmed, at, is_reply_blameless: false })
+        Some(Self {
+            change,
+            outcome: ChangeOutcome::Confirmed,
+            at,
+            is_reply_blameless: false,
+            is_waiting: false,
+        })
+    }
+
+    /// The diff for which this result counts, if it says anything about one.
+    pub fn blamed_diff(&self) -> Option<&ReplyDiff> {
+        let is_about_diff = match self.outcome {
+            ChangeOutcome::UnderWay | ChangeOutcome::Confirmed => true,
+            ChangeOutcome::Lost(_) => !self.is_reply_blameless && !self.is_waiting,
+            ChangeOutcome::Retired | ChangeOutcome::PutBack(_) => false,
+        };
+        self.change.diff.as_ref().filter(|diff| is_about_diff && !self.change.is_withheld && !diff.is_empty())
+    }
+
+    /// Whether its server waits because its diff was withheld.
+    pub const fn waits_for_diff(&self) -> bool {
+        self.is_waiting && self.change.is_withheld
+    }
+
+    /// Whether it is a loss that no diff accounts for, so that it may befall any server.
+    pub fn is_general_loss(&self) -> bool {
+        self.is_lost() && self.blamed_diff().is_none() && !self.waits_for_diff()
     }
 
     pub const fn is_lost(&self) -> bool {

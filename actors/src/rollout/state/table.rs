@@ -14,7 +14,7 @@ use super::pace::RenewalPace;
 use super::questions::QuestionSchedule;
 use super::record::{RecordPhase, ServerRecord};
 use super::rehearsals::Rehearsals;
-use super::results::{ChangeOutcome, ChangeResult, ChangeResults};
+use super::results::{ChangeOutcome, ChangeResult};
 use super::schedule::RenewalSchedule;
 use crate::model::RehearsalReason;
 use crate::rollout::time::{UnixMillis, UnixSeconds};
@@ -68,11 +68,6 @@ impl RecordTable {
 
     pub const fn brakes(&self) -> &Brakes {
         &self.brakes
-    }
-
-    /// The latest results of renewals.
-    pub const fn renewals(&self) -> &ChangeResults {
-        self.pace.results()
     }
 
     pub const fn schedule(&self) -> &RenewalSchedule {

@@ -5,6 +5,7 @@ use crate::model::{PartChange, Rehearsal};
 use crate::rollout::state::decision::{
     CallConditions, CallDecision, CallObstacle, CallSubject, WaitReason, decide,
 };
+use crate::rollout::state::diffs::DiffTallies;
 use crate::rollout::state::pace::{Pace, Urgency};
 use crate::rollout::state::put_back::PutBack;
 use crate::rollout::state::record::CallRequest;
@@ -94,6 +95,7 @@ impl Case {
             data_changed: at(self.data_changed).millis(),
             is_paused: self.is_paused,
             pace: Pace::OPEN,
+            diffs: DiffTallies::default(),
             is_unknown_away: false,
             has_unknown_returned: false,
         };

@@ -3,6 +3,7 @@
 use super::{CallRequest, LossInsight, PlannedChange, RecordPhase, ServerChange, ServerRecord, StagingSlot};
 use crate::rollout::state::away::Away;
 use crate::rollout::state::credential::ServerCredential;
+use crate::rollout::state::diffs::ReplyDiff;
 use crate::rollout::state::failure::RecordFailure;
 use crate::rollout::state::once::OnceSteps;
 use crate::rollout::state::put_back::PutBack;
@@ -15,6 +16,11 @@ use crate::snapshot::SealedSnapshot;
 pub enum RecordEvent {
     /// `reprovision` is about to be sent.
     Calling(ServerChange),
+    /// The cycle of a called server has found what its new reply changes.
+    Decided {
+        diff: ReplyDiff,
+        is_withheld: bool,
+    },
     /// `configure` is about to be sent.
     Configuring(ServerChange, Box<PlannedChange>, Option<StagingSlot>),
     /// The call or the cycle has changed nothing.
@@ -163,6 +169,11 @@ impl ServerRecord {
             }
             RecordEvent::Asked(answer) => {
                 (self.phase(), Self { version, answer: Some(answer), ..self.clone() })
+            }
+            RecordEvent::Decided { diff, is_withheld } => {
+                let change =
+                    self.change.clone().map(|call| ServerChange { diff: Some(diff), is_withheld, ..call });
+                (self.phase(), Self { version, change, ..self.clone() })
             }
             RecordEvent::WayBackClosed => (self.phase(), Self { version, ..self.without_way_back() }),
             RecordEvent::Explained(insight) => {

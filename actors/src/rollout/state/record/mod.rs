@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 pub use self::events::RecordEvent;
 use super::away::Away;
 use super::credential::{ServerCredential, token_digest, token_id};
+use super::diffs::ReplyDiff;
 use super::failure::RecordFailureKind;
 use super::once::OnceSteps;
 use super::put_back::PutBack;
@@ -120,6 +121,12 @@ pub struct ServerChange {
     /// A digest of the settings in its reply that hold no secrets, without the server's own name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub settings: Option<u64>,
+    /// What a renewal changes. Until its cycle has decided, it is that of the rehearsal. `None` if it is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub diff: Option<ReplyDiff>,
+    /// The server was not given that diff, so it waits or was put back.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_withheld: bool,
     /// What is known about the cause, if its server is lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub insight: Option<LossInsight>,
@@ -167,6 +174,8 @@ pub struct PlannedChange {
     pub rescue: Option<ServerRescue>,
     /// See [`ServerChange::settings`].
     pub settings: Option<u64>,
+    /// See [`ServerChange::diff`].
+    pub diff: Option<ReplyDiff>,
     /// Set if the server gets its last reply again.
     pub put_back: Option<PutBack>,
 }
@@ -320,6 +329,11 @@ impl ServerRecord {
         let has_way_back = self.is_called() && self.way_back().is_some();
         let has_room = self.snapshot.as_ref().zip(snapshot).is_none_or(|(old, new)| old.fits_beside(new));
         Away::InCycle { before: Box::new(self.clone()), keeps_call: has_way_back && has_room }
+    }
+
+    /// The diff that its last call has ended without.
+    pub fn withheld_diff(&self) -> Option<&ReplyDiff> {
+        self.change.as_ref().filter(|change| change.is_withheld)?.diff.as_ref()
     }
 
     pub fn insight(&self) -> Option<LossInsight> {
