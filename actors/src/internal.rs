@@ -77,6 +77,16 @@ pub fn reply_check(network: Arc<KnownNetwork>, is_strict: bool, renews: bool) ->
     check
 }
 
+/// Makes the cycles of called servers put them back instead of waiting for the site, because the instance stops.
+pub fn stop_waiting_for_site(rollout: &Rollout) {
+    rollout.begin_stop();
+}
+
+/// Whether this server was called back, and its record allows putting it back.
+pub fn has_way_back(rollout: &Rollout, host: &Identity) -> bool {
+    rollout.records.way_back(host).is_some()
+}
+
 /// Notes that an operator has paused this instance.
 pub fn note_pause(rollout: &Rollout) {
     rollout.staging.note_pause();

@@ -2,7 +2,9 @@
 //!
 //! A drain waits for all running cycles, a signal gives them a few seconds, and a second signal stops at
 //! once. A drain and the first signal also wait for the servers that this instance has called back, because
-//! it has taken them out of service. The caller stops the actors afterwards.
+//! it has taken them out of service. Those whose cycle is too slow for a signal, or for a leader's successor, are
+//! put back: they stay locked for two minutes, so no other instance could help. The caller stops the actors
+//! afterwards.
 //!
 //! A cycle can end at a safe point, but not between the requests `configure` and `restart`, which would leave
 //! a server with a configuration that it doesn't run. Only a leader's successor may take over there. The run
@@ -12,8 +14,11 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use quartermaster_actors::election::ElectionHandle;
 use quartermaster_actors::fleet::FleetSnapshot;
-use quartermaster_actors::internal::{FleetQueries, HostQuery, HostView, has_successor};
+use quartermaster_actors::internal::{
+    FleetQueries, HostQuery, HostView, has_successor, has_way_back, stop_waiting_for_site,
+};
 use quartermaster_actors::model::{HostState, Step};
 use quartermaster_runtime::cli::out::{same_file, say};
 use quartermaster_runtime::exit::Exit;
@@ -29,6 +34,8 @@ use crate::operate::Operator;
 /// Running cycles have this long to finish before a signal ends them at their next safe point, and before a
 /// leader leaves them to its successor.
 const FINISH_WITHIN: Duration = Duration::from_secs(10);
+/// After that, called servers have this long to get as far as the `configure` that puts them back.
+const PUT_BACK_WITHIN: Duration = Duration::from_secs(15);
 /// A leader waits this long for the reply to `configure` or `restart` before it hands over.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// Time to write the servers' changed records, which have their state, to the bucket that instances share.
@@ -116,12 +123,43 @@ impl Shutdown<'_> {
             tokio::time::sleep(FINISH_WITHIN).await;
             self.share_records().await;
 
-            while !has_successor(election) || self.must_keep_leading().await {
-                tokio::time::sleep(POLL_EVERY).await;
-            }
+            self.wait_for_successor(election).await;
+            self.put_back_called().await;
+            self.wait_for_successor(election).await;
             cluster.leave(STOP_WITHIN).await;
         }
         std::future::pending().await
+    }
+
+    async fn wait_for_successor(&self, election: &ElectionHandle) {
+        while !has_successor(election) || self.must_keep_leading().await {
+            tokio::time::sleep(POLL_EVERY).await;
+        }
+    }
+
+    /// Gives the running cycles of called servers the time to finish, or else to put them back.
+    async fn put_back_called(&self) {
+        let rollout = &self.parts.rollout;
+        stop_waiting_for_site(rollout);
+
+        let is_awaited =
+            |host: &HostView| may_soon_be_configured(host) && has_way_back(rollout, &host.identity);
+        let all_are_back = async {
+            while self.hosts_in_cycle().await.is_none_or(|hosts| hosts.iter().any(is_awaited)) {
+                tokio::time::sleep(POLL_EVERY).await;
+            }
+        };
+        if rollout.called() > 0 {
+            drop(tokio::time::timeout(PUT_BACK_WITHIN, all_are_back).await);
+        }
+    }
+
+    /// `None` if they can't all be listed.
+    async fn hosts_in_cycle(&self) -> Option<Vec<HostView>> {
+        let query =
+            HostQuery { state: Some(HostState::Provisioning), most: usize::MAX, ..HostQuery::default() };
+        let page = FleetQueries(&self.parts.fleet).hosts(query).await.ok()?;
+        page.next.is_none().then_some(page.hosts)
     }
 
     async fn must_keep_leading(&self) -> bool {
@@ -130,10 +168,7 @@ impl Shutdown<'_> {
             return true;
         }
 
-        let query =
-            HostQuery { state: Some(HostState::Provisioning), most: usize::MAX, ..HostQuery::default() };
-        let Ok(page) = FleetQueries(&self.parts.fleet).hosts(query).await else { return true };
-        page.next.is_some() || page.hosts.iter().any(needs_this_instance)
+        self.hosts_in_cycle().await.is_none_or(|hosts| hosts.iter().any(needs_this_instance))
     }
 
     /// Completes when the supervisor has ended.
@@ -186,14 +221,15 @@ impl Shutdown<'_> {
         }
     }
 
-    /// Waits for the cycles in flight: first for all of them, for a limited time, then only for those between
-    /// `configure` and `restart`.
+    /// Waits for the cycles in flight: first for all of them, for a limited time, then for those of called
+    /// servers, and then only for those between `configure` and `restart`.
     async fn finish(&self) {
         let AppParts { control, fleet, .. } = self.parts;
         let mut snapshots = fleet.subscribe();
         if tokio::time::timeout(FINISH_WITHIN, self.wait_until_idle()).await.is_ok() {
             return;
         }
+        self.put_back_called().await;
 
         tracing::info!(
             in_flight = fleet.snapshot().counts.provisioning,
@@ -221,11 +257,21 @@ impl Shutdown<'_> {
 
 /// Provider steps are only in our journal, and a server that answers must not be left half configured.
 fn needs_this_instance(host: &HostView) -> bool {
-    let is_in = |steps: &[Step]| steps.iter().any(|step| host.step.as_deref() == Some(step.name()));
-    let may_answer = host.in_step_ms.is_some_and(|ms| Duration::from_millis(ms) < ANSWER_WITHIN);
+    is_in(host, &[Step::Before, Step::After, Step::Undo])
+        || (is_in(host, &[Step::Configure, Step::Restart]) && may_answer(host))
+}
 
-    is_in(&[Step::Before, Step::After, Step::Undo])
-        || (is_in(&[Step::Configure, Step::Restart]) && may_answer)
+/// A wait for the site ends with the put-back. One for a silent machine would only delay the stop.
+fn may_soon_be_configured(host: &HostView) -> bool {
+    is_in(host, &[Step::Helper, Step::Before, Step::After]) || may_answer(host)
+}
+
+fn is_in(host: &HostView, steps: &[Step]) -> bool {
+    steps.iter().any(|step| host.step.as_deref() == Some(step.name()))
+}
+
+fn may_answer(host: &HostView) -> bool {
+    host.in_step_ms.is_some_and(|ms| Duration::from_millis(ms) < ANSWER_WITHIN)
 }
 
 const fn is_idle(fleet: &FleetSnapshot) -> bool {

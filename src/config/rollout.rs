@@ -1,6 +1,7 @@
 //! Defines the section `fleet`, and checks it together with `renewal` and `staging` (docs/renewal.md).
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use quartermaster_actors::rollout::DuplicatePolicy;
 use quartermaster_actors::vault::Security;
@@ -11,6 +12,8 @@ use quartermaster_runtime::section;
 use super::callers::check_callers;
 use super::sections::{Brokers, ClaimsConnection, ClusterMode};
 use crate::config::settings::Config;
+
+const MIN_PUT_BACK_WITHIN: Duration = Duration::from_secs(10);
 
 /// Each collective needs a connection.
 const MAX_COLLECTIVES: usize = 16;
@@ -76,6 +79,10 @@ impl Config {
         if self.renewal.enabled && !self.staging.enabled {
             let what = "it requires staging, which stops the calls if servers don't return";
             faults.error("renewal.enabled", what, "remove staging.enabled");
+        }
+        if self.renewal.put_back_within.is_some_and(|limit| limit < MIN_PUT_BACK_WITHIN) {
+            let what = "it is less than 10s, so even a site that works would renew few servers";
+            faults.error("renewal.put_back_within", what, "use a longer time, such as 90s, or `never`");
         }
     }
 

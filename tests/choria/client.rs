@@ -61,7 +61,7 @@ fn stranded_servers_return_by_the_runbook() {
     folder.follow(&commands[0]);
     folder.install("web2", choria::OLD);
     folder.change(CONFIG, "validity: 90d", "validity: 1m");
-    folder.change(CONFIG, "enabled: true, put_back: true", "enabled: false");
+    folder.change(CONFIG, "enabled: true, put_back: true, put_back_within: 90s", "enabled: false");
     let all_serve = |folder: &mut Folder| {
         for line in [&commands[2], &commands[3], &commands[3].replace("web1", "web2")] {
             folder.follow(line);

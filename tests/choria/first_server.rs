@@ -21,7 +21,7 @@ pub fn five_commands() -> Vec<String> {
 /// Runs the commands after `init`, and waits for a renewal that nobody asks for. `credential` is a file of the server.
 fn serve_and_renew(folder: &mut Folder, credential: &str) {
     folder.change(CONFIG, "validity: 90d", "validity: 15m");
-    folder.change(CONFIG, "put_back: true}", "put_back: true, between: [1%, 2%]}");
+    folder.change(CONFIG, "put_back_within: 90s}", "put_back_within: 90s, between: [1%, 2%]}");
     for line in &five_commands()[1..] {
         folder.follow(line);
     }

@@ -20,6 +20,37 @@ fn a_sound_site_has_no_faults() {
 }
 
 #[test]
+fn slow_steps_are_named_without_a_deadline() {
+    let step = |name: &str, more: &str| {
+        format!(
+            "    - {{name: {name}, provider: run, action: run, attrs: {{command: [id]}}, once: false{more}}}\n"
+        )
+    };
+    let steps =
+        [step("plain", ""), step("quick", ", timeout: 90s"), step("again", ", timeout: 1m, tries: 2")];
+    let slow_steps = |renewal: &str| {
+        let yaml = format!(
+            "{YAML}{FLEET}features: {{jwt: true}}\njwt_verify_cert: FOLDER/cert.pem\nrenewal: {renewal}\n\
+             providers: {{run: {{source: builtin/exec}}}}\nsteps:\n  before:\n{}",
+            steps.concat()
+        );
+        let text = stdout(&Site::new(&yaml, CFG).check(&[]));
+        ["plain", "quick", "again"].map(|name| text.contains(&format!("the step {name:?} can keep")))
+    };
+
+    assert_eq!(slow_steps("{enabled: true, put_back: true}"), [true, false, true]);
+    assert_eq!(slow_steps("{enabled: true, put_back: true, put_back_within: 90s}"), [false; 3]);
+    assert_eq!(slow_steps("{enabled: true, put_back_within: 90s}"), [true, false, true]);
+}
+
+#[test]
+fn deadline_needs_put_back() {
+    let yaml = format!("{YAML}{FLEET}renewal: {{put_back_within: 90s}}\n");
+    checked(&yaml, CFG, 0, &["warning: `renewal.put_back_within`", "no effect"]);
+    checked(&yaml.replace("90s", "0s"), CFG, 1, &["error: `renewal.put_back_within`"]);
+}
+
+#[test]
 fn a_warning_is_no_error() {
     checked(
         &format!("{YAML}workerz: 1\n{FLEET}"),

@@ -52,6 +52,7 @@ fn check_folder(site: &CommandFolder, puts_back: bool) {
     let configuration = site.read("rotation/provisioner/provisioner.yaml");
     assert!(configuration.contains("validity: 8y"), "{configuration}");
     assert_eq!(configuration.contains("put_back"), puts_back, "{configuration}");
+    assert!(!configuration.contains("put_back_within"), "{configuration}");
     run("check").ended(0);
     run("site show").says(&["phase `reissue`", "admins: [admin, oncall]", "readers: [monitoring]"]);
     run("site add admin left --dry-run").says(&["was removed"]);

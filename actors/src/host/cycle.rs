@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
 
+use super::deadline::OutageClock;
 use super::ports::{ClaimEnd, ClaimedHost, TokenRefusal};
 use super::progress::CycleProgress;
 use super::provision::ServerData;
@@ -65,6 +66,7 @@ pub(super) struct Cycle {
     pub(super) claim: Option<Arc<dyn ClaimedHost>>,
     /// 32 random hexadecimal digits that the server signs with its key.
     pub(super) nonce: String,
+    pub(super) clock: OutageClock,
 
     pub(super) server: ServerData,
     /// What the site's rules or helper program want the server to get.
@@ -142,6 +144,7 @@ impl Cycle {
             is_unfinished: false,
             conflict: ConflictFlag::of_cycle(span),
             nonce: hex::encode(rand::rng().random::<[u8; 16]>()),
+            clock: OutageClock::start(),
             identity,
             number,
             context,
@@ -252,6 +255,7 @@ impl Cycle {
         let mut resume = self.commitment.resume();
         let mut replaced_keys = 0;
         loop {
+            self.clock.forget_site_time();
             match self.provision(resume.take()).await {
                 // Provider steps may have used the old key, so they are undone first, and the next cycle
                 // starts over.

@@ -7,6 +7,7 @@ mod admission;
 mod commitment;
 mod contest;
 mod cycle;
+mod deadline;
 mod decision;
 mod diff;
 mod once;

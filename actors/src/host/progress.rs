@@ -151,6 +151,14 @@ impl CycleProgress {
         }
     }
 
+    /// Ends a provider step whose answer is no longer awaited.
+    pub(super) fn note_given_up(&self, step: &str, error: &str, now: Instant) {
+        let name = format!("{STEP}{step}");
+        if let Some(running) = self.lock().provider_steps.iter_mut().rev().find(|step| step.name == name) {
+            running.end(Some(error), now);
+        }
+    }
+
     /// Notes that the cycle goes on without this step.
     pub(super) fn note_owed(&self, step: &str, error: &str, now: Instant) {
         let mut owed = StepProgress::new(format!("{OWED}{step}").into(), now);

@@ -64,7 +64,7 @@ impl Cycle {
 
         let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get().to_owned());
         let lookup = self.context.helper.look_up(self.server_input(inventory.unwrap_or_default())?);
-        let found = self.unless_stopped(lookup).await?;
+        let found = self.wait_for_decision(lookup).await?;
         self.server.row = found.map_err(|reason| self.undecided(&reason, RetryRule::Backoff, None))?;
         Ok(())
     }
@@ -143,7 +143,7 @@ impl Cycle {
         }
 
         let run = self.run_due_steps(&context, &specs, known);
-        match run.instrument(info_span!("step", step = place.name())).await {
+        match self.wait_for_steps(place, run.instrument(info_span!("step", step = place.name()))).await? {
             None => Err(CycleStop::Replaced),
             Some(StepsOutcome::AllDone) => Ok(()),
             Some(StepsOutcome::Stopped) if self.is_committed() => Err(CycleError::AuthorityLost.into()),

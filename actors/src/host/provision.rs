@@ -310,7 +310,7 @@ impl Cycle {
         let input = self.helper_input()?;
         let run = self.context.helper.run_on(self.identity.clone(), input);
         let HelperAnswer { decision, run, failure } =
-            self.unless_stopped(run.instrument(info_span!("step", step = "helper"))).await?;
+            self.wait_for_decision(run.instrument(info_span!("step", step = "helper"))).await?;
         self.progress.note_helper(run);
 
         let decision = match decision {

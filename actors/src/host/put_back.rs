@@ -166,6 +166,12 @@ impl Cycle {
         matches!(self.last_cycle(false), Some(Ok(_)))
     }
 
+    /// The snapshot with which the server would be put back if its cycle came to this end.
+    pub(super) fn way_back_after(&self, stop: &CycleStop) -> Option<ServerSnapshot> {
+        failed_decision(stop, self.is_committed())?;
+        self.last_cycle(false)?.ok()
+    }
+
     /// The snapshot of the cycle whose reply the server may get again. `None` if its call has no way back.
     fn last_cycle(&self, is_deferred: bool) -> Option<Result<ServerSnapshot, PutBackRefusal>> {
         let rollout = &self.context.rollout;

@@ -51,6 +51,7 @@ pub(crate) use time::{UnixMillis, UnixSeconds};
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -101,6 +102,8 @@ pub struct Rollout {
     pub(crate) renewal: Arc<Renewal>,
     /// The last summary of the credentials, and the generation of the records then.
     credentials: Mutex<Option<(u64, CredentialsView)>>,
+    /// The instance is about to end or to hand over, so called servers no longer wait for the site.
+    is_stopping: AtomicBool,
 }
 
 impl wiring::RolloutSettings {
@@ -128,6 +131,7 @@ impl wiring::RolloutSettings {
             outlook,
             renewal,
             credentials: Mutex::default(),
+            is_stopping: AtomicBool::new(false),
         })
     }
 }
@@ -188,6 +192,18 @@ impl Rollout {
     /// even during a pause.
     pub fn expects(&self, host: &Identity) -> bool {
         self.records.expects(host)
+    }
+
+    pub(crate) fn put_back_within(&self) -> Option<Duration> {
+        self.settings.renewal.put_back_within
+    }
+
+    pub(crate) fn begin_stop(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
     }
 
     /// Drops the requests for all servers that have not been called yet. Returns false if there were none.

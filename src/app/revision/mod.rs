@@ -64,6 +64,7 @@ const KEYS_OUTSIDE_REVISION: &[&str] = &[
     "rego_policy",
     "renewal.ask_servers",
     "renewal.between",
+    "renewal.put_back_within",
     "renewal.rate",
     "renewal.window",
     "retry",

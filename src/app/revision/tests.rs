@@ -97,6 +97,7 @@ fn only_written_keys_that_affect_servers_count() {
         (format!("# A comment\nHelper_Timeout: 60s\n{RENEWING}"), true),
         (format!("{first}loglevel: debug\nworkers: 7\nstaging: {{canary: 9}}\ncsr_names:\n"), true),
         (first.replace("true}", "true, rate: 5}"), true),
+        (first.replace("true}", "true, put_back_within: 90s}"), true),
         (first.replace("true}", "false}"), false),
         (first.replace("1m", "2m"), false),
         (first.replace("/helper", "/helper --site rome"), false),

@@ -2,17 +2,22 @@
 //! keeps an instance from starting. docs/switching.md goes through the same in order.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use quartermaster_actors::internal::{call_back_obstacle, known_replies, unknown_roots};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::Security;
+use quartermaster_kit::time::rounded;
 use quartermaster_proto::internal::policy_findings;
-use quartermaster_providers::internal::failing_at_renewal;
+use quartermaster_providers::internal::{StepConfig, failing_at_renewal};
 use quartermaster_runtime::config::Faults;
 
 use crate::app::settings;
 use crate::app::steps::known_steps;
 use crate::config::settings::Config;
+
+/// The `renewal.put_back_within` that `init` writes.
+const USUAL_DEADLINE: Duration = Duration::from_secs(90);
 
 /// Warns of settings that don't protect servers as the site may expect.
 pub(super) fn warn(config: &Config, rules: Option<&Rules>, faults: &mut Faults) {
@@ -21,6 +26,7 @@ pub(super) fn warn(config: &Config, rules: Option<&Rules>, faults: &mut Faults) 
         replies(config, rules, faults);
     }
     way_back(config, faults);
+    deadline(config, faults);
     shared_steps(config, faults);
     if config.renewal.enabled {
         steps_at_renewal(config, faults);
@@ -113,6 +119,47 @@ fn way_back(config: &Config, faults: &mut Faults) {
             "set `renewal.enabled`",
         );
     }
+}
+
+/// Without a deadline, warns of each step that can keep a called server out of service for long.
+fn deadline(config: &Config, faults: &mut Faults) {
+    let renewal = &config.renewal;
+    if renewal.put_back_within.is_some() && !renewal.put_back {
+        faults.warning(
+            "renewal.put_back_within",
+            "it has no effect without `renewal.put_back`",
+            "set that too",
+        );
+    }
+
+    // With `never`, the site has decided to wait.
+    let has_decided = renewal.put_back && faults.is_set("renewal.put_back_within");
+    if has_decided || !renewal.enabled {
+        return;
+    }
+
+    for step in config.steps.all() {
+        let how_long = match longest_time(config, step) {
+            Some(time) if time <= USUAL_DEADLINE => continue,
+            Some(time) => format!("for {}", rounded(time)),
+            None => "without a limit".to_owned(),
+        };
+        let what = format!("the step {:?} can keep a called server out of service {how_long}", step.name);
+        let help = "lower its `timeout`, or set `put_back: true` and `put_back_within: 90s` below `renewal`";
+        faults.warning(&step.path, what, help);
+    }
+}
+
+/// How long all attempts of a step may take. `None` if they have no timeout.
+fn longest_time(config: &Config, step: &StepConfig) -> Option<Duration> {
+    let of_provider = || {
+        let provider = config.providers.get(&step.provider)?;
+        let action = provider.probed.as_ref().and_then(|schema| schema.actions.get(&step.action));
+        action.and_then(|action| action.timeout).or(provider.timeouts.execute)
+    };
+
+    let timeout = if step.timeout.is_zero() { of_provider()? } else { step.timeout };
+    (!timeout.is_zero()).then(|| timeout.saturating_mul(step.tries))
 }
 
 fn shared_steps(config: &Config, faults: &mut Faults) {

@@ -310,7 +310,7 @@ fn reconstruct_generated(site: &mut Site, origin: PathBuf) -> Result<(), SiteErr
             "client.conf" if settings::value(&found, "loglevel").is_none() => {
                 text = text.replace("loglevel = warn\n", "").into();
             }
-            "provisioner.yaml" => text = text.replace(", put_back: true}", "}").into(),
+            "provisioner.yaml" => text = text.replace(", put_back: true, put_back_within: 90s}", "}").into(),
             "broker.conf" => {
                 for key in ["plugin.choria.network.tls_timeout", "plugin.choria.network.auth_timeout"] {
                     if settings::value(&found, key) == Some("30s") {

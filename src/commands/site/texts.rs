@@ -156,8 +156,9 @@ fn provisioner(site: &Site) -> Result<String, SiteError> {
         ]);
     }
 
-    let put_back = if began_with_put_back(site) { ", put_back: true" } else { "" };
-    text.push(format!("renewal: {{enabled: true{put_back}}}\nduplicates: wait\n"));
+    let put_back = if began_with(site, "/renewal/put_back") { ", put_back: true" } else { "" };
+    let deadline = if began_with(site, "/renewal/put_back_within") { ", put_back_within: 90s" } else { "" };
+    text.push(format!("renewal: {{enabled: true{put_back}{deadline}}}\nduplicates: wait\n"));
     if description.cluster {
         text.push("cluster: {mode: shared, connection: fleet}\n".to_owned());
     }
@@ -179,10 +180,11 @@ fn provisioner(site: &Site) -> Result<String, SiteError> {
     Ok(join(text))
 }
 
-/// Only `init` turns `put_back` on. It changes who can get credentials, so an older site decides for itself.
-fn began_with_put_back(site: &Site) -> bool {
+/// Only `init` turns `put_back` and its deadline on. They change who can get credentials and how long steps may
+/// take, so an older site decides for itself. `key` is a JSON pointer.
+fn began_with(site: &Site, key: &str) -> bool {
     let Some(earlier) = site.history.generated.get(INITIALISED_FILE) else { return true };
-    yaml::values(&earlier.0).is_ok_and(|values| values.pointer("/renewal/put_back").is_some())
+    yaml::values(&earlier.0).is_ok_and(|values| values.pointer(key).is_some())
 }
 
 /// operators.json, from which instances know the role and the control key of each operator.

@@ -178,6 +178,14 @@ impl Simulator for Process {
             child.wait_with_output()
         });
 
-        sleep(HELPER_TAKES).map(|()| output).boxed()
+        let takes = output.as_ref().ok().and_then(declared_time).unwrap_or(HELPER_TAKES);
+        sleep(takes).map(|()| output).boxed()
     }
+}
+
+/// A program that prints `takes SECONDS` on its standard error lasts so long in simulated time.
+fn declared_time(output: &Output) -> Option<Duration> {
+    let text = String::from_utf8_lossy(&output.stderr);
+    let seconds = text.lines().find_map(|line| line.strip_prefix("takes ")?.parse().ok())?;
+    Some(Duration::from_secs(seconds))
 }

@@ -23,6 +23,8 @@ pub const YEAR: i64 = 365 * 86_400;
 /// Servers are renewed within this part of their life, in percent.
 pub const DUE_FROM: i64 = 20;
 pub const OVERDUE_AT: i64 = 30;
+/// In seconds.
+pub const PUT_BACK_WITHIN: u64 = 90;
 pub const CANARY: usize = 5;
 pub const DEAD_BROKER: &str = "nats://dead.invalid:4222";
 pub const TOKEN: &str = "s3cret";
@@ -157,6 +159,7 @@ impl Files {
 
         if layout.puts_back {
             settings["renewal"]["put_back"] = json!(true);
+            settings["renewal"]["put_back_within"] = json!(format!("{PUT_BACK_WITHIN}s"));
         }
 
         if layout.has_dry_runs {

@@ -6,8 +6,10 @@ use std::time::Duration;
 use quartermaster_runtime::internal::is_simulated;
 use tokio::time::Instant;
 
+use super::files::PUT_BACK_WITHIN;
+
 macro_rules! checks {
-    ($($check:ident: $shipped:literal, $shortened:literal;)*) => {
+    ($($check:ident: $shipped:expr, $shortened:literal;)*) => {
         /// tests/simulation/README.md says what each one demands.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Check { $($check),* }
@@ -34,7 +36,8 @@ checks! {
     PauseObeyed: 0, 0;
     NoNewRights: 0, 0;
     StepsKept: 0, 0;
-    PutBack: 120, 60;
+    // The restart after the call, the put-back itself, and the restart after that.
+    PutBack: PUT_BACK_WITHIN + 30, 60;
     Answers: 20, 45;
     // A failover of 1 min, and a cycle that waits 2 min for a lost reply.
     Serving: 200, 60;

@@ -10,6 +10,7 @@ mod admission;
 mod away;
 mod claims;
 mod compared;
+mod deadline;
 mod dry_runs;
 mod duplicates;
 mod failures;
