@@ -145,13 +145,11 @@ impl Shutdown<'_> {
         let is_awaited =
             |host: &HostView| may_soon_be_configured(host) && has_way_back(rollout, &host.identity);
         let all_are_back = async {
-            while self.hosts_in_cycle().await.is_none_or(|hosts| hosts.iter().any(is_awaited)) {
+            while self.hosts_in_cycle().await.is_some_and(|hosts| hosts.iter().any(is_awaited)) {
                 tokio::time::sleep(POLL_EVERY).await;
             }
         };
-        if rollout.called() > 0 {
-            drop(tokio::time::timeout(PUT_BACK_WITHIN, all_are_back).await);
-        }
+        drop(tokio::time::timeout(PUT_BACK_WITHIN, all_are_back).await);
     }
 
     /// `None` if they can't all be listed.

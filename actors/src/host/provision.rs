@@ -172,7 +172,12 @@ impl Cycle {
         // Only now is the name tied to the host key, so a machine that the helper turns down takes none.
         self.bind_name(&decision).await?;
 
+        let has_own_roots = !decision.ca.is_empty();
         let decision = self.with_certificate(decision, None).await?;
+        // Only the certificate shows whether the reply's own roots go with today's signer.
+        if has_own_roots && self.server.is_certified && !upgrades {
+            self.spare_called_server(&decision)?;
+        }
         let server_token = self.issue_token(&decision, None).await?;
         let key = match &decision.key {
             Some(pem) => Some(self.encrypt_key(pem).await?),
@@ -390,8 +395,8 @@ impl Cycle {
         }
     }
 
-    /// Ends the cycle if the reply has no configuration, and with `strict` if the server would not come into
-    /// service with it.
+    /// Ends the cycle if the reply has no configuration, and if the server would not come into service with it
+    /// and was called back, or `strict` is set.
     fn check_reply(&self, decision: &HelperReply) -> Result<(), CycleError> {
         let settings = &self.context.settings;
         let now = (self.context.wall_ms)() / 1000;
@@ -404,7 +409,21 @@ impl Cycle {
         {
             return Err(error);
         }
+        self.spare_called_server(decision)?;
         settings.check_reply(decision, self.recipient(), now)
+    }
+
+    /// Fails if this reply would lock out a server that we have called back, unless an operator has forced that
+    /// call. In provisioning mode, it can at least be reached.
+    fn spare_called_server(&self, reply: &HelperReply) -> Result<(), CycleError> {
+        // If the reply renames it, it may have been called under that name.
+        let serves_as = reply.serves_as();
+        let mut names = std::iter::once(&self.identity).chain(&serves_as);
+        if !names.any(|name| self.context.rollout.records.is_in_unforced_renewal(name)) {
+            return Ok(());
+        }
+
+        self.context.settings.require_to_come_up(reply, self.recipient(), (self.context.wall_ms)() / 1000)
     }
 
     /// Whether the server had its last call, and should now wait in provisioning mode. It should not if we only

@@ -1,7 +1,8 @@
 //! Checks whether a server would come into service with the configuration in the helper's reply.
 //!
 //! A reply with which the server would not come up is *unfit*. With the setting `strict`, such a reply fails
-//! the cycle. Otherwise it is sent, and remembered for a warning in `status`.
+//! the cycle, and so it does for a server that was called back without `--force`. Otherwise it is sent, and
+//! remembered for a warning in `status`.
 //!
 //! More is asked of the reply for a running server, if it need not be sent: with renewal on, it must also
 //! leave us a way to call the server again.

@@ -106,6 +106,17 @@ impl Records {
             .is_some_and(|record| record.is_called() && record.is_foreseen() && !is_forced(record))
     }
 
+    /// Whether we have taken the server out of service, and no operator has forced that.
+    pub fn is_in_unforced_renewal(&self, host: &Identity) -> bool {
+        // The request stays in the record until the server is configured. After that, its change knows.
+        let is_forced = |record: &ServerRecord| match (record.request, &record.change) {
+            (Some(request), Some(call)) => request.forces(call.started.seconds()),
+            (None, Some(change)) => change.is_forced,
+            (_, None) => false,
+        };
+        self.read().records.get(host).is_some_and(|record| record.is_in_renewal() && !is_forced(record))
+    }
+
     /// Stores a request in a server's record, which is created if necessary.
     pub fn request(&self, state: &mut RolloutState, host: &Identity, request: CallRequest) {
         if self.is_removed(host) {
