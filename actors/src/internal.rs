@@ -166,6 +166,12 @@ pub async fn reply_of_rules(rules: &Rules, input: &HelperInput) -> Result<Helper
     rules.pin().await.decide(input).await
 }
 
+/// The host key that a server has proven, and what a put-back can do for it.
+pub fn protection_of(rollout: &Rollout, host: &Identity) -> (Option<String>, Option<String>) {
+    let key = rollout.outlook.proven_key(host).map(|key| key.to_string());
+    (key, rollout.outlook.protection(host))
+}
+
 pub fn conditions_of(rollout: &Rollout, host: &Identity) -> Vec<RenewalCondition> {
     rollout.outlook.conditions(host)
 }

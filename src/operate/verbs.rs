@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use quartermaster_actors::internal::{
     FailureReason, FleetOverview, HostPage, HostQuery, HostView, RenewalCondition, conditions_of, has_rules,
+    protection_of,
 };
 use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
 use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal};
@@ -270,6 +271,12 @@ pub struct HostReport {
     /// It can be renewed if all of these are true. Empty unless it has been configured, and the instance has the login `fleet`.
     #[serde(default)]
     pub conditions: Vec<RenewalCondition>,
+    /// Fingerprint of the SSH host key that it proved when it was last provisioned. Null if it proved none.
+    #[serde(default)]
+    pub proven_key: Option<String>,
+    /// After which failures it can be put back, and what it lacks for that. Null without `renewal.put_back`.
+    #[serde(default)]
+    pub protection: Option<String>,
     /// True if the machine that is pending under this name was removed, or may have been.
     #[serde(default)]
     pub removed: bool,
@@ -397,6 +404,7 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
 
     let details = operator.journal.details(&identity);
     let rehearsal = operator.rollout.outlook.of(&identity);
+    let (proven_key, protection) = protection_of(&operator.rollout, &identity);
     Ok(HostReport {
         instance: operator.instance.clone(),
         host: name,
@@ -407,6 +415,8 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
         details,
         rehearsal,
         conditions: conditions_of(&operator.rollout, &identity),
+        proven_key,
+        protection,
         has_rules: has_rules(&operator.rollout),
     })
 }

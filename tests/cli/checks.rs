@@ -207,6 +207,22 @@ fn a_web_listener_that_others_reach_is_warned_about() {
 }
 
 #[test]
+fn put_back_with_only_a_helper_is_warned_about() {
+    let signs =
+        "certificates: {names: ['*.example.net'], ca: {certificate: FOLDER/ca.pem, key: FOLDER/key.pem}}\n";
+    let with_rules = YAML.replace("helper: FOLDER/helper --site london", "rules: FOLDER/rules.yaml");
+
+    for (decider, puts_back, warns) in [(YAML, true, true), (YAML, false, false), (&with_rules, true, false)]
+    {
+        let site = Site::new(&format!("{decider}{FLEET}{signs}renewal: {{put_back: {puts_back}}}\n"), CFG);
+        site.write("rules.yaml", "rules: [{names: ['*.example.net']}]\n", 0o640);
+
+        let said = stdout(&site.check(&["--json"]));
+        assert_eq!(said.contains("whose facts have made the helper fail"), warns, "{said}");
+    }
+}
+
+#[test]
 fn json_is_for_machines() {
     let output = Site::new(&format!("{YAML}interval: 60\n"), CFG).check(&["--json"]);
     code(&output, 1);

@@ -51,6 +51,8 @@ impl FleetKeeper {
             last_seen_ms = last_seen_ms.min(age_ms(record.seen, wall_ms));
         }
 
+        let note = note.map(str::to_owned).or_else(|| self.note(entry, state));
+
         let failure = entry.last_failure().map(|failure| FailureView {
             cause: failure.cause.to_string(),
             error: failure.error.clone(),
@@ -65,7 +67,7 @@ impl FleetKeeper {
             identity: identity.clone(),
             state,
             result: entry.state.result(),
-            note: note.map(str::to_owned).or_else(|| self.note(entry, state)),
+            note: self.rollout().records.with_missing_server(identity, note),
             in_state_ms,
             attempt: entry.attempt(),
             failures: entry.history.failures,

@@ -2,7 +2,8 @@
 //!
 //! The evidence is among the server's facts: a script signs the key that the server has made in this cycle
 //! with the machine's SSH host keys. A machine without evidence costs `evidence_within` of waiting in each
-//! attempt. Its cycle counts as silent meanwhile, so that it doesn't delay others.
+//! attempt. Its cycle counts as silent meanwhile, so that it doesn't delay others. If the key only serves
+//! `renewal.put_back`, the cycle waits just for a machine that has shown evidence before.
 //!
 //! A machine that may not have the name is pending. Its cycle ends before the helper runs, and takes no slot
 //! of staging. With admission, the name is bound after the helper has decided to configure the server, and
@@ -28,9 +29,28 @@ const EVIDENCE_FILE: &str = "/etc/choria/evidence.json";
 
 impl Cycle {
     /// Whether anything depends on the machine's key: admission, the site's steps, or the helper.
-    pub(super) fn needs_evidence(&self) -> bool {
+    fn needs_evidence(&self) -> bool {
         let settings = &self.context.settings;
         settings.features.admission || self.context.helper.reads_machine() || settings.steps.read("machine")
+    }
+
+    /// Whether the machine's key is of any use. Some put-backs need it.
+    pub(super) fn reads_evidence(&self) -> bool {
+        self.needs_evidence() || self.context.rollout.records.puts_back()
+    }
+
+    /// Whether it is worth waiting for evidence although the facts have none.
+    fn expects_evidence(&self) -> bool {
+        let has_proven_a_key = || self.context.rollout.outlook.proven_key(&self.identity).is_some();
+        self.needs_evidence() || (self.is_in_renewal() && has_proven_a_key())
+    }
+
+    /// The key that the server has made in this cycle, which its evidence has to sign.
+    pub(super) fn fresh_key(&self) -> Option<FreshKey> {
+        match &self.server.key {
+            Some(key) => Some(FreshKey::of_ed25519(&key.proven)),
+            None => self.server.csr_key.clone(),
+        }
     }
 
     /// Fetches the facts with the evidence, and ends the cycle if the machine may not have its name.
@@ -38,6 +58,8 @@ impl Cycle {
         let mut applicant = self.await_evidence().await?;
 
         let rollout = &self.context.rollout;
+        rollout.outlook.look_for_renamed(&self.identity, &self.server.host_keys);
+
         let mut labels = Labels::new();
         if let Some(admissions) = rollout.admissions() {
             self.choose_key(&mut applicant, &self.identity).await?;
@@ -63,7 +85,10 @@ impl Cycle {
             self.report(CycleEvent::Admitted);
         }
 
-        self.server.machine = Some(VerifiedMachine::new(applicant.key.clone().ok(), labels));
+        // If the cycle has not waited for evidence, the machine is not known to lack it.
+        if applicant.key.is_ok() || self.needs_evidence() {
+            self.server.machine = Some(VerifiedMachine::new(applicant.key.clone().ok(), labels));
+        }
         self.server.applicant = Some(applicant);
         Ok(())
     }
@@ -100,10 +125,8 @@ impl Cycle {
 
     /// Repeats `inventory` until the evidence names the key that the server has made in this cycle.
     async fn await_evidence(&mut self) -> Result<Applicant, CycleStop> {
-        let fresh = match &self.server.key {
-            Some(key) => Some(FreshKey::of_ed25519(&key.proven)),
-            None => self.server.csr_key.clone(),
-        };
+        let fresh = self.fresh_key();
+        let is_expected = self.expects_evidence();
 
         let admissions = self.context.rollout.admissions();
         let timeout = admissions.map_or(EVIDENCE_WITHIN, |admissions| admissions.settings().evidence_within);
@@ -119,7 +142,10 @@ impl Cycle {
             };
 
             let left = deadline.saturating_duration_since(Instant::now());
-            let may_come_later = fresh.is_some() && keys.as_ref().is_err_and(EvidenceError::may_pass);
+            // Evidence for an earlier key shows that the machine has the script.
+            let is_coming = is_expected || keys == Err(EvidenceError::OtherKey);
+            let may_come_later =
+                is_coming && fresh.is_some() && keys.as_ref().is_err_and(EvidenceError::may_pass);
             if !may_come_later || left.is_zero() {
                 if reported_silent {
                     self.report(CycleEvent::Answered);
@@ -189,8 +215,12 @@ impl Cycle {
 
 /// Whether the running server will have the evidence among its facts.
 fn keeps_evidence(decision: &HelperReply) -> bool {
-    let files = decision.configuration.get("plugin.yaml");
-    files.is_some_and(|files| files.split(':').any(|file| file == EVIDENCE_FILE))
+    decision.configuration.get("plugin.yaml").is_some_and(|files| has_evidence_file(files))
+}
+
+/// `files` is a list of files with facts, as Choria takes it.
+pub(super) fn has_evidence_file(files: &str) -> bool {
+    files.split(':').any(|file| file == EVIDENCE_FILE)
 }
 
 /// Only so many pending machines are listed. `is_known` exempts those that may be servers of ours: we have

@@ -22,7 +22,7 @@ use crate::link::{Addressee, AgentCall, ConflictFlag};
 use crate::model::{CycleError, CycleOutcome, GEN25519, GENCSR, INVENTORY, RemoteAction};
 
 /// How long the other machines have for their replies after the first one.
-const OTHERS_WITHIN: Duration = Duration::from_millis(500);
+pub(super) const OTHERS_WITHIN: Duration = Duration::from_millis(500);
 
 impl Cycle {
     /// Returns true if the cycle has stopped because of another machine, and can start again without it.
@@ -133,7 +133,7 @@ impl Cycle {
     }
 }
 
-fn admission_facts(payload: &[u8]) -> Option<AdmissionFacts> {
+pub(super) fn admission_facts(payload: &[u8]) -> Option<AdmissionFacts> {
     let mut inventory: InventoryReply = decode_output(&rpc::decode_reply(payload).ok()?).ok()?;
     Some(AdmissionFacts::take_from(&mut inventory.raw))
 }

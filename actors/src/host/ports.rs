@@ -10,7 +10,7 @@ use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::token::{ProvisioningClaims, TokenError};
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_providers::provider::CallOutcome;
-use quartermaster_providers::steps::Boxed;
+use quartermaster_providers::steps::{Boxed, StepReference};
 use quartermaster_runtime::clock::rfc3339;
 use quartermaster_runtime::text::chain;
 use secrecy::SecretString;
@@ -59,6 +59,16 @@ pub trait HelperPort: Send + Sync {
         false
     }
 
+    /// What the rules may read when they decide on this server. Empty for a helper program.
+    fn references(&self, _identity: &Identity) -> Vec<StepReference> {
+        Vec::new()
+    }
+
+    /// Whether it consists of rules that configure this server without reading its facts.
+    fn accepts_without_facts(&self, _input: HelperInput) -> Boxed<bool> {
+        Box::pin(async { false })
+    }
+
     /// Looks the server up in the inventory of the rules, and returns `row` as a root for steps.
     fn look_up(&self, _input: HelperInput) -> Boxed<Result<Members, String>> {
         Box::pin(async { Ok(Members::new()) })
@@ -102,6 +112,18 @@ impl HelperPort for HelperHandle {
 
     fn reads_machine(&self) -> bool {
         self.rules().is_some_and(Rules::read_machine)
+    }
+
+    fn references(&self, identity: &Identity) -> Vec<StepReference> {
+        self.rules().map(|rules| rules.references(identity)).unwrap_or_default()
+    }
+
+    fn accepts_without_facts(&self, input: HelperInput) -> Boxed<bool> {
+        let handle = self.clone();
+        Box::pin(async move {
+            let Some(rules) = handle.rules() else { return false };
+            rules.accept_without_facts(&input).await
+        })
     }
 
     fn look_up(&self, input: HelperInput) -> Boxed<Result<Members, String>> {

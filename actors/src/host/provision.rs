@@ -119,16 +119,16 @@ impl Cycle {
         }
 
         // Evidence signs the key from `gen25519` or `gencsr`, so it can only be among the facts afterwards.
-        let needs_evidence = self.needs_evidence();
+        let reads_evidence = self.reads_evidence();
         let mut facts = Ok(());
-        if !needs_evidence {
+        if !reads_evidence {
             facts = self.inventory().await.map(drop);
             facts = self.unless_hopeless(facts)?;
         }
         if features.pki {
             self.gencsr().await?;
         }
-        if needs_evidence {
+        if reads_evidence {
             facts = self.identify_machine().await;
             facts = self.unless_hopeless(facts)?;
         }
@@ -220,7 +220,11 @@ impl Cycle {
                 return Ok(CycleOutcome::AlreadyServing);
             }
         }
-        self.restart(restart_sent).await
+
+        let told_to_restart = tokio::time::Instant::now();
+        let outcome = self.restart(restart_sent).await?;
+        self.look_for_late_evidence(told_to_restart);
+        Ok(outcome)
     }
 
     /// Fetches the provisioning token and a new ECDH public key, and verifies the token.

@@ -4,7 +4,7 @@
 //! when it was called. So the cycle has passed its checks of provisioning.jwt, key, admission and duplicates
 //! before it comes here, and the new credentials end when the old ones did. The record decides whether the call
 //! has a way back at all (`Records::way_back`), and [`ReturnedMachine::refusal`] whether this machine may
-//! take it.
+//! take it. `proof.rs` says after which failures it needs the server's host key for that.
 
 use std::sync::Arc;
 
@@ -15,6 +15,7 @@ use quartermaster_providers::steps::EntryState;
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::cycle::{Cycle, CycleStop};
+use super::proof::{ProofNeed, Setback};
 use crate::model::{CallFailure, CycleError, CycleOutcome, Step};
 use crate::rollout::{ServerCredential, UnixSeconds};
 use crate::snapshot::{KeptReply, ServerSnapshot, Signer};
@@ -35,6 +36,8 @@ enum PutBackRefusal {
     NotAdmitted,
     #[error("it has not proven its earlier host key")]
     OtherMachine,
+    #[error("{0}, and it has not proven an earlier host key")]
+    Unproven(ProofNeed),
     #[error("a running server has the same name")]
     Duplicate,
     #[error("its reply names none of today's brokers")]
@@ -54,8 +57,8 @@ struct ReturnedMachine<'a> {
     /// What admission has made of it. `None` if it has not got that far.
     machine: Option<&'a VerifiedMachine>,
     has_admission: bool,
-    /// The site has decided against it for now, instead of failing to decide.
-    is_deferred: bool,
+    /// `None` if the failure is the site's own.
+    need_of_proof: Option<ProofNeed>,
     restored: UnixSeconds,
     now: UnixSeconds,
 }
@@ -68,11 +71,9 @@ impl ReturnedMachine<'_> {
         let earlier = last.input.machine.as_ref();
 
         let has_its_labels = self.machine.zip(earlier).is_some_and(|(now, then)| now.labels == then.labels);
-        // A helper may be the site's only gatekeeper, so only a proof overrules its `defer`.
-        let is_same_machine = match earlier.and_then(|machine| machine.key.as_ref()) {
-            Some(key) if !self.host_keys.is_empty() => self.host_keys.contains(key),
-            _ => !self.is_deferred,
-        };
+        let earlier_key = earlier.and_then(|machine| machine.key.as_ref());
+        let is_proven = earlier_key.is_some_and(|key| self.host_keys.contains(key));
+        let may_be_same_machine = is_proven || earlier_key.is_none() || self.host_keys.is_empty();
         let has_its_name = self.name == self.called_as || reply.serves_as().as_ref() == Some(self.name);
         // Brokers with other names than ours have worked until the call, and count while ours stay the same.
         let has_our_brokers = kept.own_brokers == network.brokers_digest() || network.is_reached_by(&reply);
@@ -82,10 +83,11 @@ impl ReturnedMachine<'_> {
             (UnixSeconds(kept.expires) > self.now, PutBackRefusal::Expired),
             (has_its_name, PutBackRefusal::OtherName),
             (has_its_labels || !self.has_admission, PutBackRefusal::NotAdmitted),
-            (is_same_machine, PutBackRefusal::OtherMachine),
+            (may_be_same_machine, PutBackRefusal::OtherMachine),
             (has_our_brokers, PutBackRefusal::OtherBrokers),
         ];
-        guards.into_iter().find(|(holds, _)| !holds).map(|(_, refusal)| refusal)
+        let broken = guards.into_iter().find(|(holds, _)| !holds).map(|(_, refusal)| refusal);
+        broken.or_else(|| self.need_of_proof.filter(|_| !is_proven).map(PutBackRefusal::Unproven))
     }
 }
 
@@ -163,17 +165,17 @@ impl Cycle {
     }
 
     pub(super) fn can_be_put_back(&self) -> bool {
-        matches!(self.last_cycle(false), Some(Ok(_)))
+        matches!(self.last_cycle(Setback::Decision), Some(Ok(_)))
     }
 
     /// The snapshot with which the server would be put back if its cycle came to this end.
     pub(super) fn way_back_after(&self, stop: &CycleStop) -> Option<ServerSnapshot> {
-        failed_decision(stop, self.is_committed())?;
-        self.last_cycle(false)?.ok()
+        let failure = failed_decision(stop, self.is_committed())?;
+        self.last_cycle(Setback::of(&failure))?.ok()
     }
 
     /// The snapshot of the cycle whose reply the server may get again. `None` if its call has no way back.
-    fn last_cycle(&self, is_deferred: bool) -> Option<Result<ServerSnapshot, PutBackRefusal>> {
+    fn last_cycle(&self, setback: Setback) -> Option<Result<ServerSnapshot, PutBackRefusal>> {
         let rollout = &self.context.rollout;
         let settings = &self.context.settings;
         let way_back = rollout.records.way_back(&self.identity)?;
@@ -186,7 +188,7 @@ impl Cycle {
             host_keys: &self.server.host_keys,
             machine: self.server.machine.as_ref(),
             has_admission: rollout.admissions().is_some(),
-            is_deferred,
+            need_of_proof: self.need_of_proof(setback, &last),
             restored: way_back.restored,
             now: rollout.records.now(),
         };
@@ -204,13 +206,13 @@ impl Cycle {
     pub(super) async fn put_back(&mut self, stop: CycleStop) -> Result<CycleOutcome, CycleStop> {
         let Some(failure) = failed_decision(&stop, self.is_committed()) else { return Err(stop) };
         let is_deferred = failure.error().is_none();
+        let setback = self.setback(&failure).await?;
 
         // Read the stored reply after the ping, because an operator may discard it in those seconds.
         let rollout = &self.context.rollout;
         let is_duplicate = rollout.records.way_back(&self.identity).is_some()
             && self.unless_stopped(rollout.census.original_still_runs(&self.identity)).await?;
-        let last =
-            if is_duplicate { Some(Err(PutBackRefusal::Duplicate)) } else { self.last_cycle(is_deferred) };
+        let last = if is_duplicate { Some(Err(PutBackRefusal::Duplicate)) } else { self.last_cycle(setback) };
 
         let last = match last {
             Some(Ok(last)) => last,
@@ -333,7 +335,7 @@ mod tests {
             host_keys: &own_keys,
             machine: Some(&known),
             has_admission: true,
-            is_deferred: true,
+            need_of_proof: Some(ProofNeed::Deferred),
             restored: UnixSeconds(100),
             now: UnixSeconds(899),
         };
@@ -348,9 +350,12 @@ mod tests {
             (ReturnedMachine { machine: None, ..good }, Some(NotAdmitted)),
             (ReturnedMachine { machine: Some(&relabelled), ..good }, Some(NotAdmitted)),
             (ReturnedMachine { host_keys: &other_keys, ..good }, Some(OtherMachine)),
-            (ReturnedMachine { host_keys: &other_keys, is_deferred: false, ..good }, Some(OtherMachine)),
-            (ReturnedMachine { host_keys: &[], has_admission: false, ..good }, Some(OtherMachine)),
-            (ReturnedMachine { host_keys: &[], has_admission: false, is_deferred: false, ..good }, None),
+            (ReturnedMachine { host_keys: &other_keys, need_of_proof: None, ..good }, Some(OtherMachine)),
+            (
+                ReturnedMachine { host_keys: &[], has_admission: false, ..good },
+                Some(Unproven(ProofNeed::Deferred)),
+            ),
+            (ReturnedMachine { host_keys: &[], has_admission: false, need_of_proof: None, ..good }, None),
         ] {
             assert_eq!(returned.refusal(&last, &network("a")), expected);
         }
@@ -359,9 +364,9 @@ mod tests {
         assert_eq!(good.refusal(&ServerSnapshot::default(), &network("a")), Some(NoReply));
 
         let unproven = ReturnedMachine { host_keys: &[], machine: None, has_admission: false, ..good };
-        assert_eq!(unproven.refusal(&self::last(None), &network("a")), Some(OtherMachine));
+        assert_eq!(unproven.refusal(&self::last(None), &network("a")), Some(Unproven(ProofNeed::Deferred)));
         assert_eq!(
-            ReturnedMachine { is_deferred: false, ..unproven }.refusal(&self::last(None), &network("a")),
+            ReturnedMachine { need_of_proof: None, ..unproven }.refusal(&self::last(None), &network("a")),
             None
         );
     }

@@ -56,10 +56,20 @@ impl RuleSet {
         site: &RulesSite,
         verdicts: &mut Vec<RuleVerdict>,
     ) -> Result<RulesReply, RulesError> {
+        self.first_match_among(&self.rules, input, site, verdicts).await
+    }
+
+    pub(super) async fn first_match_among(
+        &self,
+        rules: &[Rule],
+        input: &HelperInput,
+        site: &RulesSite,
+        verdicts: &mut Vec<RuleVerdict>,
+    ) -> Result<RulesReply, RulesError> {
         let name = Identity::parse(&input.identity).ok();
         let mut scope = self.scope(input)?;
 
-        for rule in &self.rules {
+        for rule in rules {
             let mut note =
                 |matches, why| verdicts.push(RuleVerdict { rule: rule.title.clone(), matches, why });
             if !rule.allows_name(name.as_ref()) {

@@ -12,7 +12,7 @@ use quartermaster_providers::steps::StepTemplate;
 
 use super::evaluate::refers_to;
 use super::file::RuleSet;
-use super::{RulesError, RulesSite};
+use super::{RulesError, RulesSite, is_in_inventory};
 
 pub struct PinnedRules<'a> {
     set: Arc<RuleSet>,
@@ -27,16 +27,12 @@ pub struct PinnedRules<'a> {
 
 impl<'a> PinnedRules<'a> {
     pub(super) fn new(set: Arc<RuleSet>, site: &'a RulesSite) -> Self {
-        let reads_only = |members: &[&str]| {
-            let references = set.templates().flat_map(StepTemplate::references);
-            let mut paths = references.filter_map(|reference| reference.below("server"));
-            paths.all(
-                |path| matches!(path.first(), Some(Segment::Key(name)) if members.contains(&name.as_str())),
-            )
-        };
+        let references = || set.templates().flat_map(StepTemplate::references);
 
-        let reads_facts = !reads_only(&["identity", "jwt", "csr", "ed25519_pubkey"]);
-        let needs_only_name = reads_only(&["identity"]);
+        let reads_facts = references().any(is_in_inventory);
+        let needs_only_name = references()
+            .filter_map(|reference| reference.below("server"))
+            .all(|path| matches!(path.first(), Some(Segment::Key(name)) if name == "identity"));
         let reads_machine = set.templates().any(|template| refers_to(template, "machine"));
         Self { set, site, reads_machine, reads_facts, needs_only_name }
     }

@@ -234,3 +234,31 @@ async fn new_group_vars_and_defects_are_noticed() {
     assert_eq!(decide(&rules, "web2").await.unwrap().configuration["site"], "rome");
     assert!(rules.warning().unwrap().contains("lines 1 and 2 are both for WEB1"));
 }
+
+#[tokio::test]
+async fn name_is_accepted_only_before_facts_are_needed() {
+    const BY_ROLE: &str = "{when: '${try(server.facts.role, \"\") == \"db\"}', shutdown: true}";
+    let input = HelperInput { identity: "web1".to_owned(), ..HelperInput::default() };
+
+    for (key, rules, expected) in [
+        ("identity", "{names: [web*]}", true),
+        ("identity", "{names: [db*]}", false),
+        ("identity", "{names: [web*], defer: true}", false),
+        ("identity", "{names: [web*], shutdown: true}", false),
+        ("identity", "{names: [web*], configuration: {a: '${server.jwt.missing}'}}", false),
+        ("identity", "{names: [web*], configuration: {a: '${try(server.facts.a, 1)}'}}", false),
+        ("identity", "{when: '${machine.key == null}'}", false),
+        ("identity", "BY_ROLE, {names: [web*]}", false),
+        ("identity", "{when: '${row != null}'}, BY_ROLE", true),
+        ("identity", "{names: [db*], configuration: {a: '${server.facts.a}'}}, {names: [web*]}", true),
+        ("version", "{when: '${row == null}'}", false),
+        ("version", "{names: [web*]}", true),
+    ] {
+        let rules = rules.replace("BY_ROLE", BY_ROLE);
+        let text = format!("lookup: {{file: hosts.csv, key: '${{server.{key}}}'}}\nrules: [{rules}]");
+        let (opened, faults, _dir) = open(&text, "hosts.csv", b"name,site\nweb1,london\n");
+        let opened = opened.unwrap_or_else(|| panic!("{text}: {faults:?}"));
+
+        assert_eq!(opened.accept_without_facts(&input).await, expected, "{text}");
+    }
+}

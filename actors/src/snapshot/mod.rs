@@ -16,6 +16,7 @@ use quartermaster_proto::choria::token::parse_provisioning;
 use quartermaster_proto::helper::HelperInput;
 use quartermaster_proto::internal::CallAuthority;
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 use zeroize::Zeroize as _;
 
 pub use self::fingerprint::{key_fingerprint, root_fingerprints, signer_fingerprint, token_fingerprint};
@@ -68,12 +69,16 @@ pub struct RouteNote {
 impl ServerSnapshot {
     /// What a helper would get for this server. `None` if its facts were not kept.
     pub fn helper_input(&self) -> Option<HelperInput> {
-        let claims = parse_provisioning(&self.provisioning_jwt).ok();
         Some(HelperInput {
             inventory: json::sorted(&self.input.inventory).ok()?,
-            jwt: claims.and_then(|claims| claims.helper_json().ok()),
+            jwt: self.claims(),
             ..self.input.clone()
         })
+    }
+
+    /// The claims of its provisioning.jwt, as a helper gets them.
+    pub(crate) fn claims(&self) -> Option<Box<RawValue>> {
+        parse_provisioning(&self.provisioning_jwt).ok()?.helper_json().ok()
     }
 
     pub(crate) fn authority(&self) -> CallAuthority {

@@ -56,9 +56,10 @@ impl EmulatedServer {
     }
 
     /// Returns the statement and its signature. The host key depends on name and seed, so a fleet with
-    /// another seed consists of other machines.
+    /// another seed consists of other machines. `web1` is the machine `web1.example.net` without its domain.
     fn sign(&self, key: &FreshKey) -> Option<(String, String)> {
-        let seed = seeded(self.settings.seed, &format!("host key of {}", self.identity)).random();
+        let domain = if self.identity.as_str().contains('.') { "" } else { ".example.net" };
+        let seed = seeded(self.settings.seed, &format!("host key of {}{domain}", self.identity)).random();
         let statement = format!("{} {}", key.as_str(), self.identity);
         let signature = PrivateKey::from(Ed25519Keypair::from_seed(&seed)).sign(
             NAMESPACE,

@@ -111,6 +111,12 @@ fn way_back(config: &Config, faults: &mut Faults) {
     } else if config.renewal.enabled && can_put_back && is_safe && !faults.is_set("renewal.put_back") {
         let what = "it is not set, so a server stays out of service if its renewal fails after the call";
         faults.warning("renewal.put_back", what, "set it to true, see docs/renewal.md#put-a-server-back");
+    } else if renewal.put_back && !is_safe {
+        let what = "if the helper fails, any machine with provisioning.jwt can get the credentials of a called server, \
+                    also one whose facts have made the helper fail";
+        let help = "add `admission`, or make the helper answer all facts that it can't use with `defer`; see \
+                    SECURITY.md#putting-a-server-back";
+        faults.warning("renewal.put_back", what, help);
     }
     if renewal.window.is_some() && !config.renewal.enabled {
         faults.warning(

@@ -147,6 +147,9 @@ pub(super) fn host(report: &HostReport) -> String {
     }
 
     conditions(&mut out, report);
+    if let Some(protection) = &report.protection {
+        let _ = writeln!(out, "  if a renewal fails: {protection}");
+    }
 
     // Each attempt keeps its own error, so only the lines above it are shortened.
     if Terminal::of_stdout().is_some() {

@@ -232,6 +232,7 @@ pub(in crate::web) fn host_parts(report: &HostReport) -> Vec<Part> {
         @else { p.calm { "This server is not in the fleet now; this is its history." } }
         @if let Some(rehearsal) = &report.rehearsal { (super::outdated::of_host(rehearsal, &report.host)) }
         @if !report.conditions.is_empty() { (super::outdated::conditions(report)) }
+        @if let Some(protection) = &report.protection { p { "If a renewal fails: " (Text(protection)) "." } }
         @if let Some(known) = &report.details { (details(known)) }
     };
 

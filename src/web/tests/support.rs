@@ -170,6 +170,8 @@ fn host(name: &str) -> Result<Value, OperateError> {
     let now = host.ok_or_else(|| OperateError::UnknownHost { name: name.to_owned() })?;
     let report = HostReport {
         conditions: Vec::new(),
+        proven_key: None,
+        protection: None,
         has_rules: false,
         rehearsal: None,
         removed: false,

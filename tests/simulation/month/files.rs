@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use quartermaster_lab::emulate::Network;
+use quartermaster_proto::choria::evidence::FACTS_FILES;
 use quartermaster_proto::choria::network::{ClientRole, ImageToken, TokenTerms};
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_runtime::clock::{self, unix_ms};
@@ -222,7 +223,16 @@ impl Files {
         InstanceFiles { yaml: self.path(&yaml), choria: self.path(&choria), state: self.state_of(instance) }
     }
 
+    /// Like that of `init`, the provisioning.jwt of later machines names the file with the evidence.
+    pub fn name_evidence_in_image(&self) {
+        self.write_image_with(10 * YEAR, FACTS_FILES);
+    }
+
     fn write_image(&self, life: i64) {
+        self.write_image_with(life, "");
+    }
+
+    fn write_image_with(&self, life: i64, facts: &str) {
         let urls = "nats://broker.example.net:4222";
         let token = ImageToken {
             token: TOKEN,
@@ -230,7 +240,7 @@ impl Files {
             is_protocol_2: false,
             is_upgradable: false,
             extensions: None,
-            facts: "",
+            facts,
         };
         self.write(
             "provisioning.jwt",

@@ -27,7 +27,8 @@ pub const fn is_possible(kind: Kind, layout: Layout) -> bool {
         && match kind {
             // Only a host key overrules a `defer`, and it is in the facts.
             Kind::HelperDefers | Kind::TableEmptied | Kind::RowsLost => layout.has_admission,
-            Kind::FactsGrow => !layout.has_admission,
+            // The rules of a month read no facts.
+            Kind::FactsGrow => layout.has_rules && !layout.has_admission,
             _ => true,
         }
 }
@@ -75,6 +76,16 @@ pub fn judge(world: &World, accounts: &Accounts, is_steady: bool, tally: &mut Ta
                     "its credentials ended at {:?}, and now at {:?}",
                     call.expires, machine.record.expires
                 )
+            });
+        }
+
+        let is_unjudged = |spell: &&Spell| {
+            let was_called_since = spell.began + IN_FLIGHT_MS < call.at_ms;
+            spell.kind == Kind::FactsGrow && was_called_since && !is_possible(spell.kind, world.layout)
+        };
+        if failures.iter().any(is_unjudged) {
+            tally.demand(Check::NoNewRights, name, !machine.serves(), || {
+                "it serves although neither the helper nor admission has seen its facts".to_owned()
             });
         }
     }

@@ -8,10 +8,11 @@ use tokio::time::Instant;
 use super::account::Account;
 use super::deck::Kind;
 use super::hazards::threatened;
+use super::history::IN_FLIGHT_MS;
 use super::machines::{DB_BATCH, Group, LEAVING};
 use super::plan::Card;
 use super::tally::Check;
-use super::timing::tell;
+use super::timing::{tell, timing};
 use super::{Month, put_back, reasons};
 use crate::stage::Power;
 
@@ -103,7 +104,16 @@ impl Month {
 
     /// The operator asks for a server about which the site can't decide, and nobody can know that beforehand.
     async fn call_into_failure(&mut self, kind: Kind) {
-        if !put_back::is_possible(kind, self.world.layout) {
+        let layout = self.world.layout;
+        let must_stay_out =
+            kind == Kind::FactsGrow && layout.puts_back && !layout.has_rules && !layout.has_admission;
+        if must_stay_out {
+            // Only a call that begins after the event is judged.
+            self.go_on_until(
+                Instant::now() + Duration::from_millis(IN_FLIGHT_MS.unsigned_abs()) + timing().tick,
+            )
+            .await;
+        } else if !put_back::is_possible(kind, layout) {
             return;
         }
 
@@ -126,9 +136,16 @@ impl Month {
             if is_braked && machine.record.resets == resets && asked.elapsed() > Duration::from_mins(5) {
                 return None;
             }
+            if must_stay_out {
+                return (machine.record.resets == resets).then(|| format!("{name} was not called"));
+            }
             (!machine.is_put_back || !machine.is_confirmed).then(|| format!("{name} was not put back"))
         })
         .await;
+
+        if must_stay_out {
+            self.go_on_until(Instant::now() + Check::PutBack.patience()).await;
+        }
     }
 
     /// An administrator leaves while a database server is off. The servers are new, so renewal is far away.

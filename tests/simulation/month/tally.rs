@@ -18,7 +18,7 @@ macro_rules! checks {
             pub const ALL: &[Self] = &[$(Self::$check),*];
 
             /// How long something may be wrong, with the shipped timeouts or the shortened ones.
-            fn patience(self) -> Duration {
+            pub fn patience(self) -> Duration {
                 let [shipped, shortened] = match self { $(Self::$check => [$shipped, $shortened]),* };
                 Duration::from_secs(if is_simulated() { shipped } else { shortened })
             }

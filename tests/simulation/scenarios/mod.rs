@@ -18,6 +18,7 @@ mod mistakes;
 mod once;
 mod open_cycle;
 mod promise;
+mod proof;
 mod put_back;
 mod records;
 mod running;

@@ -39,7 +39,7 @@ async fn serve(site: &mut Site) -> Fleet {
 }
 
 /// Calls the server back while the helper runs this line.
-async fn call(site: &Site, fleet: &Fleet, line: &str, options: &str) {
+pub(super) async fn call(site: &Site, fleet: &Fleet, line: &str, options: &str) {
     let resets = fleet.servers.record(WEB1).resets;
     site.set_helper_line(line);
     site.order(&format!("reprovision {WEB1} {options}")).await;
@@ -47,7 +47,7 @@ async fn call(site: &Site, fleet: &Fleet, line: &str, options: &str) {
     until(SOON, "it is called", async || fleet.servers.record(WEB1).resets > resets).await;
 }
 
-async fn stays_out(fleet: &Fleet) {
+pub(super) async fn stays_out(fleet: &Fleet) {
     let configures = fleet.configures();
     sleep(2 * TWO_MINUTES).await;
 
@@ -123,12 +123,12 @@ async fn facts_grow(layout: Layout) {
 
 #[test]
 fn large_facts_are_named() {
-    simulate(facts_grow(TOKENS));
+    simulate(facts_grow(Layout { has_rules: true, ..TOKENS }));
 }
 
 #[test]
 fn unreadable_facts_stay_out_with_admission() {
-    simulate(facts_grow(ADMISSION));
+    simulate(facts_grow(Layout { has_rules: true, ..ADMISSION }));
 }
 
 fn deny_calls(site: &Site) {

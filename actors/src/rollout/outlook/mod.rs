@@ -3,6 +3,7 @@
 //! The *edition* stands for the site's rules, their table, our keys, the last restore, and whether this
 //! instance makes the calls. When it changes, all results are stale.
 
+mod host_keys;
 mod losses;
 pub(super) mod port;
 mod summary;

@@ -230,8 +230,20 @@ impl Records {
         needs_request.then(|| CallObstacle::ProvisioningUnknown.to_string())
     }
 
+    /// Adds to the note about a machine which missing server it is, if it is one.
+    pub fn with_missing_server(&self, host: &Identity, note: Option<String>) -> Option<String> {
+        let missing = self.read().note_on_new_name(host);
+        match (note, missing) {
+            (Some(note), Some(missing)) => Some(format!("{note}; {missing}")),
+            (note, missing) => note.or(missing),
+        }
+    }
+
     /// Explains the server's state to operators.
     fn state_note(&self, state: &RolloutState, host: &Identity, record: &ServerRecord) -> Option<String> {
+        if let Some(note) = state.note_on_old_name(host) {
+            return Some(note);
+        }
         if record.phase() == RecordPhase::Serving && state.census.silent.contains(host) {
             return Some("it did not answer when it was last asked".to_owned());
         }

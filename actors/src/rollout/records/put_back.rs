@@ -36,6 +36,11 @@ impl RolloutState {
 }
 
 impl Records {
+    /// `renewal.put_back`.
+    pub fn puts_back(&self) -> bool {
+        self.read().records.schedule().puts_back()
+    }
+
     /// Whether this server's new reply is to be stored. That of a clone is not, or its original could get it.
     pub fn keeps_reply(&self, host: &Identity) -> bool {
         let state = self.read();

@@ -6,6 +6,7 @@ use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::renamed::Renaming;
 use super::silence::SilentServers;
 use crate::rollout::time::UnixMillis;
 
@@ -20,6 +21,8 @@ pub struct CensusState {
     /// Servers that are called back into provisioning mode although another machine waits there under their
     /// name. The name is bound to one host key, which tells the two apart.
     pub contested: BTreeSet<Identity>,
+    /// Called servers whose machines have returned under other names.
+    pub(super) renamings: Vec<Renaming>,
     /// Since when each ephemeral machine has been silent while this instance could have heard it.
     pub away_since: HashMap<Identity, Instant>,
     /// Bound names that have answered in provisioning mode after their restart. That only counts once the

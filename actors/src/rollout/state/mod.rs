@@ -25,6 +25,7 @@ pub(super) mod questions;
 pub(super) mod queue;
 pub(super) mod record;
 pub(super) mod rehearsals;
+mod renamed;
 mod renewal;
 pub(super) mod rescue;
 pub(super) mod results;

@@ -51,6 +51,8 @@ pub struct RecordTable {
     pub questions: QuestionSchedule,
     /// Servers that an operator wants called back, and that have not been called yet.
     pub(super) requested: BTreeSet<Identity>,
+    /// Servers that were called back, and have not been configured since.
+    called: BTreeSet<Identity>,
     /// Servers in service that owe a step with `once`.
     owing: BTreeSet<Identity>,
     /// The size of all snapshots.
@@ -76,6 +78,10 @@ impl RecordTable {
 
     pub const fn requested(&self) -> &BTreeSet<Identity> {
         &self.requested
+    }
+
+    pub const fn called(&self) -> &BTreeSet<Identity> {
+        &self.called
     }
 
     pub const fn owing(&self) -> &BTreeSet<Identity> {
@@ -329,6 +335,12 @@ impl RecordTable {
             self.owing.insert(host.clone());
         } else {
             self.owing.remove(host);
+        }
+
+        if new.is_some_and(ServerRecord::is_called) {
+            self.called.insert(host.clone());
+        } else {
+            self.called.remove(host);
         }
 
         if new.is_some_and(|new| new.request.is_some() && !new.is_called()) {

@@ -1,0 +1,81 @@
+//! The host keys that servers have proven. They are in their snapshots, where they can't be forged.
+
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::evidence::MachineKey;
+use quartermaster_proto::helper::VerifiedMachine;
+
+use super::Outlook;
+use crate::rollout::state::record::RecordEvent;
+use crate::snapshot::{SealedSnapshot, ServerSnapshot};
+
+impl Outlook {
+    /// The snapshot of the last decision about a server, apart from that of a cycle in progress.
+    fn decided_snapshot(&self, host: &Identity) -> Option<ServerSnapshot> {
+        let (sealed, called_as) = {
+            let state = self.records.read();
+            let record = state.records.get(host)?.before_cycle();
+            (record.snapshot.clone()?, record.way_back().cloned())
+        };
+
+        // A renamed server may have returned under its other name.
+        let keys = self.settings.rehearser.as_ref()?.keys();
+        keys.open(host, &sealed).or_else(|| keys.open(&called_as?, &sealed))
+    }
+
+    pub(crate) fn proven_key(&self, host: &Identity) -> Option<MachineKey> {
+        self.decided_snapshot(host)?.input.machine.take()?.key
+    }
+
+    pub(crate) fn sealed_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
+        self.records.read().records.get(host)?.snapshot.clone()
+    }
+
+    /// Adds the host key to this snapshot of the server, unless its record has another one by now.
+    pub(crate) fn add_proven_key(&self, host: &Identity, sealed: &SealedSnapshot, key: MachineKey) {
+        let Some(rehearser) = &self.settings.rehearser else { return };
+        let Some(mut snapshot) = rehearser.keys().open(host, sealed) else { return };
+
+        snapshot.input.machine = Some(VerifiedMachine::new(Some(key), [].into()));
+        let Some(with_key) = rehearser.keys().seal(host, &mut snapshot) else { return };
+
+        let state = &mut *self.records.change();
+        if state.records.get(host).is_some_and(|record| record.snapshot.as_ref() == Some(sealed)) {
+            self.records.apply(state, host, RecordEvent::Resealed(with_key));
+        }
+    }
+
+    /// Notes it if a machine with a new name has proven the key of a called server. That only informs operators.
+    pub(crate) fn look_for_renamed(&self, name: &Identity, host_keys: &[MachineKey]) {
+        if host_keys.is_empty() || self.records.has_served(name) {
+            return;
+        }
+
+        let called = self.records.read().records.called().clone();
+        let has_its_key =
+            |host: &&Identity| self.proven_key(host).is_some_and(|key| host_keys.contains(&key));
+        let Some(missing) = called.iter().filter(|host| *host != name).find(has_its_key) else { return };
+
+        let is_new = self.records.change().note_renaming(missing, name);
+        if is_new {
+            tracing::warn!(host = %name, "it has the host key of {missing}, which was called back and is missing");
+        }
+    }
+
+    /// What a put-back can do for this server, in a sentence. `None` without `renewal.put_back`, or if nothing is
+    /// stored of the server.
+    pub(crate) fn protection(&self, host: &Identity) -> Option<String> {
+        if !self.records.puts_back() {
+            return None;
+        }
+
+        let snapshot = self.decided_snapshot(host)?;
+        let key = snapshot.input.machine.as_ref().and_then(|machine| machine.key.as_ref());
+        Some(match key {
+            _ if snapshot.reply.is_none() => "it cannot be put back, because no reply is stored for it".to_owned(),
+            Some(key) => format!("with its host key {key}, it is put back even if it is deferred or its facts change"),
+            None => "it has proven no host key, so it is not put back if it is deferred or its facts change; install \
+                     quartermaster-evidence on it and reprovision it, see docs/renewal.md#the-host-key"
+                .to_owned(),
+        })
+    }
+}

@@ -1,0 +1,62 @@
+//! What the rules read of one server. That shows which of their failures the server may have caused.
+
+use quartermaster_kit::provider::Segment;
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::helper::HelperInput;
+use quartermaster_providers::steps::{StepReference, StepTemplate};
+
+use super::Rules;
+use super::evaluate::refers_to;
+use super::file::{Rule, RuleSet};
+
+/// The members of `server` that are known without its inventory.
+const BEFORE_INVENTORY: [&str; 4] = ["identity", "jwt", "csr", "ed25519_pubkey"];
+
+/// Whether it needs a part of `server` that comes from its inventory, such as its facts or its version.
+pub fn is_in_inventory(reference: &StepReference) -> bool {
+    reference.below("server").is_some_and(
+        |path| !matches!(path.first(), Some(Segment::Key(name)) if BEFORE_INVENTORY.contains(&name.as_str())),
+    )
+}
+
+/// The same, or `machine`, whose evidence is among the facts.
+pub fn comes_with_facts(reference: &StepReference) -> bool {
+    is_in_inventory(reference) || reference.below("machine").is_some()
+}
+
+impl Rules {
+    /// The references of the look-up's key, and of the rules that may be tried for this server.
+    pub(crate) fn references(&self, name: &Identity) -> Vec<StepReference> {
+        let set = self.in_use();
+        let mut templates: Vec<_> = set.lookup.iter().map(|lookup| &lookup.key).collect();
+
+        for rule in set.rules.iter().filter(|rule| rule.allows_name(Some(name))) {
+            templates.extend(rule.templates());
+            if rule.when.is_none() {
+                break;
+            }
+        }
+        templates.into_iter().flat_map(StepTemplate::references).cloned().collect()
+    }
+
+    /// Whether a rule gives this server a configuration before any rule needs its facts.
+    pub(crate) async fn accept_without_facts(&self, input: &HelperInput) -> bool {
+        self.refresh().await;
+        let set = self.in_use();
+        let name = Identity::parse(&input.identity).ok();
+
+        let needs_facts = |rule: &Rule| rule.allows_name(name.as_ref()) && set.needs_facts(rule);
+        let first_rules = set.rules.split(needs_facts).next().unwrap_or_default();
+        let found = set.first_match_among(first_rules, input, &self.site, &mut Vec::new()).await;
+        found.is_ok_and(|found| !found.reply.defer && !found.reply.shutdown)
+    }
+}
+
+impl RuleSet {
+    fn needs_facts(&self, rule: &Rule) -> bool {
+        let reads_row = rule.templates().any(|template| refers_to(template, "row"));
+        let key = self.lookup.as_ref().filter(|_| reads_row).map(|lookup| &lookup.key);
+
+        rule.templates().chain(key).flat_map(StepTemplate::references).any(comes_with_facts)
+    }
+}
