@@ -38,7 +38,8 @@ fn serve_with_steps(network: &mut Network, before: &str) {
     network.serve(&["web1"]);
 }
 
-fn is_put_back_and_renewed_later(mut network: Network) {
+/// The credentials of the put-back may end up to `margin` seconds before the old ones.
+fn is_put_back_and_renewed_later(mut network: Network, margin: i64) {
     serve_with_steps(&mut network, "test ! -e broken");
     let (old, old_end) = credential(&network);
 
@@ -46,8 +47,8 @@ fn is_put_back_and_renewed_later(mut network: Network) {
     let said = network.folder.run(&format!("! {REPROVISION}"));
     assert!(said.contains("put back"), "{said}");
     network.answers("client", &["web1"]);
-    let (again, same_end) = credential(&network);
-    assert!(again != old && same_end == old_end, "{same_end} instead of {old_end}");
+    let (again, end) = credential(&network);
+    assert!(again != old && (old_end - margin..=old_end).contains(&end), "{end} instead of {old_end}");
     assert_eq!(network.folder.text("steps"), "ran\n");
     network.folder.run("! quartermaster status --fail-on bad");
 
@@ -60,17 +61,19 @@ fn is_put_back_and_renewed_later(mut network: Network) {
 
 #[test]
 fn with_tokens() {
-    is_put_back_and_renewed_later(Network::start(TOKENS, &[]));
+    is_put_back_and_renewed_later(Network::start(TOKENS, &[]), 0);
 }
 
 #[test]
 fn with_the_local_ca() {
-    is_put_back_and_renewed_later(Network::start(CERTIFICATES, &[]));
+    is_put_back_and_renewed_later(Network::start(CERTIFICATES, &[]), 0);
 }
 
 #[test]
 fn with_vault() {
-    is_put_back_and_renewed_later(vault::with_broker());
+    let network = vault::with_broker();
+    vault::limit_signing(&network.folder, "allowed_parameters = { common_name = [], csr = [], ttl = [] }");
+    is_put_back_and_renewed_later(network, 62);
 }
 
 #[test]

@@ -39,6 +39,11 @@ pub fn with_broker() -> Network {
     network
 }
 
+/// Replaces the policy with one that only allows signing, with these further terms.
+pub fn limit_signing(folder: &Folder, terms: &str) {
+    folder.run(&SIGN_ONLY.replace("] }", &format!("] {terms} }}")));
+}
+
 fn replace_token(folder: &Folder, options: &str) {
     folder.run(&format!(
         "umask 077; vault token create -orphan -policy=choria-pki -field=token {options} > new; mv new provisioner/vault.token"
@@ -140,12 +145,16 @@ fn policies_are_judged_by_vault() {
     let mut network = with_broker();
     network.restart_instance();
     network.serve(&["web1"]);
-    let allow = |limits: &str| network.folder.run(&SIGN_ONLY.replace("] }", &format!("] {limits} }}")));
+    let allow = |limits: &str| limit_signing(&network.folder, limits);
 
     // A request without these parameters is refused, but a real one has them.
     allow(r#"required_parameters = ["csr", "common_name"]"#);
     says(&network.folder, CHECK, "ok: trial certificate from Vault");
     network.folder.run("quartermaster reprovision web1.example.net --wait --why test");
+
+    assert!(!outcome(&network.folder, CHECK).1.contains("put back"));
+    allow(r#"allowed_parameters = { common_name = [], csr = [], ttl = ["7776000s"] }"#);
+    says(&network.folder, CHECK, "no server can be put back");
 
     allow(r#"denied_parameters = { "csr" = [] }"#);
     fails(&network.folder, CHECK, "a trial certificate has failed");

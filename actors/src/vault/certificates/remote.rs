@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io::{Read as _, Seek as _, SeekFrom};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quartermaster_kit::text::escape_bounded;
@@ -35,8 +36,8 @@ use crate::vault::{KnownNetwork, VaultEnvironment, VaultError, is_closed_to_othe
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long requests for certificates rely on one reading of role and CA.
 const LIMITS_MAX_AGE: Duration = Duration::from_secs(5);
-/// A certificate ends up to this long before its CA, because the request takes time and Vault's clock may be
-/// ahead.
+/// A certificate ends up to this long before a date that it must not outlast, because the request takes time
+/// and Vault's clock may be ahead.
 const END_MARGIN: Duration = Duration::from_mins(1);
 /// The life of a trial certificate. It allows for a difference between Vault's clock and ours.
 const TRIAL_VALIDITY: Duration = Duration::from_mins(10);
@@ -89,6 +90,8 @@ pub(in crate::vault) struct RemoteCa {
     permits: Semaphore,
     /// When role and CA were last read, and the result.
     limits: Mutex<Option<(Instant, LimitsResult)>>,
+    /// Vault has signed the last trial only with the `ttl` of `validity`.
+    has_fixed_ttl: AtomicBool,
     /// Locked during a trial, so that only one runs at a time.
     trials: Mutex<TrialLog>,
     /// The last name that Vault has signed, when, and in which edition of the limits.
@@ -115,6 +118,7 @@ impl RemoteCa {
             environment: certifier.environment.clone(),
             permits: Semaphore::new(AT_ONCE),
             limits: Mutex::default(),
+            has_fixed_ttl: AtomicBool::new(false),
             trials: Mutex::default(),
             last_signed: watch::Sender::new(None),
         })
@@ -127,11 +131,11 @@ impl RemoteCa {
         until: Option<i64>,
     ) -> Result<RemoteAnswer, VaultError> {
         let _permit = self.permits.acquire().await;
+        let limits = self.limits(LIMITS_MAX_AGE).await?;
         if let Some(until) = until {
-            return self.sign_until(name, csr, until).await;
+            return self.sign_until(name, csr, until, &limits).await;
         }
 
-        let limits = self.limits(LIMITS_MAX_AGE).await?;
         let answer = self.sign_for(name, csr, self.settings.validity, &limits).await?;
 
         self.last_signed.send_replace(Some((name.clone(), Instant::now(), limits.edition)));
@@ -142,6 +146,7 @@ impl RemoteCa {
         Ok(answer)
     }
 
+    /// The only form of request, so that a trial also shows whether Vault would sign for a put-back.
     async fn sign_for(
         &self,
         name: &Identity,
@@ -169,24 +174,32 @@ impl RemoteCa {
         }
     }
 
-    /// Names the end as a date, because a lifetime would count from Vault's clock.
-    async fn sign_until(&self, name: &Identity, csr: &str, until: i64) -> Result<RemoteAnswer, VaultError> {
-        let request = json!({"csr": csr, "common_name": name, "not_after": rfc3339(until)});
-        let answer = match self.post(&request).await? {
-            (200, body) => RemoteAnswer::of(&body)?,
-            (status, body) => return Err(refused(status, &body)),
-        };
+    /// The certificate ends by `until`, in Unix seconds.
+    async fn sign_until(
+        &self,
+        name: &Identity,
+        csr: &str,
+        until: i64,
+        limits: &SignerLimits,
+    ) -> Result<RemoteAnswer, VaultError> {
+        let lifetime = self.lifetime_until(until).unwrap_or_default();
+        let answer = self.sign_for(name, csr, lifetime, limits).await?;
+        let Some(excess) = answer.time_beyond(until) else { return Ok(answer) };
 
-        // A role with a `not_after` of its own overrules the request.
-        let lasts_longer =
-            CertificateFacts::first(&answer.certificate).is_some_and(|leaf| leaf.validity.end > until);
-        if lasts_longer {
-            return Err(VaultError::PkiAnswer(format!(
-                "it does not end by {}, as was requested",
-                rfc3339(until)
-            )));
+        // A lifetime counts from Vault's clock, which is further ahead than the margin allows for.
+        let lifetime = self.lifetime_until(until).unwrap_or_default();
+        let shorter = lifetime.saturating_sub(excess + END_MARGIN.min(lifetime / 20));
+        let answer = self.sign_for(name, csr, shorter, limits).await?;
+        if answer.time_beyond(until).is_some() {
+            let end = rfc3339(until);
+            return Err(VaultError::PkiAnswer(format!("it does not end by {end}, as was requested")));
         }
         Ok(answer)
+    }
+
+    /// Whether the last trial has shown that Vault's policy refuses shorter certificates than the usual ones.
+    pub(super) fn has_fixed_ttl(&self) -> bool {
+        self.has_fixed_ttl.load(Ordering::Relaxed)
     }
 
     /// `None` if this date, in Unix seconds, has passed.
@@ -194,9 +207,9 @@ impl RemoteCa {
         u64::try_from(date.saturating_sub(self.environment.now().seconds())).ok().map(Duration::from_secs)
     }
 
-    /// The longest life that ends before the CA. The margin takes at most 5% of the time left.
-    fn lifetime_until(&self, ca_expires: i64) -> Option<Duration> {
-        let left = self.time_until(ca_expires)?;
+    /// The longest life that ends before this date. The margin takes at most 5% of the time left.
+    fn lifetime_until(&self, date: i64) -> Option<Duration> {
+        let left = self.time_until(date)?;
         let margin = END_MARGIN.min(left / 20);
         Some(left.saturating_sub(margin))
     }
@@ -241,13 +254,12 @@ impl RemoteCa {
 
     async fn sign_trial(&self, name: &Identity, csr: &str, limits: &SignerLimits) -> Result<(), VaultError> {
         let validity = self.settings.validity;
-        let answer = match self.sign_for(name, csr, TRIAL_VALIDITY.min(validity), limits).await {
-            // A policy may allow no other `ttl` than the real one.
-            Err(VaultError::PkiRefused { status: 403, .. }) => {
-                self.sign_for(name, csr, validity, limits).await?
-            }
-            answer => answer?,
-        };
+        let short = self.sign_for(name, csr, TRIAL_VALIDITY.min(validity), limits).await;
+
+        // A policy may allow no other `ttl` than the real one.
+        let is_denied = matches!(short, Err(VaultError::PkiRefused { status: 403, .. }));
+        let answer = if is_denied { self.sign_for(name, csr, validity, limits).await? } else { short? };
+        self.has_fixed_ttl.store(is_denied, Ordering::Relaxed);
 
         let now = self.environment.now().seconds();
         answer.checked(name, csr, self.network.trusted_ca(), now).map_err(VaultError::PkiAnswer)?;
@@ -329,6 +341,12 @@ impl RemoteAnswer {
     fn of(body: &[u8]) -> Result<Self, VaultError> {
         let reply = serde_json::from_slice(body).map(|VaultReply { data }| data);
         reply.map_err(|_| VaultError::PkiAnswer("the response is not that of a PKI".to_owned()))
+    }
+
+    /// How long the certificate outlasts this date, in Unix seconds. `None` if it doesn't.
+    fn time_beyond(&self, date: i64) -> Option<Duration> {
+        let end = CertificateFacts::first(&self.certificate)?.validity.end;
+        (end > date).then(|| Duration::from_secs(end.abs_diff(date)))
     }
 
     /// The certificate with its intermediates, if it is what was asked for and no more. `trusted` is the CA

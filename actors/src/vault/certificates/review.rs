@@ -94,6 +94,11 @@ impl PkiReview {
         };
 
         self.tested.push("trial certificate from Vault".to_owned());
+        if remote.has_fixed_ttl() {
+            let warning = "Vault's policy allows only the `ttl` of `certificates.validity`, so no server can be put back, \
+                           and none gets a certificate shortly before the CA expires: allow any `ttl`";
+            self.add(VaultSeverity::Warn, VAULT_CA, warning.to_owned());
+        }
         if let Some((name, refusal)) = refused.first() {
             let warning =
                 format!("Vault signs only some of the names in `certificates.names`; for {name}, {refusal}");
