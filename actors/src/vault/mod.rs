@@ -261,7 +261,11 @@ impl VaultHandle {
 
         // Vault is asked from this task, so that no signing thread waits for the network.
         let answer = remote.sign(&name, &csr, until).await?;
-        self.ask(move |store| store.certifier()?.accept(&name, &csr, &answer)).await.map(Ok)
+        let signed_name = name.clone();
+        let issued = self.ask(move |store| store.certifier()?.accept(&name, &csr, &answer)).await?;
+
+        remote.note_issued(&signed_name);
+        Ok(Ok(issued))
     }
 
     /// `None` unless Vault signs.

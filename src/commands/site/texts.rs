@@ -403,6 +403,10 @@ else
   "$vault" read {PKI}/roles/server >/dev/null
 fi
 
+# Vault keeps every certificate, also those of trials, unless it is told to delete the expired ones.
+"$vault" write {PKI}/config/auto-tidy enabled=true tidy_cert_store=true >/dev/null ||
+  echo "warning: Vault will keep expired certificates. Run this regularly: $vault write {PKI}/tidy tidy_cert_store=true" >&2
+
 "$vault" policy write {PKI} - <<'POLICY'
 path "{PKI}/sign/server" {{ capabilities = ["update"] }}
 path "{PKI}/roles/server" {{ capabilities = ["read"] }}

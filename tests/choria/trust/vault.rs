@@ -161,6 +161,25 @@ fn policies_are_judged_by_vault() {
 }
 
 #[test]
+fn trials_are_few_and_tidied() {
+    let mut network = with_broker();
+    let read = |folder: &Folder, command| serde_json::from_slice::<Value>(&folder.attempt(command).stdout).unwrap();
+    let tidy = read(&network.folder, "vault read -format=json choria-pki/config/auto-tidy");
+    assert!(tidy["data"]["enabled"] == true && tidy["data"]["tidy_cert_store"] == true, "{tidy}");
+
+    // The instance begins with one trial.
+    let stored =
+        |folder: &Folder| read(folder, "vault list -format=json choria-pki/certs").as_array().unwrap().len();
+    let before = stored(&network.folder);
+    network.restart_instance();
+    eventually_blocking_within(PATIENCE, "a trial", || (stored(&network.folder) > before).then_some(()));
+
+    network.serve(&["web1", "web2"]);
+    network.folder.run("quartermaster diff --exit-code");
+    assert_eq!(stored(&network.folder), before + 3);
+}
+
+#[test]
 fn redirect_of_a_standby_is_explained() {
     let network = with_broker();
     let standby = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -24,7 +24,7 @@ use quartermaster_vault_client::{
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::{Mutex, Semaphore, watch};
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 
 use super::mount::{PkiMount, VaultReply};
@@ -93,9 +93,8 @@ pub(in crate::vault) struct RemoteCa {
     /// Vault has signed the last trial only with the `ttl` of `validity`.
     has_fixed_ttl: AtomicBool,
     /// Locked during a trial, so that only one runs at a time.
-    trials: Mutex<TrialLog>,
-    /// The last name that Vault has signed, when, and in which edition of the limits.
-    last_signed: watch::Sender<Option<(Identity, Instant, u64)>>,
+    trial_turn: Mutex<()>,
+    trials: parking_lot::Mutex<TrialLog>,
 }
 
 type LimitsResult = Result<Arc<SignerLimits>, RequestError>;
@@ -119,8 +118,8 @@ impl RemoteCa {
             permits: Semaphore::new(AT_ONCE),
             limits: Mutex::default(),
             has_fixed_ttl: AtomicBool::new(false),
-            trials: Mutex::default(),
-            last_signed: watch::Sender::new(None),
+            trial_turn: Mutex::default(),
+            trials: parking_lot::Mutex::default(),
         })
     }
 
@@ -132,18 +131,17 @@ impl RemoteCa {
     ) -> Result<RemoteAnswer, VaultError> {
         let _permit = self.permits.acquire().await;
         let limits = self.limits(LIMITS_MAX_AGE).await?;
-        if let Some(until) = until {
-            return self.sign_until(name, csr, until, &limits).await;
-        }
+        self.trials.lock().follow(limits.edition, Instant::now());
 
-        let answer = self.sign_for(name, csr, self.settings.validity, &limits).await?;
-
-        self.last_signed.send_replace(Some((name.clone(), Instant::now(), limits.edition)));
-        // A server doesn't wait for a trial.
-        if let Ok(mut trials) = self.trials.try_lock() {
-            trials.note_issued(name);
+        match until {
+            Some(until) => self.sign_until(name, csr, until, &limits).await,
+            None => self.sign_for(name, csr, self.settings.validity, &limits).await,
         }
-        Ok(answer)
+    }
+
+    /// Notes a real certificate that has passed its checks, and so saves a trial.
+    pub(in crate::vault) fn note_issued(&self, name: &Identity) {
+        self.trials.lock().note_signed(name, Instant::now());
     }
 
     /// The only form of request, so that a trial also shows whether Vault would sign for a put-back.
@@ -238,9 +236,10 @@ impl RemoteCa {
 
     /// Whether Vault signs a usable certificate for this name, as far as the rate of trials lets us know.
     pub(super) async fn trial(&self, name: &Identity, limits: &SignerLimits, is_urgent: bool) -> TrialResult {
-        let mut log = self.trials.lock().await;
-        log.follow(limits.edition);
-        if let TrialPlan::Use(result) = log.plan(name, is_urgent, Instant::now()) {
+        let _turn = self.trial_turn.lock().await;
+        self.trials.lock().follow(limits.edition, Instant::now());
+        let plan = self.trials.lock().plan(name, is_urgent, Instant::now());
+        if let TrialPlan::Use(result) = plan {
             return result;
         }
 
@@ -248,7 +247,7 @@ impl RemoteCa {
             Ok(request) => self.sign_trial(name, &request.csr, limits).await.map_err(TrialRefusal::from),
             Err(error) => Err(TrialRefusal::of_request(&error)),
         };
-        log.note_trial(name, &result, Instant::now());
+        self.trials.lock().note_trial(name, &result, Instant::now());
         result
     }
 
@@ -263,7 +262,6 @@ impl RemoteCa {
 
         let now = self.environment.now().seconds();
         answer.checked(name, csr, self.network.trusted_ca(), now).map_err(VaultError::PkiAnswer)?;
-        self.last_signed.send_replace(Some((name.clone(), Instant::now(), limits.edition)));
         Ok(())
     }
 
@@ -274,16 +272,17 @@ impl RemoteCa {
         limits: &SignerLimits,
         max_age: Duration,
     ) -> Result<Vec<(Identity, TrialRefusal)>, TrialRefusal> {
-        let last_signed = self.last_signed.borrow().clone();
-        if last_signed
-            .as_ref()
-            .is_some_and(|(_, at, edition)| at.elapsed() < max_age && *edition == limits.edition)
-        {
+        // A trial that is under way may give the answer.
+        let turn = self.trial_turn.lock().await;
+        self.trials.lock().follow(limits.edition, Instant::now());
+        if self.trials.lock().has_signed_within(max_age, Instant::now()) {
             return Ok(Vec::new());
         }
+        drop(turn);
 
+        let last_name = self.trials.lock().last_name().cloned();
         let mut refused: Vec<(Identity, TrialRefusal)> = Vec::new();
-        for name in last_signed.map(|(name, ..)| name).into_iter().chain(self.trial_names(limits)) {
+        for name in last_name.into_iter().chain(self.trial_names(limits)) {
             match self.trial(&name, limits, true).await {
                 Ok(()) => return Ok(refused),
                 Err(refusal) if refusal.may_depend_on_name() => refused.push((name, refusal)),

@@ -1,8 +1,9 @@
 //! Learns whether HashiCorp Vault signs for a name by letting it sign: a short-lived trial certificate for a
 //! throwaway key. Only Vault knows what its policies and roles allow.
 //!
-//! Vault stores and audits each certificate, so [`TrialLog`] remembers the results and limits the rate. Where
-//! it has no result and allows no trial, nothing is held against a server.
+//! Vault stores and audits each certificate, so [`TrialLog`] remembers the results and limits the rate. A real
+//! certificate counts as a trial. Where there is no result and no trial is allowed, nothing is held against a
+//! server.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -19,10 +20,16 @@ use crate::vault::VaultError;
 const FRESH: Duration = Duration::from_secs(30);
 /// The same for a certificate otherwise.
 const SIGNED_FRESH: Duration = Duration::from_hours(1);
-/// Apart from those before calls, Vault signs this many certificates at once, and then one in each period.
+/// Apart from those before calls, Vault only gets a trial if it has signed nothing for this long.
+pub(super) const TRIAL_EVERY: Duration = Duration::from_hours(1);
+/// After a start, or a change of role or CAs, it signs for this many names within `BURST_LASTS`.
 const BURST: u16 = 16;
-const SIGNING_PERIOD: Duration = Duration::from_mins(5);
-/// It is asked at most `BURST` times in this time.
+const BURST_LASTS: Duration = Duration::from_mins(5);
+/// The first delay after a certificate that can't be used. It grows to `TRIAL_EVERY`.
+const UNUSABLE_DELAY: Duration = Duration::from_mins(5);
+/// How often old results are dropped.
+const PRUNE_EVERY: Duration = Duration::from_mins(1);
+/// Vault is asked at most `BURST` times in this time.
 const ASKING_WINDOW: Duration = Duration::from_secs(10);
 
 /// Why Vault has signed no usable certificate.
@@ -74,39 +81,73 @@ pub(super) enum TrialPlan {
     Use(TrialResult),
 }
 
+/// A refusal that concerns every name.
+struct Outage {
+    refusal: TrialRefusal,
+    began: Instant,
+    last_trial: Instant,
+}
+
+impl Outage {
+    fn next_trial(&self) -> Instant {
+        if !self.refusal.is_signed {
+            return self.last_trial + FRESH;
+        }
+
+        // Vault stores each of these certificates too.
+        let lasted = self.last_trial.duration_since(self.began);
+        self.last_trial + lasted.clamp(UNUSABLE_DELAY, TRIAL_EVERY)
+    }
+}
+
 /// The latest results, for one state of role and CAs.
 #[derive(Default)]
 pub(super) struct TrialLog {
-    /// A digest of that state.
-    edition: u64,
+    /// A digest of that state, and when it was first seen.
+    edition: Option<(u64, Instant)>,
     results: HashMap<Identity, (Instant, TrialResult)>,
-    /// The latest result, if it concerns every name.
-    outage: Option<(Instant, TrialRefusal)>,
+    pruned_at: Option<Instant>,
+    outage: Option<Outage>,
     /// When Vault was last asked, the latest `BURST` times.
     asked: VecDeque<Instant>,
-    /// When all certificates so far will have been paid for, at one in each `SIGNING_PERIOD`.
-    paid_until: Option<Instant>,
+    /// The number of usable certificates, and the time of the last.
+    signed: u16,
+    signed_at: Option<Instant>,
+    /// The name in that certificate. It outlasts the edition.
+    last_name: Option<Identity>,
 }
 
 impl TrialLog {
     /// Forgets all results if role or CAs have changed.
-    pub fn follow(&mut self, edition: u64) {
-        if edition != self.edition {
-            *self = Self { edition, asked: std::mem::take(&mut self.asked), ..Self::default() };
+    pub fn follow(&mut self, edition: u64, now: Instant) {
+        if self.edition.is_some_and(|(known, _)| known == edition) {
+            return;
         }
+
+        let Self { asked, last_name, .. } = std::mem::take(self);
+        *self = Self { edition: Some((edition, now)), asked, last_name, ..Self::default() };
+    }
+
+    /// Whether the latest news is a usable certificate of less than this age.
+    pub fn has_signed_within(&self, age: Duration, now: Instant) -> bool {
+        self.outage.is_none() && self.signed_at.is_some_and(|at| now < at + age)
+    }
+
+    pub const fn last_name(&self) -> Option<&Identity> {
+        self.last_name.as_ref()
     }
 
     /// `is_urgent` is for callers that have a rate of their own.
     pub fn plan(&self, name: &Identity, is_urgent: bool, now: Instant) -> TrialPlan {
-        if let Some((at, refusal)) = &self.outage {
-            let wait = if refusal.is_signed { SIGNING_PERIOD } else { FRESH };
-            return if now < *at + wait { TrialPlan::Use(Err(refusal.clone())) } else { TrialPlan::Ask };
+        if let Some(outage) = &self.outage {
+            let is_time = now >= outage.next_trial();
+            return if is_time { TrialPlan::Ask } else { TrialPlan::Use(Err(outage.refusal.clone())) };
         }
 
         let is_rate_exceeded = self.asked.len() >= usize::from(BURST)
             && self.asked.front().is_some_and(|first| now < *first + ASKING_WINDOW);
-        let may_sign =
-            self.paid_until.is_none_or(|until| until <= now + SIGNING_PERIOD * u32::from(BURST - 1));
+        let is_new_edition = self.edition.is_some_and(|(_, since)| now < since + BURST_LASTS);
+        let may_sign = (is_new_edition && self.signed < BURST) || !self.has_signed_within(TRIAL_EVERY, now);
 
         match self.results.get(name) {
             Some((at, result)) if now < *at + FRESH => TrialPlan::Use(result.clone()),
@@ -132,24 +173,33 @@ impl TrialLog {
         if self.asked.len() > usize::from(BURST) {
             self.asked.pop_front();
         }
-        if result.is_ok() {
-            let most = now + SIGNING_PERIOD * u32::from(BURST);
-            self.paid_until =
-                Some((self.paid_until.map_or(now, |until| until.max(now)) + SIGNING_PERIOD).min(most));
-        }
 
-        self.results.retain(|_, (at, _)| now < *at + SIGNED_FRESH);
-        self.outage = None;
         match result {
-            Err(refusal) if !refusal.may_depend_on_name() => self.outage = Some((now, refusal.clone())),
-            _ => drop(self.results.insert(name.clone(), (now, result.clone()))),
+            Ok(()) => self.note_signed(name, now),
+            Err(refusal) if refusal.may_depend_on_name() => self.keep(name, result.clone(), now),
+            Err(refusal) => {
+                let began = self.outage.as_ref().map_or(now, |outage| outage.began);
+                self.outage = Some(Outage { refusal: refusal.clone(), began, last_trial: now });
+            }
         }
     }
 
-    /// Notes a real certificate, which refutes all that was held against its name.
-    pub fn note_issued(&mut self, name: &Identity) {
+    /// Notes a usable certificate, of a trial or a real one. It refutes all that was held against its name.
+    pub fn note_signed(&mut self, name: &Identity, now: Instant) {
+        self.signed = self.signed.saturating_add(1);
+        self.signed_at = Some(now);
+        self.last_name = Some(name.clone());
+        self.keep(name, Ok(()), now);
+    }
+
+    fn keep(&mut self, name: &Identity, result: TrialResult, now: Instant) {
+        if self.pruned_at.is_none_or(|at| now >= at + PRUNE_EVERY) {
+            self.results.retain(|_, (at, _)| now < *at + SIGNED_FRESH);
+            self.pruned_at = Some(now);
+        }
+
         self.outage = None;
-        self.results.remove(name);
+        self.results.insert(name.clone(), (now, result));
     }
 }
 
@@ -167,27 +217,50 @@ mod tests {
         Err(TrialRefusal { status: Some(status), is_signed: false, message: String::new() })
     }
 
-    /// How often Vault is asked if another server is rehearsed in each second.
-    fn trials_in_an_hour(result: &TrialResult, per_second: u32) -> usize {
-        let (mut log, start, mut trials) = (TrialLog::default(), Instant::now(), 0);
-        for number in 0..3600 * per_second {
-            let now = start + SECOND * number / per_second;
-            if log.plan(&name(number), false, now) == TrialPlan::Ask {
-                log.note_trial(&name(number), result, now);
-                trials += 1;
+    /// How often Vault is asked in each hour, if other servers are rehearsed all the time.
+    fn trials<const HOURS: usize>(result: &TrialResult, per_second: u32) -> [usize; HOURS] {
+        let (mut log, start, mut numbers) = (TrialLog::default(), Instant::now(), 0..);
+        log.follow(0, start);
+
+        [0; HOURS].map(|mut trials| {
+            for number in numbers.by_ref().take(3600 * per_second as usize) {
+                let now = start + SECOND * number / per_second;
+                if log.plan(&name(number), false, now) == TrialPlan::Ask {
+                    log.note_trial(&name(number), result, now);
+                    trials += 1;
+                }
             }
-        }
-        trials
+            trials
+        })
     }
 
     #[test]
     fn rate_is_bounded() {
-        assert_eq!(trials_in_an_hour(&Ok(()), 1), 16 + 11);
-        assert_eq!(trials_in_an_hour(&refusal(400), 4), 16 * 360);
-        assert_eq!(trials_in_an_hour(&refusal(503), 1), 120);
+        assert_eq!(trials(&Ok(()), 1), [16, 1, 1, 1]);
+        assert_eq!(trials(&refusal(400), 4), [16 * 360]);
+        assert_eq!(trials(&refusal(503), 1), [120]);
 
+        // After 0, 5, 10, 20, 40, 80, 140 and 200 minutes.
         let unusable = TrialRefusal { status: None, is_signed: true, message: String::new() };
-        assert_eq!(trials_in_an_hour(&Err(unusable), 1), 12);
+        assert_eq!(trials(&Err(unusable), 1), [5, 1, 1, 1]);
+    }
+
+    #[test]
+    fn real_certificate_counts_as_a_trial() {
+        let (mut log, start) = (TrialLog::default(), Instant::now());
+        log.follow(0, start);
+        log.note_trial(&name(0), &refusal(403), start);
+        log.note_signed(&name(0), start);
+        assert_eq!(log.plan(&name(0), false, start + 60 * SECOND), TrialPlan::Use(Ok(())));
+        assert_eq!(log.plan(&name(1), false, start + 60 * SECOND), TrialPlan::Ask);
+
+        log.note_signed(&name(2), start + 3000 * SECOND);
+        assert_eq!(log.plan(&name(1), false, start + 6599 * SECOND), TrialPlan::Use(Ok(())));
+        assert_eq!(log.plan(&name(1), true, start + 6599 * SECOND), TrialPlan::Ask);
+        assert_eq!(log.plan(&name(1), false, start + 6600 * SECOND), TrialPlan::Ask);
+
+        log.follow(1, start + 3001 * SECOND);
+        assert_eq!(log.plan(&name(2), false, start + 3001 * SECOND), TrialPlan::Ask);
     }
 
     #[test]
@@ -209,7 +282,7 @@ mod tests {
         }
         assert_eq!(log.plan(&name(0), false, later), TrialPlan::Use(refusal(403)));
 
-        log.follow(1);
+        log.follow(1, later);
         assert_eq!(log.plan(&name(0), false, later + 10 * SECOND), TrialPlan::Ask);
     }
 }

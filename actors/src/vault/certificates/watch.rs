@@ -15,13 +15,12 @@ use quartermaster_vault_client::TokenLife;
 use tokio::time::Instant;
 
 use super::remote::RemoteCa;
+use super::trial::TRIAL_EVERY;
 use crate::model::{OwnCredential, VAULT_CA, VAULT_TOKEN};
 use crate::vault::{VaultError, VaultHandle};
 
 /// How often role and CA are read while they are in order. Each request goes to Vault's audit log.
 const INSPECT_EVERY: Duration = Duration::from_mins(1);
-/// If Vault has signed nothing for this long, it gets a trial.
-const TRIAL_EVERY: Duration = Duration::from_mins(15);
 /// The delay when there is no client, for example because the token's file is missing.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
