@@ -163,7 +163,7 @@ pub fn roots_of_row(row: Value) -> Members {
 }
 
 pub async fn reply_of_rules(rules: &Rules, input: &HelperInput) -> Result<HelperReply, RulesError> {
-    rules.pin().await.decide(input).await
+    rules.pin().await.decide(input).await.map_err(|failure| failure.error)
 }
 
 /// The host key that a server has proven, and what a put-back can do for it.

@@ -24,7 +24,7 @@ pub struct HttpClient {
     client: Client,
     max_body: usize,
     timeout: Duration,
-    rate_limit: RateLimit,
+    pub(crate) rate_limit: RateLimit,
 }
 
 impl HttpClient {

@@ -3,6 +3,8 @@
 //! carry a secret.
 
 mod http;
+#[doc(hidden)]
+pub mod internal;
 mod lease;
 mod rate_limit;
 mod session;

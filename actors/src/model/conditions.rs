@@ -114,6 +114,15 @@ pub struct ConditionGap {
     pub condition: RenewalCondition,
 }
 
+/// Why the inventory could not be asked. That says nothing about the server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum InventoryOutage {
+    /// Its quota is used up for now, perhaps by ourselves.
+    Limited,
+    /// It can't be reached, fails, or refuses our login.
+    Down,
+}
+
 /// All that one rehearsal has found. Its result only names the gravest.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RehearsalChecks {
@@ -125,4 +134,15 @@ pub struct RehearsalChecks {
     pub is_askable: bool,
     /// About the policies that it would get.
     pub warnings: Vec<String>,
+    /// Set if that is why the look-up has failed.
+    pub outage: Option<InventoryOutage>,
+}
+
+impl RehearsalChecks {
+    /// What a finding means for the promise of renewal. A quota holds the call, but it passes by itself.
+    pub fn for_promise(&self, reason: RehearsalReason) -> RehearsalReason {
+        let is_postponed =
+            reason == RehearsalReason::LookupFailed && self.outage == Some(InventoryOutage::Limited);
+        if is_postponed { RehearsalReason::NotRehearsed } else { reason }
+    }
 }

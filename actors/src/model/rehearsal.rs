@@ -3,6 +3,7 @@
 //!
 //! docs/reasons.md is generated from the comments of the reasons, so their links are relative to docs/.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -75,7 +76,8 @@ rehearsal_reasons! {
     LabelsUnknown = "labels_unknown",
     /// The inventory can't be reached, limits requests, or gives an answer that can't be used. So nothing
     /// is known about what the server would get. `quartermaster helper test --identity NAME` shows the
-    /// error. The inventory is asked again by itself, and at once by `quartermaster diff NAME`.
+    /// error. The inventory is asked again by itself, and at once by `quartermaster diff NAME`. While it only
+    /// [limits requests](inventories.md#quotas-and-outages), `status` counts the server as not rehearsed.
     LookupFailed = "lookup_failed",
     /// A step that each renewal runs needs a provider that can't be started. `quartermaster check` tests
     /// it. Repair the provider, or put its earlier version back. It is started again within ten minutes,
@@ -174,8 +176,8 @@ rehearsal_reasons! {
     /// `reprovision` to the login `fleet`. With `rpcauthprovider = aaasvc`, make that login with
     /// `--agents choria_provision.reprovision`. `quartermaster diff NAME` asks again. Calls are still tried.
     WouldRefuse = "would_refuse",
-    /// The server has not been rehearsed yet, or a later version has found a reason that this one doesn't
-    /// know. `quartermaster diff NAME` rehearses it now.
+    /// The server has not been rehearsed yet, the inventory's quota is used up, or a later version has found a
+    /// reason that this one doesn't know. `quartermaster diff NAME` rehearses it now.
     #[serde(other)]
     NotRehearsed = "not_rehearsed",
 }
@@ -360,6 +362,25 @@ impl Rehearsal {
         }
         self.checks.findings.retain(|(found, _)| *found != reason);
         Self::of_checks(self.checks, self.changes, name)
+    }
+
+    /// The result as the counts of the fleet have it; see [`RehearsalChecks::for_promise`].
+    pub(crate) fn for_promise(&self, name: &str) -> Cow<'_, Self> {
+        if self.checks.outage.is_none() {
+            return Cow::Borrowed(self);
+        }
+
+        let mut checks = self.checks.clone();
+        for (reason, _) in &mut checks.findings {
+            *reason = self.checks.for_promise(*reason);
+        }
+        Cow::Owned(Self::of_checks(checks, self.changes.clone(), name))
+    }
+
+    /// Whether the inventory or the helper has failed.
+    pub(crate) fn has_failed_program(&self) -> bool {
+        let mut reasons = self.checks.findings.iter().map(|(reason, _)| *reason).chain(self.reason);
+        reasons.any(|reason| matches!(reason, RehearsalReason::LookupFailed | RehearsalReason::HelperFails))
     }
 
     /// Replaces the server's name, so that servers with the same problem form one group.

@@ -16,9 +16,9 @@ use quartermaster_proto::helper::{HelperInput, HelperReply, reply_of_outputs};
 use quartermaster_providers::steps::{PartialValue, Scope, StepTemplate};
 use serde::Serialize;
 
-use super::RulesError;
 use super::file::{Rule, RuleSet};
 use super::reply::{RulesSite, merge, tidy};
+use super::{RulesError, RulesFailure};
 
 /// The reply for one server, and how the rules arrived at it.
 pub struct RulesDecision {
@@ -55,7 +55,7 @@ impl RuleSet {
         input: &HelperInput,
         site: &RulesSite,
         verdicts: &mut Vec<RuleVerdict>,
-    ) -> Result<RulesReply, RulesError> {
+    ) -> Result<RulesReply, RulesFailure> {
         self.first_match_among(&self.rules, input, site, verdicts).await
     }
 
@@ -65,7 +65,7 @@ impl RuleSet {
         input: &HelperInput,
         site: &RulesSite,
         verdicts: &mut Vec<RuleVerdict>,
-    ) -> Result<RulesReply, RulesError> {
+    ) -> Result<RulesReply, RulesFailure> {
         let name = Identity::parse(&input.identity).ok();
         let mut scope = self.scope(input)?;
 
@@ -91,11 +91,12 @@ impl RuleSet {
             }
 
             note(true, "matches");
-            return reply(&rule.title, rule.value(&scope, || site.defaults(input))?);
+            let value = rule.value(&scope, || site.defaults(input))?;
+            return Ok(reply(&rule.title, value)?);
         }
 
         let deferral = Value::object([("defer", true.into()), ("msg", "no rule matches this server".into())]);
-        reply("no rule", deferral)
+        Ok(reply("no rule", deferral)?)
     }
 
     fn scope(&self, input: &HelperInput) -> Result<Scope, RulesError> {
@@ -106,7 +107,7 @@ impl RuleSet {
     }
 
     /// The roots that the look-up of this server adds.
-    pub(super) async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesError> {
+    pub(super) async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesFailure> {
         let Some(lookup) = &self.lookup else { return Ok(Members::new()) };
         lookup.roots(&self.scope(input)?).await
     }

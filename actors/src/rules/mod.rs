@@ -40,6 +40,7 @@ use self::file::RuleSet;
 pub(crate) use self::inputs::{comes_with_facts, is_in_inventory};
 pub(crate) use self::pinned::PinnedRules;
 pub use self::reply::RulesSite;
+use crate::model::conditions::InventoryOutage;
 use crate::vault::Stamp;
 
 /// How often the files are looked at while no server asks.
@@ -61,6 +62,19 @@ pub enum RulesError {
     Lookup(String),
     #[error("the reply of {place} is invalid")]
     Reply { place: String, source: HelperReplyError },
+}
+
+/// A [`RulesError`], and whether it only means that the inventory could not be asked.
+#[derive(Debug)]
+pub(crate) struct RulesFailure {
+    pub error: RulesError,
+    pub outage: Option<InventoryOutage>,
+}
+
+impl From<RulesError> for RulesFailure {
+    fn from(error: RulesError) -> Self {
+        Self { error, outage: None }
+    }
 }
 
 /// The files that an attempt to read the rules has used, each with its metadata from just before it was read.
@@ -146,12 +160,12 @@ impl Rules {
 
         let mut verdicts = Vec::new();
         let reply = self.in_use().first_match(input, &self.site, &mut verdicts).await;
-        RulesDecision { verdicts, reply }
+        RulesDecision { verdicts, reply: reply.map_err(|failure| failure.error) }
     }
 
     /// Looks a server up for its steps.
     pub(crate) async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesError> {
-        self.in_use().row_roots(input).await
+        self.in_use().row_roots(input).await.map_err(|failure| failure.error)
     }
 
     /// The present version of the rules, which later changes of the files don't affect.

@@ -12,7 +12,7 @@ use quartermaster_providers::steps::StepTemplate;
 
 use super::evaluate::refers_to;
 use super::file::RuleSet;
-use super::{RulesError, RulesSite, is_in_inventory};
+use super::{RulesFailure, RulesSite, is_in_inventory};
 
 pub struct PinnedRules<'a> {
     set: Arc<RuleSet>,
@@ -60,11 +60,11 @@ impl<'a> PinnedRules<'a> {
         false
     }
 
-    pub async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesError> {
+    pub async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesFailure> {
         self.set.row_roots(input).await
     }
 
-    pub async fn decide(&self, input: &HelperInput) -> Result<HelperReply, RulesError> {
+    pub async fn decide(&self, input: &HelperInput) -> Result<HelperReply, RulesFailure> {
         Ok(self.set.first_match(input, self.site, &mut Vec::new()).await?.reply)
     }
 }

@@ -262,3 +262,40 @@ async fn name_is_accepted_only_before_facts_are_needed() {
         assert_eq!(opened.accept_without_facts(&input).await, expected, "{text}");
     }
 }
+
+#[tokio::test]
+async fn outage_of_the_inventory_differs_from_an_answer() {
+    use std::io::{BufRead as _, BufReader, Write as _};
+
+    use InventoryOutage::{Down, Limited};
+
+    for (head, expected) in [
+        ("429 Slow down\r\nretry-after: 120", Some(Limited)),
+        ("502 Bad gateway", Some(Down)),
+        ("401 Who", Some(Down)),
+        ("not HTTP", Some(Down)),
+        ("400 No such filter", None),
+    ] {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        std::thread::spawn(move || {
+            for mut client in listener.incoming().flatten().take(2) {
+                BufReader::new(&client).lines().map(Result::unwrap).find(String::is_empty);
+                let response = format!("HTTP/1.1 {head}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+                client.write_all(response.as_bytes()).unwrap();
+            }
+        });
+
+        let text = SITE.replace("file: hosts.csv", &format!("url: 'http://{address}/{{key}}'"));
+        let (rules, faults, _dir) = open(&text, "hosts.csv", b"");
+        let rules = rules.unwrap_or_else(|| panic!("{faults:?}"));
+        let input = serde_json::from_value(json!({"identity": "web1", "inventory": "{}"})).unwrap();
+
+        // After `Retry-After`, the second look-up fails without a request.
+        for _ in 0..2 {
+            let failure = rules.pin().await.decide(&input).await.err().unwrap();
+            assert!(matches!(failure.error, RulesError::Lookup(_)), "{head}");
+            assert_eq!(failure.outage, expected, "{head}");
+        }
+    }
+}

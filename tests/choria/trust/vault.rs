@@ -163,7 +163,8 @@ fn policies_are_judged_by_vault() {
 #[test]
 fn trials_are_few_and_tidied() {
     let mut network = with_broker();
-    let read = |folder: &Folder, command| serde_json::from_slice::<Value>(&folder.attempt(command).stdout).unwrap();
+    let read =
+        |folder: &Folder, command| serde_json::from_slice::<Value>(&folder.attempt(command).stdout).unwrap();
     let tidy = read(&network.folder, "vault read -format=json choria-pki/config/auto-tidy");
     assert!(tidy["data"]["enabled"] == true && tidy["data"]["tidy_cert_store"] == true, "{tidy}");
 

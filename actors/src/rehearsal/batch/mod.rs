@@ -35,7 +35,7 @@ use crate::model::conditions::{ConditionKind, RehearsalChecks};
 use crate::model::{CycleError, PartChange, Rehearsal, RehearsalReason as Reason};
 use crate::rehearsal::site::RehearsalSite;
 use crate::rollout::RehearsalCase;
-use crate::rules::{PinnedRules, RulesError};
+use crate::rules::{PinnedRules, RulesError, RulesFailure};
 use crate::snapshot::{SentParts, ServerSnapshot, Signer, short_digest};
 use crate::vault::{TrialCertificate, VaultError};
 
@@ -79,6 +79,14 @@ struct RehearsedServer<'a> {
 impl RehearsedServer<'_> {
     fn unknown(&self) -> Finding {
         (Reason::FactsUnknown, format!("facts unknown: {}", self.why_unknown))
+    }
+
+    fn note_rules_failure(&mut self, RulesFailure { error, outage }: RulesFailure) -> Finding {
+        self.checks.outage = outage;
+        match error {
+            RulesError::Lookup(_) => (Reason::LookupFailed, chain(&error)),
+            _ => (Reason::RulesFail, format!("the rules fail: {}", chain(&error))),
+        }
     }
 
     fn policy_warnings(&self) -> Vec<String> {
@@ -336,7 +344,7 @@ impl<'a> RehearsalBatch<'a> {
 
     async fn ask_rules(
         &self,
-        server: &RehearsedServer<'_>,
+        server: &mut RehearsedServer<'_>,
         machine: Option<VerifiedMachine>,
         rules: &PinnedRules<'_>,
     ) -> Result<(HelperInput, HelperReply), Finding> {
@@ -348,7 +356,7 @@ impl<'a> RehearsalBatch<'a> {
         }
 
         let input = self.input(server, machine, rules).ok_or_else(|| server.unknown())?;
-        let reply = rules.decide(&input).await.map_err(|error| rules_failure(&error))?;
+        let reply = rules.decide(&input).await.map_err(|failure| server.note_rules_failure(failure))?;
         Ok((input, reply))
     }
 
@@ -557,13 +565,6 @@ impl<'a> RehearsalBatch<'a> {
             Some(refusal) if refusal.is_bad_request() => Err(failure(&CycleError::Csr(refusal.to_string()))),
             Some(refusal) => Err((Reason::CannotSign, format!("nothing can be signed: {refusal}"))),
         }
-    }
-}
-
-fn rules_failure(error: &RulesError) -> Finding {
-    match error {
-        RulesError::Lookup(_) => (Reason::LookupFailed, chain(error)),
-        _ => (Reason::RulesFail, format!("the rules fail: {}", chain(error))),
     }
 }
 

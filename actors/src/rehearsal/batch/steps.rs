@@ -7,7 +7,7 @@ use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_providers::internal::{KnownStep, failing_at_renewal};
 use quartermaster_providers::steps::{PartialValue, StepReference, StepTemplate};
 
-use super::{Finding, RehearsalBatch, RehearsedServer, rules_failure};
+use super::{Finding, RehearsalBatch, RehearsedServer};
 use crate::host::step_roots::{helper_root, unknown_roots};
 use crate::model::conditions::ConditionKind;
 use crate::model::{PartChange, RehearsalReason as Reason};
@@ -41,7 +41,7 @@ impl RehearsalBatch<'_> {
         Ok(())
     }
 
-    async fn known_roots(&self, server: &RehearsedServer<'_>) -> Result<Roots, Finding> {
+    async fn known_roots(&self, server: &mut RehearsedServer<'_>) -> Result<Roots, Finding> {
         let mut roots = Roots::new();
         roots.extend(server.reply.as_ref().map(|reply| ("helper".to_owned(), unsigned_reply(reply))));
         roots.extend(
@@ -68,7 +68,7 @@ impl RehearsalBatch<'_> {
 
         let needs_row = server.reply.is_some() && paths("row").next().is_some();
         if needs_row && let Some(rules) = &self.rules {
-            let row = rules.row_roots(&input).await.map_err(|error| rules_failure(&error))?;
+            let row = rules.row_roots(&input).await.map_err(|failure| server.note_rules_failure(failure))?;
             roots.extend(row.into_iter().map(|(name, value)| (name, PartialValue::Known(value))));
         }
         Ok(roots)

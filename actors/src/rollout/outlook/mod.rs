@@ -6,25 +6,28 @@
 mod host_keys;
 mod losses;
 pub(super) mod port;
+mod results;
 mod summary;
+mod sweep;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, RemoteHandle, join_all};
+use futures::future::{RemoteHandle, join_all};
 use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::internal::{CallAnswer, CallAuthority};
+use quartermaster_proto::internal::CallAuthority;
 use quartermaster_runtime::internal::{cores, spawn, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::port::{Decider, RehearsalCase, RehearsalPort};
+use self::results::{FinishedBatch, Occasion};
 use self::summary::CachedOutlook;
+use self::sweep::{BatchTally, SweepPace};
 use super::records::Records;
-use crate::model::{Rehearsal, RehearsalReason};
-use crate::rollout::state::RolloutState;
+use crate::model::Rehearsal;
 use crate::rollout::state::record::RecordEvent;
 use crate::rollout::time::UnixMillis;
 use crate::rollout::wiring::RolloutSettings;
@@ -51,10 +54,6 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(30);
 /// Beyond this size of all snapshots, new ones have no facts. In bytes.
 const MAX_SNAPSHOT_BYTES: usize = 256 << 20;
 
-/// One of the port's ways to rehearse.
-type Rehearse =
-    for<'a> fn(&'a (dyn RehearsalPort + 'static), &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>>;
-
 /// What would happen to the servers if they were called back.
 pub struct Outlook {
     pub(super) settings: Arc<RolloutSettings>,
@@ -76,24 +75,39 @@ impl Outlook {
         let mut last_failing = None;
         let mut last_good = None;
         let mut generation = self.records.read().records.generation();
+        let mut pace = SweepPace::new(sample_every, Instant::now());
+        let mut position = None;
+        let mut owes_sample = false;
 
         loop {
             self.follow_edition().await;
             self.follow_bindings();
 
-            let stale = self.next_stale_batch(&mut generation);
-            self.rehearse(&stale).await;
+            let allowed = pace.allowance(self.batch(), Instant::now());
+            let stale = self.next_stale_batch(&mut generation, position.as_ref(), allowed);
+            if allowed > 0 && stale.is_empty() {
+                pace.note_idle(Instant::now());
+            }
+            let tally = self.rehearse_for(Occasion::Background, &stale).await;
+            pace.note_batch(tally, Instant::now());
+            position = self.position_after(&stale).or(position);
             self.rekey(&stale);
 
-            if sampled_at.elapsed() >= sample_every {
+            let is_time_to_sample = sampled_at.elapsed() >= sample_every;
+            owes_sample |= is_time_to_sample;
+            if owes_sample && allowed > 0 {
                 let sample = {
                     let rehearsals = &self.records.read().records.rehearsals;
-                    let failing = rehearsals.in_turn(&mut last_failing, self.batch(), Rehearsal::would_fail);
+                    let failing = rehearsals.in_turn(&mut last_failing, allowed, Rehearsal::would_fail);
                     let good = rehearsals.in_turn(&mut last_good, 1, |found| !found.would_fail());
                     [failing, good].concat()
                 };
-                self.rehearse(&sample).await;
+                let tally = self.rehearse_for(Occasion::Background, &sample).await;
+                pace.note_batch(tally, Instant::now());
+                owes_sample = false;
+            }
 
+            if is_time_to_sample {
                 // A route is where a server's provisioning.jwt leads. A sample would take long to meet the
                 // few servers of an older image that names other brokers.
                 if rehearser.have_routes_changed().await {
@@ -116,9 +130,14 @@ impl Outlook {
         }
     }
 
-    /// The stale servers to rehearse next. `generation` is that of the records at the last batch, and is
-    /// updated.
-    fn next_stale_batch(&self, generation: &mut u64) -> Vec<Identity> {
+    /// Up to `allowed` stale servers, from `position` on. `generation` is that of the records at the last batch,
+    /// and is updated.
+    fn next_stale_batch(
+        &self,
+        generation: &mut u64,
+        position: Option<&Identity>,
+        allowed: usize,
+    ) -> Vec<Identity> {
         // An instance that calls no server back is in no hurry while others are provisioned.
         let rush = if self.records.is_responsible() { RUSH } else { RUSH / 10 };
 
@@ -126,8 +145,14 @@ impl Outlook {
         let is_rush = records.generation() - *generation > rush;
         *generation = records.generation();
 
-        let count = if is_rush { SMALL_BATCH.min(self.batch()) } else { self.batch() };
-        records.rehearsals.stale().iter().take(count).cloned().collect()
+        let count = if is_rush { SMALL_BATCH.min(allowed) } else { allowed };
+        records.rehearsals.stale_from(position, count)
+    }
+
+    /// Where the sweep continues: at the first server of this batch that is still stale, or else at its end.
+    fn position_after(&self, batch: &[Identity]) -> Option<Identity> {
+        let rehearsals = &self.records.read().records.rehearsals;
+        batch.iter().find(|host| rehearsals.stale().contains(*host)).or_else(|| batch.last()).cloned()
     }
 
     fn decider(&self) -> Option<Decider> {
@@ -179,89 +204,44 @@ impl Outlook {
 
     /// Rehearses these servers now, and keeps the results.
     pub(super) async fn rehearse(&self, hosts: &[Identity]) {
-        self.rehearse_with(hosts, RehearsalPort::rehearse).await;
+        self.rehearse_for(Occasion::Question, hosts).await;
     }
 
-    /// The same for a server that is about to be called.
-    pub(super) async fn rehearse_call(&self, host: &Identity) {
-        self.rehearse_with(std::slice::from_ref(host), RehearsalPort::rehearse_calls).await;
+    /// The same for a server that is about to be called. Returns whether the inventory's quota was in the way.
+    pub(super) async fn rehearse_call(&self, host: &Identity) -> bool {
+        self.rehearse_for(Occasion::Call, std::slice::from_ref(host)).await.is_limited
     }
 
-    /// The same for the servers that are called next. A helper would take longer than their calls, so it is only
-    /// asked about those without a result.
+    /// The same for the servers that are called next. Each is rehearsed again before its call, so a helper or an
+    /// inventory is only asked about those without a result.
     pub(super) async fn rehearse_candidates(&self, mut hosts: Vec<Identity>) {
-        if matches!(self.decider(), Some(Decider::HelperWithDryRuns(_))) {
+        if self.asks_another_program() {
             let rehearsals = &self.records.read().records.rehearsals;
             hosts.retain(|host| rehearsals.get(host).is_none());
         }
         self.rehearse(&hosts).await;
     }
 
-    async fn rehearse_with(&self, hosts: &[Identity], rehearse: Rehearse) {
-        let Some(rehearser) = &self.settings.rehearser else { return };
-        if hosts.is_empty() {
-            return;
-        }
+    async fn rehearse_for(&self, occasion: Occasion, hosts: &[Identity]) -> BatchTally {
+        let Some(rehearser) = self.settings.rehearser.as_ref().filter(|_| !hosts.is_empty()) else {
+            return BatchTally::default();
+        };
 
         let edition = self.records.read().records.rehearsals.edition().to_owned();
         let began = self.records.now_ms();
         let cases: Vec<_> = hosts.iter().filter_map(|host| self.case(host)).collect();
-        let results = rehearse(rehearser.as_ref(), &cases).await;
+        let found = match occasion {
+            Occasion::Call => rehearser.rehearse_calls(&cases).await,
+            Occasion::Background | Occasion::Question => rehearser.rehearse(&cases).await,
+        };
 
-        let state = &mut *self.records.change();
-        let was_complete = state.records.rehearsals.stale().is_empty();
-        let mut has_news = false;
-        for (case, found) in cases.iter().zip(results) {
-            has_news |= self.keep(state, case, found, began);
-        }
-
-        // A result has changed although none was stale. So something has changed that no file shows, and it
-        // may concern the other servers too.
-        let rehearsals = &mut state.records.rehearsals;
-        if has_news && was_complete {
-            rehearsals.doubt_all();
-        }
-
-        // If the edition has changed meanwhile, the new results are already stale.
-        for RehearsalCase { host, .. } in &cases {
-            rehearsals.settle(host, &edition);
-        }
+        let results = cases.into_iter().zip(found).collect();
+        self.keep_batch(FinishedBatch { occasion, edition, began, results })
     }
 
     fn case(&self, host: &Identity) -> Option<RehearsalCase> {
         let snapshot = self.records.read().records.get(host)?.snapshot.clone();
         Some(RehearsalCase { host: host.clone(), snapshot })
-    }
-
-    /// Keeps a result, unless its snapshot was replaced meanwhile. Returns whether it differs from an earlier
-    /// one.
-    fn keep(
-        &self,
-        state: &mut RolloutState,
-        case: &RehearsalCase,
-        mut found: Rehearsal,
-        at: UnixMillis,
-    ) -> bool {
-        let host = &case.host;
-        let Some(record) = state.records.get(host).filter(|record| record.snapshot == case.snapshot) else {
-            return false;
-        };
-        if state.may_be_outdated(record) && !found.shuts_down() {
-            found = without_comparison(found);
-        }
-
-        if state.records.questions.answer(record).is_some_and(|answer| answer.says == CallAnswer::Allows) {
-            found = found.without(RehearsalReason::CallerDenied, host.as_str());
-        }
-
-        let old = state.keep_rehearsal(host, found.clone(), at);
-        let has_other_reason = old.as_ref().is_none_or(|old| old.reason != found.reason);
-
-        // Without the login for running servers, we call none back, so no call can fail.
-        if has_other_reason && found.would_fail() && self.records.sees_servers() {
-            self.settings.recorder.call_would_fail(host.as_str(), &found.detail);
-        }
-        old.is_some_and(|old| has_other_reason || old.changes != found.changes)
     }
 
     /// Encrypts snapshots again that have an earlier key, such as that of an instance before it joined a
@@ -434,16 +414,4 @@ impl Outlook {
             None => self.snapshot(host),
         }
     }
-}
-
-/// The result for a server that may have something else than its snapshot says. Only a failure still holds.
-fn without_comparison(mut found: Rehearsal) -> Rehearsal {
-    if found.would_fail() {
-        found.changes.clear();
-        found.checks.observed.clear();
-        return found;
-    }
-
-    let detail = "facts unknown: its record may be older than the server".to_owned();
-    Rehearsal::new(Some((RehearsalReason::FactsUnknown, detail)), Vec::new())
 }

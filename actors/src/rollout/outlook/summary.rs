@@ -152,7 +152,8 @@ impl Outlook {
             }
 
             let Some(found) = state.records.rehearsals.get(host) else { continue };
-            let found = conditions.fold_into(found);
+            let found = found.for_promise(host.as_str());
+            let found = conditions.fold_into(&found);
             let is_counted = blocked_by.is_some() || found.would_fail() || found.shuts_down();
             if is_serving
                 && !state.is_silent(host)

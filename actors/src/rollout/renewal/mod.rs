@@ -271,9 +271,10 @@ impl Renewal {
         candidates: usize,
     ) -> CallAttempt {
         // The table in which the rules look the server up may have changed while it waited for its turn.
-        self.outlook.rehearse_call(&host).await;
+        let has_met_quota = self.outlook.rehearse_call(&host).await;
         if self.in_line([&host]).is_empty() {
-            return CallAttempt::Skipped;
+            // Without a pause, all other candidates would meet the inventory's quota too.
+            return if has_met_quota { CallAttempt::Made } else { CallAttempt::Skipped };
         }
 
         let running = self.records.read().records.running_name(&host);

@@ -16,6 +16,8 @@ pub struct Rehearsals {
     /// Each result, and when its rehearsal began.
     found: BTreeMap<Identity, (Rehearsal, UnixMillis)>,
     stale: BTreeSet<Identity>,
+    /// Since when the inventory could not be asked about these servers.
+    unasked_since: BTreeMap<Identity, UnixMillis>,
     /// Stands for everything but the snapshots that results depend on.
     edition: String,
     /// When one edition last replaced another.
@@ -105,6 +107,7 @@ impl Rehearsals {
 
     pub(super) fn remove(&mut self, host: &Identity) {
         self.found.remove(host);
+        self.unasked_since.remove(host);
         self.stale.remove(host);
     }
 
@@ -118,6 +121,29 @@ impl Rehearsals {
     pub fn doubt_all(&mut self) {
         self.stale.extend(self.found.keys().cloned());
         self.generation += 1;
+    }
+
+    pub fn doubt_where(&mut self, selects: fn(&Rehearsal) -> bool) {
+        let selected = self.found.iter().filter(|(_, (found, _))| selects(found));
+        self.stale.extend(selected.map(|(host, _)| host.clone()));
+        self.generation += 1;
+    }
+
+    /// Notes that the inventory could not be asked about this server, and returns since when that is so.
+    pub fn note_unasked(&mut self, host: &Identity, now: UnixMillis) -> UnixMillis {
+        *self.unasked_since.entry(host.clone()).or_insert(now)
+    }
+
+    pub fn note_asked(&mut self, host: &Identity) {
+        self.unasked_since.remove(host);
+    }
+
+    /// Up to `count` stale servers round-robin, beginning with `first` or the next after it.
+    pub fn stale_from(&self, first: Option<&Identity>, count: usize) -> Vec<Identity> {
+        let from = first.map_or(Bound::Unbounded, Bound::Included);
+        let later = self.stale.range::<Identity, _>((from, Bound::Unbounded));
+        let earlier = self.stale.iter().take_while(|host| first.is_some_and(|first| *host < first));
+        later.chain(earlier).take(count).cloned().collect()
     }
 
     /// Selects up to `count` servers round-robin, beginning after `last`. Moves `last` to the last of them.

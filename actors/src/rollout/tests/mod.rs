@@ -8,6 +8,7 @@ mod admission;
 mod brakes;
 mod decision;
 mod events;
+mod inventory;
 mod recovery;
 mod rehearsed;
 mod replayed;
@@ -88,6 +89,7 @@ struct World {
     findings: HashMap<Identity, RehearsalReason>,
     changes: Vec<crate::model::PartChange>,
     rehearsals: usize,
+    inventory: inventory::Inventory,
     ping_timeout: Duration,
 }
 

@@ -28,15 +28,17 @@ impl RehearsalPort for Predictions {
     fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
         let mut world = self.0.world();
         world.rehearsals += cases.len();
-        let finding = |case: &RehearsalCase| Some((*world.findings.get(&case.host)?, "the cause".to_owned()));
-        Box::pin(std::future::ready(
-            cases.iter().map(|case| Rehearsal::new(finding(case), world.changes.clone())).collect(),
-        ))
+        let rehearse = |case: &RehearsalCase| {
+            let finding = world.findings.get(&case.host).map(|reason| (*reason, "the cause".to_owned()));
+            let found = Rehearsal::new(finding, world.changes.clone());
+            world.inventory.refusal(&case.host).unwrap_or(found)
+        };
+        Box::pin(std::future::ready(cases.iter().map(rehearse).collect()))
     }
 }
 
 impl SimulatedRollout {
-    fn rehearsing(servers: usize) -> Self {
+    pub(super) fn rehearsing(servers: usize) -> Self {
         let site = Self::renewing(servers);
         let outlook = Arc::clone(&site.rollout().outlook);
         tokio::task::spawn_local(async move { outlook.run().await });
@@ -58,7 +60,7 @@ impl SimulatedRollout {
         self.world().findings.extend(hosts.map(|number| (host(number), reason)));
     }
 
-    fn called(&self) -> BTreeSet<Identity> {
+    pub(super) fn called(&self) -> BTreeSet<Identity> {
         self.world().calls.iter().map(|(_, host)| host.clone()).collect()
     }
 }

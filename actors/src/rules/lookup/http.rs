@@ -10,12 +10,14 @@ use base64::engine::general_purpose::STANDARD;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use quartermaster_runtime::config::Faults;
 use quartermaster_runtime::text::chain;
+use quartermaster_vault_client::internal::is_paused;
 use quartermaster_vault_client::{HttpClient, HttpLimits, is_confidential, read_credential};
 use url::Url;
 use zeroize::Zeroizing;
 
 use super::search::{RowSearchError, Search};
 use super::{FoundRow, LookupKeys};
+use crate::model::conditions::InventoryOutage;
 use crate::rules::SeenFiles;
 use crate::rules::table::{Table, TableError, TableFormat, TableLayout};
 use crate::rules::text::decode_text;
@@ -158,6 +160,18 @@ impl HttpRows {
             };
         }
         Ok(found)
+    }
+
+    /// `None` if the error is an answer of the inventory about the server.
+    pub fn outage(&self, error: &HttpLookupError) -> Option<InventoryOutage> {
+        use HttpLookupError::{Denied, Request, Status};
+
+        match error {
+            Status(429) => Some(InventoryOutage::Limited),
+            Request(_) if is_paused(&self.client) => Some(InventoryOutage::Limited),
+            Request(_) | Denied(_) | Status(408 | 500..) => Some(InventoryOutage::Down),
+            _ => None,
+        }
     }
 
     /// Reads all pages, because a later one may have a second row for the key.

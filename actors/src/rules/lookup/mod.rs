@@ -20,7 +20,7 @@ use super::cells::EMPTY_PAGE;
 use super::file::template;
 use super::reply::scalar_text;
 use super::table::{CellAudit, TableFile, TableFormat, TableLayout, normal};
-use super::{RulesError, SeenFiles};
+use super::{RulesError, RulesFailure, SeenFiles};
 
 /// Maximum length of a key, in bytes.
 const MAX_KEY: usize = 1024;
@@ -165,7 +165,7 @@ impl RowLookup {
 
     /// The root `row`, which is null if there is none. The hidden name `EMPTY_PAGE` makes `row == null`
     /// true even if `row` is a response that lists no match.
-    pub(super) async fn roots(&self, scope: &Scope) -> Result<Members, RulesError> {
+    pub(super) async fn roots(&self, scope: &Scope) -> Result<Members, RulesFailure> {
         let found = self.find(scope).await?;
         let is_empty_page = matches!(found, FoundRow::EmptyPage(_));
         let row = match found {
@@ -176,7 +176,7 @@ impl RowLookup {
         Ok(Members::from([("row".to_owned(), row), (EMPTY_PAGE.to_owned(), is_empty_page.into())]))
     }
 
-    async fn find(&self, scope: &Scope) -> Result<FoundRow, RulesError> {
+    async fn find(&self, scope: &Scope) -> Result<FoundRow, RulesFailure> {
         let failed = |problem| RulesError::Expression { place: "`lookup.key`".to_owned(), problem };
         let key = self.key.evaluate(scope).map_err(|errors| failed(ValidationError::join(&errors)))?;
         let Some(key) = key.known().filter(|key| !key.is_null()) else { return Ok(FoundRow::None) };
@@ -197,10 +197,15 @@ impl RowLookup {
         // No row has a key that is empty or only dots, and in an address it would mean another path.
         keys.retain(|key| !normal(key).is_empty() && key.len() <= MAX_KEY);
 
-        let found = match &self.source {
-            RowSource::File(file) => file.row(&keys).map(|row| row.map_or(FoundRow::None, FoundRow::Row)),
-            RowSource::Http(rows) => rows.row(&keys).await.map_err(|error| error.to_string()),
-        };
-        found.map_err(RulesError::Lookup)
+        match &self.source {
+            RowSource::File(file) => {
+                let row = file.row(&keys).map_err(RulesError::Lookup)?;
+                Ok(row.map_or(FoundRow::None, FoundRow::Row))
+            }
+            RowSource::Http(rows) => rows.row(&keys).await.map_err(|error| RulesFailure {
+                error: RulesError::Lookup(error.to_string()),
+                outage: rows.outage(&error),
+            }),
+        }
     }
 }

@@ -102,7 +102,8 @@ impl<'a> Observations<'a> {
         };
 
         let findings = found.checks.findings.iter().map(|(reason, detail)| (*reason, detail));
-        let mut findings = findings.chain(found.reason.map(|reason| (reason, &found.detail)));
+        let findings = findings.chain(found.reason.map(|reason| (reason, &found.detail)));
+        let mut findings = findings.map(|(reason, detail)| (found.checks.for_promise(reason), detail));
         let ground = match findings.find(|(reason, _)| Kind::of(*reason) == kind) {
             Some((reason, detail)) => Ground::Found(reason, detail.into()),
             None if self.is_superseded => not_yet,

@@ -1,0 +1,160 @@
+//! Decides which results of a batch are kept, and what they say about the other servers.
+//!
+//! If the inventory could not be asked, nothing new is known. The background then tries again, and only gives up
+//! the earlier result when that has lasted. An operator or a call needs the present state, and gets the failure.
+
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::internal::CallAnswer;
+
+use super::Outlook;
+use super::port::RehearsalCase;
+use super::sweep::BatchTally;
+use crate::model::conditions::InventoryOutage;
+use crate::model::{Rehearsal, RehearsalReason};
+use crate::rollout::state::RolloutState;
+use crate::rollout::time::UnixMillis;
+
+/// How long the background keeps a server's earlier result while the inventory is down, and while it is limited.
+const DOWN_PATIENCE: Duration = Duration::from_secs(30);
+const LIMITED_PATIENCE: Duration = Duration::from_mins(10);
+/// A quota that allows no look-up of a server for this long counts as a failure of the inventory.
+const LONGEST_QUOTA: Duration = Duration::from_hours(2);
+
+/// Who wants a rehearsal.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    Background,
+    /// An operator, or the choice of candidates.
+    Question,
+    /// The server is about to be called.
+    Call,
+}
+
+/// A batch that has been rehearsed.
+pub(super) struct FinishedBatch {
+    pub occasion: Occasion,
+    /// The edition and the time at its beginning.
+    pub edition: String,
+    pub began: UnixMillis,
+    pub results: Vec<(RehearsalCase, Rehearsal)>,
+}
+
+/// What a new result says about the other servers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum News {
+    None,
+    /// The inventory or the helper works again, and may do so for the others for which it has failed.
+    Recovery,
+    /// Something has changed that no file shows, and it may concern any server.
+    Change,
+}
+
+impl News {
+    fn of(old: &Rehearsal, new: &Rehearsal) -> Self {
+        let is_same = old.reason == new.reason && old.changes == new.changes;
+        if new.checks.outage.is_some() {
+            Self::None
+        } else if old.has_failed_program() && !new.has_failed_program() {
+            Self::Recovery
+        } else if is_same {
+            Self::None
+        } else {
+            Self::Change
+        }
+    }
+}
+
+const fn patience(outage: InventoryOutage) -> Duration {
+    match outage {
+        InventoryOutage::Limited => LIMITED_PATIENCE,
+        InventoryOutage::Down => DOWN_PATIENCE,
+    }
+}
+
+impl Outlook {
+    pub(super) fn keep_batch(&self, batch: FinishedBatch) -> BatchTally {
+        let now = self.records.now_ms();
+        let state = &mut *self.records.change();
+        let was_complete = state.records.rehearsals.stale().is_empty();
+        let mut tally = BatchTally::default();
+        let mut news = News::None;
+        let mut settled = Vec::new();
+
+        for (RehearsalCase { host, snapshot }, mut found) in batch.results {
+            // The snapshot may have been replaced meanwhile.
+            if state.records.get(&host).is_none_or(|record| record.snapshot != snapshot) {
+                continue;
+            }
+
+            let rehearsals = &mut state.records.rehearsals;
+            if let Some(outage) = found.checks.outage {
+                let lasted = now.since(rehearsals.note_unasked(&host, now));
+                tally.unasked += 1;
+                tally.is_limited |= outage == InventoryOutage::Limited;
+
+                if batch.occasion == Occasion::Background && lasted < patience(outage) {
+                    tally.has_postponed = true;
+                    rehearsals.doubt(&host);
+                    continue;
+                }
+                if lasted >= LONGEST_QUOTA {
+                    found.checks.outage = Some(InventoryOutage::Down);
+                }
+            } else {
+                rehearsals.note_asked(&host);
+                tally.answered += 1;
+            }
+
+            news = news.max(self.keep(state, &host, found, batch.began));
+            settled.push(host);
+        }
+
+        // While results are stale, a change is expected.
+        let rehearsals = &mut state.records.rehearsals;
+        match news {
+            News::Change if was_complete => rehearsals.doubt_all(),
+            News::Recovery if was_complete => rehearsals.doubt_where(Rehearsal::has_failed_program),
+            _ => {}
+        }
+
+        // If the edition has changed meanwhile, the new results are already stale.
+        for host in &settled {
+            rehearsals.settle(host, &batch.edition);
+        }
+        tally
+    }
+
+    fn keep(&self, state: &mut RolloutState, host: &Identity, mut found: Rehearsal, at: UnixMillis) -> News {
+        let Some(record) = state.records.get(host) else { return News::None };
+        if state.may_be_outdated(record) && !found.shuts_down() {
+            found = without_comparison(found);
+        }
+
+        if state.records.questions.answer(record).is_some_and(|answer| answer.says == CallAnswer::Allows) {
+            found = found.without(RehearsalReason::CallerDenied, host.as_str());
+        }
+
+        let old = state.keep_rehearsal(host, found.clone(), at);
+        let has_other_reason = old.as_ref().is_none_or(|old| old.reason != found.reason);
+
+        // Without the login for running servers, we call none back, so no call can fail.
+        if has_other_reason && found.would_fail() && self.records.sees_servers() {
+            self.settings.recorder.call_would_fail(host.as_str(), &found.detail);
+        }
+        old.map_or(News::None, |old| News::of(&old, &found))
+    }
+}
+
+/// The result for a server that may have something else than its snapshot says. Only a failure still holds.
+fn without_comparison(mut found: Rehearsal) -> Rehearsal {
+    if found.would_fail() {
+        found.changes.clear();
+        found.checks.observed.clear();
+        return found;
+    }
+
+    let detail = "facts unknown: its record may be older than the server".to_owned();
+    Rehearsal::new(Some((RehearsalReason::FactsUnknown, detail)), Vec::new())
+}
