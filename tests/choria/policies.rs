@@ -120,8 +120,8 @@ fn misread_lines_and_closed_servers_are_found() {
         ("allow\t*\t*\t*", "refuses all"),
         ("deny\t*\t*\t*\t* ", "at its end"),
         ("deny\t*\t*\t*\t*\t# why", "at its end"),
-        ("deny\tguests\t*\t*\t*", "matches nobody"),
-        ("deny\tchoria=a,choria=b\t*\t*\t*", "matches nobody"),
+        ("deny\tguests\t*\t*\t*", "matches no client"),
+        ("deny\tchoria=a,choria=b\t*\t*\t*", "matches no client"),
         ("deny\t*\tping,inventory\t*\t*", "matches nothing"),
         ("policy default Allow", "counts as"),
     ] {

@@ -112,7 +112,8 @@ pub fn actors_keep_to_themselves(tree: &Tree) -> Vec<Offence> {
         let Some(other) = path.strip_prefix("crate::").and_then(|rest| rest.split("::").next()) else {
             return false;
         };
-        let own = folder(file) == Some(other);
+        // Its released constructors are in its adapter.
+        let own = folder(file) == Some(other) || file == format!("actors/src/released/{other}.rs");
         let owner = folder(file) == Some("fleet") && other == "host";
         agents.iter().any(|agent| last.ends_with(agent)) && !own && !owner
     }));

@@ -169,8 +169,17 @@ pub const FAULTS: &[FaultKind] = &[
 ];
 
 /// The requests that a provisioner sends to a server.
-const ACTIONS: &[&str] =
-    &["jwt", "gen25519", "inventory", "gencsr", "shutdown", "release_update", "configure", "restart"];
+const ACTIONS: &[&str] = &[
+    "jwt",
+    "gen25519",
+    "inventory",
+    "gencsr",
+    "shutdown",
+    "release_update",
+    "configure",
+    "restart",
+    "reprovision",
+];
 /// The longest accepted duration.
 const LONGEST: Duration = Duration::from_hours(24 * 366);
 

@@ -99,6 +99,11 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
     }
 
     gaps.extend(conditions.into_iter().map(|gap| of_condition(gap, &summary)));
+    // Any of them may be the one that makes the calls.
+    if figures.any(|outlook| !outlook.renews || !outlook.sees_servers) {
+        let finding = Finding::note(FindingKind::NotRenewed, "renewal is off on some instances");
+        gaps.push(finding.remedy("give all instances the same `renewal` and `fleet`"));
+    }
     if figures.any(|outlook| outlook.renews && gaps_of(outlook).is_none()) {
         let finding = Finding::note(FindingKind::Unknown, "renewal unknown")
             .text("an instance of an earlier version does not ask servers");

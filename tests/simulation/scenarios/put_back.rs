@@ -163,10 +163,12 @@ fn server_that_obeys_despite_its_policy_gets_it_again() {
     simulate(async {
         let mut site = Site::of(TOKENS);
         site.files.settings["server_jwt_validity"] = json!("10m");
+        // Its answer would show beforehand that it obeys.
+        site.files.settings["renewal"]["ask_servers"] = json!(false);
         deny_calls(&site);
 
-        // An emulated server obeys every caller.
         let fleet = serve(&mut site).await;
+        fleet.servers.alter(&|settings| settings.faults = FaultPlan::parse("allows_calls=all").unwrap());
         let expires = fleet.servers.record(WEB1).expires;
         fleet.serves_after(LATER + SOON, 2).await;
         assert!(fleet.servers.record(WEB1).expires > expires);

@@ -257,7 +257,7 @@ fn nested_sections_are_changed_and_used() {
     let provider = config.providers.get_mut("run").unwrap();
     provider.restart.limit = 9;
     provider.confine.uid = Some(8);
-    provider.timeouts.ping = Duration::from_secs(6);
+    provider.timeouts.describe = Duration::from_secs(6);
     provider.env.pass.push("ZONE".to_owned());
     assert!(provider.env.apply([("ZONE".into(), "a".into())]).contains(&("ZONE".into(), "a".into())));
     assert!(!provider.compat.value_rules().is_legacy);
@@ -268,7 +268,7 @@ fn nested_sections_are_changed_and_used() {
         [&run["restart"]["limit"], &run["confine"]["uid"], &shown["admission"]["max_pending"]],
         [9, 8, 7]
     );
-    assert_eq!(run["timeouts"]["ping"], "6s");
+    assert_eq!(run["timeouts"]["describe"], "6s");
     assert_eq!(config.roster.retry.delay(1, Duration::ZERO, 0.5), None);
     assert!(format!("{:?}", SharedRoster::new(config.roster)).contains("give_up_after: Some(0ns)"));
 

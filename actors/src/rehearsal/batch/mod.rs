@@ -338,7 +338,10 @@ impl<'a> RehearsalBatch<'a> {
 
         // Check again, because only the reply tells whether the server gets another name.
         self.admit(server, reply.serves_as().as_ref())?;
-        server.checks.observed.push(ConditionKind::Decided);
+        // Only the server can tell whether the repository has that version.
+        if server.changes.iter().all(PartChange::is_of_reply) {
+            server.checks.observed.push(ConditionKind::Decided);
+        }
         signed
     }
 
@@ -516,7 +519,9 @@ impl<'a> RehearsalBatch<'a> {
             }
             sent.set_signer(self.token_signer().await?);
             server.changes = snapshot.sent.changes_to(&sent);
-            if snapshot.is_certified || self.site.cycle.features.ed25519 {
+            let features = self.site.cycle.features;
+            let signs_all = if features.pki { snapshot.is_certified } else { features.ed25519 };
+            if signs_all {
                 server.checks.observed.push(ConditionKind::Signed);
             }
         }

@@ -152,7 +152,8 @@ fn server_is_only_called_if_it_can_return_with_better_credentials() {
     ] {
         let mut case = Case { record: record(credential), ..Case::plain() };
         case.schedule.signer_expires = signer.map(at);
-        case.schedule.add(&host(1), &case.record);
+        // Another server has just got the same CA, so nobody is called to look for a new one.
+        case.schedule.add(&host(2), &record(ServerCredential { issued: at(DUE), ..credential }));
 
         assert_eq!(obstacle(&case.on(DUE)), automatic, "{credential:?}");
         assert_eq!(obstacle(&case.requested(false).on(DUE)), requested, "{credential:?}");

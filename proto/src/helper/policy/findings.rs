@@ -78,7 +78,7 @@ fn mistake_in_rule(rule: &PolicyRule<'_>, text: &str) -> Option<&'static str> {
         Some("has a space, a comment or a field at its end, which Choria reads as classes: remove it")
     } else if rule.callers != "*" && !rule.callers.split_whitespace().all(is_caller) {
         Some(
-            "has a caller that matches nobody: write `*` alone, or `choria=NAME` and `/PATTERN/` with spaces between them. Choria deletes the file `groups`",
+            "has a caller that matches no client: write `*` alone, or `choria=NAME` and `/PATTERN/` with spaces between them. Choria deletes the file `groups`",
         )
     } else if rule.actions != "*" && !rule.actions.split(' ').all(is_action) {
         Some("has an action that matches nothing: write `*` alone, or names with spaces between them")

@@ -67,7 +67,7 @@ impl Condition<'_> {
             Ground::GainsNoTime(_) | Ground::Failed(_) => {
                 "correct the cause, then: quartermaster reprovision {host} --why corrected"
             }
-            Ground::NotAsked => "end any pause, then: quartermaster diff {host}",
+            Ground::NotAsked => "end any pause and switch off any clone, then: quartermaster diff {host}",
             Ground::NoAnswer => {
                 "give it its provisioning.jwt back and restart Choria there, then: quartermaster diff {host}"
             }
@@ -94,7 +94,11 @@ const fn missing(kind: Kind) -> (&'static str, &'static str) {
         Kind::Steps => {
             ("a step depends on a value that only a real run has", "see docs/renewal.md#can-it-be-renewed")
         }
-        Kind::Decided | Kind::Other => ("its reply could not be checked", "quartermaster diff {host}"),
+        Kind::Decided => (
+            "its reply, or the upgrade that comes first, could not be checked",
+            "its next renewal shows it, or: quartermaster reprovision {host} --why check",
+        ),
+        Kind::Other => ("its reply could not be checked", "quartermaster diff {host}"),
         Kind::LastAttempt => ("it has not been seen serving since", "quartermaster host {host}"),
     }
 }
