@@ -29,6 +29,7 @@ pub use crate::model::conditions::{ConditionGap, ConditionKind, ConditionStatus,
 pub use crate::model::failure::{decider, shown_cause};
 pub use crate::model::reason::FailureReason;
 pub use crate::model::rehearsal::{detail_for, gaps_of, policy_warnings};
+pub use crate::model::shutdowns::{HostShutdown, RecentShutdowns};
 pub use crate::model::states::{STATE_GROUPS, state_group};
 use crate::rehearsal::Rehearser;
 pub use crate::rehearsal::programs::SitePrograms;

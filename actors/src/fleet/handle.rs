@@ -164,8 +164,13 @@ impl FleetQueries<'_> {
             let asked = query.clone();
             let forget = move |keeper: &mut FleetKeeper, ctx: &mut Context<FleetKeeper>| {
                 let HostPage { hosts, next, .. } = keeper.hosts(&asked);
+                let forget_one = if asked.selects_shutdowns() {
+                    FleetKeeper::forget_shut_down
+                } else {
+                    FleetKeeper::forget
+                };
                 let outcomes =
-                    hosts.into_iter().map(|host| (keeper.forget(&host.identity, ctx), host.identity));
+                    hosts.into_iter().map(|host| (forget_one(keeper, &host.identity, ctx), host.identity));
                 (outcomes.collect::<Vec<_>>(), next)
             };
 

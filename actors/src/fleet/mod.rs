@@ -18,6 +18,7 @@ mod queries;
 mod reconcile;
 mod recorded;
 pub(crate) mod roster;
+mod shutdowns;
 mod sightings;
 #[cfg(test)]
 mod tests;

@@ -24,6 +24,7 @@ use crate::journal::{AttemptRecord, Clocks, LastCommand};
 use crate::model::HostState;
 use crate::model::failure::{decider, selected_cause};
 use crate::model::reason::FailureReason;
+use crate::model::shutdowns::RecentShutdowns;
 
 impl FleetKeeper {
     fn view(&self, identity: &Identity, entry: &RosterEntry, now: Instant) -> HostView {
@@ -51,7 +52,7 @@ impl FleetKeeper {
             last_seen_ms = last_seen_ms.min(age_ms(record.seen, wall_ms));
         }
 
-        let note = note.map(str::to_owned).or_else(|| self.note(entry, state));
+        let note = note.map(str::to_owned).or_else(|| self.note(identity, entry, state));
 
         let failure = entry.last_failure().map(|failure| FailureView {
             cause: failure.cause.to_string(),
@@ -119,11 +120,12 @@ impl FleetKeeper {
     }
 
     /// A short explanation of the server's state, if its record has none.
-    fn note(&self, entry: &RosterEntry, state: HostState) -> Option<String> {
+    fn note(&self, identity: &Identity, entry: &RosterEntry, state: HostState) -> Option<String> {
         let decider = decider(self.settings.cycles.helper.is_rules());
         let note = match entry.state {
             ServerState::Left { how: Departure::Told(LastCommand::ShutDown), .. } => {
-                return Some(format!("shut down by {decider}"));
+                let message = self.settings.cycles.journal.shutdown_message(identity);
+                return Some(self.shutdown_note(message.as_deref()));
             }
             ServerState::Left { how: Departure::Reported, .. } => {
                 "it reported that it is no longer in provisioning mode"
@@ -180,12 +182,20 @@ impl FleetKeeper {
     }
 
     pub(super) fn hosts(&self, query: &HostQuery) -> HostPage {
+        if query.selects_shutdowns() {
+            return self.shut_down_hosts(query, |_| true);
+        }
+
         let (names, total) = query.select(|each| self.for_each_host(&self.roster(), each));
         let hosts = names.iter().filter_map(|host| self.host(host)).collect();
         self.page(hosts, total, query, |_| true)
     }
 
     pub(super) fn hosts_among(&self, names: &BTreeSet<Identity>, query: &HostQuery) -> HostPage {
+        if query.selects_shutdowns() {
+            return self.shut_down_hosts(query, |host| names.contains(host));
+        }
+
         let mut hosts = Vec::new();
         let mut total = 0;
 
@@ -251,10 +261,12 @@ impl FleetKeeper {
     pub(super) fn overview(&self) -> FleetOverview {
         let now = now();
         let problems = self.problems(now);
+        let shutdowns = RecentShutdowns::of(self.recent_shutdowns());
         let roster = self.roster();
 
         FleetOverview {
             problems,
+            shutdowns,
             is_approximate: false,
             listing: self.rollout().records.has_peers().then(|| self.listing(&roster)),
             has_rules: self.settings.cycles.helper.is_rules(),
@@ -371,6 +383,23 @@ impl FleetKeeper {
         let name_is_serving =
             has_problem && records.record(identity).is_some_and(|record| record.state == HostState::Serving);
 
+        self.forget_machine(identity, name_is_serving, ctx)
+    }
+
+    /// Like [`Self::forget`], for a machine that was shut down. It may have had the name of a running server,
+    /// so the record only goes if it is that of an absent one.
+    pub(super) fn forget_shut_down(&mut self, identity: &Identity, ctx: &mut Context<Self>) -> ForgetOutcome {
+        let record = self.rollout().records.record(identity);
+        let may_be_running = record.is_some_and(|record| record.state != HostState::Absent);
+        self.forget_machine(identity, may_be_running, ctx)
+    }
+
+    fn forget_machine(
+        &mut self,
+        identity: &Identity,
+        keeps_record: bool,
+        ctx: &mut Context<Self>,
+    ) -> ForgetOutcome {
         let (mut outcome, ended) = self.roster().forget(identity);
         if let Some(cycle) = ended
             && let Some(running) = self.running.remove(&cycle)
@@ -380,7 +409,7 @@ impl FleetKeeper {
 
         if outcome != ForgetOutcome::Committed {
             let context = &self.settings.cycles;
-            let had_credential = if name_is_serving { false } else { context.rollout.forget(identity) };
+            let had_credential = if keeps_record { false } else { context.rollout.forget(identity) };
             let had_history = context.journal.forget(identity);
             if had_history || had_credential {
                 outcome = ForgetOutcome::Forgotten;
@@ -393,6 +422,6 @@ impl FleetKeeper {
 }
 
 /// The milliseconds between two wall-clock times, or 0 if `then_ms` is in the future.
-fn age_ms(then_ms: i64, now_ms: i64) -> u64 {
+pub(super) fn age_ms(then_ms: i64, now_ms: i64) -> u64 {
     u64::try_from(now_ms.saturating_sub(then_ms)).unwrap_or(0)
 }

@@ -15,6 +15,7 @@ use super::listing::HostListing;
 use crate::journal::HelperRecord;
 use crate::model::failure::selected_cause;
 use crate::model::reason::FailureReason;
+use crate::model::shutdowns::RecentShutdowns;
 use crate::model::states::state_group;
 use crate::model::{AttemptResult, Counts, CredentialView, HostState};
 
@@ -38,7 +39,7 @@ pub struct HostQuery {
     /// Only servers whose name matches this, where `*` stands for any text.
     #[serde(skip)]
     pub pattern: Option<String>,
-    /// Only servers that fail with this cause or reason.
+    /// Only servers that fail with this cause or reason. `shut_down` selects those that were shut down in the last day.
     #[schema(max_length = 255)]
     pub cause: Option<String>,
     /// Only servers whose name contains this text.
@@ -99,6 +100,11 @@ impl Default for HostQuery {
 impl HostQuery {
     pub fn page_size(&self) -> usize {
         self.most.clamp(1, MAX_PAGE)
+    }
+
+    /// Whether it asks for the servers that were shut down lately, most of which are in no other list.
+    pub fn selects_shutdowns(&self) -> bool {
+        self.cause.as_deref() == Some(AttemptResult::ShutDown.name())
     }
 
     /// Where the page after these hosts begins.
@@ -394,6 +400,9 @@ pub struct FleetOverview {
     /// Hosts that fail, are pending or were not seen after their restart, grouped by reason. The most frequent comes first.
     #[serde(default)]
     pub problems: Vec<Problem>,
+    /// Hosts that were shut down within the last day.
+    #[serde(default)]
+    pub shutdowns: RecentShutdowns,
     /// Whether rules decide what servers get. The cause `helper` then stands for them.
     #[serde(default)]
     pub has_rules: bool,
@@ -419,7 +428,8 @@ impl FleetOverview {
         let slowest = self.slowest_step.take().into_iter().chain(other.slowest_step);
         self.slowest_step = slowest.max_by_key(|slowest| slowest.took_ms);
 
-        self.is_approximate |= other.is_approximate;
+        let is_exact = self.shutdowns.join(other.shutdowns);
+        self.is_approximate |= other.is_approximate || !is_exact;
         self.has_rules |= other.has_rules;
         self.join_failures(other.failures);
         self.join_problems(other.problems);

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::model::AttemptResult;
+use crate::model::shutdowns::HostShutdown;
 
 /// One attempt to provision a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -105,6 +106,8 @@ pub struct AttemptHistory {
     attempts: BTreeMap<u64, StoredAttempt>,
     /// The cycles of each host's attempts, in ascending order.
     of_host: HashMap<Identity, Vec<u64>>,
+    /// The attempts that ended in a shutdown, by their cycle, so that they can be found without parsing all.
+    shutdowns: BTreeMap<u64, HostShutdown>,
     bytes: usize,
 }
 
@@ -123,7 +126,7 @@ impl AttemptHistory {
     /// Adds a finished attempt. Returns the cycles whose attempts were removed to make room.
     pub fn add(&mut self, host: &Identity, attempt: &AttemptRecord, now_ms: i64) -> Vec<u64> {
         let Ok(json) = serde_json::to_string(attempt) else { return Vec::new() };
-        self.put(host, attempt.cycle, attempt.began_ms, json);
+        self.put(host, attempt.cycle, attempt, json);
 
         let mut gone = Vec::new();
         while let Some(cycles) = self.of_host.get(host)
@@ -138,7 +141,14 @@ impl AttemptHistory {
     }
 
     /// Adds an attempt from the file.
-    pub fn put(&mut self, host: &Identity, cycle: u64, began_ms: i64, json: String) {
+    pub fn put(&mut self, host: &Identity, cycle: u64, attempt: &AttemptRecord, json: String) {
+        let began_ms = attempt.began_ms;
+        if attempt.ending == AttemptResult::ShutDown {
+            let at_ms = began_ms.saturating_add_unsigned(attempt.took_ms);
+            self.shutdowns
+                .insert(cycle, HostShutdown { name: host.clone(), at_ms, message: attempt.error.clone() });
+        }
+
         let stored = StoredAttempt { host: host.clone(), began_ms, json: json.into_boxed_str() };
         self.bytes = self.bytes.saturating_add(stored.json.len());
 
@@ -168,10 +178,27 @@ impl AttemptHistory {
         stored.filter_map(|stored| serde_json::from_str(&stored.json).ok()).collect()
     }
 
+    /// The shutdown of a host, if its latest attempt ended in one.
+    pub(crate) fn shutdown_of(&self, host: &Identity) -> Option<&HostShutdown> {
+        self.shutdowns.get(self.of_host.get(host)?.last()?)
+    }
+
+    /// The shutdowns after this time, of the hosts that have had no attempt since.
+    pub(crate) fn shutdowns_since(&self, since_ms: i64) -> Vec<HostShutdown> {
+        let is_latest = |cycle: u64, host: &Identity| {
+            self.of_host.get(host).is_some_and(|cycles| cycles.last() == Some(&cycle))
+        };
+
+        let recent = self.shutdowns.iter().filter(|(_, shutdown)| shutdown.at_ms > since_ms);
+        let latest = recent.filter(|(cycle, shutdown)| is_latest(**cycle, &shutdown.name));
+        latest.map(|(_, shutdown)| shutdown.clone()).collect()
+    }
+
     /// Removes a host. Returns the cycles of its attempts.
     pub fn forget(&mut self, host: &Identity) -> Vec<u64> {
         let cycles = self.of_host.remove(host).unwrap_or_default();
         for cycle in &cycles {
+            self.shutdowns.remove(cycle);
             if let Some(stored) = self.attempts.remove(cycle) {
                 self.bytes = self.bytes.saturating_sub(stored.json.len());
             }
@@ -197,6 +224,7 @@ impl AttemptHistory {
     fn drop_one(&mut self, cycle: u64, gone: &mut Vec<u64>) {
         let Some(stored) = self.attempts.remove(&cycle) else { return };
         self.bytes = self.bytes.saturating_sub(stored.json.len());
+        self.shutdowns.remove(&cycle);
         gone.push(cycle);
 
         if let Some(cycles) = self.of_host.get_mut(&stored.host) {

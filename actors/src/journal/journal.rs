@@ -394,7 +394,7 @@ impl Journal {
             RowChange::Attempt { cycle, host, text } => {
                 self.last_cycle = self.last_cycle.max(*cycle);
                 let attempt: AttemptRecord = parse("the entry of an attempt", text)?;
-                self.history.put(host, *cycle, attempt.began_ms, text.clone());
+                self.history.put(host, *cycle, &attempt, text.clone());
             }
             RowChange::Material { host, sealed: Some(sealed) } => {
                 self.materials.insert(host.clone(), sealed.clone());

@@ -58,6 +58,7 @@ use self::secrets::{decode_ledger, encode_record};
 use self::store::{FORMAT, JournalFile};
 use self::unreadable::held_server;
 use crate::model::PausedBy;
+use crate::model::shutdowns::HostShutdown;
 
 // Paths of earlier releases.
 #[doc(hidden)]
@@ -349,6 +350,16 @@ impl JournalHandle {
     /// The finished attempts of a host, oldest first.
     pub fn history(&self, host: &Identity) -> Vec<AttemptRecord> {
         self.lock().journal.history.of(host)
+    }
+
+    /// The message of a host's shutdown, if its latest attempt ended in one.
+    pub(crate) fn shutdown_message(&self, host: &Identity) -> Option<String> {
+        self.lock().journal.history.shutdown_of(host)?.message.clone()
+    }
+
+    /// The shutdowns after this time, of the hosts that have had no attempt since.
+    pub(crate) fn shutdowns_since(&self, since_ms: i64) -> Vec<HostShutdown> {
+        self.lock().journal.history.shutdowns_since(since_ms)
     }
 
     pub(crate) fn seal(&self) -> Option<&Seal> {

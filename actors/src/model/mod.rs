@@ -13,6 +13,7 @@ pub(crate) mod reason;
 pub(crate) mod rehearsal;
 mod result;
 mod rollout;
+pub(crate) mod shutdowns;
 pub(crate) mod states;
 mod steps;
 

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use comfy_table::{Cell, Color, ColumnConstraint};
 use quartermaster_actors::internal::{HostView, shown_cause};
 use quartermaster_actors::journal::AttemptRecord;
-use quartermaster_actors::model::{CredentialView, HostState, Step};
+use quartermaster_actors::model::{AttemptResult, CredentialView, HostState, Step};
 use quartermaster_runtime::cli::screen::Terminal;
 use quartermaster_runtime::cli::{self, table};
 use quartermaster_runtime::clock::rfc3339;
@@ -105,9 +105,12 @@ fn last_failure(host: &HostView, is_terminal: bool) -> Option<&str> {
     }
 
     // A pending server waits for an operator to accept it, and a deferred one was put off by the site's rules
-    // or helper program. Neither has failed, so the reason is in the note.
+    // or helper program. Neither has failed, nor has one that was shut down, so the reason is in the note.
     let is_held_back = matches!(host.state, HostState::Pending | HostState::Deferred);
-    if is_held_back && let Some(note) = host.note.as_deref() {
+    let was_shut_down = host.result == Some(AttemptResult::ShutDown);
+    if (is_held_back || was_shut_down)
+        && let Some(note) = host.note.as_deref()
+    {
         return Some(note);
     }
 

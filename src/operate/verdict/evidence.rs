@@ -65,7 +65,7 @@ fn none_serves(figures: &ServerFigures<'_>) -> Finding {
     // These were told to restart, and have not been seen since.
     let Counts { unconfirmed, .. } = figures.counts;
 
-    if figures.all() == 0 {
+    if figures.all() == 0 && figures.shut_down().is_none() {
         unproven("no server has been seen yet").remedy("start a server that has a provisioning.jwt")
     } else if unconfirmed > 0 && !figures.any(|outlook| outlook.sees_servers) {
         unproven(format!("no server fails, but the restart of {} is not confirmed", servers(unconfirmed)))

@@ -46,6 +46,8 @@ pub enum FindingKind {
     Warning,
     // The certificates of servers expired while they were switched off.
     LockedOut,
+    // Servers were shut down lately, as the site has decided.
+    ShutDown,
     // The site's rules or helper program have told servers to wait.
     Deferred,
     // Servers have expired credentials, or are not back from a restart.

@@ -114,12 +114,15 @@ fn headline(findings: &[Finding], figures: &ServerFigures<'_>) -> String {
     let notes = findings.iter().filter(|finding| finding.level == FindingLevel::Note);
     let notes = distinct(notes.map(|note| note.summary.clone()));
 
+    // A fault displaces the other notes. Shutdowns stay, because they continue unseen until somebody looks.
+    let shutdowns = figures.shut_down().map(|finding| finding.summary);
+
     let (start, rest) = match findings.first() {
         Some(root) if root.kind == FindingKind::Failing && figures.has_one_reason() => {
-            (root.summary.clone(), Vec::new())
+            (root.summary.clone(), shutdowns.into_iter().collect())
         }
         Some(root) if root.level == FindingLevel::Bad => {
-            (root.summary.clone(), figures.need_attention().into_iter().collect())
+            (root.summary.clone(), figures.need_attention().into_iter().chain(shutdowns).collect())
         }
         Some(root) if root.level == FindingLevel::Unproven => (root.summary.clone(), notes),
         _ => (evidence::summary(figures, findings), notes),

@@ -118,9 +118,10 @@ impl<'a> ServerFigures<'a> {
 
         let others = [
             self.blocked(),
-            self.shutdowns(),
+            self.would_shut_down(),
             self.not_adopted(),
             self.failing(),
+            self.shut_down(),
             self.deferred(),
             self.absent(),
             self.locked_out(),
@@ -201,7 +202,7 @@ impl<'a> ServerFigures<'a> {
     }
 
     /// Servers that their renewal would take out of service for good, perhaps because a table has lost their rows.
-    fn shutdowns(&self) -> Option<Finding> {
+    fn would_shut_down(&self) -> Option<Finding> {
         let count = self.count(|outlook| outlook.would_shut_down);
         if count == 0 || !self.any(|outlook| outlook.sees_servers && outlook.renews) {
             return None;
@@ -228,6 +229,22 @@ impl<'a> ServerFigures<'a> {
         let summary = format!("{} must be provisioned once to be renewed", servers(count));
         let finding = Finding::note(FindingKind::Renewal, summary);
         Some(finding.remedy("quartermaster reprovision --expiry-unknown --why REASON"))
+    }
+
+    /// Servers that were shut down lately. The site has decided that, so it is no fault. But nothing else
+    /// would show a mistake in its rules or helper program, because these servers don't come back.
+    pub fn shut_down(&self) -> Option<Finding> {
+        let shutdowns = &self.site.overview.shutdowns;
+        let latest = shutdowns.latest.first()?;
+        let count = shutdowns.hosts;
+
+        let message = latest.message.as_ref().map(|message| format!(": {message}")).unwrap_or_default();
+        let were = by_number(count, "was", "were");
+        let text =
+            format!("{} {were} shut down in the last day, such as {}{message}", servers(count), latest.name);
+
+        let finding = Finding::note(FindingKind::ShutDown, format!("{count} shut down in the last day"));
+        Some(finding.text(text).remedy("check that this was meant: quartermaster hosts --cause shut_down"))
     }
 
     /// Servers that the site's rules or helper program have told to wait. That is normal, unless no server

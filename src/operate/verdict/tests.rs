@@ -145,6 +145,31 @@ async fn headline_names_the_cause() {
 }
 
 #[actix::test]
+async fn shutdowns_are_named_and_keep_the_mark() {
+    let latest = json!([{"name": "db7", "at_ms": 0, "message": "not on the list"}]);
+
+    for (changes, expected) in [
+        (json!({}), "✓ 9 servers serve and can be renewed"),
+        (json!({"fleet": {"serving": 0}}), "? no server is known to serve"),
+        (json!({"fleet": {"retrying": 1}}), "✗ 1 of 10 servers needs attention"),
+        (json!({"warnings": ["the signer has expired"]}), "✗ the signer has expired"),
+    ] {
+        let status = report(&changes);
+        let shutdowns = serde_json::from_value(json!({"hosts": 40, "latest": latest})).unwrap();
+        let overview = &FleetOverview { counts: status.fleet.counts, shutdowns, ..FleetOverview::default() };
+        let site = SiteReports { instances: vec![&status], overview, silent: Vec::new(), asked_all: true };
+
+        let verdict = FleetVerdict::new(site);
+        let line = format!("{} {}", verdict.mark().sign(), verdict.headline);
+        assert_eq!(line, format!("{expected}; 40 shut down in the last day"));
+        assert_eq!(
+            verdict.findings.last().unwrap().text,
+            "40 servers were shut down in the last day, such as db7: not on the list"
+        );
+    }
+}
+
+#[actix::test]
 async fn wording_decides_nothing() {
     let warnings = json!(["the lease expires in May"]);
     check(&json!({"warnings": warnings}), "✗ the lease expires in May");

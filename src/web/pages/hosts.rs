@@ -12,7 +12,7 @@ use maud::html;
 use quartermaster_actors::fleet::FailureView;
 use quartermaster_actors::internal::{FleetOverview, HostQuery, HostView, shown_cause};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, ServerDetails};
-use quartermaster_actors::model::HostState;
+use quartermaster_actors::model::{AttemptResult, HostState};
 use quartermaster_runtime::page::{Text, clock, count, in_url, remedy, short_span, span, with_code};
 
 use super::chart::share_of_bar;
@@ -39,6 +39,9 @@ pub(in crate::web) fn hosts(
     let reasons = overview.problems.iter().map(|problem| &*problem.advice.reason);
     let mut causes: Vec<_> =
         reasons.map(|reason| (reason, shown_cause(reason, overview.has_rules))).collect();
+    if overview.shutdowns.hosts > 0 {
+        causes.push((AttemptResult::ShutDown.name(), "shut down"));
+    }
     if !cause.is_empty() && !causes.iter().any(|(known, _)| *known == cause) {
         causes.push((cause, cause));
     }
@@ -59,7 +62,8 @@ pub(in crate::web) fn hosts(
             button { "Show" }
         }
         @if let (Some(session), Some(cause)) = (visitor.admin(), &search.cause) {
-            (retry_all(session, cause))
+            // A retry can't reach a server that was shut down.
+            @if !search.selects_shutdowns() { (retry_all(session, cause)) }
         }
         section id="list" aria-label="Found" { (part(parts, "list")) }
     }

@@ -48,6 +48,9 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
         div.verdict.(class) {
             p.headline { (mark.sign()) " " (Text(&upper_first(&headline))) }
             @if let Some(root) = root { (root_cause(root, data, admin)) }
+            @if data.overview.shutdowns.hosts > 0 {
+                p { a href="/hosts?cause=shut_down" { "See the servers that were shut down" } }
+            }
             @if !data.overview_is_fresh {
                 p {
                     strong { "Older figures:" }

@@ -207,3 +207,18 @@ async fn a_host_is_forgotten_by_a_button_that_wants_a_reason() {
     assert_eq!(site.form("/change", &cookie, &drain).await.status, 400, "no page offers it");
     site.close().await;
 }
+
+#[actix_web::test]
+async fn shutdowns_lead_to_their_list() {
+    let site = TestServer::open_for_admins().await;
+    let cookie = site.login(ADMIN).await;
+
+    let overview = site.get("/").await.body;
+    assert!(overview.contains("1 shut down in the last day"), "{overview}");
+    assert!(overview.contains("href=\"/hosts?cause=shut_down\""), "{overview}");
+
+    let list = site.send("GET", "/hosts?cause=shut_down", &[("Cookie", &cookie)], "").await.body;
+    assert!(list.contains("selected>shut down</option>"), "{list}");
+    assert!(!list.contains("Retry all with this cause"), "{list}");
+    site.close().await;
+}

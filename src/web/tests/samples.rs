@@ -1,7 +1,7 @@
 //! Sample hosts, some with hostile text.
 
 use quartermaster_actors::fleet::{Advice, FailureView, OldestWaiting, Problem, SlowestStep};
-use quartermaster_actors::internal::{FailureGroup, FleetOverview, HostView};
+use quartermaster_actors::internal::{FailureGroup, FleetOverview, HostShutdown, HostView, RecentShutdowns};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, StepRecord};
 use quartermaster_actors::model::{AttemptResult, Counts, FailureReason, HostState};
 use quartermaster_proto::choria::Identity;
@@ -68,10 +68,13 @@ pub fn hosts() -> Vec<HostView> {
 pub fn overview() -> FleetOverview {
     let example = Identity::parse("web-3.example.net").unwrap();
     let advice = Advice::new(FailureReason::Helper, HOSTILE_TEXT, &example);
+    let name = Identity::parse("stranger.example.net").unwrap();
+    let shutdown = HostShutdown { name, at_ms: 1_700_000_000_000, message: Some(HOSTILE_TEXT.to_owned()) };
     FleetOverview {
         has_rules: false,
         is_approximate: false,
         listing: None,
+        shutdowns: RecentShutdowns { hosts: 1, latest: vec![shutdown] },
         problems: vec![Problem { hosts: 2, since_ms: 2_520_000, example, advice }],
         counts: Counts::default(),
         oldest_waiting: Some(OldestWaiting {

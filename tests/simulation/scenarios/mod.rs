@@ -22,6 +22,7 @@ mod proof;
 mod put_back;
 mod records;
 mod running;
+mod shutdowns;
 mod signer;
 mod staging;
 mod steps;

@@ -84,3 +84,23 @@ fn a_forgotten_host_leaves_nothing() {
     assert_eq!(history.forget(&id("a")), [1]);
     assert_eq!(history.all().count(), 0);
 }
+
+#[test]
+fn shutdowns_leave_with_their_attempts() {
+    let mut history =
+        AttemptHistory::new(HistoryLimits { of_one: 5, of_all: 4, bytes: usize::MAX, age_ms: 1000 });
+    let names = |history: &AttemptHistory, since_ms| -> Vec<String> {
+        history.shutdowns_since(since_ms).iter().map(|shutdown| shutdown.name.to_string()).collect()
+    };
+    for (cycle, host, began_ms) in [(1, "a", 0), (2, "b", 0), (3, "c", 0), (4, "d", 100)] {
+        let shutdown = AttemptRecord { ending: AttemptResult::ShutDown, ..attempt(cycle, began_ms) };
+        history.add(&id(host), &shutdown, 100);
+    }
+    assert_eq!(names(&history, 0), ["a", "b", "c", "d"]);
+    assert_eq!(names(&history, 50), ["d"]);
+
+    // This attempt also displaces the oldest one.
+    history.add(&id("b"), &attempt(5, 100), 100);
+    history.forget(&id("c"));
+    assert_eq!(names(&history, 0), ["d"]);
+}

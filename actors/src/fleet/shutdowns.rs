@@ -1,0 +1,89 @@
+//! Counts and lists the servers that were shut down lately.
+//!
+//! The roster soon drops such a server, and a new one has no record. So they are taken from the journal's
+//! history of attempts, which is bounded and survives a restart. Each instance knows its own shutdowns.
+
+use std::collections::BTreeMap;
+
+use quartermaster_proto::choria::Identity;
+
+use super::queries::age_ms;
+use super::recorded::shown_state;
+use super::view::{HostPage, HostQuery, HostView};
+use super::{FleetKeeper, RosterEntry};
+use crate::model::failure::decider;
+use crate::model::shutdowns::{HostShutdown, RECENT_MS};
+use crate::model::{AttemptResult, HostState};
+
+impl FleetKeeper {
+    /// Leaves out the servers that have had another attempt since, or that another instance has brought into
+    /// service.
+    pub(super) fn recent_shutdowns(&self) -> Vec<HostShutdown> {
+        let since_ms = self.clocks().wall_ms.saturating_sub(RECENT_MS);
+        let mut shutdowns = self.settings.cycles.journal.shutdowns_since(since_ms);
+
+        shutdowns.retain(|shutdown| {
+            let seen_ms = self.rollout().records.configured_elsewhere(&shutdown.name);
+            seen_ms.is_none_or(|seen_ms| seen_ms <= shutdown.at_ms)
+        });
+        shutdowns
+    }
+
+    /// The page for a query with the cause `shut_down`.
+    pub(super) fn shut_down_hosts(
+        &self,
+        query: &HostQuery,
+        is_among: impl Fn(&Identity) -> bool,
+    ) -> HostPage {
+        let shutdowns = self.recent_shutdowns();
+        let selected = shutdowns.iter().filter(|shutdown| is_among(&shutdown.name));
+        let by_name: BTreeMap<_, _> = selected.map(|shutdown| (&shutdown.name, shutdown)).collect();
+
+        let (names, total) = query.select(|each| {
+            let roster = self.roster();
+            self.rollout().records.read_states(|records| {
+                for name in by_name.keys().copied() {
+                    let state = state_after_shutdown(roster.get(name), records.get(name));
+                    each(name, state, &[AttemptResult::ShutDown.name()]);
+                }
+            });
+        });
+
+        let on_page = names.iter().filter_map(|name| by_name.get(name));
+        let hosts: Vec<_> = on_page.map(|shutdown| self.view_of_shutdown(shutdown)).collect();
+        HostPage { next: query.next(&hosts), hosts, total, ..HostPage::default() }
+    }
+
+    fn view_of_shutdown(&self, shutdown: &HostShutdown) -> HostView {
+        let ago_ms = age_ms(shutdown.at_ms, self.clocks().wall_ms);
+        let gone = || HostView {
+            attempt: 1,
+            in_state_ms: ago_ms,
+            first_seen_ms: ago_ms,
+            last_seen_ms: ago_ms,
+            ..HostView::new(shutdown.name.clone(), HostState::Deferred)
+        };
+
+        HostView {
+            result: Some(AttemptResult::ShutDown),
+            note: Some(self.shutdown_note(shutdown.message.as_deref())),
+            ..self.host(&shutdown.name).unwrap_or_else(gone)
+        }
+    }
+
+    /// The message may also be ours, for a duplicate.
+    pub(super) fn shutdown_note(&self, message: Option<&str>) -> String {
+        match message {
+            Some(message) => format!("shut down: {message}"),
+            None => format!("shut down by {}", decider(self.settings.cycles.helper.is_rules())),
+        }
+    }
+}
+
+/// A server of which only the shutdown is known keeps the state that it had in the roster.
+fn state_after_shutdown(entry: Option<&RosterEntry>, recorded: Option<HostState>) -> HostState {
+    match entry.filter(|entry| !entry.is_hidden) {
+        Some(entry) => shown_state(entry, recorded),
+        None => recorded.unwrap_or(HostState::Deferred),
+    }
+}

@@ -1,0 +1,93 @@
+//! The servers that were shut down lately, as operators see them.
+
+use std::collections::BTreeSet;
+
+use quartermaster_proto::choria::Identity;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// How long a shutdown counts as recent, in milliseconds. The verdict calls this "the last day".
+pub(crate) const RECENT_MS: i64 = 24 * 3600 * 1000;
+/// With the longest names and messages, so many take less than a tenth of a broker's usual maximum payload.
+const MAX_NAMED: usize = 100;
+
+/// A host that was told to shut down.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct HostShutdown {
+    /// Name of the host.
+    #[schema(value_type = String)]
+    pub name: Identity,
+    /// Time of the shutdown, as Unix time in milliseconds.
+    pub at_ms: i64,
+    /// The reason, such as `msg` of the rules or the helper. Null if they gave none.
+    pub message: Option<String>,
+}
+
+/// The hosts that were shut down within the last day, and have not come back.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RecentShutdowns {
+    /// Number of hosts. The filter `cause=shut_down` lists all of them.
+    pub hosts: usize,
+    /// At most 100 of them, the latest first.
+    pub latest: Vec<HostShutdown>,
+}
+
+impl RecentShutdowns {
+    /// Counts each name once.
+    pub(crate) fn of(mut all: Vec<HostShutdown>) -> Self {
+        all.sort_by(|a, b| (b.at_ms, &a.name).cmp(&(a.at_ms, &b.name)));
+        let mut names = BTreeSet::new();
+        all.retain(|shutdown| names.insert(shutdown.name.clone()));
+
+        let hosts = all.len();
+        all.truncate(MAX_NAMED);
+        Self { hosts, latest: all }
+    }
+
+    /// Adds those of another instance. A machine that was started again may have been shut down by both, and
+    /// counts twice unless both name it. Returns whether the number is certain.
+    pub(crate) fn join(&mut self, other: Self) -> bool {
+        let unnamed = self.unnamed().saturating_add(other.unnamed());
+        let is_exact = unnamed == 0 || self.hosts == 0 || other.hosts == 0;
+
+        let mut named = std::mem::take(&mut self.latest);
+        named.extend(other.latest);
+        *self = Self::of(named);
+        self.hosts = self.hosts.saturating_add(unnamed);
+        is_exact
+    }
+
+    const fn unnamed(&self) -> usize {
+        self.hosts.saturating_sub(self.latest.len())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use super::*;
+
+    /// Server number N was shut down at the time N.
+    fn shut_down(numbers: Range<i64>) -> RecentShutdowns {
+        let shutdown = |at_ms| {
+            let name = Identity::parse(&format!("web{at_ms}")).unwrap();
+            HostShutdown { name, at_ms, message: None }
+        };
+        RecentShutdowns::of(numbers.map(shutdown).collect())
+    }
+
+    #[test]
+    fn join_counts_a_name_once() {
+        for (own, other, expected) in [
+            (0..3, 2..5, (5, 5, "web4", true)),
+            (0..0, 0..250, (250, 100, "web249", true)),
+            (0..80, 80..160, (160, 100, "web159", true)),
+            (0..150, 140..160, (160, 100, "web159", false)),
+        ] {
+            let mut all = shut_down(own);
+            let is_exact = all.join(shut_down(other));
+            assert_eq!((all.hosts, all.latest.len(), all.latest[0].name.as_str(), is_exact), expected);
+        }
+    }
+}
