@@ -132,7 +132,7 @@ Started under the name choria-provisioner, it takes the command line of the Chor
         match self {
             Self::Init(args) => init::run(args, &mut out),
             Self::Rotate(args) => rotate::run(args, &mut out),
-            Self::Site(args) => site::run(args, &mut out),
+            Self::Site(args) => site::run(args, control::describe_invitations, &mut out),
             Self::Run(args) => run_provisioner(args, log),
             Self::Check(args) => check::run(args, &mut out),
             Self::Helper { command: HelperSubcommand::Test(args) } => helper::run(args, &mut out),

@@ -9,6 +9,7 @@ mod args;
 mod ask;
 mod candidate;
 mod diff;
+mod former_admins;
 mod hosts;
 mod input;
 mod reprovision;
@@ -28,12 +29,14 @@ pub(crate) use self::args::{AccessArgs, VerbCommand, WatchArgs};
 use self::args::{LocalOptions, similar_host};
 pub(crate) use self::ask::Instances;
 use self::ask::{InstanceReplies, InstanceReply};
+pub(crate) use self::former_admins::describe_invitations;
 pub(crate) use self::input::real_input;
 pub(crate) use self::route::route;
 pub use self::watch::watch;
 use crate::app::Route;
 use crate::app::network::NetworkAccess;
 use crate::config::{ListenAddress, SystemContext};
+use crate::machine::system_context;
 use crate::operate::{Finding, SENT_MS, invitation_file};
 
 /// Connects, runs `action`, and closes the connection.
@@ -61,6 +64,23 @@ async fn connected(
     let exit = action(&instances, out).await;
     instances.client.close().await;
     exit
+}
+
+/// Like [`connected`], for commands that ask the instances as one part of their work. The error is a message
+/// for users.
+pub(crate) fn with_instances<T>(
+    access: &AccessArgs,
+    action: impl AsyncFnOnce(&Instances<'_>) -> Result<T, String>,
+) -> Result<T, String> {
+    let (route, prefix) =
+        route(access, &system_context(), |_| ()).map_err(|(_, why)| why.trim().to_owned())?;
+
+    actix_rt::System::new().block_on(async {
+        let instances = Instances::connect(access, &route, prefix).await?;
+        let result = action(&instances).await;
+        instances.client.close().await;
+        result
+    })
 }
 
 /// Text for the end of a connection error. It points to the web listener, which answers without a broker.

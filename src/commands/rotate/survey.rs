@@ -3,13 +3,15 @@
 //!
 //! Every instance reports its own keys. One of them is *responsible* for calling servers back, and that one
 //! also lists the keys of the servers.
+//!
+//! Each use logs in again, because a rotation replaces our own files and restarts the brokers.
 
 use std::time::Duration;
 
 use quartermaster_actors::model::HostKeys;
 use serde_json::Value;
 
-use crate::commands::control::{AccessArgs, Instances, route, user};
+use crate::commands::control::{AccessArgs, Instances, user, with_instances};
 use crate::machine::system_context;
 use crate::operate::{ChangeReport, HoldersPage, KeysReport, RequestFields};
 
@@ -44,7 +46,7 @@ impl Survey {
 
     fn filled(self, access: &AccessArgs) -> Self {
         let mut survey = self;
-        let taken = connected(access, async |instances| {
+        let taken = with_instances(access, async |instances| {
             survey.ask_instances(instances).await?;
             survey.list_servers(instances).await
         });
@@ -118,7 +120,7 @@ impl Survey {
         fields.insert("who".to_owned(), user(&system_context()).into());
         fields.insert("why".to_owned(), why.into());
 
-        connected(access, async |instances| {
+        with_instances(access, async |instances| {
             for batch in names.chunks(NAMES_PER_REQUEST) {
                 fields.insert("names".to_owned(), Value::from(batch));
                 let report: ChangeReport =
@@ -130,20 +132,4 @@ impl Survey {
             Ok(())
         })
     }
-}
-
-/// Each use logs in again, because a rotation replaces our own files and restarts the brokers.
-fn connected(
-    access: &AccessArgs,
-    action: impl AsyncFnOnce(&Instances<'_>) -> Result<(), String>,
-) -> Result<(), String> {
-    let (route, prefix) =
-        route(access, &system_context(), |_| ()).map_err(|(_, why)| why.trim().to_owned())?;
-
-    actix_rt::System::new().block_on(async {
-        let instances = Instances::connect(access, &route, prefix).await?;
-        let result = action(&instances).await;
-        instances.client.close().await;
-        result
-    })
 }

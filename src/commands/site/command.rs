@@ -13,6 +13,7 @@ use quartermaster_runtime::internal::without_login;
 
 use super::description::{address, host, operator};
 use super::install::{InstallArgs, install};
+use super::operators::DescribeInvitations;
 use super::{Description, FolderArgs, Site, SiteError, finish, renew, rotation};
 
 #[derive(Debug, Clone, clap::Args)]
@@ -83,26 +84,26 @@ enum MemberKind {
     Reader,
 }
 
-pub fn run(args: &SiteArgs, out: &mut Out) -> Exit {
+pub fn run(args: &SiteArgs, invitations: DescribeInvitations, out: &mut Out) -> Exit {
     let result = match &args.command {
         SiteCommand::Show => show(&args.folder),
         SiteCommand::Install(options) => install(options, &args.folder, args.force),
-        SiteCommand::Apply { missing } => change(args, |site| {
+        SiteCommand::Apply { missing } => change(args, invitations, |site| {
             site.missing.clone_from(missing);
             Ok(())
         }),
-        SiteCommand::Set { settings } => {
-            change(args, |site| settings.iter().try_for_each(|setting| set(&mut site.description, setting)))
-        }
-        SiteCommand::Add(MemberArgs { kind, names }) => change(args, |site| {
+        SiteCommand::Set { settings } => change(args, invitations, |site| {
+            settings.iter().try_for_each(|setting| set(&mut site.description, setting))
+        }),
+        SiteCommand::Add(MemberArgs { kind, names }) => change(args, invitations, |site| {
             refuse_logins(*kind, names)?;
             names.iter().try_for_each(|name| replace(&mut site.description, *kind, None, Some(name)))
         }),
-        SiteCommand::Remove(MemberArgs { kind, names }) => change(args, |site| {
+        SiteCommand::Remove(MemberArgs { kind, names }) => change(args, invitations, |site| {
             refuse_logins(*kind, names)?;
             names.iter().try_for_each(|name| replace(&mut site.description, *kind, Some(name), None))
         }),
-        SiteCommand::Rename { kind, old, new } => change(args, |site| {
+        SiteCommand::Rename { kind, old, new } => change(args, invitations, |site| {
             // The description alone would show a removal and an addition. Noting the rename lets this person
             // keep their lines in the access policies of servers.
             if matches!(kind, MemberKind::Admin | MemberKind::Reader) {
@@ -115,11 +116,17 @@ pub fn run(args: &SiteArgs, out: &mut Out) -> Exit {
 }
 
 /// Opens the site, edits it and commits it. Returns the report for the user.
-fn change(args: &SiteArgs, edit: impl FnOnce(&mut Site) -> Result<(), String>) -> Result<String, SiteError> {
+fn change(
+    args: &SiteArgs,
+    invitations: DescribeInvitations,
+    edit: impl FnOnce(&mut Site) -> Result<(), String>,
+) -> Result<String, SiteError> {
     let mut site = Site::open(&args.folder)?;
     site.is_forced = args.force;
 
     edit(&mut site).map_err(SiteError::Usage)?;
+    // The commit may replace the login with which the instances are asked.
+    site.note_invitations(invitations)?;
     Ok(site.commit()?.to_string())
 }
 

@@ -5,13 +5,36 @@
 //!
 //! Files are only staged. Servers get the policies in rules.yaml when they are provisioned.
 
+use std::path::PathBuf;
+
 use super::layout::SiteOperator;
 use super::state::SecretText;
 use super::{Site, SiteError, callers, keys};
 
 pub(super) const RULES: &str = "provisioner/rules.yaml";
 
+/// Asks the instances, with the login in this configuration, and describes the valid invitations of these
+/// admins.
+pub(crate) type DescribeInvitations = fn(&[String], PathBuf) -> String;
+
 impl Site {
+    /// Adds a note on the invitations of those who stop being admins. These still admit machines afterwards.
+    pub(super) fn note_invitations(&mut self, describe: DescribeInvitations) -> Result<(), SiteError> {
+        let mut former = self.applied.admins.clone();
+        former.retain(|name| !self.description.admins.contains(name));
+        if former.is_empty() {
+            return Ok(());
+        }
+
+        // An edit of provisioner.yaml may have turned admission on.
+        let is_overruled = self.overrides()?.iter().any(|edit| edit.key == "admission");
+        if self.applied.admission || is_overruled {
+            let note = describe(&former, self.provisioner_file());
+            self.notes.push(note);
+        }
+        Ok(())
+    }
+
     /// Stages what follows from the operators that were added, removed, renamed or given another role.
     pub(super) fn update_operators(&mut self) -> Result<(), SiteError> {
         let before = self.applied.operators();

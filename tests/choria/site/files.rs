@@ -391,3 +391,17 @@ fn no_output_has_a_part_of_a_password() {
         lacks(&folder.run(&format!("quartermaster {command} || true")), "Zq");
     }
 }
+
+#[test]
+fn unchecked_invitations_are_reported() {
+    // The folder replaces this broker by a free port of this machine.
+    let folder = Folder::new();
+    folder.run("quartermaster init --broker choria.example.net --names '*.example.net' --admission");
+    folder.run("quartermaster site add admin ann bob && quartermaster site add reader cat");
+    lacks(&folder.run("quartermaster site remove reader cat"), "invitation");
+
+    // No broker runs.
+    has(&folder.run("quartermaster site rename admin ann amy"), "Could not check all invitations of ann:");
+    let report = folder.run("quartermaster site set admins=admin,amy readers=bob");
+    has(&report, "Could not check all invitations of bob:");
+}

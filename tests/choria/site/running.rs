@@ -3,6 +3,7 @@ use futures::StreamExt as _;
 
 use super::{CONFIG, Folder, fails, has, lacks};
 use crate::first_server::{broker_ports, five_commands};
+use crate::slow::admission::{ADMISSION, AdmissionNetwork};
 use crate::support::folder::{block, blocks};
 use crate::support::process::Process;
 use crate::support::{PATIENCE, eventually_blocking_within};
@@ -122,6 +123,24 @@ fn operators_with_tokens() {
 #[test]
 fn operators_with_certificates() {
     operators("--certificates", "mcollective");
+}
+
+#[test]
+fn removed_admins_invitations_are_named() {
+    let network = AdmissionNetwork::start("", ADMISSION);
+    let folder = &network.folder;
+    folder.run("quartermaster site add admin oncall");
+    folder.run("quartermaster invite 'db*' --uses 50 --config clients/oncall/control.yaml --timeout 20s");
+    folder.run("quartermaster invite 'web*' --timeout 20s");
+
+    let report = folder.run("quartermaster site remove admin oncall");
+    has(&report, "db*, by oncall, used 0 of 50");
+    lacks(&report, "web*");
+
+    folder.run(report.lines().find(|line| line.contains("quartermaster uninvite")).unwrap());
+    let left = folder.run("quartermaster invitations --timeout 20s");
+    has(&left, "web*");
+    lacks(&left, "db*");
 }
 
 /// Starts an instance as on a machine of its own, without any state.
