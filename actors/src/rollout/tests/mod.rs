@@ -6,6 +6,7 @@ use std::time::Duration;
 
 mod admission;
 mod brakes;
+mod conditions;
 mod decision;
 mod events;
 mod inventory;

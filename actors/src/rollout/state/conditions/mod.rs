@@ -13,6 +13,7 @@ use quartermaster_proto::internal::CallAnswer;
 
 use super::RolloutState;
 use super::decision::{CallObstacle, CallSubject, can_return, why_no_time_is_gained};
+use super::questions::ServerAnswer;
 use super::record::{RecordPhase, ServerRecord};
 use super::schedule::RenewalSchedule;
 use crate::model::conditions::{ConditionKind as Kind, ConditionStatus};
@@ -38,6 +39,8 @@ pub enum Ground<'a> {
     Failed(&'a str),
     NotAsked,
     NoAnswer,
+    /// It is no longer asked, and its last answer was a refusal or unclear.
+    DidNotAgree,
     NotObserved,
 }
 
@@ -127,13 +130,19 @@ impl<'a> Observations<'a> {
             return rehearsed;
         };
 
+        let is_recent = |answer: &ServerAnswer| now.since(answer.at) < ANSWER_LASTS;
         // Only the instance that renews asks, and it may have another login.
-        let agrees_with_other = answer.is_none() && last.is_some_and(|last| last.says == CallAnswer::Allows);
+        let agrees_with_other =
+            answer.is_none() && last.filter(is_recent).is_some_and(|last| last.says == CallAnswer::Allows);
+        // Such an answer shows that the server may no longer have what it was sent.
+        let objection = last.filter(|last| matches!(last.says, CallAnswer::Refuses | CallAnswer::Unclear));
+
         let is_asked = self.asks_as.is_some() && found.checks.is_askable && !agrees_with_other;
-        let (ground, observed) = match answer.filter(|answer| now.since(answer.at) < ANSWER_LASTS) {
+        let (ground, observed) = match answer.filter(is_recent) {
             Some(answer) if answer.says == CallAnswer::Allows => (Ground::Answered, Some(answer.at)),
             Some(answer) => (Ground::NoAnswer, Some(answer.at)),
             None if is_asked => (Ground::NotAsked, None),
+            None if objection.is_some() => (Ground::DidNotAgree, objection.map(|answer| answer.at)),
             None if found.checks.is_allowed => {
                 (Ground::SentPolicy, Some(self.server.record.credential.issued))
             }
@@ -178,9 +187,11 @@ impl<'a> Condition<'a> {
             Ground::GainsNoTime(_) | Ground::LoginEnds(_) | Ground::ShutsDown | Ground::Failed(_) => {
                 ConditionStatus::False
             }
-            Ground::Found(..) | Ground::NotAsked | Ground::NoAnswer | Ground::NotObserved => {
-                ConditionStatus::Unknown
-            }
+            Ground::Found(..)
+            | Ground::NotAsked
+            | Ground::NoAnswer
+            | Ground::DidNotAgree
+            | Ground::NotObserved => ConditionStatus::Unknown,
         }
     }
 }

@@ -32,6 +32,7 @@ impl Condition<'_> {
             Ground::Failed(_) => "failed",
             Ground::NotAsked => "not_asked",
             Ground::NoAnswer => "no_answer",
+            Ground::DidNotAgree => "did_not_agree",
             Ground::NotObserved => "not_observed",
         }
     }
@@ -49,6 +50,9 @@ impl Condition<'_> {
             Ground::Failed(why) => why,
             Ground::NotAsked => "it has not been asked lately whether it would obey a call",
             Ground::NoAnswer => "it runs, but does not say whether it would obey a call",
+            Ground::DidNotAgree => {
+                "it did not agree to a call when it was last asked, and is no longer asked"
+            }
             Ground::NotObserved => missing(self.kind).0,
         };
         text.to_owned()
@@ -64,7 +68,7 @@ impl Condition<'_> {
             Ground::GainsNoTime(CallObstacle::CaEndsFirst) => "replace the CA, see docs/rotation.md",
             Ground::LoginEnds(key) => expiry_remedy(key),
             Ground::ShutsDown => "correct the rules or their table; see: quartermaster diff {host}",
-            Ground::GainsNoTime(_) | Ground::Failed(_) => {
+            Ground::GainsNoTime(_) | Ground::Failed(_) | Ground::DidNotAgree => {
                 "correct the cause, then: quartermaster reprovision {host} --why corrected"
             }
             Ground::NotAsked => "end any pause and switch off any clone, then: quartermaster diff {host}",
