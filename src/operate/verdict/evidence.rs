@@ -50,7 +50,10 @@ pub(super) fn summary(figures: &ServerFigures<'_>, findings: &[Finding]) -> Stri
     }
 
     let limits_renewal = |finding: &Finding| {
-        matches!(finding.kind, FindingKind::Unknown | FindingKind::NotRenewed | FindingKind::WouldFail)
+        matches!(
+            finding.kind,
+            FindingKind::Unknown | FindingKind::NotRenewed | FindingKind::Renewal | FindingKind::WouldFail
+        )
     };
     let renewal = if findings.iter().any(limits_renewal) { "" } else { " and can be renewed" };
     format!("{who} {}{renewal}", by_number(count, "serves", "serve"))

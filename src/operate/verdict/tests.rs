@@ -82,6 +82,10 @@ async fn unknown_is_named_and_not_bad() {
     for reason in ["helper_decides", "facts_unknown", "route_unknown"] {
         check(&json!({"outlook": found("unknown", reason, 4)}), "✓ 9 servers serve; renewal unknown for 4");
     }
+    check(
+        &json!({"rollout": {"credentials": {"token_unknown": 2}}}),
+        "✓ 9 servers serve; 2 servers must be provisioned once to be renewed",
+    );
     check(&json!({"outlook": null}), "✓ 9 servers came into service; renewal unknown");
     check(&json!({"outlook": {"renews": false}}), "✓ 9 servers serve; renewal is off");
     check(

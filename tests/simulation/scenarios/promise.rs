@@ -273,6 +273,21 @@ fn failing_step_shows_without_dry_runs() {
 }
 
 #[test]
+fn requested_shutdown_is_an_obstacle() {
+    simulate(async {
+        let mut site = site(Layout { has_dry_runs: true, ..PLAIN }, json!({}));
+        let _fleet = site.serve(1).await;
+        site.set_helper_line(r#"echo '{"shutdown": true}'; exit"#);
+        site.command("diff").await;
+
+        // The request stays open, because no server is called during a pause.
+        site.order("pause").await;
+        site.order(&format!("reprovision {WEB1}")).await;
+        site.shows(SOON, 0, "/outlook/gaps/0/condition/reason", "shuts_down").await;
+    });
+}
+
+#[test]
 fn put_back_stays_an_obstacle_without_a_request() {
     simulate(async {
         let mut site = site(Layout { has_dry_runs: true, puts_back: true, ..PLAIN }, json!({}));

@@ -154,7 +154,9 @@ impl Outlook {
             let Some(found) = state.records.rehearsals.get(host) else { continue };
             let found = found.for_promise(host.as_str());
             let found = conditions.fold_into(&found);
-            let is_counted = blocked_by.is_some() || found.would_fail() || found.shuts_down();
+            let is_shutdown_meant = record.request.is_some_and(|request| request.expects_shutdown);
+            let would_shut_down = found.shuts_down() && !is_shutdown_meant;
+            let is_counted = blocked_by.is_some() || found.would_fail() || would_shut_down;
             if is_serving
                 && !state.is_silent(host)
                 && !is_counted
@@ -181,7 +183,7 @@ impl Outlook {
             if record.phase() == RecordPhase::Absent {
                 continue;
             }
-            if found.shuts_down() && !record.request.is_some_and(|request| request.expects_shutdown) {
+            if would_shut_down {
                 summary.would_shut_down += 1;
             }
             match found.result {
