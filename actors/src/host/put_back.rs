@@ -276,6 +276,10 @@ impl Cycle {
         // A renamed server may have returned under its other name, which is also in its certificate request.
         snapshot.input.identity = self.identity.to_string();
         snapshot.input.csr.clone_from(&self.server.csr);
+        // The version decides whether it is safe to ask the server if it would obey a call.
+        if let Some(inventory) = &self.server.inventory {
+            snapshot.version.clone_from(&inventory.version);
+        }
         snapshot.sent.set_roots(&reply.ca);
         snapshot.sent.set_signer(Signer::of_certificate(&reply.certificate));
         snapshot.sent.set_signer(token.and_then(Signer::of_token));

@@ -288,6 +288,25 @@ fn requested_shutdown_is_an_obstacle() {
 }
 
 #[test]
+fn server_that_is_put_back_with_an_early_version_is_not_asked() {
+    simulate(async {
+        let mut site = site(Layout { has_dry_runs: true, puts_back: true, ..PLAIN }, json!({}));
+        let fleet = site.serve(1).await;
+        becomes(&site, "obeys", "true", "answered").await;
+
+        site.set_helper_line("case $request in *dry_run*) ;; *) exit 1 ;; esac");
+        fleet.servers.alter(&|settings| settings.version = "0.28.0".to_owned());
+        site.command("reprovision --all --wait --why test").await;
+        site.order("reprovision --cancel").await;
+        fleet.serves_after(SOON, 2).await;
+
+        site.command("diff").await;
+        sleep(SOON).await;
+        assert_eq!(condition(&site, "obeys").await["reason"], "not_observed");
+    });
+}
+
+#[test]
 fn put_back_stays_an_obstacle_without_a_request() {
     simulate(async {
         let mut site = site(Layout { has_dry_runs: true, puts_back: true, ..PLAIN }, json!({}));
