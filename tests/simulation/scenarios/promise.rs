@@ -186,6 +186,24 @@ fn own_policy_is_unknown_until_the_pause_ends() {
 }
 
 #[test]
+fn nobody_is_asked_during_an_automatic_pause() {
+    simulate(async {
+        let mut site = site(RULES, json!({}));
+        let fleet = site.serve(1).await;
+        becomes(&site, "obeys", "true", "answered").await;
+
+        site.servers_with("db", 10, |settings| settings.faults = FaultPlan::parse("no_return=all").unwrap())
+            .await;
+        site.shows(LATER, 0, "/run_state/paused/who", "staged provisioning").await;
+
+        set_faults(&fleet, "denies_calls=all");
+        site.command("diff").await;
+        sleep(SOON).await;
+        assert_eq!(condition(&site, "obeys").await["reason"], "answered");
+    });
+}
+
+#[test]
 fn server_that_obeys_the_question_ends_all_asking() {
     simulate(async {
         let mut site = site(RULES, json!({}));

@@ -60,7 +60,10 @@ impl Renewal {
 
     pub(super) fn may_ask(&self) -> bool {
         let is_on = self.records.read().records.questions.asks_as().is_some();
+        // An automatic pause leaves some calls possible, but no question.
+        let is_paused = self.settings.control.state().paused.is_some();
         is_on
+            && !is_paused
             && self.may_call()
             && self.settings.servers.as_ref().is_some_and(|servers| servers.problem().is_none())
     }
@@ -75,11 +78,9 @@ impl Renewal {
             return Some((host, URGENT_GAP));
         }
 
-        let digest = self.records.digest();
         let state = self.records.read();
-        let is_paused = state.applied_brake(&digest, self.records.now_ms()).is_some();
         let is_busy = state.records.awaited_records().any(|(_, record)| record.phase().is_under_way());
-        (!is_paused).then_some((host, if is_busy { BUSY_GAP } else { GAP }))
+        Some((host, if is_busy { BUSY_GAP } else { GAP }))
     }
 
     async fn ask(&self, questioner: &Questioner, login: u64, host: Identity) {
