@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{FreshKey, MachineKey};
-use quartermaster_runtime::internal::spawn;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::LinkPort;
@@ -41,7 +40,7 @@ impl Cycle {
         let link = Arc::clone(&self.context.link);
         let host = self.identity.clone();
 
-        spawn(async move {
+        actix::spawn(async move {
             if let Some(key) = late_key(link.as_ref(), &host, &fresh, told_to_restart).await {
                 rollout.outlook.add_proven_key(&host, &snapshot, key);
             }
