@@ -37,7 +37,7 @@ plans! {
     old_record_is_not_believed: "0 off 1 Restore:0+200@0",
     failing_helper_takes_no_server_down: "0 off 1 put_back HelperFails:0+200",
     large_facts_take_no_server_down: "0 off 1 certificates rules put_back FactsGrow:0+5",
-    large_facts_skip_no_helper: "0 off 1 certificates put_back FactsGrow:0+5",
+    large_facts_skip_no_helper_slow: "0 off 1 certificates put_back FactsGrow:0+5",
     policy_locks_no_instance_out: "0 off 1 rules admission PolicyLocksOut:0+5",
     broken_helper_is_foreseen: "0 off 1 dry_runs HelperBroken:0+5",
     failing_step_takes_nothing_from_a_server: "0 off 1 steps StepFails:0+100",

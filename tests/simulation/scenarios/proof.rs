@@ -76,12 +76,12 @@ fn unreadable_facts_skip_no_helper() {
 }
 
 #[test]
-fn unreadable_facts_skip_no_rule() {
+fn unreadable_facts_skip_no_rule_slow() {
     simulate(async { large_facts_stay_out(with_rule(RULES, ONLY_WEB)).await });
 }
 
 #[test]
-fn unreadable_facts_skip_no_step() {
+fn unreadable_facts_skip_no_step_slow() {
     simulate(async { large_facts_stay_out(with_step(RULES)).await });
 }
 
