@@ -205,6 +205,16 @@ async fn standbys_need_a_leader() {
 }
 
 #[actix::test]
+async fn promise_needs_renewal_on_every_instance() {
+    let renewing = report(&json!({"cluster": "shared"}));
+
+    for outlook in [json!({"renews": false}), json!({"sees_servers": false})] {
+        let other = report(&json!({"cluster": "shared", "instance": "p2", "outlook": outlook}));
+        assert_eq!(line(&[&renewing, &other]), "✓ 9 servers serve; renewal is off on some instances");
+    }
+}
+
+#[actix::test]
 async fn partial_view_is_not_good() {
     let status = report(&json!({"claims": {"members": ["p1", "p2"], "held": 0, "elsewhere": 0}}));
 

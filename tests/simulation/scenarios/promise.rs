@@ -274,6 +274,75 @@ fn ending_signer_refuses_no_first_call() {
     });
 }
 
+/// Its certificates last for 100 days, and are renewed after 20 to 30 % of their life.
+fn site_with_certificates() -> Site {
+    let settings = json!({"server_jwt_validity": null, "certificates": {"validity": "2400h"}});
+    site(Layout { has_certificates: true, ..RULES }, settings)
+}
+
+#[test]
+fn ending_login_is_an_obstacle_until_it_is_renewed() {
+    simulate(async {
+        let mut site = site_with_certificates();
+        site.files.write_login(15 * DAY);
+        let _fleet = site.serve(1).await;
+        becomes(&site, "signed", "false", "login_ends").await;
+
+        site.files.write_login(900 * DAY);
+        becomes(&site, "signed", "true", "rehearsed").await;
+    });
+}
+
+#[test]
+fn ending_ca_is_an_obstacle_until_it_is_replaced() {
+    simulate(async {
+        let mut site = site_with_certificates();
+        site.files.write_signer(90 * DAY);
+        let _fleet = site.serve(1).await;
+        becomes(&site, "signed", "false", "gains_no_time").await;
+
+        // A rotation replaces the CA, and then calls the servers.
+        site.files.write_signer(900 * DAY);
+        sleep(2 * SOON).await;
+        renew(&site).await;
+        becomes(&site, "signed", "true", "rehearsed").await;
+    });
+}
+
+#[test]
+fn foreseen_shutdown_is_an_obstacle_until_it_is_corrected() {
+    simulate(async {
+        let mut site = site(Layout { has_dry_runs: true, ..PLAIN }, json!({}));
+        let fleet = site.serve(1).await;
+        site.set_helper_line(r#"echo '{"shutdown": true}'; exit"#);
+        becomes(&site, "decided", "false", "shuts_down").await;
+
+        site.set_helper_line("");
+        follow_remedy(&site, "decided").await;
+        becomes(&site, "decided", "true", "rehearsed").await;
+        assert_eq!(resets(&fleet), 0);
+    });
+}
+
+#[test]
+fn refusal_outlasts_the_question_until_the_next_renewal() {
+    simulate(async {
+        let mut site = site(RULES, json!({}));
+        let fleet = site.serve(1).await;
+        set_faults(&fleet, "denies_calls=all");
+        site.command("diff").await;
+        becomes(&site, "obeys", "false", "would_refuse").await;
+
+        site.files.settings["renewal"]["ask_servers"] = json!(false);
+        site.restart(0).await;
+        becomes(&site, "obeys", "unknown", "did_not_agree").await;
+
+        fleet.servers.alter(&|settings| settings.faults = FaultPlan::default());
+        follow_remedy(&site, "obeys").await;
+        becomes(&site, "obeys", "true", "sent_policy").await;
+    });
+}
+
 #[test]
 fn failing_step_shows_without_dry_runs() {
     simulate(async {
