@@ -85,7 +85,7 @@ fn describe(admins: &[String], found: &FoundInvitations) -> String {
     match &found.gap {
         Some(why) => lines.push(format!(
             "Could not check all invitations of {who}: {why}. They stay valid. Look for them with \
-             `quartermaster invitations`, and cancel them with `quartermaster uninvite`."
+             `quartermaster invitations`, and cancel them with `quartermaster uninvite ID --why TEXT`."
         )),
         None if lines.is_empty() => lines.push(format!("No invitation of {who} is valid.")),
         None => {}

@@ -73,7 +73,7 @@ async fn of_rules(rules: &Rules, input: &HelperInput) -> Result<Members, String>
     let reply = reply_of_rules(rules, input).await.map_err(|error| chain(&error))?;
     if reply.defer || reply.shutdown {
         return Err(
-            "the rules don't configure it, so it gets no steps; see `quartermaster helper test`".to_owned()
+            "the rules don't configure it, so it gets no steps; see `quartermaster helper test --identity NAME`".to_owned()
         );
     }
 

@@ -88,7 +88,7 @@ async fn the_fleet_is_told_at_a_glance() {
         "<rect class=\"serving\"",
         "<span class=\"cause\">helper</span></th><td class=\"many\">2</td><td class=\"time\">42 min ago</td>",
         "web-3.example.net",
-        "✗ The helper failed for 2 servers<",
+        "✗ The helper failed for 2 servers; 1 shut down in the last day<",
         "<code>quartermaster helper test <span class=\"whole\">--identity</span> web-3.example.net</code>",
         "<a href=\"/runbook#helper\">",
         "<a href=\"/hosts?cause=helper\">See all<",
