@@ -183,16 +183,20 @@ fn change_that_works_for_some_is_held_slow() {
         let locations =
             Locations::serving(RULES, [10, 40], Calls::AtOnce, json!({"renewal": {"rate": 6}})).await;
         write_rules(&locations.site, &json!({"loglevel": "error"}), &json!({"loglevel": "debug"}));
-        locations
-            .london
-            .servers
-            .alter(&|settings| settings.faults = FaultPlan::parse("no_return=all").unwrap());
         locations.site.order("reprovision 'ams*' --wait").await;
         locations.site.order("reprovision 'lon*'").await;
 
-        locations.holds("the change of loglevel is held").await;
-        sleep(LATER).await;
-        assert!(locations.locked_out() <= CANARY + PROBES + 12, "{}", locations.locked_out());
+        // In London, no server starts with its new value.
+        let london = &locations.london;
+        let has_new_value = |name: &&String| london.servers.record(name).configures > 1;
+        for _ in 0..LATER.as_secs() {
+            london.names.iter().filter(has_new_value).for_each(|name| london.power_off(name));
+            sleep(Duration::from_secs(1)).await;
+        }
+
+        assert!(locations.hold().await.contains("the change of loglevel is held"));
+        let locked_out = london.names.iter().filter(has_new_value).count();
+        assert!(locked_out <= CANARY + PROBES + 12, "{locked_out} are locked out");
     });
 }
 
@@ -227,7 +231,7 @@ fn loss_counts_until_its_server_is_forgotten_or_an_operator_resumes() {
 fn waiting_server_holds_all_and_a_new_revision_gets_two_probes() {
     simulate(async {
         let settings = json!({"staging": {"confirm_within": "20s"}});
-        let mut locations = Locations::serving(PLAIN, [2, 12], Calls::AtOnce, settings).await;
+        let locations = Locations::serving(PLAIN, [2, 12], Calls::AtOnce, settings).await;
         locations.set_broker(MISSPELT);
         locations.site.order("reprovision 'lon*'").await;
         locations.holds("waits in provisioning mode and must not get the change").await;
@@ -237,8 +241,8 @@ fn waiting_server_holds_all_and_a_new_revision_gets_two_probes() {
         assert_eq!((locations.locked_out(), locations.amsterdam.configures()), (CANARY, 2));
         assert_eq!(locations.london.count(ServerPhase::Provisioning), 1);
 
-        // The helper's data still overrides it.
-        locations.site.files.set_broker_in_code(Some(BROKER));
+        let helper = std::fs::read_to_string(locations.site.files.path("helper")).unwrap();
+        locations.site.files.write("helper", &format!("{helper}# reviewed\n"));
         sleep(LATER).await;
         assert_eq!(locations.locked_out(), CANARY + PROBES);
 
