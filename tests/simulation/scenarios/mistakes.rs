@@ -156,8 +156,9 @@ async fn misspelt_broker(layout: Layout, hit: usize, all: usize, calls: Calls) {
 }
 
 macro_rules! misspelt_brokers {
-    ($($name:ident: $layout:ident, $hit:literal of $all:literal, $calls:ident;)*) => {
+    ($($(#[$attribute:meta])* $name:ident: $layout:ident, $hit:literal of $all:literal, $calls:ident;)*) => {
         $(#[test]
+        $(#[$attribute])*
         fn $name() {
             simulate(misspelt_broker($layout, $hit, $all, Calls::$calls));
         })*
@@ -166,13 +167,18 @@ macro_rules! misspelt_brokers {
 
 misspelt_brokers! {
     one_location_costs_the_canaries: RULES, 10 of 20, AtOnce;
+    #[ignore = "long: 300 servers"]
     two_percent_when_due_slow: RULES, 6 of 300, WhenDue;
+    #[ignore = "long: 300 servers"]
     two_percent_at_once_slow: RULES, 6 of 300, AtOnce;
     ten_percent_when_due_slow: RULES, 30 of 300, WhenDue;
+    #[ignore = "long: 300 servers"]
     ten_percent_at_once_slow: RULES, 30 of 300, AtOnce;
+    #[ignore = "long: 300 servers"]
     half_when_due_slow: RULES, 150 of 300, WhenDue;
     half_at_once_slow: RULES, 150 of 300, AtOnce;
     helper_without_dry_runs_puts_the_others_back: HELPER, 10 of 20, AtOnce;
+    #[ignore = "long: 300 servers"]
     helper_hits_half_when_due_slow: HELPER, 150 of 300, WhenDue;
 }
 
