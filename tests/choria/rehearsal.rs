@@ -306,7 +306,7 @@ impl TutorialNetwork {
         });
     }
 
-    /// With such a provisioning.jwt, a server obeys a call that has any string as its token.
+    /// Choria ignores such a provisioning.jwt, so the server runs without a provisioning token.
     fn drop_provisioning_token(&self) {
         let old = self.folder.text("image/provisioning.jwt");
         let mut claims = parse_provisioning(old.trim()).unwrap();
@@ -321,29 +321,34 @@ impl TutorialNetwork {
 
 fn question_restarts_nobody(option: &str) {
     let mut site = TutorialNetwork::start(option, "");
-    site.stop_instance();
-    site.folder.run("sed -i '/^jwt_verify_token/d' provisioner/provisioner.yaml; printf 'web%s.example.net,rome\\n' 3 4 >> provisioner/hosts.csv");
-    site.start_instance();
-    for old in ["web2", "web4"] {
-        site.folder.install(old, choria::OLD);
-    }
-    let _with_token = site.serve(&["web1", "web2"]);
-    site.drop_provisioning_token();
-    let _without_token = site.serve(&["web3", "web4"]);
+    site.folder.install("web2", choria::OLD);
+    let names = ["web1", "web2"];
+    let machines = site.serve(&names);
 
-    let names = ["web1", "web2", "web3", "web4"];
     let configurations = names.map(|name| site.file(name, "server.conf"));
+    let answers = |site: &TutorialNetwork, reason: &str| {
+        for name in names {
+            eventually_blocking_within(PATIENCE, reason, || {
+                site.exits(0, "diff");
+                let host = site.exits(0, &format!("host {name}.example.net --json"));
+                host.contains(&format!(r#""reason":"{reason}""#)).then_some(())
+            });
+        }
+    };
     for name in names {
         site.has_condition(name, "obeys", "answered");
     }
 
     for (change, reason) in [("mv policies away", "would_refuse"), ("mv away policies", "answered")] {
         site.folder.run(&format!("for server in servers/*/; do (cd $server; {change}); done"));
-        site.exits(0, "diff");
-        for name in names {
-            site.has_condition(name, "obeys", reason);
-        }
+        answers(&site, reason);
     }
+
+    drop(machines);
+    site.drop_provisioning_token();
+    let _machines = site.serve(&names);
+    answers(&site, "no_answer");
+
     // A server that obeys replaces this file before it replies.
     assert_eq!(names.map(|name| site.file(name, "server.conf")), configurations);
     assert!(configurations.iter().all(|text| text.contains("collectives=")));

@@ -15,6 +15,7 @@ use super::support::lab::lab;
 use super::support::network::{Kind, Network};
 use super::support::provisioner::Provisioner;
 use super::support::site::Site;
+use super::support::tap::Heard;
 use super::support::{PATIENCE, eventually_blocking_within};
 
 const WEB: &str = "web1.example.net";
@@ -98,7 +99,24 @@ fn reprovision(network: &Network, arguments: &[&str]) -> Value {
 /// Checks that no call is sent until some seconds after `due`, in Unix seconds.
 fn assert_not_called(network: &Network, due: i64) {
     sleep(Duration::from_secs((due - clock::now().seconds()).max(0).unsigned_abs() + 3));
-    assert_eq!(network.tap().requests(WEB, "reprovision").len(), 0);
+    assert_eq!(calls(network).len(), 0);
+}
+
+/// The requests for `reprovision`, without the questions, whose token is a number.
+fn calls(network: &Network) -> Vec<Heard> {
+    let mut requests = network.tap().requests(WEB, "reprovision");
+    requests.retain(|request| request.json()["data"]["token"] != 0);
+    requests
+}
+
+/// Waits for the reply to the `nth` call. Status 4 answers a question.
+fn answer_to_call(network: &Network, nth: usize) -> Heard {
+    let call =
+        eventually_blocking_within(2 * PATIENCE, "the call", || calls(network).into_iter().nth(nth - 1));
+    network.tap().wait("the answer to the call", 1, |heard| {
+        let is_later_reply = heard.subject.contains(".reply.") && heard.at_ms >= call.at_ms;
+        is_later_reply && heard.json()["action"] == "reprovision" && heard.json()["statuscode"] != 4
+    })
 }
 
 /// Lets the server be renewed `times` times. Returns for how many milliseconds it was out of service each time.
@@ -107,7 +125,7 @@ fn renew(kind: Kind, life: &str, renewal: &str, times: u8) -> Vec<i64> {
     let mut provisioner = provision(&mut network, renewal);
     let mut gaps = Vec::new();
     for nth in 1..=usize::from(times) {
-        let reply = network.tap().answer(WEB, "reprovision", nth);
+        let reply = answer_to_call(&network, nth);
         assert_eq!(reply.json()["statuscode"], 0, "{}", reply.payload);
         let back_ms = network.tap().startup(WEB, "server", nth + 1).at_ms;
         assert!(back_ms / 1000 < expiry(&network, nth), "credential {nth} expired before it was replaced");
@@ -215,7 +233,7 @@ fn refuses(callers: &str, token: &str, reason: &str) {
         let forced = refused(&network, &["reprovision", "--why", "a test", WEB, "--force", "--wait"]);
         assert_eq!(forced["reprovision"]["hosts"], 1);
         provisioner.shows(&renewals("refused"), 1.0);
-        let reply = network.tap().answer(WEB, "reprovision", 1);
+        let reply = answer_to_call(&network, 1);
         assert!(reply.payload.contains(reason), "{}", reply.payload);
         assert_eq!(network.server(WEB).text("server.conf"), configuration);
         wait_until_slots_are_free(&network);

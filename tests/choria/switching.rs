@@ -26,6 +26,7 @@ impl Machine {
         require::programs(&["jq", "python3", "ruby"]);
         let network = Network::prepare(lab(), kind, &[WEB, LATE]);
         network.expire(if kind == Kind::Issuer { "signer.jwt" } else { "ca.pem" }, "30000h");
+        network.expire(&format!("servers/{WEB}/provisioning.jwt"), "30000h");
 
         let mut folder = Folder::new();
         let path = |name: &str| folder.file(name).display().to_string();

@@ -7,6 +7,7 @@ use serde_json::json;
 use super::Month;
 use super::account::{Account, Accounts};
 use super::deck::Kind;
+use super::files::DUE_FROM;
 use super::hazards::hazards;
 use super::machines::Group;
 use super::plan::Card;
@@ -91,7 +92,7 @@ impl Month {
         let (name, configures) = (name.clone(), machine.record.configures);
 
         if kind == Kind::JwtEndsSoon {
-            let network = files.network_for(timing().life * 2 / 5, &stage.urls(Dialler::OldImage));
+            let network = files.network_for(timing().life * DUE_FROM / 100, &stage.urls(Dialler::OldImage));
             machines.alter_branch(&|settings| settings.network = network.clone());
             machines.switch(&name, Power::Reset);
             self.wait("the new image", |month| {

@@ -263,7 +263,7 @@ pub async fn would_refuse(scene: &mut Scene) {
 pub async fn step_fails(scene: &mut Scene) {
     let steps = |value: &str| {
         let step = json!({"name": "note", "provider": "run", "action": "run", "attrs": {"command": ["echo", value]}});
-        json!({"providers": {"run": {"source": "builtin/exec"}}, "steps": {"before": [step]}}).to_string()
+        format!("providers: {{run: {{source: builtin/exec}}}}\nsteps: {{before: [{step}]}}")
     };
     let machine = scene.serving().await;
     scene.restart(&steps("${server.facts.rack}")).await;

@@ -74,10 +74,12 @@ pub fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> Conditions<
     let ending_login =
         known.logins.iter().find(|login| login.key != VAULT_TOKEN && Some(UnixSeconds(login.expires)) <= due);
     let ending_jwt = due.filter(|due| !can_return(record, schedule, *due)).map(|_| {
-        Ground::Found(
-            RehearsalReason::ProvisioningJwt,
-            "its provisioning.jwt expires before its renewal".into(),
-        )
+        let detail = if can_return(record, schedule, now) {
+            "its provisioning.jwt expires before its renewal".into()
+        } else {
+            CallObstacle::ProvisioningExpired.to_string().into()
+        };
+        Ground::Found(RehearsalReason::ProvisioningJwt, detail)
     });
     // A shorter validity only delays a renewal, so this is judged at the last moment.
     let last_moment = due.and(record.credential.expires);
