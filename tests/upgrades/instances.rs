@@ -76,3 +76,11 @@ fn sealed_cause_and_debt_open() {
     assert_eq!(hosts[1]["failure"]["detail"], "step each failed: unavailable: not now");
     assert_eq!(hosts[2]["failure"]["detail"], "step last is not done");
 }
+
+#[test]
+fn held_change_is_kept() {
+    let status = answer("next", "held", "status", "londn.example.net");
+    let hold = status["rollout"]["renewal_held"].to_string();
+
+    assert!(hold.contains("2 servers did not serve again with it, such as lon1.example.net"), "{status}");
+}

@@ -149,14 +149,14 @@ pub(super) fn host(report: &HostReport) -> String {
         }
     }
 
+    // Each attempt keeps its own error, and each condition its evidence, so only these lines are shortened.
+    if Terminal::of_stdout().is_some() {
+        out = without_repeats(&out);
+    }
+
     conditions(&mut out, report);
     if let Some(protection) = &report.protection {
         let _ = writeln!(out, "  if a renewal fails: {protection}");
-    }
-
-    // Each attempt keeps its own error, so only the lines above it are shortened.
-    if Terminal::of_stdout().is_some() {
-        out = without_repeats(&out);
     }
 
     let mut attempts: Vec<_> = report.history.iter().chain(&report.running).collect();

@@ -150,6 +150,10 @@ async fn misspelt_broker(layout: Layout, hit: usize, all: usize, calls: Calls) {
     }
 
     assert_eq!(locations.london.records().filter(|record| record.resets > 0).count(), locked_out);
+    let is_spared = |name: &&String| locations.london.servers.record(name).resets == 0;
+    let spared = locations.site.host(0, locations.london.names.iter().find(is_spared).unwrap()).await;
+    assert!(spared["conditions"].to_string().contains("change_is_held"), "{spared}");
+
     locations.set_broker(BROKER);
     until(LATER, "the end of the hold", async || locations.hold().await.is_empty()).await;
     until(LATER, "the next renewal there", async || renewed(&locations.london) > 0).await;

@@ -12,6 +12,7 @@ use crate::model::conditions::{ConditionGap, ConditionStatus, RenewalCondition};
 use crate::model::rehearsal::policy_warnings;
 use crate::model::{FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult};
 use crate::rollout::state::RolloutState;
+use crate::rollout::state::decision::diff_standing;
 use crate::rollout::state::record::{RecordPhase, ServerRecord};
 use crate::rollout::time::UnixSeconds;
 
@@ -77,12 +78,17 @@ impl Outlook {
 
     /// Empty unless it is one of [`Self::servers`], and we can call servers back.
     pub(crate) fn conditions(&self, host: &Identity) -> Vec<RenewalCondition> {
+        let digest = self.records.digest();
+        let now = self.records.now_ms();
         let state = self.records.read();
         let record =
             state.records.get(host).filter(|record| record.is_configured() && self.records.sees_servers());
-        let conditions =
-            record.into_iter().flat_map(|record| state.conditions_of(host, record, self.records.now_ms()).0);
-        conditions.map(|condition| condition.view(host)).collect()
+        let Some(record) = record else { return Vec::new() };
+
+        let fleet = state.line_conditions(&digest, &state.latest_diffs(&digest));
+        let standing = diff_standing(&state.subject(host, record, now), &fleet);
+        let conditions = state.conditions_of(host, record, now).with_standing(&standing, now.seconds());
+        conditions.0.iter().map(|condition| condition.view(host)).collect()
     }
 
     pub(crate) fn policy_warnings<'a>(&self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {

@@ -236,7 +236,7 @@ pub fn decide<'a>(server: &CallSubject<'a>, fleet: &CallConditions<'_>, now: Uni
 }
 
 /// An unknown diff is judged in the server's cycle.
-fn diff_standing(server: &CallSubject<'_>, fleet: &CallConditions<'_>) -> DiffStanding {
+pub fn diff_standing(server: &CallSubject<'_>, fleet: &CallConditions<'_>) -> DiffStanding {
     if fleet.diffs.is_empty() {
         return DiffStanding::Open;
     }

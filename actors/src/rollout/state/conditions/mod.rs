@@ -13,6 +13,7 @@ use quartermaster_proto::internal::CallAnswer;
 
 use super::RolloutState;
 use super::decision::{CallObstacle, CallSubject, can_return, why_no_time_is_gained};
+use super::diffs::DiffStanding;
 use super::questions::ServerAnswer;
 use super::record::{RecordPhase, ServerRecord};
 use super::schedule::RenewalSchedule;
@@ -36,6 +37,7 @@ pub enum Ground<'a> {
     /// With the configuration key of our login.
     LoginEnds(&'a str),
     ShutsDown,
+    DiffIsHeld,
     Failed(&'a str),
     NotAsked,
     NoAnswer,
@@ -186,9 +188,11 @@ impl<'a> Condition<'a> {
                 ConditionStatus::True
             }
             Ground::Found(reason, _) if reason.is_failure() => ConditionStatus::False,
-            Ground::GainsNoTime(_) | Ground::LoginEnds(_) | Ground::ShutsDown | Ground::Failed(_) => {
-                ConditionStatus::False
-            }
+            Ground::GainsNoTime(_)
+            | Ground::LoginEnds(_)
+            | Ground::ShutsDown
+            | Ground::DiffIsHeld
+            | Ground::Failed(_) => ConditionStatus::False,
             Ground::Found(..)
             | Ground::NotAsked
             | Ground::NoAnswer
@@ -205,6 +209,15 @@ impl<'a> Conditions<'a> {
             .iter()
             .filter(|condition| condition.status() != ConditionStatus::True)
             .min_by_key(|condition| condition.status())
+    }
+
+    /// Adds what only the whole fleet shows. The verdict has that as a hold, so its counts leave it out.
+    pub fn with_standing(self, standing: &DiffStanding, now: UnixSeconds) -> Self {
+        let is_held = matches!(standing, DiffStanding::Held(_));
+        Self(self.0.map(|condition| {
+            let obstacle = (is_held && condition.kind == Kind::Decided).then_some(Ground::DiffIsHeld);
+            condition.unless(obstacle, now)
+        }))
     }
 
     pub fn gains_no_time(&self) -> Option<CallObstacle<'static>> {

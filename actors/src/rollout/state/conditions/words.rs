@@ -29,6 +29,7 @@ impl Condition<'_> {
             Ground::GainsNoTime(_) => "gains_no_time",
             Ground::LoginEnds(_) => "login_ends",
             Ground::ShutsDown => "shuts_down",
+            Ground::DiffIsHeld => "change_is_held",
             Ground::Failed(_) => "failed",
             Ground::NotAsked => "not_asked",
             Ground::NoAnswer => "no_answer",
@@ -47,6 +48,7 @@ impl Condition<'_> {
             Ground::GainsNoTime(obstacle) => return obstacle.to_string(),
             Ground::LoginEnds(key) => return format!("`{key}` expires before its renewal"),
             Ground::ShutsDown => return CallObstacle::WouldShutDown.to_string(),
+            Ground::DiffIsHeld => return CallObstacle::DiffIsHeld.to_string(),
             Ground::Failed(why) => why,
             Ground::NotAsked => "it has not been asked lately whether it would obey a call",
             Ground::NoAnswer => "it runs, but does not say whether it would obey a call",
@@ -67,6 +69,7 @@ impl Condition<'_> {
             }
             Ground::GainsNoTime(CallObstacle::CaEndsFirst) => "replace the CA, see docs/rotation.md",
             Ground::LoginEnds(key) => expiry_remedy(key),
+            Ground::DiffIsHeld => "correct the rules or the helper; see: quartermaster diff {host}",
             Ground::ShutsDown => "correct the rules or their table; see: quartermaster diff {host}",
             Ground::GainsNoTime(_) | Ground::Failed(_) | Ground::DidNotAgree => {
                 "correct the cause, then: quartermaster reprovision {host} --why corrected"
