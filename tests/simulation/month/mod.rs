@@ -148,12 +148,14 @@ impl Month {
 
     /// Once the fleet is in order, the operator removes the machines that will never serve.
     async fn recover(&mut self) {
-        self.wait("the fleet", Self::unfinished).await;
+        // The request that lets the rules shut servers down has missed those that were still new. They are rightly
+        // not renewed before the next one.
+        let has_retired = self.world.files.rules.has_retired;
+        let is_left = |machine: &Machine| has_retired && machine.group == Group::Leaving && machine.serves();
+        self.wait("the fleet", |month| month.unfinished_without(is_left)).await;
         tell("the fleet has recovered");
 
-        // The request that lets the rules shut servers down has missed those that were still new.
-        let is_left = |machine: &Machine| machine.group == Group::Leaving && machine.serves();
-        if self.world.files.rules.has_retired && self.world.machines.all.values().any(is_left) {
+        if self.world.machines.all.values().any(is_left) {
             self.operator.order(&self.world, &mut self.tally, &["reprovision", "leaving*"]).await;
         }
 
@@ -335,6 +337,11 @@ impl Month {
 
     /// What keeps the fleet from being in order.
     fn unfinished(&self) -> Option<String> {
+        self.unfinished_without(|_| false)
+    }
+
+    /// The same, if some machines may be overdue.
+    fn unfinished_without(&self, may_be_overdue: impl Fn(&Machine) -> bool) -> Option<String> {
         let checks = [
             Check::Serving,
             Check::Waiting,
@@ -346,7 +353,7 @@ impl Month {
         ];
         let mut open = self.tally.open(&checks);
         for (name, machine) in &self.world.machines.all {
-            let is_in_order = machine.is_done() && (!machine.serves() || self.is_confirmed(name));
+            let is_in_order = (machine.is_done() || may_be_overdue(machine)) && (!machine.serves() || self.is_confirmed(name));
             if !machine.is_broken() && !machine.is_retired && !is_in_order {
                 open.push(format!("{name} is {:?} at {} % of its life", machine.record.phase, machine.age()));
             }
