@@ -203,6 +203,9 @@ fn allows_call(server: &EmulatedServer, caller: &str) -> bool {
         ServerFault::EditedPolicy { allows } => Some(*allows),
         _ => None,
     });
+    if !server.settings.network.applies_policies {
+        return edited.unwrap_or(true);
+    }
 
     let files = HelperReply {
         configuration: server.disk.config.clone().unwrap_or_default(),

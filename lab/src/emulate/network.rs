@@ -42,6 +42,8 @@ pub struct Network {
     pub(super) trust: NetworkTrust,
     /// Servers in provisioning mode dial the brokers of the token, whatever the fleet's settings say.
     pub(super) is_dialled: bool,
+    /// Running servers check `reprovision` against the policy that they were sent.
+    pub(super) applies_policies: bool,
 }
 
 impl std::fmt::Debug for Network {
@@ -75,6 +77,7 @@ impl Network {
             server_key: None,
             trust: NetworkTrust::Unknown,
             is_dialled: false,
+            applies_policies: true,
         })
     }
 
