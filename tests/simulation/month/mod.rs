@@ -353,7 +353,8 @@ impl Month {
         ];
         let mut open = self.tally.open(&checks);
         for (name, machine) in &self.world.machines.all {
-            let is_in_order = (machine.is_done() || may_be_overdue(machine)) && (!machine.serves() || self.is_confirmed(name));
+            let is_in_order = (machine.is_done() || may_be_overdue(machine))
+                && (!machine.serves() || self.is_confirmed(name));
             if !machine.is_broken() && !machine.is_retired && !is_in_order {
                 open.push(format!("{name} is {:?} at {} % of its life", machine.record.phase, machine.age()));
             }
