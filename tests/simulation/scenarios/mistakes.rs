@@ -238,6 +238,21 @@ fn loss_counts_until_its_server_is_forgotten_or_an_operator_resumes() {
 }
 
 #[test]
+fn new_value_in_each_reply_corrects_nothing() {
+    simulate(async {
+        let settings = json!({"staging": {"canary": 2, "confirm_within": "20s"}});
+        let layout = Layout { has_dry_runs: true, ..HELPER };
+        let locations = Locations::serving(layout, [1, 6], Calls::AtOnce, settings).await;
+        // The helper puts this variable between quotes.
+        locations.site.set_helper_line(&format!(r#"broker='{MISSPELT}", "plugin.site.run": "'$$"#));
+        locations.site.order("reprovision 'lon*'").await;
+
+        sleep(6 * SOON).await;
+        assert_eq!(locations.locked_out(), 2);
+    });
+}
+
+#[test]
 fn waiting_server_holds_all_and_a_new_revision_gets_two_probes() {
     simulate(async {
         let settings = json!({"staging": {"confirm_within": "20s"}});

@@ -6,6 +6,7 @@ use quartermaster_proto::choria::Identity;
 use super::Outlook;
 use crate::model::PartChange;
 use crate::rollout::state::RolloutState;
+use crate::rollout::state::diffs::ReplyDiff;
 use crate::rollout::state::record::{LossInsight, RecordEvent, RecordPhase, ServerRecord};
 use crate::snapshot::SealedSnapshot;
 
@@ -38,11 +39,17 @@ impl Outlook {
                 return false;
             };
 
+            let has_same_rules = change.revision.starts_with(&digest);
             if change.is_renewal {
-                return found.changes.iter().any(PartChange::is_of_reply);
+                // A helper may put a new value, such as the time, into each reply. That corrects nothing.
+                let diff = ReplyDiff::of(&found.changes);
+                let has_same_files = has_same_rules && rehearsals.edition_changed() <= change.started;
+                let may_be_noise =
+                    has_same_files && change.diff.as_ref().is_some_and(|lost| diff.is_part_of(lost));
+                return !diff.is_empty() && !may_be_noise;
             }
             // New machines count for their revision, and do so again if the site goes back to it.
-            change.revision.starts_with(&digest) && found.changes.iter().any(PartChange::is_setting)
+            has_same_rules && found.changes.iter().any(PartChange::is_setting)
         };
 
         let lost = state.records.awaited_records().filter(|(_, record)| is_lost_with_reply(record));

@@ -54,6 +54,12 @@ impl ReplyDiff {
     pub const fn is_empty(&self) -> bool {
         self.names.is_empty()
     }
+
+    /// Whether it has no brokers, and only some of the names of `other`.
+    pub fn is_part_of(&self, other: &Self) -> bool {
+        let is_in_other = |name: &str| other.names.split(", ").any(|known| known == name);
+        self.brokers.is_empty() && self.names != other.names && self.names.split(", ").all(is_in_other)
+    }
 }
 
 /// A digest keeps long texts apart.
@@ -272,6 +278,17 @@ mod tests {
         assert_ne!(diff(&[("loglevel", "warn")]), diff(&[("loglevel", "warn"), ("(a.policy)", "")]));
         assert_ne!(diff(&[(brokers, "a:4222")]), diff(&[(brokers, "b:4222")]));
         assert_ne!(diff(&[(&long, ""), ("a", "")]), diff(&[(&long, ""), ("b", "")]));
+    }
+
+    #[test]
+    fn part_has_fewer_names_and_no_brokers() {
+        let [brokers, _] = BROKER_SETTINGS;
+        let whole = diff(&[("made_at", ""), (brokers, "a:4222")]);
+
+        assert!(diff(&[("made_at", "")]).is_part_of(&whole));
+        assert!(!diff(&[(brokers, "b:4222")]).is_part_of(&whole));
+        assert!(!diff(&[("made", "")]).is_part_of(&whole));
+        assert!(!diff(&[("made_at", "")]).is_part_of(&diff(&[("made_at", "")])));
     }
 
     #[test]
