@@ -126,6 +126,29 @@ async fn invalid_file_is_never_live() {
 }
 
 #[tokio::test]
+async fn killed_background_process_is_reported() {
+    const KILLED: &str = "it left `sleep` running in the background, which the engine killed";
+
+    let site = OneMachineMesh::new().await;
+    site.module("web", &[("a", "${config:word}")], json!({}));
+    site.0.write("site/mesh.yaml", "assignments: {web1: [web]}\nvalues: {web1: {web: {word: one}}}\n");
+    site.0.ok(APPLY).await;
+
+    for command in ["reload", "valid"] {
+        site.command(command, "sleep 60 >/dev/null 2>&1 &");
+
+        for line in [&format!("config set web1 web word {command} --wait"), "status"] {
+            let output = site.0.command(line).output().unwrap();
+            let shown = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+            let is_reported = shown.contains(KILLED) && shown.contains("systemd unit");
+            assert!(is_reported && shown.contains(&format!("commands/{command}")), "{line}: {shown}");
+            assert_eq!(output.status.code(), Some(1), "{line}: {shown}");
+        }
+        site.command(command, "true");
+    }
+}
+
+#[tokio::test]
 async fn rollback_restores_and_reloads_once() {
     let site = OneMachineMesh::new().await;
     site.module("web", &[("a", "one"), ("b", "two")], staged());
