@@ -4,6 +4,8 @@
 //! A plan names one such action for each file that needs it. systemd is called through `systemctl`; on a
 //! machine without systemd, actions on units are skipped.
 
+mod group;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,12 +14,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, ChildStderr, Command};
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
+use self::group::ProcessGroup;
 use super::units::UnitManager;
 use crate::wire::plan::OnChange;
 use crate::wire::rollout::ProgramHealth;
@@ -258,29 +260,49 @@ fn allowed_command(allowed: Option<&Path>, words: &[String]) -> Result<Command, 
 }
 
 /// Runs a program in its own process group and waits until it exits. The group is killed when this future
-/// ends or is dropped.
+/// ends or is dropped. A program that loses a process in this way has failed, whatever its exit status.
 async fn run(mut command: Command, input: Stdio, limit: Duration) -> Result<(), CommandFailure> {
     command.stdin(input).stdout(Stdio::null()).stderr(Stdio::piped());
     command.process_group(0).kill_on_drop(true);
     let child = spawn(&mut command).await;
     let mut child =
         child.map_err(|error| CommandFailure::new(format!("it could not be started: {error}")))?;
-    let group = child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)).map(ProcessGroup);
+    let group = ProcessGroup::of(&child);
 
     let output = Arc::default();
     let reader = tokio::spawn(keep_end(child.stderr.take(), Arc::downgrade(&output)));
-    let reason = match timeout(limit, child.wait()).await {
-        Ok(Ok(status)) if status.success() => return Ok(()),
-        Ok(Ok(status)) => format!("it ended with {status}"),
-        Ok(Err(error)) => format!("could not wait for its end: {error}"),
-        Err(_) => format!("it was still running after {} s", limit.as_secs()),
-    };
+    let Some(reason) = wait_for_end(&mut child, group, limit).await else { return Ok(()) };
 
-    drop(group);
     // A daemon that the command has started may keep the pipe open.
     let _ = timeout(OUTPUT_WAIT, reader).await;
     let stderr = std::mem::take(&mut *output.lock());
     Err(CommandFailure { reason, stderr })
+}
+
+/// Waits for a command and ends its group. Returns the reason if it has failed.
+async fn wait_for_end(child: &mut Child, group: ProcessGroup, limit: Duration) -> Option<String> {
+    let status = match timeout(limit, child.wait()).await {
+        Ok(Ok(status)) => status,
+        Ok(Err(error)) => return Some(format!("could not wait for its end, so the engine killed it: {error}")),
+        Err(_) => {
+            let seconds = limit.as_secs();
+            return Some(format!(
+                "it was still running after {seconds} s, so the engine killed it with its child processes"
+            ));
+        }
+    };
+
+    let killed = group.end().await.map(|programs| {
+        format!(
+            "it left {programs} running in the background, which the engine killed. Run a service as a \
+             systemd unit, and let the command wait for anything else that it starts"
+        )
+    });
+    match killed {
+        _ if status.success() => killed,
+        Some(killed) => Some(format!("it ended with {status}, and {killed}")),
+        None => Some(format!("it ended with {status}")),
+    }
 }
 
 /// Keeps the end of a command's output. It reads on after the command, so that a daemon that has inherited
@@ -314,16 +336,6 @@ async fn spawn(command: &mut Command) -> io::Result<Child> {
         }
     }
     command.spawn()
-}
-
-/// Kills the process group of this leader when it is dropped.
-struct ProcessGroup(Pid);
-
-impl Drop for ProcessGroup {
-    fn drop(&mut self) {
-        // The group may already be empty.
-        let _ = kill_process_group(self.0, Signal::KILL);
-    }
 }
 
 #[cfg(test)]

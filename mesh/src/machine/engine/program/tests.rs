@@ -122,10 +122,58 @@ async fn a_command_that_does_not_end_is_killed_with_what_it_started() {
     tokio::time::advance(limit).await;
     tokio::time::resume();
 
-    assert_eq!(running.await.unwrap_err().reason, "it was still running after 300 s");
+    assert_eq!(
+        running.await.unwrap_err().reason,
+        "it was still running after 300 s, so the engine killed it with its child processes"
+    );
+    ended(&pid).await;
+}
+
+async fn ended(pid: &str) {
     eventually("the child is gone", || {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
         stat.is_empty() || stat.contains(") Z ")
     })
     .await;
+}
+
+#[tokio::test]
+async fn killed_background_process_fails_its_command() {
+    const KILLED: &str = "it left `sleep` running in the background, which the engine killed. Run a service";
+
+    let folder = tempfile::tempdir().unwrap();
+    let runner = SystemRunner::new(Some(folder.path().to_owned()), false);
+    let leaving = |name: &str, code: u8| {
+        vec![script(folder.path(), name, &format!("nohup sleep 600 &\necho $! > $0.pid\nexit {code}"))]
+    };
+    let (reload, check, failing) = (leaving("reload", 0), leaving("check", 0), leaving("failing", 3));
+
+    let (reloaded, checked, failed) = tokio::join!(
+        runner.run(OnChange::Command(reload)),
+        runner.check(&[], &check),
+        runner.run(OnChange::Command(failing)),
+    );
+
+    assert!(matches!(&reloaded, Err(ActionError::Failed(why)) if why.starts_with(KILLED)), "{reloaded:?}");
+    assert!(checked.check_error.unwrap().starts_with(KILLED));
+    let both = format!("it ended with exit status: 3, and {KILLED}");
+    assert!(failed.unwrap_err().to_string().starts_with(&both));
+    for name in ["reload", "check", "failing"] {
+        ended(fs::read_to_string(folder.path().join(format!("{name}.pid"))).unwrap().trim()).await;
+    }
+}
+
+#[tokio::test]
+async fn process_may_end_or_detach_just_after_its_command() {
+    let folder = tempfile::tempdir().unwrap();
+    for (name, body) in [
+        ("ends", "(sleep 0.1; touch $0.done) &"),
+        ("detaches", "setsid sh -c \"until [ -e $0.go ] || [ ! -e $0 ]; do sleep 0.1; done; touch $0.done\" &"),
+    ] {
+        let path = script(folder.path(), name, body);
+        assert_eq!(run_allowed(Some(folder.path()), std::slice::from_ref(&path)).await, Ok(()), "{name}");
+
+        fs::write(format!("{path}.go"), "").unwrap();
+        eventually(name, || Path::new(&format!("{path}.done")).exists()).await;
+    }
 }

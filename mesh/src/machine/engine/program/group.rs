@@ -1,0 +1,129 @@
+//! The process group of a command. Nothing in it outlives the command, and what is killed is named.
+//!
+//! A program that was started with `nohup program &` stays in the group. It would run in the engine's sandbox
+//! and end with the engine, so it belongs in a unit of its own.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::time::Duration;
+
+use quartermaster_kit::text::escape_bounded;
+use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
+use tokio::process::Child;
+use tokio::time::{Instant, sleep};
+
+/// How long processes get to end or to leave the group after their command. The end of a pipe, or a daemon
+/// that is about to detach, needs a moment.
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of programs in a message, and of characters in a name.
+const MAX_NAMED: usize = 3;
+const MAX_NAME: usize = 40;
+
+/// The group with this leader. It is killed when this is dropped.
+pub(super) struct ProcessGroup(Option<Pid>);
+
+impl ProcessGroup {
+    pub fn of(leader: &Child) -> Self {
+        Self(leader.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)))
+    }
+
+    /// Kills what still runs after the grace period, and returns its names for a message.
+    pub async fn end(mut self) -> Option<String> {
+        let group = self.0?;
+        let deadline = Instant::now() + GRACE_PERIOD;
+
+        let mut running = running_programs(group).await;
+        while running.is_some() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+            running = running_programs(group).await;
+        }
+
+        self.0 = None;
+        let is_killed = kill_process_group(group, Signal::KILL).is_ok();
+        running.filter(|_| is_killed)
+    }
+}
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        if let Some(group) = self.0 {
+            // The group may already be empty.
+            let _ = kill_process_group(group, Signal::KILL);
+        }
+    }
+}
+
+/// The names of the programs that run in a group, or `None` if none does.
+async fn running_programs(group: Pid) -> Option<String> {
+    test_kill_process_group(group).ok()?;
+
+    let members = tokio::task::spawn_blocking(move || members_of(group)).await.unwrap_or_default();
+    describe(&members)
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct GroupMember {
+    name: String,
+    /// It has ended, but init hasn't reaped it. In a container, that may never happen.
+    is_zombie: bool,
+}
+
+/// The members of a group that `/proc` shows.
+fn members_of(group: Pid) -> Vec<GroupMember> {
+    let group = group.as_raw_nonzero().to_string();
+    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let stats = processes.filter_map(|process| fs::read(process.path().join("stat")).ok());
+    stats.filter_map(|stat| read_member(&String::from_utf8_lossy(&stat), &group)).collect()
+}
+
+/// Reads `PID (NAME) STATE PARENT GROUP …`. The name may have spaces and brackets.
+fn read_member(stat: &str, group: &str) -> Option<GroupMember> {
+    let (_, rest) = stat.split_once('(')?;
+    let (name, fields) = rest.rsplit_once(") ")?;
+
+    let mut fields = fields.split(' ');
+    let is_zombie = matches!(fields.next()?, "Z" | "X");
+    let is_member = fields.nth(1)? == group;
+    is_member.then(|| GroupMember { name: name.to_owned(), is_zombie })
+}
+
+/// Names the running members of a group that is known to exist.
+fn describe(members: &[GroupMember]) -> Option<String> {
+    // `/proc` may hide the processes of other users.
+    if members.is_empty() {
+        return Some("a process".to_owned());
+    }
+
+    let running = members.iter().filter(|member| !member.is_zombie);
+    let names: BTreeSet<_> = running.map(|member| escape_bounded(&member.name, MAX_NAME)).collect();
+    let named: Vec<_> = names.iter().take(MAX_NAMED).map(|name| format!("`{name}`")).collect();
+    match names.len() {
+        0 => None,
+        1..=MAX_NAMED => Some(named.join(", ")),
+        _ => Some(format!("{} and others", named.join(", "))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_members_are_named() {
+        let cases: [(&[&str], _); 5] = [
+            (&["8 (app) S 1 7 7", "9 (app) R 8 7 7", "10 (other) S 7 10 7"], Some("`app`")),
+            (&["8 (a) Z 1 (b) S 1 7 7", "9 (gone) Z 1 7 7"], Some("`a) Z 1 (b`")),
+            (&["9 (gone) Z 1 7 7"], None),
+            (&[], Some("a process")),
+            (
+                &["8 (d) S 1 7", "9 (c) S 1 7", "10 (b) S 1 7", "11 (a) S 1 7"],
+                Some("`a`, `b`, `c` and others"),
+            ),
+        ];
+        for (stats, expected) in cases {
+            let members: Vec<_> = stats.iter().filter_map(|stat| read_member(stat, "7")).collect();
+            assert_eq!(describe(&members).as_deref(), expected, "{stats:?}");
+        }
+    }
+}
