@@ -1,77 +1,41 @@
-//! The limits on the values of a run, for what MiniJinja's fuel doesn't cover.
-//!
-//! Fuel pays for the slots of a list, but not for what is in them. So a few steps can build a value that is
-//! nested without end, or that has one large part a million times. Printing or comparing it would exhaust the
-//! stack or the memory, so values are measured first.
+//! The limits of a run that MiniJinja's fuel doesn't cover: the size and the depth of a value, the items that
+//! are visited, and the bytes that are created.
 
-use minijinja::value::{DynObject, ObjectRepr};
-use minijinja::{Error, ErrorKind, Value};
+use std::cell::Cell;
+
+use minijinja::value::DynObject;
+use minijinja::{Error, ErrorKind};
 
 use super::refuse;
 
 /// The bytes that an item of a list or map counts for.
 pub(super) const ITEM_SIZE: usize = 24;
-/// What each level adds to an item, because it is indented when it is printed.
-const LEVEL_SIZE: usize = 4;
 // limit: a Jinja value: {bytes}, where a part that it contains twice counts twice
 // limit: a Jinja template: {bytes} for the fields of a format
 const MAX_SIZE: usize = 64 << 20;
 /// A stored value may have 128 levels.
 // limit: a Jinja value: {} levels
 const MAX_DEPTH: usize = 150;
-// limit: a Jinja template: may go through {} items to check the size of its values
+// limit: a Jinja template: may go through {} items to measure, compare and print its values
 const MAX_VISITS: usize = 200_000_000;
 // limit: a Jinja template with Ansible's rules: {bytes} for the output of all blocks and the inner lists that filters create, together
 const MAX_CREATED: usize = 128 << 20;
 // limit: a Jinja template: {} arguments for `map`
 const MAX_MAP_ARGUMENTS: usize = 100;
 
+thread_local! {
+    /// The items that the run on this thread has gone through.
+    static VISITS: Cell<usize> = const { Cell::new(0) };
+}
+
 /// What a run has used so far.
 #[derive(Default)]
 pub(super) struct Budget {
-    /// The items that were measured.
-    visits: usize,
     /// The bytes that were created without paying their full price in fuel.
     created: usize,
 }
 
-/// The result of measuring.
-#[derive(Default)]
-pub(super) struct Extent {
-    /// In bytes. A shared part counts each time that it occurs.
-    pub size: usize,
-    pub has_namespace: bool,
-    has_loop: bool,
-}
-
 impl Budget {
-    /// Fails if the values together are too large, or one is nested too deeply or contains itself.
-    pub fn measure<'v>(&mut self, values: impl IntoIterator<Item = &'v Value>) -> Result<Extent, Error> {
-        let mut extent = Extent::default();
-        for value in values {
-            self.visit(value, 0, &mut extent)?;
-        }
-        Ok(extent)
-    }
-
-    /// Measures a value that is put into an existing one.
-    pub fn measure_stored(&mut self, value: &Value) -> Result<Extent, Error> {
-        let extent = self.measure([value])?;
-        // A loop hides the items that it holds, so a chain of loops could have any length.
-        if extent.has_loop {
-            return Err(refuse("`loop` cannot be stored: store its members, such as `loop.index`"));
-        }
-        Ok(extent)
-    }
-
-    pub fn count_visits(&mut self, visits: usize) -> Result<(), Error> {
-        self.visits += visits;
-        if self.visits > MAX_VISITS {
-            return Err(refuse("the template goes through more than 200,000,000 items of lists and maps"));
-        }
-        Ok(())
-    }
-
     pub fn count_created(&mut self, bytes: usize) -> Result<(), Error> {
         self.created = self.created.saturating_add(bytes);
         if self.created > MAX_CREATED {
@@ -79,35 +43,28 @@ impl Budget {
         }
         Ok(())
     }
+}
 
-    fn visit(&mut self, value: &Value, depth: usize, extent: &mut Extent) -> Result<(), Error> {
-        if depth > MAX_DEPTH {
-            return Err(refuse(
-                "a value is nested too deeply: it has more than 150 levels, or contains itself",
-            ));
-        }
-        self.count_visits(1)?;
-        extent.size += ITEM_SIZE + depth * LEVEL_SIZE + value.as_bytes().map_or(0, <[u8]>::len);
-        check_size(extent.size)?;
-
-        let Some(object) = value.as_object() else { return Ok(()) };
-        match object.repr() {
-            ObjectRepr::Map if is_library_type(object, "Loop") => extent.has_loop = true,
-            ObjectRepr::Map => {
-                extent.has_namespace |= is_library_type(object, "Namespace");
-                for (key, member) in object.try_iter_pairs().into_iter().flatten() {
-                    self.visit(&key, depth + 1, extent)?;
-                    self.visit(&member, depth + 1, extent)?;
-                }
-            }
-            _ => {
-                for item in object.try_iter().into_iter().flatten() {
-                    self.visit(&item, depth + 1, extent)?;
-                }
-            }
-        }
-        Ok(())
+/// Once this has failed, it fails for the rest of the run.
+pub(super) fn count_visits(count: usize) -> Result<(), Error> {
+    let visits = VISITS.get().saturating_add(count);
+    VISITS.set(visits);
+    if visits > MAX_VISITS {
+        return Err(refuse("the template goes through more than 200,000,000 items of lists and maps"));
     }
+    Ok(())
+}
+
+#[cfg(test)]
+pub(super) fn visits() -> usize {
+    VISITS.get()
+}
+
+pub(super) fn check_depth(levels: usize) -> Result<(), Error> {
+    if levels > MAX_DEPTH {
+        return Err(refuse("a value is nested too deeply: it has more than 150 levels, or contains itself"));
+    }
+    Ok(())
 }
 
 /// Refuses the size of a value with all that it contains, before it is allocated.

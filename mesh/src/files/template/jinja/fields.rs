@@ -7,7 +7,8 @@ use minijinja::formatting::FormatStyle;
 use minijinja::value::ValueKind;
 use minijinja::{Error, Value};
 
-use super::budget::{Budget, check_size};
+use super::budget::check_size;
+use super::extent::walk;
 use super::refuse;
 
 /// Each matches an escaped delimiter, or a field. The group of a field has its width and precision.
@@ -16,7 +17,6 @@ const STR_FORMAT_FIELD: &str = r"(?s)\{\{|\{(?:\[[^\]]*\]|[^:}\[])*(?::(?:.[<>^]
 
 /// Fails if the widths, the precisions and the values of the fields could be too large together.
 pub(super) fn check_fields(
-    budget: &mut Budget,
     style: FormatStyle,
     pattern: &str,
     args: &[Value],
@@ -28,9 +28,9 @@ pub(super) fn check_fields(
     let field = if style == FormatStyle::Printf { &PRINTF } else { &STR_FORMAT };
     let field = field.as_ref().ok_or_else(unreadable)?;
 
-    budget.measure(args)?;
+    walk(&args.iter().cloned().collect::<Value>())?;
     let is_named = style == FormatStyle::Printf && pattern.contains("%(");
-    let largest = largest_value(budget, args, is_named)?;
+    let largest = largest_value(args, is_named)?;
 
     let mut size = pattern.len();
     for found in field.captures_iter(pattern) {
@@ -42,7 +42,7 @@ pub(super) fn check_fields(
 }
 
 /// Any field may print the largest argument. With names, the arguments are the members of a map.
-fn largest_value(budget: &mut Budget, args: &[Value], is_named: bool) -> Result<usize, Error> {
+fn largest_value(args: &[Value], is_named: bool) -> Result<usize, Error> {
     let values = match args {
         [map] if is_named && map.kind() == ValueKind::Map => {
             map.try_iter()?.map(|key| map.get_item(&key)).collect::<Result<_, _>>()?
@@ -52,7 +52,7 @@ fn largest_value(budget: &mut Budget, args: &[Value], is_named: bool) -> Result<
 
     let mut largest = 0;
     for value in &values {
-        largest = largest.max(budget.measure([value])?.size);
+        largest = largest.max(walk(value)?.size);
     }
     Ok(largest)
 }

@@ -1,26 +1,31 @@
 //! Templates at and beyond the limits, with both sets of rules.
 
-use super::{JinjaError, JinjaTemplate};
+use super::ansible::calls_of_all_builtins;
+use super::{JinjaError, JinjaRun, JinjaTemplate};
 use crate::files::archive::Templates;
 
 #[derive(Clone, Copy, Debug)]
-enum Rules {
+pub(super) enum Rules {
     Ansible,
     Earlier,
 }
 
-const BOTH: &[Rules] = &[Rules::Ansible, Rules::Earlier];
-const ANSIBLE: &[Rules] = &[Rules::Ansible];
-const EARLIER: &[Rules] = &[Rules::Earlier];
+pub(super) const BOTH: &[Rules] = &[Rules::Ansible, Rules::Earlier];
+pub(super) const ANSIBLE: &[Rules] = &[Rules::Ansible];
+pub(super) const EARLIER: &[Rules] = &[Rules::Earlier];
 
 const DEEP: &str = "nested too deeply";
 const LARGE: &str = "larger than";
 
+pub(super) fn parsed(rules: Rules, template: &str) -> Result<JinjaTemplate, JinjaError> {
+    match rules {
+        Rules::Ansible => JinjaTemplate::parse("t", template.as_bytes(), &Templates::new()),
+        Rules::Earlier => JinjaTemplate::parse_earlier(template.as_bytes()),
+    }
+}
+
 fn filled(rules: Rules, template: &str) -> Result<String, JinjaError> {
-    let parsed = match rules {
-        Rules::Ansible => JinjaTemplate::parse("t", template.as_bytes(), &Templates::new())?,
-        Rules::Earlier => JinjaTemplate::parse_earlier(template.as_bytes())?,
-    };
+    let parsed = parsed(rules, template)?;
     let content = parsed.render(&[])?;
     parsed.split(&[], &content)?;
     Ok(String::from_utf8(content.to_vec()).unwrap())
@@ -43,6 +48,13 @@ fn repeated(first: &str, next: &str, rounds: usize, last: &str) -> String {
 
 fn branches(count: usize, inner: &str) -> String {
     format!("{{% if 0 %}}{}{{% else %}}{inner}{{% endif %}}", "{% elif 0 %}".repeat(count))
+}
+
+/// Makes `n.a` and `n.b` loops, each of which has the one before as its `previtem`.
+fn chains_of_loops(rounds: usize) -> String {
+    let link = |name| format!("{{% for x in [{name}] %}}{{% set {name} = loop %}}{{% endfor %}}");
+    let links = ["n.a", "n.b"].map(link).concat();
+    format!("{{% set n = namespace(a=1, b=1) %}}{{% for i in range({rounds}) %}}{links}{{% endfor %}}")
 }
 
 #[test]
@@ -72,6 +84,7 @@ fn long_chains_are_refused() {
 #[test]
 fn deep_values_are_refused() {
     let ring = "{% set a = namespace() %}{% set b = namespace() %}{% set a.a = a %}{% set b.a = b %}";
+    let held = "{% set a = namespace(a=1) %}{% set list = [0] + [[a]] %}";
     let downwards = "{% set n = namespace(a=namespace()) %}{% set top = n.a %}{% for i in range(9999) %}\
         {% set next = namespace() %}{% set last = n.a %}{% set last.a = next %}{% set n.a = next %}\
         {% endfor %}";
@@ -82,7 +95,11 @@ fn deep_values_are_refused() {
         (BOTH, repeated("1", "namespace(a=n.a)", 99_999, ""), DEEP),
         (BOTH, repeated("[1]", "n.a | batch(1)", 99_999, ""), DEEP),
         (BOTH, repeated("[1]", "n.a | zip([1])", 99_999, ""), DEEP),
-        (BOTH, repeated("1", "loop", 2, ""), "`loop` cannot be stored"),
+        (BOTH, format!("{}{{{{ n.a == n.b }}}}", chains_of_loops(200)), DEEP),
+        (BOTH, "{% for a in [1] %}{{ loop.changed([loop]) }}{% endfor %}".to_owned(), "compare a loop"),
+        (EARLIER, format!("{held}{{% set a.a = list %}}"), DEEP),
+        (EARLIER, "{% set a = namespace() %}{% set list = [a | items] %}{% set a.a = list %}".to_owned(), DEEP),
+        (EARLIER, format!("{held}{{% for b in list %}}{{% set a.a = loop %}}{{% endfor %}}"), "over namespaces"),
         (BOTH, format!("{ring}{{{{ a == b }}}}"), DEEP),
         (BOTH, format!("{downwards}{{{{ [top] | sort }}}}"), DEEP),
         (BOTH, "{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}".to_owned(), "recursion limit"),
@@ -172,6 +189,101 @@ fn templates_within_the_limits_are_filled_slow() {
             assert_eq!(filled(*rules, &template).as_deref(), Ok(expected), "{rules:?}, {template:.200}");
         }
     }
+}
+
+#[test]
+fn values_that_grow_after_they_were_measured_are_refused() {
+    let of_lists = "{% set a = [] %}{% set many = [a] * 999 %}{% set n = many | count %}\
+        {% do a.extend(['x' * 99999, 'y']) %}";
+    for expression in [
+        "many | string",
+        "many | join",
+        "many | to_json",
+        "many | to_yaml",
+        "many | sort",
+        "'%s' % [many]",
+        "'{0}'.format(many)",
+    ] {
+        assert_refused(ANSIBLE, &format!("{of_lists}{{{{ {expression} }}}}"), LARGE);
+    }
+
+    let of_namespaces = "{% set a = namespace(a='') %}{% set many = [a] * 999 %}{% set a.a = 'x' * 99999 %}";
+    assert_refused(BOTH, &format!("{of_namespaces}{{{{ many | sort }}}}"), LARGE);
+}
+
+/// A builtin that follows such a value overflows the stack, and so ends the test.
+#[test]
+fn no_builtin_follows_a_ring() {
+    // The rings are closed after all of their parts were measured.
+    let lists = "{% set x, y = [[], []] %}{% set a, b = [[x, y], [y, x]] %}{% do x.append(x) %}{% do y.append(y) %}";
+    let maps = "{% set x, y = [{}, {}] %}{% set a, b = [{'k': x, 'l': y}, {'k': y, 'l': x}] %}\
+        {% do x.update(k=x) %}{% do y.update(k=y) %}";
+
+    for rings in [lists, maps] {
+        assert_refused(ANSIBLE, &format!("{rings}{{{{ a == b }}}}"), DEEP);
+        for call in ["", "b", "y"].into_iter().flat_map(calls_of_all_builtins) {
+            let result = parsed(Rules::Ansible, &format!("{rings}{{{{ {call} }}}}")).and_then(|ring| ring.render(&[]));
+            assert!(!result.is_err_and(|error| error.what.contains("engine failed")), "{call}");
+        }
+    }
+
+    for expression in ["[a, b] | groupby('k')", "a | dictsort(by='value')", "[a] < [b]", "a in [b]"] {
+        assert_refused(ANSIBLE, &format!("{maps}{{{{ {expression} }}}}"), DEEP);
+    }
+    let unequal = format!("{maps}{{% do x.update(n=1) %}}{{{{ a | combine(b, recursive=true) }}}}");
+    assert_refused(ANSIBLE, &unequal, DEEP);
+}
+
+#[test]
+fn loop_can_be_stored() {
+    let start = "{% set n = namespace(all=[]) %}{% set list = [] %}";
+    for (all_rules, round, end, expected) in [
+        (BOTH, "{% set n.a = loop %}{{ n.a.index }}", "{{ n.a.length }}", "1233"),
+        (BOTH, "{% set n.a = {'at': loop} %}{{ n.a.at.revindex }}", "", "321"),
+        (BOTH, "{% set n.all = n.all + [loop] %}{{ n.all[0].index0 }}", "{{ n.all | count }}", "0123"),
+        (ANSIBLE, "{% do list.append(loop) %}{{ list[0].index }}", "{{ list | count }}", "1233"),
+    ] {
+        let template = format!("{start}{{% for x in [7, 8, 9] %}}{round}{{% endfor %}}{end}");
+        for rules in all_rules {
+            assert_eq!(filled(*rules, &template).as_deref(), Ok(expected), "{rules:?}, {round}");
+        }
+    }
+}
+
+#[test]
+fn hidden_chain_of_loops_is_dropped_slow() {
+    // Each loop stops two items before the previous loop, so only a drop can reach that.
+    let link = "{% for x in [0, 0, n.a] %}{% set n.a = loop %}{% break %}{% endfor %}";
+    let template = format!("{{% set n = namespace(a=1) %}}{{% for i in range(40000) %}}{link}{{% endfor %}}=");
+
+    for rules in BOTH {
+        let template = parsed(*rules, &template).unwrap();
+        // The usual stack of a run would hide a recursion of this length.
+        let small_stack = std::thread::Builder::new().stack_size(2 << 20);
+        let run = small_stack.spawn(move || template.run_on_this_thread(&[], JinjaRun::default()).map(|(text, _)| text));
+        assert_eq!(run.unwrap().join().unwrap().as_deref(), Ok("="), "{rules:?}");
+    }
+}
+
+#[test]
+fn constant_products_can_be_names() {
+    let templates = Templates::from([("aa".to_owned(), b"{{ config[('b' * 2) ~ (2 * 3)] }}".as_slice().into())]);
+    for main in ["{% include 'a' * 2 %}", "{% include ['aa'] * 2 %}"] {
+        let template = JinjaTemplate::parse("t", main.as_bytes(), &templates).unwrap();
+        let names: Vec<_> = template.references.iter().map(|found| &found.name).collect();
+        assert_eq!(names, ["bb6"], "{main}");
+    }
+
+    for tag in ["{{ config['a' * 99999999] }}", "{{ config[(['a'] * 99999999) ~ ''] }}", "{% include ['a'] * 99999999 %}"] {
+        assert_refused(ANSIBLE, tag, "must be written out");
+    }
+}
+
+#[test]
+fn replaced_parts_do_not_count() {
+    let template = "{% set s = ['x' * 4000000] %}{% set map = {} %}{% set list = [] %}{% for i in range(20) %}\
+        {% do map.update(a=s) %}{% do list.append(s) %}{% do list.clear() %}{% endfor %}={{ map | count }}";
+    assert_eq!(filled(Rules::Ansible, template).as_deref(), Ok("=1"));
 }
 
 #[test]

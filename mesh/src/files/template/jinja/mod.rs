@@ -9,11 +9,16 @@
 
 mod ansible;
 mod budget;
+#[cfg(test)]
+mod cost_tests;
 mod earlier;
+mod extent;
 mod fields;
 pub(crate) mod fuzzing;
+mod kept;
 #[cfg(test)]
 mod limit_tests;
+mod namespace;
 mod stack;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +29,7 @@ use minijinja::{Error, ErrorKind, Value as JinjaValue};
 use parking_lot::Mutex;
 use zeroize::Zeroizing;
 
-use self::budget::Budget;
+use self::budget::{Budget, count_visits, reason};
 use super::{Inserted, Placeholder, Template, TemplatePart, Value, ValueFilter, json_string};
 use crate::wire::Kind;
 
@@ -222,22 +227,31 @@ impl JinjaTemplate {
         stopped.err().map_or(1, |error| error.line)
     }
 
-    fn run(&self, values: &[Value], mut run: JinjaRun) -> Result<(String, JinjaRun), JinjaError> {
+    fn run(&self, values: &[Value], run: JinjaRun) -> Result<(String, JinjaRun), JinjaError> {
+        stack::with_large_stack(|| self.run_on_this_thread(values, run))
+    }
+
+    /// The thread must be a new one: it has the counters of the run, and drops its values.
+    fn run_on_this_thread(&self, values: &[Value], mut run: JinjaRun) -> Result<(String, JinjaRun), JinjaError> {
         let secrets =
             self.references.iter().zip(values).filter(|(found, _)| found.kind == Kind::Secret.name());
         run.secrets.extend(secrets.map(|(_, value)| value.as_bytes().to_vec()));
         run.literals = Arc::clone(&self.literals);
 
         let run = Arc::new(Mutex::new(run));
-        let text = stack::with_large_stack(|| match &self.code {
+        let text = match &self.code {
             Code::Ansible(program) => program.run(&self.references, values, &run),
             Code::Earlier(source) => self.run_earlier(source, values, &run),
-        })?;
+        }?;
+
+        // The look-up of a key can't fail, so it may have hidden that the visits were used up.
+        count_visits(0).map_err(|error| JinjaError::new(1, reason(&error)))?;
         if text.len() > MAX_OUTPUT {
             return Err(JinjaError::new(1, format!("the output is larger than {} MiB", MAX_OUTPUT >> 20)));
         }
 
-        let run = std::mem::take(&mut *run.lock());
+        let mut run = std::mem::take(&mut *run.lock());
+        drop(std::mem::take(&mut run.changed));
         Ok((text, run))
     }
 }

@@ -7,13 +7,13 @@
 use minijinja::{Error, State, Value};
 use parking_lot::Mutex;
 
-use super::costs;
 use super::python::{
     ITEM_SIZE, Missing, Outcome, bounded, deep_size, defined, integer, is, items, members, refuse, string,
     text,
 };
 use crate::files::template::jinja::JinjaRun;
 use crate::files::template::jinja::budget::check_size;
+use crate::files::template::jinja::extent::measure;
 
 /// Ansible's templates are translated into MiniJinja's, with a filter call for each operation. That takes
 /// about four steps for one of the original, so users are told of a limit of 1,000,000.
@@ -58,6 +58,15 @@ pub(super) fn spend(state: &State<'_, '_>, bytes: usize) -> Outcome<()> {
 /// The size of a value without what it shares with others.
 pub(super) fn own_size(value: &Value) -> usize {
     value.as_bytes().map_or_else(|| value.len().unwrap_or_default().saturating_mul(ITEM_SIZE), <[u8]>::len)
+}
+
+fn measure_together<'v>(values: impl Iterator<Item = &'v Value>) -> Outcome<()> {
+    let mut size = 0;
+    for value in values {
+        size += measure(value)?.size;
+        check_size(size)?;
+    }
+    Ok(())
 }
 
 impl Arguments {
@@ -123,7 +132,7 @@ impl Builtin {
             return Ok(missing.clone());
         }
 
-        costs::before_call(&mut context.run.lock().budget, name, input, &args)?;
+        measure_together(std::iter::once(input).chain(args.values()))?;
 
         let parameters = || signature.split_whitespace();
         let mut positional = args.positional.into_iter();
@@ -150,7 +159,6 @@ impl Builtin {
         // These builtins only return a boolean or a value that exists already, so its size isn't charged
         // again.
         (context.spend)(if takes_missing { 0 } else { own_size(&result) })?;
-        costs::after_call(&mut context.run.lock().budget, name, input, &result)?;
         Ok(result)
     }
 }
@@ -209,6 +217,25 @@ impl Call<'_> {
             "map" | "select" | "reject" | "selectattr" | "rejectattr" | "list" | "first" | "last"
         );
         if takes_missing { Ok(items) } else { items.iter().map(defined).collect() }
+    }
+
+    /// Counts bytes that the call has created below the slots of its result, which are all that fuel pays for.
+    pub fn count_created(&self, bytes: usize) -> Outcome<()> {
+        self.context.run.lock().budget.count_created(bytes)
+    }
+
+    /// Returns a result whose items are new texts or lists, after counting them.
+    pub fn with_new_items(&self, result: Value) -> Outcome {
+        self.count_created(result.try_iter()?.map(|item| own_size(&item)).sum())?;
+        Ok(result)
+    }
+
+    /// Returns a result that is new at all levels, after counting it.
+    pub fn with_new_levels(&self, result: Value) -> Outcome {
+        if result.as_object().is_some() {
+            self.count_created(measure(&result)?.size)?;
+        }
+        Ok(result)
     }
 
     pub fn unsupported(&self, argument: &str) -> Error {

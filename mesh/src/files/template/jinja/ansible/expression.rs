@@ -370,21 +370,42 @@ impl Translator<'_> {
     }
 }
 
-/// The value of an expression without variables. A product doesn't count as one, because MiniJinja would
-/// repeat a list without any limit on its size.
+/// The value of an expression without variables.
 pub(super) fn constant_value(expression: &Expr<'_>) -> Option<Value> {
-    if has_product(expression) { None } else { expression.as_const() }
+    /// MiniJinja's own limit for the texts that it computes in advance.
+    const MAX_REPEATED: usize = 1024;
+
+    // MiniJinja repeats a list lazily and without a limit, so the result must be checked before any use.
+    let may_repeat_list = |part: &Expr<'_>| has_part(part, is_product) && has_part(part, is_list);
+    if !may_repeat_list(expression) {
+        return expression.as_const();
+    }
+
+    let Expr::BinOp(node) = expression else { return None };
+    if !is_product(expression) || may_repeat_list(&node.left) || may_repeat_list(&node.right) {
+        return None;
+    }
+    expression.as_const().filter(|product| product.len().is_some_and(|length| length <= MAX_REPEATED))
 }
 
-fn has_product(expression: &Expr<'_>) -> bool {
+/// Whether the expression is `wanted`, or one of its operands at any depth.
+fn has_part(expression: &Expr<'_>, wanted: fn(&Expr<'_>) -> bool) -> bool {
+    let has_it = |operand: &Expr<'_>| has_part(operand, wanted);
     match expression {
-        Expr::BinOp(node) => {
-            matches!(node.op, BinOpKind::Mul) || has_product(&node.left) || has_product(&node.right)
-        }
-        Expr::UnaryOp(node) => has_product(&node.expr),
-        Expr::Compare(node) => has_product(&node.expr) || node.ops.iter().any(|step| has_product(&step.expr)),
+        _ if wanted(expression) => true,
+        Expr::BinOp(node) => has_it(&node.left) || has_it(&node.right),
+        Expr::UnaryOp(node) => has_it(&node.expr),
+        Expr::Compare(node) => has_it(&node.expr) || node.ops.iter().any(|step| has_it(&step.expr)),
         _ => false,
     }
+}
+
+fn is_product(expression: &Expr<'_>) -> bool {
+    matches!(expression, Expr::BinOp(node) if matches!(node.op, BinOpKind::Mul))
+}
+
+const fn is_list(expression: &Expr<'_>) -> bool {
+    matches!(expression, Expr::List(_) | Expr::Tuple(_))
 }
 
 const fn labelled<'e>(argument: &'e CallArg<'e>) -> (&'e str, &'e Expr<'e>) {

@@ -10,15 +10,17 @@ use minijinja::{State, Value};
 use minijinja_contrib::pycompat::unknown_method_callback;
 use parking_lot::Mutex;
 
-use super::call::{Arguments, Builtin, Call, Context, spend};
+use super::call::{Arguments, Builtin, Call, Context, own_size, spend};
 use super::changes::prepare_change;
+use super::equality::{index_of, is_equal};
 use super::filters::{maps, texts};
 use super::operators::{check_padded, position, same_markup, sorted};
 use super::python::{
-    Dict, List, Members, Missing, Outcome, deep_size, dict, expected, hashable, integer, is, is_number,
+    Dict, List, Members, Missing, Outcome, dict, expected, hashable, integer, is, is_number,
     items, list, members, refuse, string, text, type_name,
 };
 use crate::files::template::jinja::JinjaRun;
+use crate::files::template::jinja::extent::check_compared_by_loop;
 use crate::files::template::jinja::fields::check_fields;
 
 /// The methods of texts that `minijinja-contrib` has as Python does.
@@ -28,7 +30,7 @@ const OF_LOOPS: [&str; 2] = ["cycle", "changed"];
 
 const OF_TEXTS: &[Builtin] = &[
     Builtin("split rsplit", "sep maxsplit", texts::split),
-    Builtin("splitlines", "keepends", |call| Ok(list(texts::lines(&call.text()?, call.flag("keepends"))))),
+    Builtin("splitlines", "keepends", |call| call.with_new_items(list(texts::lines(&call.text()?, call.flag("keepends"))))),
     Builtin("replace", "old new count", |call| {
         // Unlike the filter, the method only takes texts.
         let old = call.need("old")?;
@@ -67,7 +69,11 @@ const OF_LISTS: &[Builtin] = &[
     Builtin("index", "item", |call| Ok(index(call)?.into())),
     Builtin("count", "item", |call| {
         let item = call.need("item")?;
-        Ok(call.items()?.iter().filter(|other| *other == item).count().into())
+        let mut count = 0;
+        for other in call.items()? {
+            count += usize::from(is_equal(&other, item)?);
+        }
+        Ok(count.into())
     }),
     Builtin("copy", "", |call| Ok(list(call.items()?))),
     Builtin("append", "item", |call| insert(call, i128::MAX, &[call.need("item")?.clone()])),
@@ -160,9 +166,8 @@ pub(super) fn call(
     }
     // A loop, or a template that was imported.
     if type_name(receiver) == "object" {
-        // A loop keeps the arguments of `changed`, and compares them with the next ones.
         if name == "changed" {
-            run.lock().budget.measure_stored(&list(args.values()))?;
+            check_compared_by_loop(&list(args.values()))?;
         }
         return receiver.call_method(state, name, &for_library(args));
     }
@@ -172,7 +177,7 @@ pub(super) fn call(
 
     if name == "format" {
         let values: Vec<Value> = args.values().cloned().collect();
-        check_fields(&mut run.lock().budget, FormatStyle::StrFormat, string(receiver)?, &values)?;
+        check_fields(FormatStyle::StrFormat, string(receiver)?, &values)?;
     }
     for value in args.values_mut() {
         *value = super::python::defined(value)?;
@@ -218,7 +223,7 @@ fn not_found(call: &Call<'_>) -> minijinja::Error {
 
 fn index(call: &Call<'_>) -> Outcome<usize> {
     let item = call.need("item")?;
-    call.items()?.iter().position(|other| other == item).ok_or_else(|| not_found(call))
+    index_of(&call.items()?, item)?.ok_or_else(|| not_found(call))
 }
 
 fn change_list<T: Into<Value>>(call: &Call<'_>, change: impl FnOnce(&mut Vec<Value>) -> T) -> Outcome {
@@ -250,5 +255,5 @@ fn update(call: &Call<'_>, new: &Value) -> Outcome {
 
 /// Counts what was added to a list or a map against the limits of the run.
 fn charge_added(call: &Call<'_>, added: &Value) -> Outcome {
-    (call.context.spend)(deep_size(added, 0)?).map(Value::from)
+    (call.context.spend)(own_size(added)).map(Value::from)
 }

@@ -7,7 +7,7 @@
 
 mod call;
 mod changes;
-mod costs;
+mod equality;
 mod expression;
 mod filters;
 mod methods;
@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 
 pub(super) use self::changes::ChangedValues;
 use self::python::Missing;
+pub(super) use self::python::recorded_extent;
 use self::runtime::Printer;
 use super::budget::reason;
 use super::{JinjaError, JinjaRun, UndefinedVariable};
@@ -130,4 +131,15 @@ fn context(references: &[Placeholder], values: &[Value]) -> JinjaValue {
 
     variables.extend(kinds.into_iter().map(|(kind, names)| (kind, JinjaValue::from_pairs(names))));
     JinjaValue::from_pairs(variables)
+}
+
+/// Expressions that call each filter, test and method with `a` as its input, and these arguments.
+#[cfg(test)]
+pub(super) fn calls_of_all_builtins(arguments: &str) -> Vec<String> {
+    use self::filters::Family;
+
+    let filters = Family::Filter.names().map(|name| format!("a | {name}({arguments})"));
+    let tests = Family::Test.names().map(|name| format!("[a] | select('{name}', {arguments})"));
+    let methods = methods::names().map(|name| format!("a.{name}({arguments})"));
+    filters.chain(tests).chain(methods).collect()
 }

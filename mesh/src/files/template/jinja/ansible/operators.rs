@@ -8,28 +8,18 @@ use std::cmp::Ordering;
 use minijinja::Value;
 use minijinja::formatting::{FormatStyle, format};
 use minijinja::value::ValueKind;
-use parking_lot::Mutex;
 
+use super::equality::{is_among, is_equal};
 use super::python::{
-    Date, Dict, ITEM_SIZE, Missing, Outcome, bounded, deep_size, defined, dict, escaped, expected, float,
+    Date, Dict, ITEM_SIZE, Missing, Outcome, bounded, defined, dict, escaped, expected, float,
     hashable, integer, is, is_float, is_number, items, list, members, missing, refuse, string, text, tuple,
     type_name,
 };
-use crate::files::template::jinja::JinjaRun;
-use crate::files::template::jinja::budget::Budget;
+use crate::files::template::jinja::budget::{check_depth, check_size};
+use crate::files::template::jinja::extent::{measure, record, walk};
 use crate::files::template::jinja::fields::check_fields;
 
 pub(super) const OUT_OF_RANGE: &str = "a number is out of range, or divided by zero";
-
-/// Like [`binary`], for operands that no builtin has measured.
-pub(super) fn measured_binary(run: &Mutex<JinjaRun>, left: &Value, operator: &str, right: &Value) -> Outcome {
-    // A comparison goes no further into its right side than into its left one.
-    let is_comparison = matches!(operator, "==" | "!=" | "<" | "<=" | ">" | ">=" | "in" | "not in");
-    if is_comparison && right.as_object().is_some() {
-        run.lock().budget.measure([left])?;
-    }
-    binary(left, operator, right)
-}
 
 pub(super) fn binary(left: &Value, operator: &str, right: &Value) -> Outcome {
     let left = &defined(left)?;
@@ -39,8 +29,8 @@ pub(super) fn binary(left: &Value, operator: &str, right: &Value) -> Outcome {
     let is_one_range = (left.kind() == ValueKind::Iterable) != (right.kind() == ValueKind::Iterable);
     Ok(match operator {
         "==" | "!=" if is_one_range => (operator == "!=").into(),
-        "==" => (left == right).into(),
-        "!=" => (left != right).into(),
+        "==" => is_equal(left, right)?.into(),
+        "!=" => (!is_equal(left, right)?).into(),
         "<" => compare(left, right)?.is_lt().into(),
         "<=" => compare(left, right)?.is_le().into(),
         ">" => compare(left, right)?.is_gt().into(),
@@ -69,7 +59,7 @@ fn mismatch(left: &Value, operator: &str, right: &Value) -> minijinja::Error {
 /// Python's `pattern % args`. Each argument is first converted as Python would for its letter, such as the
 /// `s` of `%s`, and MiniJinja then does the layout. With `%(name)s`, the argument is a map.
 pub(super) fn printf(pattern: &str, args: &[Value]) -> Outcome {
-    check_fields(&mut Budget::default(), FormatStyle::Printf, pattern, args)?;
+    check_fields(FormatStyle::Printf, pattern, args)?;
 
     let is_named = pattern.contains("%(");
     let plain = pattern.replace("%%", "");
@@ -173,9 +163,19 @@ fn add(left: &Value, right: &Value) -> Outcome {
     Ok(match (type_name(left), type_name(right)) {
         ("str", "str") => [string(left)?, string(right)?].concat().into(),
         ("str" | "Markup", "str" | "Markup") => Value::from_safe_string(escaped(left)? + &escaped(right)?),
-        ("list", "list") | ("tuple", "tuple") => like(left, [items(left)?, items(right)?].concat())?,
+        ("list", "list") | ("tuple", "tuple") => concatenate(left, right)?,
         _ => return Err(mismatch(left, "+", right)),
     })
+}
+
+fn concatenate(left: &Value, right: &Value) -> Outcome {
+    let extent = measure(left)?.joined(measure(right)?);
+    let mut all = items(left)?;
+    all.extend(items(right)?);
+
+    let sum = like(left, all)?;
+    record(&sum, extent);
+    Ok(sum)
 }
 
 /// A sequence of the same type as `model`.
@@ -202,7 +202,7 @@ pub(super) fn same_markup(model: &Value, result: Value) -> Value {
 fn repeat(sequence: &Value, times: &Value) -> Outcome {
     let times = usize::try_from(integer(times)?.max(0)).unwrap_or(usize::MAX);
     // `bounded` refuses a result that is too large before it is allocated.
-    bounded(deep_size(sequence, 0)?.saturating_mul(times))?;
+    bounded(sequence.as_bytes().map_or(0, <[u8]>::len).saturating_mul(times))?;
     if let Some(text) = sequence.as_str() {
         return Ok(same_markup(sequence, text.repeat(times).into()));
     }
@@ -214,6 +214,11 @@ fn repeat(sequence: &Value, times: &Value) -> Outcome {
 }
 
 pub(super) fn compare(left: &Value, right: &Value) -> Outcome<Ordering> {
+    compare_at(left, right, 0)
+}
+
+fn compare_at(left: &Value, right: &Value, level: usize) -> Outcome<Ordering> {
+    check_depth(level)?;
     defined(left)?;
     defined(right)?;
 
@@ -222,10 +227,12 @@ pub(super) fn compare(left: &Value, right: &Value) -> Outcome<Ordering> {
         | ("str" | "Markup", "str" | "Markup")
         | ("date", "date") => Ok(left.cmp(right)),
         ("list", "list") | ("tuple", "tuple") => {
-            match items(left)?.into_iter().zip(items(right)?).find(|(a, b)| a != b) {
-                Some((a, b)) => compare(&a, &b),
-                None => Ok(left.len().cmp(&right.len())),
+            for (a, b) in left.try_iter()?.zip(right.try_iter()?) {
+                if !is_equal(&a, &b)? {
+                    return compare_at(&a, &b, level + 1);
+                }
             }
+            Ok(left.len().cmp(&right.len()))
         }
         _ => Err(mismatch(left, "<", right)),
     }
@@ -233,6 +240,13 @@ pub(super) fn compare(left: &Value, right: &Value) -> Outcome<Ordering> {
 
 /// Sorts pairs of a key and an item. Equal keys keep their order.
 pub(super) fn sorted<T>(mut pairs: Vec<(Value, T)>, is_reversed: bool) -> Outcome<Vec<(Value, T)>> {
+    // MiniJinja's order has no limits of its own.
+    let mut size = 0;
+    for (key, _) in &pairs {
+        size += walk(key)?.size;
+        check_size(size)?;
+    }
+
     // MiniJinja orders all values. If Python can compare each with the next, it has the same order.
     pairs.sort_by(|(a, _), (b, _)| if is_reversed { b.cmp(a) } else { a.cmp(b) });
     for ((a, _), (b, _)) in pairs.iter().zip(pairs.iter().skip(1)) {
@@ -245,7 +259,7 @@ fn contains(container: &Value, item: &Value) -> Outcome<bool> {
     match container.as_str() {
         Some(text) => Ok(text.contains(string(item)?)),
         None if is::<Dict>(container) => Ok(!container.get_item(&hashable(item)?)?.is_undefined()),
-        None => Ok(items(container)?.contains(item)),
+        None => is_among(&items(container)?, item),
     }
 }
 

@@ -8,12 +8,14 @@ use std::sync::{Arc, LazyLock};
 
 use fancy_regex::Regex;
 use indexmap::IndexMap;
-use minijinja::value::{Enumerator, Object, ObjectRepr, Tuple, ValueKind};
+use minijinja::value::{DynObject, Enumerator, Object, ObjectRepr, Tuple, ValueKind};
 use minijinja::{Error, Value};
 use parking_lot::Mutex;
 use quartermaster_kit::text::escape_bounded;
 
 pub(super) use crate::files::template::jinja::budget::ITEM_SIZE;
+use crate::files::template::jinja::budget::count_visits;
+use crate::files::template::jinja::extent::RecordedExtent;
 pub(super) use crate::files::template::jinja::refuse;
 use crate::files::template::jinja::{MAX_OUTPUT, MAX_RECURSION, NOT_TEXT};
 
@@ -25,10 +27,10 @@ pub(super) const TOO_LARGE: &str = "a value is larger than 8 MiB, or nested too 
 const MAX_PATH: usize = 200;
 
 #[derive(Debug)]
-pub(super) struct List(pub Mutex<Vec<Value>>);
+pub(super) struct List(pub Mutex<Vec<Value>>, RecordedExtent);
 
 #[derive(Debug)]
-pub(super) struct Dict(pub Mutex<Members>);
+pub(super) struct Dict(pub Mutex<Members>, RecordedExtent);
 
 /// A date without quotes in YAML.
 #[derive(Debug)]
@@ -101,7 +103,7 @@ impl Object for Missing {
 }
 
 pub(super) fn list<T: Into<Value>>(items: impl IntoIterator<Item = T>) -> Value {
-    Value::from_object(List(Mutex::new(items.into_iter().map(Into::into).collect())))
+    Value::from_object(List(Mutex::new(items.into_iter().map(Into::into).collect()), RecordedExtent::default()))
 }
 
 pub(super) fn tuple<T: Into<Value>>(items: impl IntoIterator<Item = T>) -> Value {
@@ -110,7 +112,14 @@ pub(super) fn tuple<T: Into<Value>>(items: impl IntoIterator<Item = T>) -> Value
 
 pub(super) fn dict(members: impl IntoIterator<Item = (Value, Value)>) -> Outcome {
     let members = members.into_iter().map(|(key, value)| Ok((hashable(&key)?, value)));
-    Ok(Value::from_object(Dict(Mutex::new(members.collect::<Outcome<_>>()?))))
+    Ok(Value::from_object(Dict(Mutex::new(members.collect::<Outcome<_>>()?), RecordedExtent::default())))
+}
+
+pub(in crate::files::template::jinja) fn recorded_extent(object: &DynObject) -> Option<&RecordedExtent> {
+    if let Some(Dict(_, extent)) = object.downcast_ref::<Dict>() {
+        return Some(extent);
+    }
+    object.downcast_ref::<List>().map(|List(_, extent)| extent)
 }
 
 pub(super) fn shortened(path: &str) -> String {
@@ -137,6 +146,7 @@ pub(super) fn defined(value: &Value) -> Outcome {
 pub(super) fn hashable(key: &Value) -> Outcome {
     if key.is_tuple() {
         for part in items(key)? {
+            count_visits(1)?;
             hashable(&part)?;
         }
     } else if matches!(key.kind(), ValueKind::Seq | ValueKind::Map) {
@@ -201,6 +211,10 @@ pub(super) fn float(value: &Value) -> Outcome<f64> {
 }
 
 pub(super) fn items(value: &Value) -> Outcome<Vec<Value>> {
+    if let Some(list) = value.downcast_object_ref::<List>() {
+        return Ok(list.0.lock().clone());
+    }
+
     match defined(value)?.try_iter() {
         Ok(items) if !value.is_none() => Ok(items.collect()),
         _ => Err(expected("a list", value)),
@@ -217,12 +231,13 @@ pub(super) fn bounded(bytes: usize) -> Outcome<usize> {
     if bytes > MAX_OUTPUT { Err(refuse(TOO_LARGE)) } else { Ok(bytes) }
 }
 
-/// The size of a value with all that it contains. Fails if that is too much, as for a list that contains
-/// itself.
+/// The size of a value with all that it contains, for work that goes through all of it, such as printing.
+/// Fails if that is too much, as for a list that contains itself.
 pub(super) fn deep_size(value: &Value, depth: usize) -> Outcome<usize> {
     if depth > MAX_RECURSION {
         return Err(refuse(TOO_LARGE));
     }
+    count_visits(1)?;
 
     let children = match value.kind() {
         ValueKind::Seq => items(value)?,

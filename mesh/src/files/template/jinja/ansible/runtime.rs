@@ -13,10 +13,12 @@ use parking_lot::Mutex;
 use super::call::{Arguments, Context, FUEL, own_size, spend};
 use super::filters::Family;
 use super::python::{
-    Omit, Outcome, bounded, deep_size, defined, float, is_float, items, list, missing, printed, refuse,
+    Omit, Outcome, bounded, defined, float, is_float, items, list, missing, printed, refuse,
     string, tuple, type_name,
 };
 use super::{changes, methods, operators, stored};
+use crate::files::template::jinja::extent::measure;
+use crate::files::template::jinja::namespace::Namespace;
 use crate::files::template::jinja::{JinjaRun, text_value};
 
 /// An include counts as 10, and a call of a macro as about 6.
@@ -72,20 +74,24 @@ pub(super) fn environment<'s>(run: &Arc<Mutex<JinjaRun>>, printer: &Arc<Mutex<Pr
 
     add_values(&mut environment);
     add_namespaces(&mut environment, run);
-    add_operators(&mut environment, run);
+    add_operators(&mut environment);
     add_calls(&mut environment, run, printer);
     add_output(&mut environment, Arc::clone(run), printer);
     environment
 }
 
+/// Refuses a new value that is too large or nested too deeply.
+fn checked(value: Value) -> Outcome {
+    measure(&value)?;
+    Ok(value)
+}
+
 /// Adds the filters for literals and variables. An unknown variable becomes a *missing* value with its name,
 /// which passes through members and filters, and is only an error where it is used, as in `defined`.
 fn add_values(environment: &mut Environment<'_>) {
-    // `deep_size` refuses a value that is too large or nested too deeply.
-    let checked = |value: Value| deep_size(&value, 0).map(|_| value);
-    environment.add_filter("list", move |value: &Value| checked(list(items(value)?)));
-    environment.add_filter("tuple", move |value: &Value| checked(tuple(items(value)?)));
-    environment.add_filter("dict", move |value: &Value| checked(stored::from_alternating(&items(value)?)?));
+    environment.add_filter("list", |value: &Value| checked(list(items(value)?)));
+    environment.add_filter("tuple", |value: &Value| checked(tuple(items(value)?)));
+    environment.add_filter("dict", |value: &Value| checked(stored::from_alternating(&items(value)?)?));
     environment.add_filter("defined", defined);
     environment.add_filter("iterate", items);
     environment.add_filter(
@@ -95,10 +101,7 @@ fn add_values(environment: &mut Environment<'_>) {
 }
 
 fn add_namespaces(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>) {
-    let shared = Arc::clone(run);
-    environment.add_function("namespace", move |members: Option<ValueOrKwargs>| {
-        changes::namespace(&shared, members)
-    });
+    environment.add_function("namespace", |members: Option<ValueOrKwargs>| checked(Namespace::create(members)?));
 
     let shared = Arc::clone(run);
     environment.add_filter("assign", move |receiver: &Value, name: &str, value: &Value| {
@@ -106,12 +109,10 @@ fn add_namespaces(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>)
     });
 
     // An imported template is a map of its variables, which may have the result of an earlier import.
-    let shared = Arc::clone(run);
-    environment
-        .add_filter("imported", move |module: &Value| shared.lock().budget.measure([module]).map(drop));
+    environment.add_filter("imported", |module: &Value| measure(module).map(drop));
 }
 
-fn add_operators(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>) {
+fn add_operators(environment: &mut Environment<'_>) {
     environment.add_filter("item", operators::item);
     environment.add_filter("slice", operators::slice);
     // For `a.b`, Jinja prefers a method to a member of that name, so returning the member would differ from
@@ -129,11 +130,10 @@ fn add_operators(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>) 
         if is_float(value) { Ok((-float(value)?).into()) } else { operators::binary(&0.into(), "-", value) }
     });
 
-    let shared = Arc::clone(run);
     environment.add_filter(
         "operator",
-        move |state: &State<'_, '_>, left: &Value, operator: &str, right: &Value| -> Outcome {
-            let result = operators::measured_binary(&shared, left, operator, right)?;
+        |state: &State<'_, '_>, left: &Value, operator: &str, right: &Value| -> Outcome {
+            let result = operators::binary(left, operator, right)?;
             // An operator such as `in` has a small result, but goes through its whole right side.
             spend(state, own_size(&result).max(right.len().unwrap_or_default()))?;
             Ok(result)
@@ -141,11 +141,10 @@ fn add_operators(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>) 
     );
 
     // A chain such as `a < b < c`.
-    let shared = Arc::clone(run);
-    environment.add_filter("compare", move |first: &Value, steps: Rest<Value>| -> Outcome<bool> {
+    environment.add_filter("compare", |first: &Value, steps: Rest<Value>| -> Outcome<bool> {
         let mut left = first;
         for [operator, right] in steps.as_chunks().0 {
-            if !operators::measured_binary(&shared, left, string(operator)?, right)?.is_true() {
+            if !operators::binary(left, string(operator)?, right)?.is_true() {
                 return Ok(false);
             }
             left = right;

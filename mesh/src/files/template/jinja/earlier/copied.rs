@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use minijinja::value::{Enumerator, Object, ObjectRepr, ValueKind};
 use minijinja::{Error, Value};
 
+use crate::files::template::jinja::budget::count_visits;
+use crate::files::template::jinja::extent::RecordedExtent;
 use crate::files::template::jinja::refuse;
 
 /// Copies cost no fuel, because their originals cost none. This limits those that exist at the same time.
@@ -20,6 +22,7 @@ pub(super) struct CopiedSequence {
     /// Its share of `total`, the size of all copies of the run.
     size: usize,
     total: Arc<AtomicUsize>,
+    pub extent: RecordedExtent,
 }
 
 impl CopiedSequence {
@@ -29,7 +32,9 @@ impl CopiedSequence {
             return Err(refuse("the lists of the template are larger than 256 MiB together"));
         }
 
-        let items = lazy.try_iter()?.collect();
+        let items: Vec<_> = lazy.try_iter()?.collect();
+        count_visits(items.len())?;
+
         total.fetch_add(size, Ordering::Relaxed);
         Ok(Self {
             items,
@@ -37,6 +42,7 @@ impl CopiedSequence {
             has_length: lazy.len().is_some(),
             size,
             total: Arc::clone(total),
+            extent: RecordedExtent::default(),
         })
     }
 }

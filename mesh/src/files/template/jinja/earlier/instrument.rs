@@ -7,7 +7,7 @@ use minijinja::Value;
 use minijinja::machinery::{Instruction, Instructions, Token, tokenize};
 use minijinja::syntax::SyntaxConfig;
 
-use super::guards::{COPY, Guard, OPERAND};
+use super::guards::{ASSIGN, CHANGED, COPY, Guard, OPERAND, SUM, VIEW};
 
 /// Tells MiniJinja to look a filter or test up by its name each time.
 const UNCACHED: u8 = u8::MAX;
@@ -61,7 +61,7 @@ pub(super) fn with_guards<'s>(original: &Instructions<'s>) -> Instructions<'s> {
         }
 
         let line = original.get_line(at).and_then(|line| u16::try_from(line).ok()).unwrap_or(1);
-        for added in expand(instruction, original.get(at + 1), length) {
+        for added in expand(instruction, length) {
             length = guarded.add_with_line(added, line) + 1;
         }
     }
@@ -87,41 +87,73 @@ fn jump_target<'i>(instruction: &'i mut Instruction<'_>) -> Option<&'i mut u32> 
 }
 
 /// The instructions that replace one, beginning at `position`. A jump stays the first of them.
-fn expand<'s>(
-    instruction: &Instruction<'s>,
-    next: Option<&Instruction<'s>>,
-    position: u32,
-) -> Vec<Instruction<'s>> {
-    use Instruction::{ApplyFilter, DiscardTop, DupTop, JumpIfFalse, LoadConst, Swap};
+fn expand<'s>(instruction: &Instruction<'s>, position: u32) -> Vec<Instruction<'s>> {
+    use Instruction::{ApplyFilter, CompareAndPreserve, DiscardTop, DupTop, Jump, LoadConst, PerformTest};
 
-    let original = instruction.clone();
-    let call = |guard: Guard| Instruction::PerformTest(guard.name(), Some(1), UNCACHED);
-    let only_member_is_used = matches!(next, Some(Instruction::GetAttr(_) | Instruction::SetAttr(_)));
-
+    let original = vec![instruction.clone()];
     match instruction {
-        // These return a part of their input, or an argument.
-        ApplyFilter("attr" | "d" | "default" | "first" | "last" | OPERAND, ..) => vec![original],
-        ApplyFilter("items", ..)
-        | Instruction::BuildList(_)
+        ApplyFilter(OPERAND, ..) => Vec::new(),
+        ApplyFilter("items", Some(1), _) => {
+            vec![DupTop, instruction.clone(), ApplyFilter(VIEW, Some(2), UNCACHED)]
+        }
+        ApplyFilter("dictsort" | "groupby" | "max" | "min" | "sort" | "unique", ..) => {
+            [original, replace_lazy(COPY, position + 1), guard(Guard::Sorted)].concat()
+        }
+        ApplyFilter(..) | Instruction::Mul | Instruction::Slice => {
+            [original, replace_lazy(COPY, position + 1)].concat()
+        }
+        Instruction::CallMethod("changed", count) => vec![ApplyFilter(CHANGED, *count, UNCACHED)],
+        Instruction::BuildList(_)
         | Instruction::BuildTuple(_)
         | Instruction::BuildMap(_)
         | Instruction::CallFunction(..)
         | Instruction::CallMethod(..)
-        | Instruction::CallObject(_) => vec![original, DupTop, call(Guard::Built), DiscardTop],
-        ApplyFilter(..) | Instruction::Add | Instruction::Mul | Instruction::Slice => {
-            let copy = ApplyFilter(COPY, Some(1), UNCACHED);
-            vec![original, DupTop, call(Guard::Computed), JumpIfFalse(position + 5), copy]
+        | Instruction::CallObject(_) => [original, guard(Guard::Built)].concat(),
+        // Numbers and texts take the last instruction, which needs no guard.
+        Instruction::Add => {
+            let operands = guard_operands(Guard::Added, position + 14);
+            let result = replace_lazy(SUM, position + 9);
+            [operands, original.clone(), result, vec![Jump(position + 15)], original].concat()
         }
-        Instruction::Lookup(_) if !only_member_is_used => {
-            vec![original, DupTop, call(Guard::Variable), DiscardTop]
+        // A link of a chain of comparisons may be an `in`.
+        Instruction::In | CompareAndPreserve(_) => {
+            [guard_operands(Guard::Sought, position + 8), original].concat()
         }
-        Instruction::Iterate(_) => vec![original, DupTop, call(Guard::Iteration), DiscardTop],
+        Instruction::Eq
+        | Instruction::Ne
+        | Instruction::Lt
+        | Instruction::Lte
+        | Instruction::Gt
+        | Instruction::Gte => [guard_operands(Guard::Compared, position + 8), original].concat(),
+        Instruction::PushLoop(_) => [guard(Guard::Iterated), original].concat(),
+        Instruction::Iterate(_) => [original, guard(Guard::Iteration)].concat(),
         // The namespace is on top of the stack, and the value below it.
-        Instruction::SetAttr(_) => {
-            let before = [Swap, DupTop, call(Guard::Stored), DiscardTop, Swap];
-            let after = [LoadConst(Value::from(())), call(Guard::Assigned), DiscardTop];
-            before.into_iter().chain([original]).chain(after).collect()
+        Instruction::SetAttr(name) => {
+            vec![LoadConst(Value::from(*name)), PerformTest(ASSIGN, Some(3), UNCACHED), DiscardTop]
         }
-        _ => vec![original],
+        _ => original,
     }
+}
+
+const fn call(guard: Guard) -> Instruction<'static> {
+    Instruction::PerformTest(guard.name(), Some(1), UNCACHED)
+}
+
+/// Three instructions that show the top of the stack to a guard.
+fn guard<'s>(guard: Guard) -> Vec<Instruction<'s>> {
+    vec![Instruction::DupTop, call(guard), Instruction::DiscardTop]
+}
+
+/// Four instructions, beginning at `position`, that check a new value, and apply `filter` if it is lazy.
+fn replace_lazy(filter: &str, position: u32) -> Vec<Instruction<'_>> {
+    use Instruction::{ApplyFilter, DupTop, JumpIfFalse};
+
+    vec![DupTop, call(Guard::Computed), JumpIfFalse(position + 4), ApplyFilter(filter, Some(1), UNCACHED)]
+}
+
+/// Eight instructions that show both operands to the guards, or jump to `scalar` if the right one is that.
+fn guard_operands<'s>(left: Guard, scalar: u32) -> Vec<Instruction<'s>> {
+    use Instruction::{DiscardTop, DupTop, JumpIfFalse, Swap};
+
+    vec![DupTop, call(Guard::Right), JumpIfFalse(scalar), Swap, DupTop, call(left), DiscardTop, Swap]
 }

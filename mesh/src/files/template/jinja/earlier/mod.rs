@@ -8,18 +8,21 @@
 mod copied;
 mod guards;
 mod instrument;
+mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use minijinja::machinery::{Token, eval, get_compiled_template, make_string_output, tokenize};
 use minijinja::syntax::SyntaxConfig;
-use minijinja::value::{Kwargs, ValueKind};
+use minijinja::value::{DynObject, Kwargs, ValueKind};
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, State, UndefinedBehavior, Value as JinjaValue};
 use parking_lot::Mutex;
 use quartermaster_kit::text::escape_bounded;
 
+use self::copied::CopiedSequence;
 use super::budget::reason;
+use super::extent::RecordedExtent;
 use super::stack::{check_chains, with_large_stack};
 use super::{
     Code, JinjaError, JinjaRun, JinjaTemplate, MAX_INDENT, MAX_RECURSION, NOT_TEXT, refuse, text_value,
@@ -35,6 +38,10 @@ const BYTES_PER_FUEL: usize = 64;
 /// As Ansible has it: a block takes its line break with it.
 fn syntax() -> SyntaxConfig {
     SyntaxConfig::builder().trim_blocks(true).keep_trailing_newline(true).build().unwrap_or_default()
+}
+
+pub(super) fn recorded_extent(object: &DynObject) -> Option<&RecordedExtent> {
+    object.downcast_ref::<CopiedSequence>().map(|copy| &copy.extent)
 }
 
 /// Finds the references to values among the tokens of a template.

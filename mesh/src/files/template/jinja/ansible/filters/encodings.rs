@@ -14,6 +14,7 @@ use minijinja::value::ValueKind;
 use super::operators::is_sequence;
 use super::python::{Dict, Outcome, is, refuse, text};
 use super::{Builtin, Call, json, maps};
+use crate::files::template::jinja::budget::check_size;
 use crate::files::template::jinja::{text_value, to_stored};
 use crate::files::template::{Inserted, ValueFilter};
 use crate::wire::plan::Format;
@@ -97,8 +98,12 @@ fn urlencode(call: &Call<'_>) -> Outcome {
     }
 
     let mut query = Vec::new();
+    let mut size = 0;
     for (key, value) in maps::entries(call.input)? {
-        query.push(format!("{}={}", encode(&key)?, encode(&value)?));
+        let pair = format!("{}={}", encode(&key)?, encode(&value)?);
+        size += pair.len();
+        check_size(size)?;
+        query.push(pair);
     }
     Ok(query.join("&").replace("%20", "+").into())
 }

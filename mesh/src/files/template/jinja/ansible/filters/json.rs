@@ -25,7 +25,7 @@ pub(super) const FILTERS: &[Builtin] = &[
     Builtin("tojson", "indent", |call| Ok(Value::from_safe_string(dump(call)?.to_string()))),
     Builtin("from_json", "", |call| {
         let json = Json::read(string(&unmarked(call))?).ok_or_else(|| refuse("the text is not JSON"))?;
-        from_json(json.get(), &[])
+        call.with_new_levels(from_json(json.get(), &[])?)
     }),
 ];
 

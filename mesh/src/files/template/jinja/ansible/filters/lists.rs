@@ -13,13 +13,14 @@ use std::sync::Arc;
 use minijinja::Value;
 use minijinja::value::{Enumerator, Object, ObjectRepr};
 
+use super::equality::{is_among, is_equal};
 use super::operators::{binary, compare, is_sequence, item, like, sorted};
 use super::python::{
     ITEM_SIZE, Missing, Outcome, bounded, deep_size, defined, expected, hashable, is, items, list, missing,
     string, text, tuple,
 };
 use super::{Builtin, Call, Family, own_size, texts};
-use crate::files::template::jinja::budget::{check_map_arguments, check_size};
+use crate::files::template::jinja::budget::{check_map_arguments, check_size, count_visits};
 
 pub(super) const FILTERS: &[Builtin] = &[
     Builtin("list", "", |call| Ok(list(call.items()?))),
@@ -35,10 +36,7 @@ pub(super) const FILTERS: &[Builtin] = &[
         if call.input.as_str().is_some() { like(call.input, reversed.collect()) } else { Ok(list(reversed)) }
     }),
     Builtin("join", "d attribute", |call| texts::join(&attributes(call)?, &text(&call.value_or("d", ""))?)),
-    Builtin("sum", "attribute start", |call| {
-        deep_size(call.input, 0)?;
-        attributes(call)?.iter().try_fold(call.value_or("start", 0), |sum, item| binary(&sum, "+", item))
-    }),
+    Builtin("sum", "attribute start", sum),
     Builtin("min", "case_sensitive attribute", |call| extreme(call, Ordering::Less)),
     Builtin("max", "case_sensitive attribute", |call| extreme(call, Ordering::Greater)),
     Builtin("sort", "reverse case_sensitive attribute", sort),
@@ -133,6 +131,16 @@ fn keyed(call: &Call<'_>) -> Outcome<Vec<(Value, Value)>> {
     Ok(pairs)
 }
 
+fn sum(call: &Call<'_>) -> Outcome {
+    let mut sum = call.value_or("start", 0);
+    for item in attributes(call)? {
+        sum = binary(&sum, "+", &item)?;
+        // A sum of lists or texts is copied for each item.
+        count_visits(bounded(own_size(&sum))? / ITEM_SIZE)?;
+    }
+    Ok(sum)
+}
+
 fn extreme(call: &Call<'_>, wanted: Ordering) -> Outcome {
     let mut pairs = keyed(call)?.into_iter();
     let Some((mut best_key, mut best_item)) = pairs.next() else {
@@ -187,7 +195,7 @@ fn distinct(call: &Call<'_>, pairs: Vec<(Value, Value)>) -> Outcome {
     let mut kept = Vec::new();
     for (key, item) in pairs {
         (call.context.spend)(seen.len())?;
-        if !seen.contains(&key) {
+        if !is_among(&seen, &key)? {
             seen.push(key);
             kept.push(item);
         }
@@ -196,13 +204,20 @@ fn distinct(call: &Call<'_>, pairs: Vec<(Value, Value)>) -> Outcome {
 }
 
 fn group(call: &Call<'_>) -> Outcome {
+    call.count_created(own_size(call.input))?;
+
+    let mut runs: Vec<(Value, Vec<Value>)> = Vec::new();
+    for (key, item) in sorted(keyed(call)?, false)? {
+        match runs.last_mut() {
+            Some((last, members)) if is_equal(last, &key)? => members.push(item),
+            _ => runs.push((key, vec![item])),
+        }
+    }
+
     let mut groups = Vec::new();
-    for members in sorted(keyed(call)?, false)?.chunk_by(|(a, _), (b, _)| a == b) {
-        let Some((_, first)) = members.first() else { continue };
-        groups.push(Value::from_object(Group([
-            attribute(call, first)?,
-            list(members.iter().map(|(_, item)| item)),
-        ])));
+    for (_, members) in runs {
+        let Some(first) = members.first() else { continue };
+        groups.push(Value::from_object(Group([attribute(call, first)?, list(members)])));
     }
     Ok(list(groups))
 }
@@ -259,9 +274,9 @@ fn combine_sets(call: &Call<'_>) -> Outcome {
         (call.context.spend)(left.len() + right.len())?;
         let is_kept = match call.name {
             "union" => true,
-            "intersect" => left.contains(item) && right.contains(item),
-            "difference" => !right.contains(item),
-            _ => left.contains(item) != right.contains(item),
+            "intersect" => is_among(&left, item)? && is_among(&right, item)?,
+            "difference" => !is_among(&right, item)?,
+            _ => is_among(&left, item)? != is_among(&right, item)?,
         };
         if is_kept {
             pairs.push((defined(item)?, item.clone()));
@@ -296,7 +311,7 @@ fn batch(call: &Call<'_>) -> Outcome {
     if let Some(filler) = call.get("fill_with") {
         items.resize(items.len().next_multiple_of(size), filler.clone());
     }
-    Ok(list(items.chunks(size).map(list)))
+    call.with_new_items(list(items.chunks(size).map(list)))
 }
 
 fn slices(call: &Call<'_>) -> Outcome {
@@ -304,7 +319,7 @@ fn slices(call: &Call<'_>) -> Outcome {
     let items = call.items()?;
 
     let mut rest = items.iter();
-    Ok(list((0..count).map(|at| {
+    call.with_new_items(list((0..count).map(|at| {
         let mut column: Vec<_> = rest.by_ref().take(items.len() / count).collect();
         // The first columns share the items that are left over. The others get the filler, if there is one.
         let is_longer = at < items.len() % count;
@@ -329,7 +344,7 @@ fn zip(call: &Call<'_>) -> Outcome {
 
     let filler = call.value_or("fillvalue", ());
     let row = |at: usize| tuple(lists.iter().map(|items| items.get(at).unwrap_or(&filler)));
-    Ok(list((0..length).map(row)))
+    call.with_new_items(list((0..length).map(row)))
 }
 
 fn product(call: &Call<'_>) -> Outcome {
@@ -343,5 +358,5 @@ fn product(call: &Call<'_>) -> Outcome {
             rows.iter().flat_map(|row| items.iter().map(|item| row.iter().chain([item]).cloned().collect()));
         rows = longer.collect();
     }
-    Ok(list(rows.into_iter().map(tuple)))
+    call.with_new_items(list(rows.into_iter().map(tuple)))
 }

@@ -1,18 +1,19 @@
 //! The filters of Jinja and Ansible for maps.
 //!
 //! Each [`Builtin`] has a filter's names, its parameters and its function. `call.input` is the value before
-//! the `|`. `deep_size` is called for its error: it refuses values that are too large or contain themselves.
+//! the `|`.
 
 use minijinja::Value;
 
+use super::equality::{is_among, is_equal};
 use super::lists::{flatten, follow, sort_key};
 use super::operators::{item, sorted};
 use super::python::{
-    Dict, ITEM_SIZE, List, Members, Missing, Outcome, bounded, deep_size, defined, dict, expected, is, items,
+    Dict, ITEM_SIZE, List, Members, Missing, Outcome, bounded, defined, dict, expected, is, items,
     list, members, tuple,
 };
 use super::{Builtin, Call, own_size};
-use crate::files::template::jinja::budget::check_size;
+use crate::files::template::jinja::budget::{check_depth, check_size, count_visits};
 
 pub(super) const FILTERS: &[Builtin] = &[
     Builtin("items", "", pairs),
@@ -46,9 +47,7 @@ pub fn from_arguments(call: &Call<'_>) -> Outcome {
     check_size(count.saturating_mul(ITEM_SIZE))?;
 
     let given = call.rest.positional.iter().map(entries).collect::<Outcome<Vec<_>>>()?;
-    let map = dict(given.into_iter().flatten().chain(call.rest.members()))?;
-    deep_size(&map, 0)?;
-    Ok(map)
+    dict(given.into_iter().flatten().chain(call.rest.members()))
 }
 
 fn sort(call: &Call<'_>) -> Outcome {
@@ -106,18 +105,20 @@ fn extract(call: &Call<'_>) -> Outcome {
 
 fn combine(call: &Call<'_>) -> Outcome {
     let all = list(std::iter::once(call.input).chain(&call.rest.positional));
-    deep_size(&all, 0)?;
 
     // An argument may be a list of maps, so one level is flattened, without nulls.
     // Ansible begins with the last map, which matters for lists.
     let mut maps = flatten(&all, 1, true)?;
     let Some(last) = maps.pop() else { return dict(Members::new()) };
-    maps.iter().rev().try_fold(last, |newer, older| merge(call, older, &newer))
+    maps.iter().rev().try_fold(last, |newer, older| merge(call, older, &newer, 0))
 }
 
-fn merge(call: &Call<'_>, older: &Value, newer: &Value) -> Outcome {
+fn merge(call: &Call<'_>, older: &Value, newer: &Value, level: usize) -> Outcome {
+    check_depth(level)?;
+    count_visits(older.len().unwrap_or_default() + newer.len().unwrap_or_default())?;
+
     // As in Ansible, equal maps are not merged, so `append` doesn't double their lists.
-    if older == newer {
+    if is_equal(older, newer)? {
         return dict(members(newer)?);
     }
 
@@ -125,7 +126,7 @@ fn merge(call: &Call<'_>, older: &Value, newer: &Value) -> Outcome {
     for (key, new) in members(newer)? {
         let value = match merged.get(&key) {
             Some(old) if is::<Dict>(old) && is::<Dict>(&new) && call.flag("recursive") => {
-                counted(call, merge(call, old, &new)?)?
+                counted(call, merge(call, old, &new, level + 1)?)?
             }
             Some(old) if is::<List>(old) && is::<List>(&new) => {
                 counted(call, merge_lists(call, items(old)?, items(&new)?)?)?
@@ -139,7 +140,7 @@ fn merge(call: &Call<'_>, older: &Value, newer: &Value) -> Outcome {
 
 /// Counts a new inner list or map against the budget of the run.
 fn counted(call: &Call<'_>, inner: Value) -> Outcome {
-    call.context.run.lock().budget.count_created(own_size(&inner))?;
+    call.count_created(own_size(&inner))?;
     Ok(inner)
 }
 
@@ -147,7 +148,11 @@ fn merge_lists(call: &Call<'_>, mut old: Vec<Value>, new: Vec<Value>) -> Outcome
     let mode = call.string_or("list_merge", "replace")?;
     // `_rp` means "remove present": items that are in both lists are only taken from the new one.
     if mode.ends_with("_rp") {
-        old.retain(|item| !new.contains(item));
+        for item in std::mem::take(&mut old) {
+            if !is_among(&new, &item)? {
+                old.push(item);
+            }
+        }
     }
 
     Ok(list(match mode {

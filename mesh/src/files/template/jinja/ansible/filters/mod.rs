@@ -23,7 +23,7 @@ use minijinja::Value;
 
 use super::call::{Arguments, Builtin, Call, Context, own_size};
 use super::python::{Missing, Outcome, defined, is, refuse, type_name};
-use super::{operators, python};
+use super::{equality, operators, python};
 use crate::files::template::ValueFilter;
 
 #[derive(Clone, Copy)]

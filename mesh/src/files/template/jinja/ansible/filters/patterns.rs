@@ -220,7 +220,7 @@ fn find_all(call: &Call<'_>) -> Outcome {
         let group = |at| Value::from(found.get(at).map_or("", |group| group.as_str()));
         if found.len() <= 2 { group(found.len() - 1) } else { tuple((1..found.len()).map(group)) }
     });
-    Ok(list(results))
+    call.with_new_items(list(results))
 }
 
 fn escape_pattern(call: &Call<'_>) -> Outcome {
@@ -251,5 +251,5 @@ fn search(call: &Call<'_>) -> Outcome {
         check_size(size)?;
         groups.push(matched);
     }
-    Ok(list(groups))
+    call.with_new_items(list(groups))
 }

@@ -6,6 +6,7 @@
 use minijinja::Value;
 use minijinja::value::ValueKind;
 
+use super::equality::{is_among, is_equal};
 use super::operators::{binary, is_sequence};
 use super::python::{
     Dict, Missing, Outcome, defined, is, is_float, is_number, items, list, refuse, string, text,
@@ -68,7 +69,7 @@ pub(super) const TESTS: &[Builtin] = &[
 /// `sameas` is Python's `is`. Whether two equal numbers or strings are one object depends on the interpreter,
 /// so that case is refused.
 fn is_same(left: &Value, right: &Value) -> Outcome {
-    let is_alike = left.kind() == right.kind() && left == right;
+    let is_alike = left.kind() == right.kind() && is_equal(left, right)?;
     if is_alike && !matches!(left.kind(), ValueKind::Bool | ValueKind::None) {
         return Err(refuse("`sameas` is only reliable for true, false and none: use `==`"));
     }
@@ -86,7 +87,12 @@ fn has_remainder(call: &Call<'_>, divisor: &Value, remainder: i32) -> Outcome {
 
 fn is_subset(part: &Value, whole: &Value) -> Outcome {
     let whole = items(whole)?;
-    Ok(items(part)?.iter().all(|item| whole.contains(item)).into())
+    for item in items(part)? {
+        if !is_among(&whole, &item)? {
+            return Ok(false.into());
+        }
+    }
+    Ok(true.into())
 }
 
 fn truths(call: &Call<'_>) -> Outcome<Vec<bool>> {

@@ -31,7 +31,7 @@ pub(super) const FILTERS: &[Builtin] = &[
     }),
     Builtin("replace", "old new count", replace),
     Builtin("split", "sep maxsplit", split),
-    Builtin("lines", "", |call| Ok(list(string(call.input)?.lines()))),
+    Builtin("lines", "", |call| call.with_new_items(list(string(call.input)?.lines()))),
     Builtin("center", "width", |call| Ok(same_markup(call.input, pad(call)?))),
     Builtin("indent", "width first blank", indent),
     Builtin("truncate", "length killwords end leeway", truncate),
@@ -69,7 +69,7 @@ pub(super) const FILTERS: &[Builtin] = &[
         let name = split_path(path).1.trim_start_matches('.');
         let extension_length = name.rfind('.').map_or(0, |at| name.len() - at);
         let (stem, extension) = path.split_at(path.len() - extension_length);
-        Ok(tuple([stem, extension]))
+        call.with_new_items(tuple([stem, extension]))
     }),
     Builtin("path_join", "", |call| {
         if call.input.as_str().is_some() {
@@ -143,7 +143,7 @@ pub fn split(call: &Call<'_>) -> Outcome {
     if from_end {
         parts.reverse();
     }
-    Ok(list(parts))
+    call.with_new_items(list(parts))
 }
 
 fn words(mut rest: &str, max_parts: usize, from_end: bool) -> Vec<&str> {
@@ -184,7 +184,7 @@ pub fn partition(call: &Call<'_>) -> Outcome {
     let text = string(call.input)?;
     let separator = string(call.need("sep")?)?;
     let around = |(before, after)| [before, separator, after];
-    Ok(tuple(match call.name {
+    call.with_new_items(tuple(match call.name {
         _ if separator.is_empty() => return Err(refuse("the separator is empty")),
         "partition" => text.split_once(separator).map_or([text, "", ""], around),
         _ => text.rsplit_once(separator).map_or(["", "", text], around),

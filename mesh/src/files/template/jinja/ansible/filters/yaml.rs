@@ -38,7 +38,7 @@ pub(super) const FILTERS: &[Builtin] = &[
         let json = read_value(text).and_then(|stored| Json::read(&stored));
         let json = json.ok_or_else(|| refuse("the text is not YAML, or has a tag or a repeated key"))?;
         // These marks say which strings had another type in YAML, such as `yes` without quotes.
-        from_json(json.get(), json.marks())
+        call.with_new_levels(from_json(json.get(), json.marks())?)
     }),
 ];
 

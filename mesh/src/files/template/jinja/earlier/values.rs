@@ -1,0 +1,149 @@
+//! Keeps all values of a run with the rules of version 0.2.0 within their limits.
+//!
+//! Each value is measured when it is made, so that MiniJinja can print, compare and drop all of them. Three
+//! kinds of values need more:
+//!
+//! - A namespace can change, and with it each value that contains it. These values are *watched*: they are
+//!   measured again when a namespace that is a part of another value grows.
+//! - A *lazy* sequence, such as `a[1:]`, hides the chain of values that it is computed from. It is copied.
+//! - A loop shows the items around the current one. So what it runs over is checked when it begins.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use minijinja::value::{DynObject, ObjectRepr, ValueKind};
+use minijinja::{Error, ErrorKind, Value};
+
+use super::copied::CopiedSequence;
+use crate::files::template::jinja::budget::is_library_type;
+use crate::files::template::jinja::extent::{Extent, forget_namespaces, measure, record, recorded, walk};
+use crate::files::template::jinja::kept::{KeptSequence, MAX_SUMMANDS, SequenceSource, summands};
+use crate::files::template::jinja::namespace::Namespace;
+use crate::files::template::jinja::refuse;
+
+#[derive(Default)]
+pub(super) struct RunValues {
+    watched: Vec<Value>,
+    /// The size of the copies that still exist.
+    copied_bytes: Arc<AtomicUsize>,
+    /// A loop has run over a value with a namespace in it.
+    has_looped_over_namespace: bool,
+}
+
+impl RunValues {
+    /// Checks a value that may be new.
+    pub fn admit(&mut self, value: &Value) -> Result<(), Error> {
+        let is_admitted = recorded(value).is_some();
+        let extent = measure(value)?;
+        if !is_admitted {
+            self.watch(value, extent);
+        }
+        Ok(())
+    }
+
+    /// Watches a value if a namespace is among its parts.
+    fn watch(&mut self, value: &Value, extent: Extent) {
+        let needs_watch = match value.downcast_object_ref::<Namespace>() {
+            Some(namespace) => extent.namespaces > 1 && namespace.begin_watch(),
+            None => extent.namespaces > 0,
+        };
+        if needs_watch {
+            self.watched.push(value.clone());
+        }
+    }
+
+    pub fn begin_loop(&mut self, items: &Value) -> Result<(), Error> {
+        let mut extent = measure(items)?;
+        if extent.has_loop {
+            extent = walk(items)?;
+        }
+
+        self.has_looped_over_namespace |= extent.namespaces > 0;
+        Ok(())
+    }
+
+    /// `{% set receiver.name = value %}`
+    pub fn assign(&mut self, receiver: &Value, name: &str, value: &Value) -> Result<(), Error> {
+        let namespace = receiver.downcast_object_ref::<Namespace>().ok_or(ErrorKind::InvalidOperation)?;
+        let added = measure(value)?;
+        // As the loop goes on, the namespace could come to contain itself without another assignment.
+        if added.has_loop && self.has_looped_over_namespace {
+            return Err(refuse(
+                "`loop` cannot be stored after a loop over namespaces: store its members, such as `loop.index`",
+            ));
+        }
+
+        let replaced = namespace.members.lock().insert(name.to_owned(), value.clone());
+        let replaced = replaced.as_ref().map(measure).transpose()?;
+        if replaced.is_some_and(|replaced| added.fits_into(replaced)) {
+            return Ok(());
+        }
+
+        let checked = self.check_grown(receiver, namespace.is_contained());
+        if checked.is_err() {
+            // A namespace that contains itself would never be freed.
+            namespace.members.lock().remove(name);
+        }
+        checked
+    }
+
+    fn check_grown(&mut self, namespace: &Value, is_contained: bool) -> Result<(), Error> {
+        if is_contained {
+            forget_namespaces();
+            for watched in &self.watched {
+                measure(watched)?;
+            }
+        }
+
+        let extent = measure(namespace)?;
+        self.watch(namespace, extent);
+        Ok(())
+    }
+
+    pub fn copy(&mut self, lazy: &Value) -> Result<Value, Error> {
+        let extent = measure(lazy)?;
+
+        let copy = if lazy.kind() == ValueKind::Map {
+            Value::from_pairs(lazy.as_object().and_then(DynObject::try_iter_pairs).into_iter().flatten())
+        } else {
+            Value::from_object(CopiedSequence::new(lazy, extent.size, &self.copied_bytes)?)
+        };
+        self.admit_with(copy, extent)
+    }
+
+    /// Takes the lazy result of `left + right`.
+    pub fn sum(&mut self, left: &Value, right: &Value, lazy: &Value) -> Result<Value, Error> {
+        let extent = measure(left)?.joined(measure(right)?);
+        let count = summands(left) + summands(right);
+
+        let sum = if count <= MAX_SUMMANDS {
+            KeptSequence::wrap(lazy, SequenceSource::Sum(count))
+        } else {
+            Value::from_object(CopiedSequence::new(lazy, extent.size, &self.copied_bytes)?)
+        };
+        self.admit_with(sum, extent)
+    }
+
+    /// Takes the lazy result of `map | items`.
+    pub fn view(&mut self, map: &Value, lazy: &Value) -> Result<Value, Error> {
+        let view = KeptSequence::wrap(lazy, SequenceSource::Map(map.clone()));
+        self.admit(&view)?;
+        Ok(view)
+    }
+
+    /// Checks a new value whose extent is known.
+    fn admit_with(&mut self, value: Value, extent: Extent) -> Result<Value, Error> {
+        record(&value, extent);
+        measure(&value)?;
+        self.watch(&value, extent);
+        Ok(value)
+    }
+}
+
+pub(super) fn is_lazy(value: &Value) -> bool {
+    let Some(object) = value.as_object() else { return false };
+    match object.repr() {
+        ObjectRepr::Iterable => !(object.is::<CopiedSequence>() || object.is::<KeptSequence>()),
+        _ => is_library_type(object, "MergeSeq") || is_library_type(object, "MergeDict"),
+    }
+}
