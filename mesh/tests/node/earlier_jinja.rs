@@ -192,8 +192,13 @@ async fn render_and_check_use_either() {
         assert_eq!(team.ok("render site web1 /etc/app.conf --earlier-jinja").await, with_flag);
     }
 
+    write_values(&team, "{login: admin}");
+    write_module(&team, EARLIER, "", "{{ config.login }}");
+    team.ok("check site --strict").await;
+    team.ok("check site/modules/app --strict").await;
+
     write_module(&team, UNNAMED, "", ONLY_EARLIER);
     team.fails("check site", "`pprint`").await;
-    team.ok("check site --earlier-jinja").await;
+    team.ok("check site --earlier-jinja --strict").await;
     team.fails("check site/modules/app --earlier-jinja", "needs a folder with mesh.yaml").await;
 }

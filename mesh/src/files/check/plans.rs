@@ -60,11 +60,6 @@ pub(crate) fn plan_warnings(plan: &Plan, templates: &Templates) -> Vec<String> {
         let bytes = templates.get(&source.name).map_or(&[][..], |bytes| bytes);
         let mut found = near_misses(bytes, &source.template, source.jinja.is_some());
         found.extend(source.unfiltered_secrets());
-        if source.jinja.is_some() && !source.follows_ansible() {
-            let help = "with the earlier engine, gives the results of version 0.2.0, where `no` counts as true. For \
-                        Ansible's results, name it with \"jinja2\" in place of \"template\" or \"jinja\"";
-            found.push(help.to_owned());
-        }
 
         warnings.extend(found.iter().map(|what| format!("template `{}`, {what}", source.name)));
     }

@@ -283,7 +283,9 @@ async fn run(mut command: Command, input: Stdio, limit: Duration) -> Result<(), 
 async fn wait_for_end(child: &mut Child, group: ProcessGroup, limit: Duration) -> Option<String> {
     let status = match timeout(limit, child.wait()).await {
         Ok(Ok(status)) => status,
-        Ok(Err(error)) => return Some(format!("could not wait for its end, so the engine killed it: {error}")),
+        Ok(Err(error)) => {
+            return Some(format!("could not wait for its end, so the engine killed it: {error}"));
+        }
         Err(_) => {
             let seconds = limit.as_secs();
             return Some(format!(

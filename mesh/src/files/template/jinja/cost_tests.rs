@@ -12,11 +12,15 @@ const MAX_VISITS_PER_HOST: usize = 100;
 
 /// `config.hosts` is a list of the hosts, and `config.named` a map of them by name.
 fn value(name: &str) -> Value {
-    let host = |at| format!(r#"{{"name":"w{at}","ip":"10.0.0.1","port":80,"dc":"ams","up":true,"tags":["a","b"]}}"#);
+    let host =
+        |at| format!(r#"{{"name":"w{at}","ip":"10.0.0.1","port":80,"dc":"ams","up":true,"tags":["a","b"]}}"#);
     let json = if name == "hosts" {
         format!("[{}]", (0..HOSTS).map(host).collect::<Vec<_>>().join(","))
     } else {
-        format!("{{{}}}", (0..HOSTS).map(|at| format!(r#""w{at}":{}"#, host(at))).collect::<Vec<_>>().join(","))
+        format!(
+            "{{{}}}",
+            (0..HOSTS).map(|at| format!(r#""w{at}":{}"#, host(at))).collect::<Vec<_>>().join(",")
+        )
     };
     Value::stored(&Json::read(&json).unwrap()).unwrap()
 }

@@ -16,11 +16,7 @@ const PRINTF_FIELD: &str = r"%%|%(?:\([^)]*\))?([-+#0-9 .]*)";
 const STR_FORMAT_FIELD: &str = r"(?s)\{\{|\{(?:\[[^\]]*\]|[^:}\[])*(?::(?:.[<>^])?)?([^}]*)";
 
 /// Fails if the widths, the precisions and the values of the fields could be too large together.
-pub(super) fn check_fields(
-    style: FormatStyle,
-    pattern: &str,
-    args: &[Value],
-) -> Result<(), Error> {
+pub(super) fn check_fields(style: FormatStyle, pattern: &str, args: &[Value]) -> Result<(), Error> {
     static PRINTF: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(PRINTF_FIELD).ok());
     static STR_FORMAT: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(STR_FORMAT_FIELD).ok());
 

@@ -98,8 +98,16 @@ fn deep_values_are_refused() {
         (BOTH, format!("{}{{{{ n.a == n.b }}}}", chains_of_loops(200)), DEEP),
         (BOTH, "{% for a in [1] %}{{ loop.changed([loop]) }}{% endfor %}".to_owned(), "compare a loop"),
         (EARLIER, format!("{held}{{% set a.a = list %}}"), DEEP),
-        (EARLIER, "{% set a = namespace() %}{% set list = [a | items] %}{% set a.a = list %}".to_owned(), DEEP),
-        (EARLIER, format!("{held}{{% for b in list %}}{{% set a.a = loop %}}{{% endfor %}}"), "over namespaces"),
+        (
+            EARLIER,
+            "{% set a = namespace() %}{% set list = [a | items] %}{% set a.a = list %}".to_owned(),
+            DEEP,
+        ),
+        (
+            EARLIER,
+            format!("{held}{{% for b in list %}}{{% set a.a = loop %}}{{% endfor %}}"),
+            "over namespaces",
+        ),
         (BOTH, format!("{ring}{{{{ a == b }}}}"), DEEP),
         (BOTH, format!("{downwards}{{{{ [top] | sort }}}}"), DEEP),
         (BOTH, "{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}".to_owned(), "recursion limit"),
@@ -215,14 +223,16 @@ fn values_that_grow_after_they_were_measured_are_refused() {
 #[test]
 fn no_builtin_follows_a_ring() {
     // The rings are closed after all of their parts were measured.
-    let lists = "{% set x, y = [[], []] %}{% set a, b = [[x, y], [y, x]] %}{% do x.append(x) %}{% do y.append(y) %}";
+    let lists =
+        "{% set x, y = [[], []] %}{% set a, b = [[x, y], [y, x]] %}{% do x.append(x) %}{% do y.append(y) %}";
     let maps = "{% set x, y = [{}, {}] %}{% set a, b = [{'k': x, 'l': y}, {'k': y, 'l': x}] %}\
         {% do x.update(k=x) %}{% do y.update(k=y) %}";
 
     for rings in [lists, maps] {
         assert_refused(ANSIBLE, &format!("{rings}{{{{ a == b }}}}"), DEEP);
         for call in ["", "b", "y"].into_iter().flat_map(calls_of_all_builtins) {
-            let result = parsed(Rules::Ansible, &format!("{rings}{{{{ {call} }}}}")).and_then(|ring| ring.render(&[]));
+            let result =
+                parsed(Rules::Ansible, &format!("{rings}{{{{ {call} }}}}")).and_then(|ring| ring.render(&[]));
             assert!(!result.is_err_and(|error| error.what.contains("engine failed")), "{call}");
         }
     }
@@ -254,27 +264,34 @@ fn loop_can_be_stored() {
 fn hidden_chain_of_loops_is_dropped_slow() {
     // Each loop stops two items before the previous loop, so only a drop can reach that.
     let link = "{% for x in [0, 0, n.a] %}{% set n.a = loop %}{% break %}{% endfor %}";
-    let template = format!("{{% set n = namespace(a=1) %}}{{% for i in range(40000) %}}{link}{{% endfor %}}=");
+    let template =
+        format!("{{% set n = namespace(a=1) %}}{{% for i in range(40000) %}}{link}{{% endfor %}}=");
 
     for rules in BOTH {
         let template = parsed(*rules, &template).unwrap();
         // The usual stack of a run would hide a recursion of this length.
         let small_stack = std::thread::Builder::new().stack_size(2 << 20);
-        let run = small_stack.spawn(move || template.run_on_this_thread(&[], JinjaRun::default()).map(|(text, _)| text));
+        let run = small_stack
+            .spawn(move || template.run_on_this_thread(&[], JinjaRun::default()).map(|(text, _)| text));
         assert_eq!(run.unwrap().join().unwrap().as_deref(), Ok("="), "{rules:?}");
     }
 }
 
 #[test]
 fn constant_products_can_be_names() {
-    let templates = Templates::from([("aa".to_owned(), b"{{ config[('b' * 2) ~ (2 * 3)] }}".as_slice().into())]);
+    let templates =
+        Templates::from([("aa".to_owned(), b"{{ config[('b' * 2) ~ (2 * 3)] }}".as_slice().into())]);
     for main in ["{% include 'a' * 2 %}", "{% include ['aa'] * 2 %}"] {
         let template = JinjaTemplate::parse("t", main.as_bytes(), &templates).unwrap();
         let names: Vec<_> = template.references.iter().map(|found| &found.name).collect();
         assert_eq!(names, ["bb6"], "{main}");
     }
 
-    for tag in ["{{ config['a' * 99999999] }}", "{{ config[(['a'] * 99999999) ~ ''] }}", "{% include ['a'] * 99999999 %}"] {
+    for tag in [
+        "{{ config['a' * 99999999] }}",
+        "{{ config[(['a'] * 99999999) ~ ''] }}",
+        "{% include ['a'] * 99999999 %}",
+    ] {
         assert_refused(ANSIBLE, tag, "must be written out");
     }
 }

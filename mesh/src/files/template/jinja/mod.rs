@@ -232,7 +232,11 @@ impl JinjaTemplate {
     }
 
     /// The thread must be a new one: it has the counters of the run, and drops its values.
-    fn run_on_this_thread(&self, values: &[Value], mut run: JinjaRun) -> Result<(String, JinjaRun), JinjaError> {
+    fn run_on_this_thread(
+        &self,
+        values: &[Value],
+        mut run: JinjaRun,
+    ) -> Result<(String, JinjaRun), JinjaError> {
         let secrets =
             self.references.iter().zip(values).filter(|(found, _)| found.kind == Kind::Secret.name());
         run.secrets.extend(secrets.map(|(_, value)| value.as_bytes().to_vec()));

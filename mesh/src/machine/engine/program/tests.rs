@@ -168,7 +168,10 @@ async fn process_may_end_or_detach_just_after_its_command() {
     let folder = tempfile::tempdir().unwrap();
     for (name, body) in [
         ("ends", "(sleep 0.1; touch $0.done) &"),
-        ("detaches", "setsid sh -c \"until [ -e $0.go ] || [ ! -e $0 ]; do sleep 0.1; done; touch $0.done\" &"),
+        (
+            "detaches",
+            "setsid sh -c \"until [ -e $0.go ] || [ ! -e $0 ]; do sleep 0.1; done; touch $0.done\" &",
+        ),
     ] {
         let path = script(folder.path(), name, body);
         assert_eq!(run_allowed(Some(folder.path()), std::slice::from_ref(&path)).await, Ok(()), "{name}");

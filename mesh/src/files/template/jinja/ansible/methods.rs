@@ -16,8 +16,8 @@ use super::equality::{index_of, is_equal};
 use super::filters::{maps, texts};
 use super::operators::{check_padded, position, same_markup, sorted};
 use super::python::{
-    Dict, List, Members, Missing, Outcome, dict, expected, hashable, integer, is, is_number,
-    items, list, members, refuse, string, text, type_name,
+    Dict, List, Members, Missing, Outcome, dict, expected, hashable, integer, is, is_number, items, list,
+    members, refuse, string, text, type_name,
 };
 use crate::files::template::jinja::JinjaRun;
 use crate::files::template::jinja::extent::check_compared_by_loop;
@@ -30,7 +30,9 @@ const OF_LOOPS: [&str; 2] = ["cycle", "changed"];
 
 const OF_TEXTS: &[Builtin] = &[
     Builtin("split rsplit", "sep maxsplit", texts::split),
-    Builtin("splitlines", "keepends", |call| call.with_new_items(list(texts::lines(&call.text()?, call.flag("keepends"))))),
+    Builtin("splitlines", "keepends", |call| {
+        call.with_new_items(list(texts::lines(&call.text()?, call.flag("keepends"))))
+    }),
     Builtin("replace", "old new count", |call| {
         // Unlike the filter, the method only takes texts.
         let old = call.need("old")?;

@@ -11,9 +11,8 @@ use minijinja::value::ValueKind;
 
 use super::equality::{is_among, is_equal};
 use super::python::{
-    Date, Dict, ITEM_SIZE, Missing, Outcome, bounded, defined, dict, escaped, expected, float,
-    hashable, integer, is, is_float, is_number, items, list, members, missing, refuse, string, text, tuple,
-    type_name,
+    Date, Dict, ITEM_SIZE, Missing, Outcome, bounded, defined, dict, escaped, expected, float, hashable,
+    integer, is, is_float, is_number, items, list, members, missing, refuse, string, text, tuple, type_name,
 };
 use crate::files::template::jinja::budget::{check_depth, check_size};
 use crate::files::template::jinja::extent::{measure, record, walk};

@@ -103,7 +103,10 @@ impl Object for Missing {
 }
 
 pub(super) fn list<T: Into<Value>>(items: impl IntoIterator<Item = T>) -> Value {
-    Value::from_object(List(Mutex::new(items.into_iter().map(Into::into).collect()), RecordedExtent::default()))
+    Value::from_object(List(
+        Mutex::new(items.into_iter().map(Into::into).collect()),
+        RecordedExtent::default(),
+    ))
 }
 
 pub(super) fn tuple<T: Into<Value>>(items: impl IntoIterator<Item = T>) -> Value {

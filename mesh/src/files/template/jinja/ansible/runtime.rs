@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 use super::call::{Arguments, Context, FUEL, own_size, spend};
 use super::filters::Family;
 use super::python::{
-    Omit, Outcome, bounded, defined, float, is_float, items, list, missing, printed, refuse,
-    string, tuple, type_name,
+    Omit, Outcome, bounded, defined, float, is_float, items, list, missing, printed, refuse, string, tuple,
+    type_name,
 };
 use super::{changes, methods, operators, stored};
 use crate::files::template::jinja::extent::measure;
@@ -101,7 +101,8 @@ fn add_values(environment: &mut Environment<'_>) {
 }
 
 fn add_namespaces(environment: &mut Environment<'_>, run: &Arc<Mutex<JinjaRun>>) {
-    environment.add_function("namespace", |members: Option<ValueOrKwargs>| checked(Namespace::create(members)?));
+    environment
+        .add_function("namespace", |members: Option<ValueOrKwargs>| checked(Namespace::create(members)?));
 
     let shared = Arc::clone(run);
     environment.add_filter("assign", move |receiver: &Value, name: &str, value: &Value| {

@@ -195,17 +195,23 @@ fn add_replacements(environment: &mut Environment<'_>, guards: &Arc<Mutex<Guards
     });
 
     let shared = Arc::clone(guards);
-    environment.add_test(ASSIGN, move |state: &State<'_, '_>, value: &Value, receiver: &Value, name: &str| {
-        let mut guards = shared.lock();
-        guards.check_fuel(state, 1)?;
-        guards.values.assign(receiver, name, value).map(|()| true)
-    });
+    environment.add_test(
+        ASSIGN,
+        move |state: &State<'_, '_>, value: &Value, receiver: &Value, name: &str| {
+            let mut guards = shared.lock();
+            guards.check_fuel(state, 1)?;
+            guards.values.assign(receiver, name, value).map(|()| true)
+        },
+    );
 
-    environment.add_filter(CHANGED, |state: &mut State<'_, '_>, receiver: &Value, args: Rest<ValueOrKwargs>| {
-        let args = args.into_values();
-        check_compared_by_loop(&args.iter().cloned().collect::<Value>())?;
-        receiver.call_method(state, "changed", &args)
-    });
+    environment.add_filter(
+        CHANGED,
+        |state: &mut State<'_, '_>, receiver: &Value, args: Rest<ValueOrKwargs>| {
+            let args = args.into_values();
+            check_compared_by_loop(&args.iter().cloned().collect::<Value>())?;
+            receiver.call_method(state, "changed", &args)
+        },
+    );
 }
 
 /// Makes the tests that compare count their items, as the operators do.

@@ -9,8 +9,8 @@ use super::equality::{is_among, is_equal};
 use super::lists::{flatten, follow, sort_key};
 use super::operators::{item, sorted};
 use super::python::{
-    Dict, ITEM_SIZE, List, Members, Missing, Outcome, bounded, defined, dict, expected, is, items,
-    list, members, tuple,
+    Dict, ITEM_SIZE, List, Members, Missing, Outcome, bounded, defined, dict, expected, is, items, list,
+    members, tuple,
 };
 use super::{Builtin, Call, own_size};
 use crate::files::template::jinja::budget::{check_depth, check_size, count_visits};
