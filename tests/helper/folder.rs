@@ -98,8 +98,12 @@ impl HelperFolder {
         (ran.json(), ran.code)
     }
 
-    /// The results of `check` for the helper.
+    /// The errors that `check` finds.
     pub fn check(&self) -> Vec<String> {
+        self.faults("error")
+    }
+
+    pub fn faults(&self, severity: &str) -> Vec<String> {
         let output = Command::new(env!("CARGO_BIN_EXE_quartermaster"))
             .args(["check", "--json", "--config"])
             .arg(self.path("c.yaml"))
@@ -110,8 +114,8 @@ impl HelperFolder {
             .unwrap();
         let report: Value = serde_json::from_slice(&output.stdout).unwrap();
         let faults = report["faults"].as_array().unwrap().iter();
-        let errors = faults.filter(|fault| fault["severity"] == "error");
-        errors
+        faults
+            .filter(|fault| fault["severity"] == severity)
             .map(|fault| format!("{} {}", fault["key"].as_str().unwrap_or_default(), fault["what"]))
             .collect()
     }

@@ -1,6 +1,7 @@
 //! Tests the sample helpers, `quartermaster helper test`, and the provisioner as PID 1.
 #![cfg(test)]
 
+mod dry_runs;
 mod folder;
 mod init;
 mod inserted;

@@ -27,7 +27,7 @@ fn report_hides_secrets() {
     assert_eq!(output.status.code(), Some(0));
     let shown = text(&output);
     for part in [
-        "/my helper' --site 'a b'\n",
+        "/my helper' (2 arguments)\n",
         "server    web1.example.net (sample)",
         "exit status 0",
         "standard error\n  site: a b\n",
@@ -38,7 +38,11 @@ fn report_hides_secrets() {
         assert!(shown.contains(part), "{part}\n{shown}");
     }
     assert!(!shown.contains("hunter2") && !shown.contains("t0ken-of-the-site"), "{shown}");
+    let command = site.json(&["--identity", IDENTITY]).0["command"].to_string();
+    assert!(command.contains("my helper") && !command.contains("a b"), "{command}");
+
     let shown = text(&site.test(&["--identity", IDENTITY, "--show-secrets"]));
+    assert!(shown.contains("/my helper' --site 'a b'\n"), "{shown}");
     assert!(shown.contains("hunter2") && shown.contains("\"cht\": \"t0ken-of-the-site\""), "{shown}");
 }
 

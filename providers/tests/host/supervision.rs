@@ -252,3 +252,34 @@ serve(LOOSE, execute)
         .collect();
     assert_eq!(said, ["web1 [dns] alone", "db1 [dns] named", "web2 [dns] alone", "db1 [dns] named"]);
 }
+
+#[actix::test]
+async fn errors_quote_no_other_server() {
+    let text = r#"
+def execute(id, params):
+    if "say" in params["attrs"]["x"]:
+        sys.stderr.write(params["attrs"]["x"] + "\n"); sys.stderr.flush()
+    if "crash" in params["attrs"]["x"]:
+        os._exit(7)
+    ok(id)
+serve(LOOSE, execute)
+"#;
+    let site = provider(text).with(|settings| settings.restart.limit = 2);
+    let bench = site.run();
+    let call = async |host: &str, what: &str| {
+        let attrs = members(&format!(r#"{{"x":"{what}"}}"#));
+        let call = ProviderCall { about: Some(host.into()), ..ProviderCall::execute("do", attrs) };
+        limited(bench.handle.call(call, None)).await
+    };
+
+    call("web2", "say earlier").await.unwrap();
+    call("web1", "say one").await.unwrap();
+    assert_eq!(call("web2", "crash").await.unwrap_err().stderr, [""; 0]);
+
+    call("web1", "say one").await.unwrap();
+    assert_eq!(call("web2", "say two, crash").await.unwrap_err().stderr, ["[dns] say two, crash"]);
+
+    let refused = call("web3", "").await.unwrap_err();
+    assert!(refused.message().contains("disabled after 2 crashes"), "{refused}");
+    assert_eq!(refused.stderr, [""; 0]);
+}

@@ -3,17 +3,17 @@
 //! Commands are taken from the advice and run as they stand. For a step in words, the drill quotes the words.
 //! Failed servers wait an hour for their next attempt, so none recovers by chance.
 
-mod advice;
+pub mod advice;
 mod alerts;
 mod clusters;
 mod instance;
-mod machine;
+pub mod machine;
 mod names;
 mod rehearsals;
 mod renewal;
 mod replies;
 mod routes;
-mod scene;
+pub mod scene;
 mod servers;
 mod steps;
 
