@@ -16,6 +16,7 @@ mod filling;
 mod forged;
 mod groups;
 mod growth;
+mod health;
 mod identity;
 mod idle;
 mod jinja;
