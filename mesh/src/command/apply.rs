@@ -501,7 +501,8 @@ async fn wait(
     // So they do with secrets, which can affect machines that `changed` doesn't list.
     let is_whole = done.changed.values().all(BTreeSet::is_empty) || !args.secrets.is_empty();
     let arrival = Arrival {
-        changed: &done.affected,
+        done,
+        has_unstaged_secrets: !args.secrets.is_empty() && done.rollouts.is_empty(),
         modules: if is_whole { modules } else { BTreeSet::new() },
         is_pruned: is_whole && args.folder.prune,
         allows_offline: args.allow_offline,

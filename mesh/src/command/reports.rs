@@ -33,7 +33,7 @@ pub struct ReportArgs {
     #[arg(long)]
     watch: bool,
     /// Exit with 1 if a module is in one of these states; with --watch, as soon as a report says so
-    #[arg(long, value_name = "STATE,...", value_delimiter = ',', value_parser = ["applied", "waiting", "failed", "removed", "behind", "offline", "unknown"])]
+    #[arg(long, value_name = "STATE,...", value_delimiter = ',', value_parser = ["applied", "waiting", "failed", "removed", "behind", "offline", "unknown", "unchecked"])]
     fail_on: Vec<String>,
     /// JSON output: one list, or with --watch a line for each report
     #[arg(long)]
@@ -87,12 +87,11 @@ pub(super) async fn report(site_args: &SiteArgs, args: &ReportArgs, out: &mut Ou
         out.text(&overview(&found, &present));
     }
 
-    // A stored `applied` gives way to any present state. A stored problem only gives way to a present
-    // `applied`, so it still counts while the machine is offline and can't say what has become of it.
+    // A stored `applied` gives way to any present state. A stored problem only gives way to files
+    // that are applied now, so it still counts while the machine is offline and can't say what has become of it.
     let fails_by_report = found.iter().any(|report| {
-        let is_outdated = current(report).is_some_and(|current| {
-            matches!(report.outcome, Outcome::Applied { .. }) || current.state == Condition::Applied
-        });
+        let is_outdated = current(report)
+            .is_some_and(|current| matches!(report.outcome, Outcome::Applied { .. }) || current.has_files);
         args.fails_on(report.outcome.as_str()) && !is_outdated
     });
     let fails_now = present.values().any(|finding| {

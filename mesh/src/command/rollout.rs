@@ -14,7 +14,7 @@ use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::suggest::{hint, near};
 use serde_json::json;
 
-use super::site::{CommandResult, SiteArgs, escaped, fail, print};
+use super::site::{CommandResult, SiteArgs, counted, escaped, fail, print};
 use crate::control::rollout::{has_staged_secrets, start_staged_secrets};
 use crate::control::state::{
     MachineState, ModuleRevisions, ModuleRolloutState, ModuleRollouts, RolloutView, Snapshot,
@@ -131,7 +131,7 @@ async fn show_one(
     };
 
     let following = if watch { Following::ToEnd } else { Following::No };
-    let exit = follow(operator, module, wanted, following, json, out).await?;
+    let (exit, _) = follow(operator, module, wanted, following, json, out).await?;
     // Without an ID, the user asks about the module's last change. An older rollout's failure must not become
     // its exit code.
     if watch && id.is_none() && last.as_ref().is_some_and(|last| last.is_superseded) {
@@ -374,7 +374,7 @@ async fn skip_offline(operator: &Operator, view: &RolloutView) -> Result<bool, M
     Ok(true)
 }
 
-/// Shows a rollout, and each change of it while it is followed.
+/// Shows a rollout, and each change of it while it is followed. Returns its last view too.
 async fn follow(
     operator: &Operator,
     module: &str,
@@ -382,7 +382,7 @@ async fn follow(
     following: Following,
     json: bool,
     out: &mut Out,
-) -> CommandResult {
+) -> Result<(Exit, RolloutView), MeshError> {
     let watch = following != Following::No;
     let mut last = String::new();
     let mut stalled_since = None;
@@ -398,11 +398,11 @@ async fn follow(
         if text != last {
             print(out, json, &json!(view), &text);
         }
-        if !watch {
-            return Ok(Exit::Success);
+        if !watch || view.state == ModuleRolloutState::Done {
+            return Ok((Exit::Success, view));
         }
         if !view.state.is_active() {
-            return Ok(if view.state == ModuleRolloutState::Done { Exit::Success } else { Exit::Failure });
+            return Ok((Exit::Failure, view));
         }
 
         if following == Following::WithoutOffline && waits_only_for_offline(&view) {
@@ -410,9 +410,10 @@ async fn follow(
             if since.elapsed() >= RECONNECT_TIME {
                 let has_skipped = skip_offline(operator, &view).await?;
                 if !has_skipped {
-                    return Ok(fail(&format!(
+                    let exit = fail(&format!(
                         "no machine is online to try the change, so the rollout keeps waiting; to store it without a check, run `quartermaster-mesh rollout finish {module}`"
-                    )));
+                    ));
+                    return Ok((exit, view));
                 }
             }
         } else {
@@ -430,7 +431,8 @@ fn poll_interval(view: &RolloutView) -> Duration {
     Duration::from_millis(250 + machines as u64 / 2)
 }
 
-/// Follows the rollouts that a change has started, and those that these modules had then.
+/// Follows the rollouts that a change has started, and those that these modules had then. Fails
+/// unless they end well, and every machine that was online and had its values could try the change.
 pub(super) async fn follow_rollouts<'a>(
     operator: &Operator,
     done: &Declared,
@@ -456,8 +458,13 @@ pub(super) async fn follow_rollouts<'a>(
 
     let mut exit = Exit::Success;
     for (module, id) in ids {
-        if follow(operator, &module, &id, following, json, out).await? != Exit::Success {
+        let (ending, view) = follow(operator, &module, &id, following, json, out).await?;
+        if ending != Exit::Success {
             exit = Exit::Failure;
+        } else if !view.unchecked.is_empty() {
+            let machines = counted(view.unchecked.len(), "machine");
+            exit =
+                fail(&format!("the change of {} is stored, but unchecked on {machines}", escaped(&module)));
         }
     }
     Ok(exit)

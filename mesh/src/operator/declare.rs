@@ -12,6 +12,7 @@
 //! `staged` machines wait for their turn; a change that is made `at_once` has no rollout.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use super::change::{Change, ModuleChange};
 use super::preview::{Archives, guard, machine_names};
@@ -49,6 +50,7 @@ pub(crate) struct StartedRollout {
 /// The result of [`Operator::declare`].
 #[derive(Debug, Default)]
 pub(crate) struct Declared {
+    pub before: Arc<Snapshot>,
     pub after: DeclaredState,
     /// The machines that were changed at once.
     pub updated: BTreeSet<String>,
@@ -74,7 +76,7 @@ impl Operator {
 
         let mut tries = 0;
         let mut warnings;
-        let (change, modules) = loop {
+        let (before, change, modules) = loop {
             let before = self.store.load().await?;
             let mut change = edit(before.declared())?;
             let archives = Archives { bus: Some(&self.connections.mesh), known: &BTreeMap::new() };
@@ -102,7 +104,7 @@ impl Operator {
             }
 
             if stored.is_empty() && **before.groups == change.after.groups {
-                break (change, modules);
+                break (before, change, modules);
             }
             if may_be_old {
                 self.sign_other_modules(&before, serial, &mut stored);
@@ -114,7 +116,7 @@ impl Operator {
             sign_transitions(&before, &mut stored, signer, serial, asked);
             // Three serial numbers are used: for the old plans, the new ones, and a rollback.
             match self.store.declare(&before, signer, serial + 2, &change.after.groups, stored).await {
-                Ok(_) => break (change, modules),
+                Ok(_) => break (before, change, modules),
                 Err(MeshError::Changed(_)) if tries < TRIES => tries += 1,
                 Err(error) => return Err(error),
             }
@@ -125,7 +127,8 @@ impl Operator {
         keep_archives(&self.connections.mesh, &self.store).await;
         self.activate(&change.batches).await?;
 
-        self.deliver_change(change, modules, warnings).await
+        let done = self.deliver_change(change, modules, warnings).await?;
+        Ok(Declared { before, ..done })
     }
 
     /// Adds the modules that the change leaves as they are, with new signatures for all their machines.

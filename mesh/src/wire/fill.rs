@@ -6,10 +6,12 @@
 
 mod greeting;
 mod notice;
+mod observed;
 mod remaining;
 
 pub(crate) use greeting::Greeting;
 pub(crate) use notice::{NoticeRequest, RevisionId, RevisionNotice};
+pub(crate) use observed::CheckReply;
 pub(crate) use remaining::{RemainingModules, RemainingReply, RemainingRequest};
 
 use std::fmt;

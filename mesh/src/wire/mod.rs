@@ -12,6 +12,7 @@ pub mod accounts;
 pub mod ask;
 pub mod fill;
 pub mod fuzzing;
+pub(crate) mod health;
 pub mod join;
 pub mod key;
 pub(crate) mod message;

@@ -177,7 +177,7 @@ pub struct ModuleAnswer {
     pub values: BTreeMap<String, TextId>,
     /// Versions of the secrets in use.
     pub secrets: BTreeMap<String, u64>,
-    /// Programs are not checked.
+    /// Units and checks count as they were last observed.
     pub health: ModuleHealth,
 }
 

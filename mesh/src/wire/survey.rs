@@ -27,6 +27,13 @@ pub(crate) struct SurveyRequest {
     /// The [`SurveyReply::state`] that the sender has. It only asks for a [`RecheckReply`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub known: Option<TextId>,
+    /// Asks for a [`super::health::ChangeHealth`] instead of a [`ModuleHealth`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub wants_verdict: bool,
+    /// The request is from `--wait`, and doesn't begin a turn in a rollout. That command asks about the
+    /// collectors of the module's items separately.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_outside_rollout: bool,
 }
 
 /// Says whether the reply that a sender has kept is still true.
@@ -93,6 +100,9 @@ pub(crate) enum Cause {
     LostAssignment,
     /// It has no plan any more, but the engine has not removed all its files.
     Removing,
+    /// Its files are applied, but its units or its check are not known to be healthy. `Incomplete` then
+    /// stands for unchecked.
+    Programs,
     /// A cause of a later release.
     #[serde(other)]
     Other,

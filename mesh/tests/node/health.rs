@@ -140,7 +140,10 @@ async fn stopped_unit_stays_stopped_and_is_unchecked() {
     assert_eq!(mesh.0.json("rollout status app").await["unchecked"]["web1"], "app.service is not running");
     mesh.0.fails("status --fail-on unchecked", "app.service is not running").await;
     mesh.0.fails("config set web1 app word three --now --wait", "web1 app: unchecked").await;
-    assert_eq!((mesh.read("root/etc/app"), mesh.read("state")), ("three".to_owned(), "inactive\n".to_owned()));
+    assert_eq!(
+        (mesh.read("root/etc/app"), mesh.read("state")),
+        ("three".to_owned(), "inactive\n".to_owned())
+    );
 
     mesh.set_unit("active");
     mesh.declare(&[("app", "three")]);
@@ -196,8 +199,7 @@ async fn item_is_unchecked_while_its_collector_waits() {
         "collections": [{"collection": "rules", "comment": "#"}],
         "files": [{"path": "/etc/rules", "template": "t", "owner-at-runtime": "owned"}],
     });
-    let contributor =
-        json!({"items": [{"collection": "rules", "template": "t"}], "rollout": {"min_healthy_time": "200ms"}});
+    let contributor = json!({"items": [{"collection": "rules", "template": "t"}], "rollout": {"min_healthy_time": "200ms"}});
     mesh.plan("firewall", &collector, "${config:word}\n${collected:rules}");
     mesh.plan("app", &contributor, "allow ${config:word}");
     mesh.declare(&[("app", "one"), ("firewall", "one")]);

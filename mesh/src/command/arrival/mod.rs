@@ -1,11 +1,15 @@
 //! `--wait`: waits until machines have a change, by the states that `status` shows.
 //!
-//! It repeats a survey. `apply --wait` is strict, and fails unless the whole change has arrived
-//! ([`Arrival`]). Commands that make a single change only fail if a machine does, and warn of machines that
-//! are offline or waiting ([`follow_active`]).
+//! It repeats a survey, and asks the machines that have the files how their programs are doing.
+//! `apply --wait` is strict, and fails unless the whole change has arrived and is healthy ([`Arrival`]).
+//! Commands that make a single change only warn of machines that are offline, or whose changed module waits
+//! for a value ([`follow_active`]).
 //!
 //! A finding is *settled* if nothing on its way will change it, *expected* if the machine only waits for a
 //! rollout, and a leftover if the module should be gone.
+
+mod originals;
+mod programs;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -13,6 +17,8 @@ use std::time::{Duration, Instant};
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
 
+use self::originals::restore_hints;
+use self::programs::{Interest, ProgramWatch};
 use super::rollout::{Following, follow_rollouts, patiently};
 use super::site::{CommandResult, SiteArgs, counted, escaped, fail, warn};
 use super::status::gather;
@@ -39,8 +45,9 @@ const SECRET_TIME: Duration = Duration::from_secs(2);
 
 /// What `apply --wait` waits for.
 pub(super) struct Arrival<'a> {
-    /// The machines that get something new, by module.
-    pub changed: &'a BTreeMap<String, BTreeSet<String>>,
+    pub done: &'a Declared,
+    /// Secrets were set, and have reached their machines at once.
+    pub has_unstaged_secrets: bool,
     /// The modules that count on all machines. These are all of the folder if secrets were set, or if nothing
     /// has changed, because an earlier `apply` may not have arrived. Otherwise there are none.
     pub modules: BTreeSet<String>,
@@ -59,9 +66,15 @@ impl Arrival<'_> {
         is_declared: impl Fn(DeclaredState) -> bool,
     ) -> CommandResult {
         let began = Instant::now();
+        let mut programs = ProgramWatch::default();
         loop {
             // `patiently` repeats the survey while the broker may be failing over.
-            let status = patiently(true, async || gather(operator).await).await?;
+            let mut status = patiently(true, async || gather(operator).await).await?;
+            let is_late = began.elapsed() >= self.timeout;
+            programs
+                .update(operator, &mut status.views, |node, module| self.interest(node, module, is_late))
+                .await?;
+
             if !is_declared(operator.store.latest().declared()) {
                 return Ok(fail(
                     "the declaration was changed or rolled back in the meantime: see `quartermaster-mesh diff DIR`",
@@ -77,19 +90,31 @@ impl Arrival<'_> {
                 return Ok(Exit::Success);
             }
 
-            if began.elapsed() >= self.timeout {
-                return Ok(not_arrived(&lacking));
+            if is_late || lacking.iter().all(|lack| lack.is_final) {
+                return Ok(not_arrived(&lacking, self.done));
             }
             pause(status.views.len()).await;
         }
     }
 
     fn concerns(&self, node: &str, module: &str) -> bool {
-        self.modules.contains(module) || self.changed.get(module).is_some_and(|nodes| nodes.contains(node))
+        self.modules.contains(module) || has(&self.done.affected, node, module)
+    }
+
+    /// When the time is up, a machine that is healthy so far counts as healthy.
+    fn interest(&self, node: &str, module: &str, is_late: bool) -> Interest {
+        let is_fresh = self.has_unstaged_secrets || self.done.updated.contains(node);
+        if !self.concerns(node, module) {
+            Interest::None
+        } else if is_fresh && !is_late {
+            Interest::Fresh
+        } else {
+            Interest::Settled
+        }
     }
 
     /// The machines that don't have the change, with a line for each of their modules.
-    fn lacking<'a>(&self, status: &'a MeshStatus) -> Vec<(&'a String, String)> {
+    fn lacking<'a>(&self, status: &'a MeshStatus) -> Vec<Lack<'a>> {
         let is_served = |module: &str| {
             status.views.values().any(|view| view.is_online && view.modules.contains_key(module))
         };
@@ -107,15 +132,15 @@ impl Arrival<'_> {
             {
                 let counts = self.concerns(node, module) || (self.is_pruned && found.is_leftover);
                 if counts && !(is_away && is_served(module)) {
-                    lacking.push((node, line(node, module, found)));
+                    lacking.push(Lack::of_module(node, module, found));
                 }
             }
 
-            let removals = unconfirmed_removals(self.changed, node, view);
+            let removals = unconfirmed_removals(&self.done.affected, node, view);
             if view.is_starting && (self.is_pruned || !removals.is_empty()) {
-                lacking.push((node, starting_line(node)));
+                lacking.push(Lack::new(node, starting_line(node)));
             } else if !is_away {
-                lacking.extend(removals.into_iter().map(|line| (node, line)));
+                lacking.extend(removals.into_iter().map(|line| Lack::new(node, line)));
             }
         }
         lacking
@@ -124,9 +149,9 @@ impl Arrival<'_> {
     /// The number of machines that are online and that the change concerns.
     fn reached(&self, status: &MeshStatus) -> usize {
         let reached = status.views.iter().filter(|(node, view)| {
-            let mut modules = view.modules.keys().chain(self.changed.keys());
+            let mut modules = view.modules.keys().chain(self.done.affected.keys());
             let has_change = |module: &String| {
-                let is_changed = self.changed.get(module).is_some_and(|nodes| nodes.contains(*node));
+                let is_changed = has(&self.done.affected, node, module);
                 is_changed || self.modules.contains(module) && view.modules.contains_key(module)
             };
             view.is_online && modules.any(has_change)
@@ -150,7 +175,7 @@ pub(super) async fn follow_active<'a>(
     }
 
     let affected_modules = done.affected.keys().cloned().collect();
-    wait_until_settled(operator, &done.updated, &affected_modules, &done.changed).await
+    wait_until_settled(operator, &done.updated, &affected_modules, done).await
 }
 
 /// Waits for the machines that get these secrets of modules without a rollout.
@@ -166,34 +191,39 @@ pub(super) async fn wait_for_secrets(site_args: &SiteArgs, names: &[impl AsRef<s
             modules.insert(module);
         }
     }
-    wait_until_settled(&operator, &nodes, &modules, &BTreeMap::new()).await
+    wait_until_settled(&operator, &nodes, &modules, &Declared::default()).await
 }
 
-/// Fails if one of these modules fails or stays behind. Other states are only a warning, because the next
-/// command may set what a module waits for, and scripts for version 0.2.0 expect success while a machine is
-/// offline.
+/// Fails if one of these modules fails, is unchecked or stays behind. Other states are only a warning, because
+/// the next command may set what a module waits for, and scripts for version 0.2.0 expect success while a
+/// machine is offline.
 async fn wait_until_settled(
     operator: &Operator,
     nodes: &BTreeSet<String>,
     modules: &BTreeSet<String>,
-    changed: &BTreeMap<String, BTreeSet<String>>,
+    done: &Declared,
 ) -> CommandResult {
     if nodes.is_empty() {
         return Ok(Exit::Success);
     }
 
     let began = Instant::now();
-    let mut settling = Settling { modules, changed, members: None, answers: BTreeMap::new() };
+    let mut settling = Settling { modules, done, members: None, answers: BTreeMap::new() };
+    let mut programs = ProgramWatch::default();
     loop {
         let asked = began.elapsed();
         let Operator { connections, store, .. } = operator;
-        let views =
+        let mut views =
             patiently(true, async || survey(connections, store, nodes, &mut MachineReplies::default()).await)
                 .await?;
 
         // A survey gives up after `SILENCE` without a reply, and only a connected machine makes it wait that
         // long. That machine counts as offline, but may just be busy with the change.
         let may_be_busy = began.elapsed() >= asked + SILENCE;
+
+        let interest =
+            |_: &str, module: &str| if modules.contains(module) { Interest::Fresh } else { Interest::None };
+        programs.update(operator, &mut views, interest).await?;
 
         if settling.members.is_none() && views.values().any(|view| !view.is_online) {
             let (joined, _) = patiently(true, async || members(&operator.connections.state).await).await?;
@@ -203,7 +233,7 @@ async fn wait_until_settled(
 
         if let Some(ArrivalVerdict { faults, warnings }) = settling.judge(&views, asked, may_be_busy) {
             warn_unconfirmed(&warnings);
-            return Ok(if faults.is_empty() { Exit::Success } else { not_arrived(&faults) });
+            return Ok(if faults.is_empty() { Exit::Success } else { not_arrived(&faults, done) });
         }
         pause(nodes.len()).await;
     }
@@ -213,18 +243,17 @@ async fn wait_until_settled(
 /// survey must not make it count as offline. Times count from the start of the wait.
 struct Settling<'a> {
     modules: &'a BTreeSet<String>,
-    changed: &'a BTreeMap<String, BTreeSet<String>>,
+    done: &'a Declared,
     /// The machines that have joined. They are only read once a machine doesn't answer.
     members: Option<BTreeSet<String>>,
     /// The last answer of each machine, with the time of its survey.
     answers: BTreeMap<String, (Duration, MachineView)>,
 }
 
-/// Machines, each with a line about a module.
 #[derive(Default)]
 struct ArrivalVerdict<'a> {
-    faults: Vec<(&'a String, String)>,
-    warnings: Vec<(&'a String, String)>,
+    faults: Vec<Lack<'a>>,
+    warnings: Vec<Lack<'a>>,
 }
 
 impl Settling<'_> {
@@ -250,16 +279,21 @@ impl Settling<'_> {
             let omits_module = self.modules.iter().any(|module| !view.modules.contains_key(module));
             if view.is_starting && omits_module {
                 timeout = timeout.max(APPLY_TIMEOUT);
-                verdict.faults.push((node, starting_line(node)));
+                verdict.faults.push(Lack::new(node, starting_line(node)));
             } else {
-                let removals = unconfirmed_removals(self.changed, node, view);
-                verdict.warnings.extend(removals.into_iter().map(|line| (node, line)));
+                let removals = unconfirmed_removals(&self.done.changed, node, view);
+                verdict.warnings.extend(removals.into_iter().map(|line| Lack::new(node, line)));
             }
 
             for (module, found) in self.open_findings(view) {
                 timeout = timeout.max(timeout_for(found));
-                let list = if is_fault(found) { &mut verdict.faults } else { &mut verdict.warnings };
-                list.push((node, line(node, module, found)));
+                // A collector that waits keeps the item of the changed module from being tried.
+                let is_collector =
+                    has(&self.done.affected, node, module) && !has(&self.done.changed, node, module);
+                let holds_item = is_collector && found.state == Condition::Waiting;
+                let list =
+                    if is_fault(found) || holds_item { &mut verdict.faults } else { &mut verdict.warnings };
+                list.push(Lack::of_module(node, module, found));
             }
         }
         (asked >= timeout).then_some(verdict)
@@ -290,8 +324,12 @@ impl Settling<'_> {
     }
 }
 
+fn has(nodes_by_module: &BTreeMap<String, BTreeSet<String>>, node: &str, module: &str) -> bool {
+    nodes_by_module.get(module).is_some_and(|nodes| nodes.contains(node))
+}
+
 const fn is_fault(found: &Finding) -> bool {
-    found.is_leftover || matches!(found.state, Condition::Failed | Condition::Behind)
+    found.is_leftover || matches!(found.state, Condition::Failed | Condition::Behind | Condition::Unchecked)
 }
 
 const fn timeout_for(found: &Finding) -> Duration {
@@ -326,30 +364,66 @@ fn unconfirmed_removals(
         .collect()
 }
 
-fn line(node: &str, module: &str, found: &Finding) -> String {
-    format!("{node} {module}: {}: {}", found.state.name(), found.reason)
+/// Why a change is not confirmed on a machine.
+struct Lack<'a> {
+    node: &'a str,
+    line: String,
+    /// The module, if it has failed or its programs don't come up.
+    harmful: Option<String>,
+    /// The files have arrived, and their programs have been judged.
+    is_final: bool,
 }
 
-fn warn_unconfirmed(lacking: &[(&String, String)]) {
+impl<'a> Lack<'a> {
+    const fn new(node: &'a str, line: String) -> Self {
+        Self { node, line, harmful: None, is_final: false }
+    }
+
+    fn of_module(node: &'a str, module: &str, found: &Finding) -> Self {
+        let is_harmful =
+            found.state == Condition::Failed || (found.has_files && found.state == Condition::Behind);
+        Self {
+            node,
+            line: format!("{node} {module}: {}: {}", found.state.name(), found.reason),
+            harmful: is_harmful.then(|| module.to_owned()),
+            is_final: found.has_files && found.is_settled,
+        }
+    }
+}
+
+fn count_machines(lacking: &[Lack<'_>]) -> String {
+    let machines: BTreeSet<_> = lacking.iter().map(|lack| lack.node).collect();
+    counted(machines.len(), "machine")
+}
+
+fn warn_unconfirmed(lacking: &[Lack<'_>]) {
     if lacking.is_empty() {
         return;
     }
 
-    let machines: BTreeSet<_> = lacking.iter().map(|(node, _)| node).collect();
-    warn(lacking.iter().take(MAX_NAMED).map(|(_, line)| line));
+    warn(lacking.iter().take(MAX_NAMED).map(|lack| &lack.line));
     warn([format!(
         "the change is stored, but not confirmed on {}: `quartermaster-mesh apply DIR --wait` fails until it is",
-        counted(machines.len(), "machine")
+        count_machines(lacking)
     )]);
 }
 
-fn not_arrived(lacking: &[(&String, String)]) -> Exit {
-    for (_, line) in lacking.iter().take(MAX_NAMED) {
-        say(&format!("{}\n", escaped(line)));
+fn not_arrived(lacking: &[Lack<'_>], done: &Declared) -> Exit {
+    for lack in lacking.iter().take(MAX_NAMED) {
+        say(&format!("{}\n", escaped(&lack.line)));
     }
 
-    let machines: BTreeSet<_> = lacking.iter().map(|(node, _)| node).collect();
-    fail(&format!("the change has not arrived on {}", counted(machines.len(), "machine")))
+    let failed = lacking.iter().filter_map(|lack| Some((lack.node, lack.harmful.as_deref()?)));
+    for hint in restore_hints(&done.before.declared(), &done.after, failed) {
+        say(&format!("{}\n", escaped(&hint)));
+    }
+
+    let machines = count_machines(lacking);
+    if lacking.iter().all(|lack| lack.is_final) {
+        fail(&format!("the files have arrived, but the change is not healthy on {machines}"))
+    } else {
+        fail(&format!("the change has not arrived on {machines}"))
+    }
 }
 
 /// Waits before the next survey. Larger meshes are asked less often.
@@ -390,6 +464,7 @@ mod tests {
             is_expected: false,
             is_settled: state == Condition::Failed,
             is_leftover: true,
+            has_files: false,
             repair: None,
         });
         let modules = found.into_iter().map(|found| ("app".to_owned(), found)).collect();
@@ -401,9 +476,9 @@ mod tests {
         let nodes = BTreeSet::from(["web1".to_owned()]);
         let modules = ["app".to_owned()].into();
         let changed = [("app".to_owned(), nodes.clone())].into();
+        let done = Declared { changed, ..Declared::default() };
         let members = Some(if matches!(surveys, [(_, NotJoined)]) { BTreeSet::new() } else { nodes });
-        let mut settling =
-            Settling { modules: &modules, changed: &changed, members, answers: BTreeMap::new() };
+        let mut settling = Settling { modules: &modules, done: &done, members, answers: BTreeMap::new() };
 
         surveys.iter().find_map(|(second, seen)| {
             let views = [("web1".to_owned(), view(*seen))].into();

@@ -1,17 +1,14 @@
 //! Judges a machine by what it replies before a change, after it, and after a rollback.
 //!
-//! During a rollout, a machine is asked again and again whether its files are applied, which of the module's
-//! systemd units are active, and whether the module's check passes. An active unit has an ID that changes
-//! when it restarts. A reply of `None` means that the machine was silent.
-//!
-//! `Pending` means that it is still working on the change, and `Incomplete` that nobody has set a value which
-//! it needs. A machine ends as `Unchecked` if its replies say nothing about the change, good or bad.
+//! The machine is asked again and again for the health of the change. This file adds what only time can show:
+//! that a unit was restarted, that a check stays bad, or that the machine stays silent. A reply of `None`
+//! means that it was silent.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::control::state::{Carried, MachineProgress, MachineState};
-use crate::wire::rollout::ModuleHealth;
+use crate::wire::health::{ChangeHealth, Verdict, check_failure};
 
 /// A machine that answered before has failed if it is silent for this long.
 pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(30);
@@ -22,19 +19,16 @@ const APPLY_LIMIT: Duration = Duration::from_mins(3);
 const RESTORE_GRACE: Duration = Duration::from_secs(5);
 
 /// The next state of a machine that gave this reply before its change.
-pub(super) fn prepared(mut machine: MachineProgress, health: Option<ModuleHealth>) -> MachineProgress {
+pub(super) fn prepared(mut machine: MachineProgress, health: Option<ChangeHealth>) -> MachineProgress {
     let Some(health) = health else { return MachineProgress { state: MachineState::Offline, ..machine } };
 
     // An `Unsettled` machine still has the change of a rollout that this one has replaced, and never was
     // healthy with it. Its reply doesn't say how it was doing originally, so the earlier record stays.
     if machine.carried != Some(Carried::Unsettled) {
-        machine.was_incomplete = matches!(health, ModuleHealth::Incomplete(_));
-        machine.active_units = match health {
-            ModuleHealth::Applied(programs) => Some(
-                programs.units.into_iter().filter(|(_, id)| id.is_some()).map(|(unit, _)| unit).collect(),
-            ),
-            _ => None,
-        };
+        machine.was_incomplete = matches!(health.verdict, Verdict::Incomplete(_));
+        machine.active_units = health
+            .units
+            .map(|units| units.into_iter().filter(|(_, id)| id.is_some()).map(|(unit, _)| unit).collect());
     }
     MachineProgress { state: MachineState::Changing, carried: None, ..machine }
 }
@@ -52,24 +46,27 @@ impl RestoreObserver {
     pub fn update(
         &mut self,
         before: &MachineProgress,
-        health: Option<ModuleHealth>,
+        health: Option<ChangeHealth>,
         now: Duration,
     ) -> Option<Result<(), String>> {
         let is_late = now >= self.last_pending.unwrap_or_default() + RESTORE_GRACE;
-        match health {
-            None => {
-                // A machine that was offline for the whole rollout is `Unchecked`, and isn't waited for.
-                let was_absent = before.state == MachineState::Unchecked && self.last_pending.is_none();
-                (is_late || was_absent).then(|| Err("it does not respond".to_owned()))
-            }
-            Some(ModuleHealth::Pending(reason)) => {
+        let Some(ChangeHealth { verdict, units, .. }) = health else {
+            // A machine that was offline for the whole rollout is `Unchecked`, and isn't waited for.
+            let was_offline = before.state == MachineState::Unchecked && before.unchecked.is_none();
+            let was_absent = was_offline && self.last_pending.is_none();
+            return (is_late || was_absent).then(|| Err("it does not respond".to_owned()));
+        };
+
+        match verdict {
+            Verdict::Pending(reason) => {
                 self.last_pending = Some(now);
                 (now >= APPLY_LIMIT).then_some(Err(reason))
             }
-            Some(ModuleHealth::Incomplete(reason) | ModuleHealth::Failed(reason)) => Some(Err(reason)),
-            Some(ModuleHealth::Applied(programs)) => {
+            Verdict::Incomplete(reason) | Verdict::Failed(reason) => Some(Err(reason)),
+            Verdict::CheckFailed(_) | Verdict::Unchecked(_) | Verdict::Healthy => {
+                let units = units.unwrap_or_default();
                 let mut were_active = before.active_units.iter().flatten();
-                match were_active.find(|unit| programs.units.get(*unit) == Some(&None)) {
+                match were_active.find(|unit| units.get(*unit) == Some(&None)) {
                     Some(unit) => is_late.then(|| Err(format!("{unit} is not running"))),
                     None => Some(Ok(())),
                 }
@@ -78,100 +75,145 @@ impl RestoreObserver {
     }
 }
 
+/// How long a machine is watched after its files were applied.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WatchTimes {
+    /// It must stay healthy until then.
+    pub min_healthy: Duration,
+    /// Its check may fail until then, unless it has passed before.
+    pub check_deadline: Duration,
+}
+
+/// The result of watching a machine. The texts are reasons.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum WatchResult {
+    Healthy,
+    Failed(String),
+    Unchecked(String),
+    /// Unchecked, because the module lacks a value of its own, as it did before the change.
+    Incomplete,
+}
+
 /// Watches a machine that has got the new revision. Times count from the change.
 #[derive(Default)]
-pub(super) struct HealthObserver {
+pub(crate) struct HealthObserver {
     last_reply: Duration,
-    /// When the files were first seen applied.
-    applied: Option<Duration>,
-    /// The units that were active since then, each with its first ID since the files last changed.
+    /// Since when the programs have had the change, and were left alone by the engine.
+    since: Option<Duration>,
+    /// The units that were active, each with its first ID since the engine last notified a program.
     units: BTreeMap<String, Option<String>>,
+    /// [`ChangeHealth::actions`] of the last reply that counted.
+    actions: Option<u64>,
+    was_unchecked: bool,
     has_passed_check: bool,
 }
 
 impl HealthObserver {
-    /// Returns the machine's state once it is decided, or why it has failed. Its units must keep running for
-    /// `min_healthy` after the files were applied. The check may fail at first, but must pass by then, and
-    /// must not fail again once it has passed.
+    /// Takes the next reply. Returns `None` while it is too early to tell.
     pub fn update(
         &mut self,
         before: &MachineProgress,
-        health: Option<ModuleHealth>,
+        health: Option<ChangeHealth>,
         now: Duration,
-        min_healthy: Duration,
-    ) -> Result<Option<MachineState>, String> {
-        if health.is_some() {
-            self.last_reply = now;
-        }
+        times: WatchTimes,
+    ) -> Option<WatchResult> {
+        let failed = |reason| Some(WatchResult::Failed(reason));
+        let Some(ChangeHealth { verdict, units, actions }) = health else {
+            let is_gone = now >= self.last_reply + SILENCE_LIMIT;
+            return is_gone.then(|| WatchResult::Failed("it no longer responds".to_owned()));
+        };
+        self.last_reply = now;
 
-        let programs = match health {
-            None if now >= self.last_reply + SILENCE_LIMIT => return Err("it no longer responds".to_owned()),
-            Some(ModuleHealth::Pending(reason)) if now >= APPLY_LIMIT + min_healthy => return Err(reason),
-            None => return Ok(None),
-            Some(ModuleHealth::Pending(_)) => {
-                // Another module's item is changing its files, so the engine itself may restart the units.
-                self.units.values_mut().for_each(|id| *id = None);
-                return Ok(None);
+        match verdict {
+            Verdict::Pending(reason) if now >= APPLY_LIMIT + times.check_deadline => return failed(reason),
+            Verdict::Pending(_) => {
+                // Its files are changing, and programs of earlier releases don't count their own restarts.
+                if actions.is_none() {
+                    self.forget_ids();
+                }
+                return None;
             }
             // It lacked values before too, so the change is not to blame.
-            Some(ModuleHealth::Incomplete(_)) if before.was_incomplete => {
-                return Ok(Some(MachineState::Unchecked));
-            }
-            Some(ModuleHealth::Incomplete(reason) | ModuleHealth::Failed(reason)) => return Err(reason),
-            Some(ModuleHealth::Applied(programs)) => programs,
-        };
-
-        let state = self.judge_units(before, programs.units)?;
-
-        let applied_at = *self.applied.get_or_insert(now);
-        let is_over = now >= applied_at + min_healthy;
-        match programs.check_error {
-            Some(error) if is_over || self.has_passed_check => Err(format!("the check failed: {error}")),
-            // A program may need some time to start.
-            Some(_) => Ok(None),
-            None => {
-                self.has_passed_check = true;
-                Ok(is_over.then_some(state))
-            }
+            Verdict::Incomplete(_) if before.was_incomplete => return Some(WatchResult::Incomplete),
+            Verdict::Incomplete(reason) | Verdict::Failed(reason) => return failed(reason),
+            Verdict::CheckFailed(_) | Verdict::Unchecked(_) | Verdict::Healthy => {}
         }
+
+        let since = self.watched_since(&verdict, actions, now);
+        if let Err(reason) = self.judge_units(before, units.unwrap_or_default()) {
+            return failed(reason);
+        }
+
+        let result = match verdict {
+            // A program may need some time to start.
+            Verdict::CheckFailed(error) => {
+                let is_final = self.has_passed_check || now >= since + times.check_deadline;
+                return is_final.then(|| WatchResult::Failed(check_failure(&error)));
+            }
+            Verdict::Unchecked(reason) => WatchResult::Unchecked(reason),
+            _ => WatchResult::Healthy,
+        };
+        self.has_passed_check = true;
+        (now >= since + times.min_healthy).then_some(result)
     }
 
-    /// Fails if a unit has stopped or restarted. One that is inactive leaves the machine unchecked, if it
-    /// isn't known whether it was active before.
+    /// The watch begins again when the engine has notified a program for another module, or when something
+    /// that was unchecked has begun to run.
+    fn watched_since(&mut self, verdict: &Verdict, actions: Option<u64>, now: Duration) -> Duration {
+        let was_notified = std::mem::replace(&mut self.actions, actions) != actions;
+        if was_notified {
+            self.forget_ids();
+        }
+
+        let is_unchecked = matches!(verdict, Verdict::Unchecked(_));
+        let was_unchecked = std::mem::replace(&mut self.was_unchecked, is_unchecked);
+        let has_begun = was_unchecked && *verdict == Verdict::Healthy;
+
+        if was_notified || has_begun {
+            self.has_passed_check = false;
+            // A module that changes all the time must not keep the watch from ending.
+            if now < APPLY_LIMIT {
+                self.since = None;
+            }
+        }
+        *self.since.get_or_insert(now)
+    }
+
+    fn forget_ids(&mut self) {
+        self.units.values_mut().for_each(|id| *id = None);
+    }
+
+    /// Fails if a unit has stopped or restarted.
     fn judge_units(
         &mut self,
         before: &MachineProgress,
         units: BTreeMap<String, Option<String>>,
-    ) -> Result<MachineState, String> {
-        let mut state = MachineState::Healthy;
-
+    ) -> Result<(), String> {
         for (unit, id) in units {
             let first_id = self.units.get(&unit);
-            let was_active = before.active_units.as_ref().map(|active| active.contains(&unit));
+            let was_active = before.active_units.as_ref().is_some_and(|active| active.contains(&unit));
 
             if let Some(id) = id {
                 if matches!(first_id, Some(Some(first)) if *first != id) {
                     return Err(format!("{unit} was restarted"));
                 }
                 self.units.insert(unit, Some(id));
-            } else if first_id.is_some() || was_active == Some(true) {
+            } else if first_id.is_some() || was_active {
                 return Err(format!("{unit} has stopped"));
-            } else if was_active.is_none() {
-                state = MachineState::Unchecked;
             }
         }
-        Ok(state)
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::rollout::ProgramHealth;
+    use crate::wire::rollout::{ModuleHealth, ProgramHealth};
 
     /// Judges one reply every ten seconds: a digit is the ID of the active unit, `x` a stopped unit, `!` a
-    /// failed check, `p` pending, `i` incomplete, `f` failed and `-` silence. The decision must come with the
-    /// last one.
+    /// failed check, `p` pending, `i` incomplete, `f` failed and `-` silence. A `+` before a reply is a restart by
+    /// the engine. The decision must come with the last reply.
     fn judge(before: &MachineProgress, replies: &str) -> String {
         let applied = |id: Option<char>, error: Option<&str>| {
             ModuleHealth::Applied(ProgramHealth {
@@ -179,9 +221,11 @@ mod tests {
                 check_error: error.map(String::from),
             })
         };
-        let (mut observer, mut result) = (HealthObserver::default(), Ok(None));
-        for (reply, step) in replies.chars().zip(0..) {
-            assert_eq!(result, Ok(None), "{replies} at {step}");
+        let times =
+            WatchTimes { min_healthy: Duration::from_secs(20), check_deadline: Duration::from_secs(20) };
+        let (mut observer, mut result) = (HealthObserver::default(), None);
+        for ((at, reply), step) in replies.char_indices().filter(|(_, reply)| *reply != '+').zip(0..) {
+            assert_eq!(result, None, "{replies} at {step}");
             let health = (reply != '-').then(|| match reply {
                 'p' => ModuleHealth::Pending("pending".to_owned()),
                 'i' => ModuleHealth::Incomplete("incomplete".to_owned()),
@@ -190,9 +234,16 @@ mod tests {
                 '!' => applied(Some('1'), Some("no")),
                 id => applied(Some(id), None),
             });
-            result = observer.update(before, health, Duration::from_secs(10 * step), Duration::from_secs(20));
+            let actions = replies.contains('+').then(|| replies[..at].matches('+').count() as u64);
+            let health = health.map(|health| ChangeHealth { actions, ..health.into() });
+            result = observer.update(before, health, Duration::from_secs(10 * step), times);
         }
-        result.map_or_else(|reason| reason, |state| state.unwrap().name().to_owned())
+
+        match result.unwrap() {
+            WatchResult::Healthy => "healthy".to_owned(),
+            WatchResult::Failed(reason) => reason,
+            WatchResult::Unchecked(_) | WatchResult::Incomplete => "unchecked".to_owned(),
+        }
     }
 
     #[test]
@@ -208,6 +259,12 @@ mod tests {
             ("px", "a has stopped"),
             ("112", "a was restarted"),
             ("1p2", "healthy"),
+            ("11+222", "healthy"),
+            ("1+!22", "healthy"),
+            ("11+22x", "a has stopped"),
+            ("1+23", "a was restarted"),
+            ("+1p2", "a was restarted"),
+            (&"+1".repeat(20), "healthy"),
             ("11---", "it no longer responds"),
             ("1f", "failed"),
             ("i", "incomplete"),
@@ -218,6 +275,10 @@ mod tests {
         let new = MachineProgress { was_incomplete: true, ..MachineProgress::default() };
         for (replies, verdict) in [("i", "unchecked"), ("xxx", "unchecked"), ("x1x", "a has stopped")] {
             assert_eq!(judge(&new, replies), verdict, "{replies}");
+        }
+        let stopped = MachineProgress { active_units: Some([].into()), ..MachineProgress::default() };
+        for (replies, verdict) in [("xxx", "unchecked"), ("xx111", "healthy")] {
+            assert_eq!(judge(&stopped, replies), verdict, "{replies}");
         }
     }
 }

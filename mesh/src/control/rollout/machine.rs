@@ -18,12 +18,14 @@ use crate::control::state::{
 };
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::wire::message::{decode, encode};
+use crate::wire::health::ChangeHealth;
+use crate::wire::message::encode;
 use crate::wire::plan::{Digest, Plan};
 use crate::wire::revision::is_for_other_machine;
 use crate::wire::rollout::{
-    ExpectedInput, HealthRequest, ModuleHealth, ServiceReply, ServiceRequest, StagedSecret, StagingAction,
+    ExpectedInput, HealthRequest, ServiceReply, ServiceRequest, StagedSecret, StagingAction,
 };
+use crate::wire::survey::SurveyRequest;
 use crate::wire::{esc, key};
 
 /// Timeout for a client's reply, which includes the check command.
@@ -152,7 +154,7 @@ impl RolloutPhase {
         node: &str,
         expected: &[ExpectedInput],
         hold: bool,
-    ) -> Result<Option<ModuleHealth>, MeshError> {
+    ) -> Result<Option<ChangeHealth>, MeshError> {
         let asked =
             HealthRequest { module: self.module.clone(), expected: expected.to_vec(), hold, survey: false };
         ask_health(&self.connections.mesh, node, &asked).await
@@ -168,7 +170,28 @@ pub(crate) async fn ask_health(
     bus: &Bus,
     node: &str,
     asked: &HealthRequest,
-) -> Result<Option<ModuleHealth>, MeshError> {
+) -> Result<Option<ChangeHealth>, MeshError> {
+    let asked = SurveyRequest { request: asked.clone(), wants_verdict: true, ..SurveyRequest::default() };
+    send_request(bus, node, &asked).await
+}
+
+/// Like [`ask_health`], but leaves a rollout of the module undisturbed.
+pub(crate) async fn ask_outside_rollout(
+    bus: &Bus,
+    node: &str,
+    module: &str,
+) -> Result<Option<ChangeHealth>, MeshError> {
+    let request = HealthRequest { module: module.to_owned(), ..HealthRequest::default() };
+    let asked =
+        SurveyRequest { request, wants_verdict: true, is_outside_rollout: true, ..SurveyRequest::default() };
+    send_request(bus, node, &asked).await
+}
+
+async fn send_request(
+    bus: &Bus,
+    node: &str,
+    asked: &SurveyRequest,
+) -> Result<Option<ChangeHealth>, MeshError> {
     let node = esc(node);
     let inbox = format!("{}.{node}.{:x}", key::HEALTH_INBOX, rand::random::<u128>());
     let request = Request::new().inbox(inbox).timeout(Some(REPLY_LIMIT)).payload(encode(asked).into());
@@ -185,7 +208,7 @@ pub(crate) async fn ask_health(
     match reply.or_log("ask a machine") {
         None if !bus.is_connected() => lost(),
         Some(reply) if reply.payload.len() <= MAX_REPLY => {
-            Ok(decode(&reply.payload).or_log("read the reply of a machine"))
+            Ok(ChangeHealth::read(&reply.payload).or_log("read the reply of a machine"))
         }
         _ => Ok(None),
     }

@@ -29,8 +29,9 @@ use crate::control::state::{
 use crate::control::survey::online;
 use crate::error::MeshError;
 use crate::wire::esc;
+use crate::wire::health::ChangeHealth;
 use crate::wire::key::{self, APPLIED};
-use crate::wire::rollout::{ExpectedInput, ModuleHealth, ServiceRequest, StagedSecret, StagingAction};
+use crate::wire::rollout::{ExpectedInput, ServiceRequest, StagedSecret, StagingAction};
 
 /// How long rollouts wait after the state was written back into a broker that had lost it, in milliseconds.
 /// Another `serve` (the mesh's central service) may still have to write back their progress.
@@ -252,7 +253,7 @@ impl PhasePort for RolloutPhase {
         &self,
         node: &str,
         expected: &[ExpectedInput],
-    ) -> Result<Option<ModuleHealth>, MeshError> {
+    ) -> Result<Option<ChangeHealth>, MeshError> {
         // `false`: the machine is only asked, and not told to hold its module back for further inputs.
         self.ask(node, expected, false).await
     }

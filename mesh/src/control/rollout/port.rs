@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use super::schedule::{Ending, RollCall};
 use crate::control::state::{ModuleRollout, ModuleVersion, Progress, ProgressUpdate, Side};
 use crate::error::MeshError;
-use crate::wire::rollout::{ExpectedInput, ModuleHealth};
+use crate::wire::health::ChangeHealth;
+use crate::wire::rollout::ExpectedInput;
 
 pub(super) trait PhasePort: 'static {
     /// A version of the stored progress.
@@ -46,7 +47,7 @@ pub(super) trait PhasePort: 'static {
 
     /// Asks a machine how it is doing with the `expected` inputs. Returns `None` if it doesn't answer.
     async fn health(&self, node: &str, expected: &[ExpectedInput])
-    -> Result<Option<ModuleHealth>, MeshError>;
+    -> Result<Option<ChangeHealth>, MeshError>;
 
     /// In seconds.
     fn unix_time(&self) -> i64;

@@ -193,7 +193,8 @@ impl Schedule {
     fn mark_unchecked(&mut self) {
         self.touch_all();
         for machine in self.progress.machines.values_mut() {
-            if !matches!(machine.state, Healthy | Failed) {
+            let was_watched = matches!(machine.state, Healthy | Failed) || machine.unchecked.is_some();
+            if !was_watched {
                 *machine = MachineProgress { state: Unchecked, ..MachineProgress::default() };
             }
         }

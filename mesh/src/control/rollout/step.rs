@@ -12,12 +12,12 @@ use quartermaster_kit::text::escape_bounded;
 use tokio::time::{Instant, sleep};
 
 use super::POLL;
-use super::health::{HealthObserver, RestoreObserver, SILENCE_LIMIT, prepared};
+use super::health::{HealthObserver, RestoreObserver, SILENCE_LIMIT, WatchResult, WatchTimes, prepared};
 use super::port::PhasePort;
 use crate::control::state::{Carried, MachineProgress, MachineState, Side};
 use crate::error::MeshError;
+use crate::wire::health::{ChangeHealth, Verdict};
 use crate::wire::report::MAX_REASON;
-use crate::wire::rollout::ModuleHealth;
 
 type StepResult = Result<MachineProgress, MeshError>;
 
@@ -45,7 +45,9 @@ async fn prepare(port: &impl PhasePort, node: &str, machine: MachineProgress) ->
 
     loop {
         match port.health(node, &[]).await? {
-            Some(ModuleHealth::Pending(_)) if may_settle && began.elapsed() < SILENCE_LIMIT => {
+            Some(ChangeHealth { verdict: Verdict::Pending(_), .. })
+                if may_settle && began.elapsed() < SILENCE_LIMIT =>
+            {
                 pause(began, POLL).await;
             }
             health => return Ok(prepared(machine, health)),
@@ -64,8 +66,9 @@ async fn change(
 
     let began = Instant::now();
     let connection = port.connection_number();
+    let times = WatchTimes { min_healthy, check_deadline: min_healthy };
     let mut observer = HealthObserver::default();
-    loop {
+    let result = loop {
         let health = port.health(node, &expected).await?;
 
         // If we have reconnected to the broker, or an operator has changed the inputs with `--now`, the
@@ -75,15 +78,30 @@ async fn change(
             return Err(MeshError::Changed(format!("the rollout on {node}")));
         }
 
-        match observer.update(&machine, health, began.elapsed(), min_healthy) {
-            Ok(None) => pause(began, 4 * POLL).await,
-            Ok(Some(state)) => return Ok(MachineProgress { state, ..machine }),
-            Err(reason) => {
-                let reason = Some(escape_bounded(&reason, MAX_REASON));
-                return Ok(MachineProgress { state: MachineState::Failed, reason, ..machine });
-            }
+        match observer.update(&machine, health, began.elapsed(), times) {
+            None => pause(began, 4 * POLL).await,
+            Some(result) => break result,
         }
-    }
+    };
+
+    let stored = |reason: &str| Some(escape_bounded(reason, MAX_REASON));
+    Ok(match result {
+        WatchResult::Healthy => MachineProgress { state: MachineState::Healthy, ..machine },
+        WatchResult::Incomplete => MachineProgress { state: MachineState::Unchecked, ..machine },
+        WatchResult::Failed(reason) => {
+            MachineProgress { state: MachineState::Failed, reason: stored(&reason), ..machine }
+        }
+        WatchResult::Unchecked(reason) => {
+            let unchecked = stored(&reason);
+            tracing::warn!(
+                module = port.module(),
+                machine = node,
+                reason = unchecked.as_deref(),
+                "a change could not be checked on a machine"
+            );
+            MachineProgress { state: MachineState::Unchecked, unchecked, ..machine }
+        }
+    })
 }
 
 /// Gives a machine its old revision, and waits until it is seen to have it. If the observer gives up, the

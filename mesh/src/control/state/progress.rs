@@ -28,7 +28,7 @@ named_enum! {
         Offline = "offline",
         /// It has neither joined nor reported the module, or was removed from the mesh.
         NeverSeen = "never-seen",
-        /// It has the change, but was offline or did not work before either.
+        /// It has the change, but was offline, lacks a value as before, or could not try it.
         Unchecked = "unchecked",
         /// A rollback has given it the old revision again.
         Restored = "restored",
@@ -69,6 +69,9 @@ pub(crate) struct MachineProgress {
     /// After a rollback has stored the old revision for it: why it was not seen to have that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unconfirmed: Option<String>,
+    /// Why it could not try the change, although it was online and had its values.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unchecked: Option<String>,
 }
 
 impl MachineProgress {
@@ -97,6 +100,7 @@ impl MachineProgress {
         Some(Self {
             state: MachineState::Waiting,
             reason: None,
+            unchecked: None,
             carried: Some(carried),
             is_restoring: false,
             ..self

@@ -31,6 +31,8 @@ pub(crate) struct RolloutView {
     pub failures: BTreeMap<String, String>,
     /// Why machines were not seen with their old state after a rollback.
     pub unconfirmed: BTreeMap<String, String>,
+    /// Why machines could not try the change, although they were online and had their values.
+    pub unchecked: BTreeMap<String, String>,
     /// In Unix seconds.
     pub stalled_since: Option<i64>,
 }
@@ -77,10 +79,14 @@ impl RolloutView {
         let mut machines = BTreeMap::<_, Vec<_>>::new();
         let mut failures = BTreeMap::new();
         let mut unconfirmed = BTreeMap::new();
+        let mut unchecked = BTreeMap::new();
         for (node, machine) in progress.machines {
             machines.entry(machine.shown_state()).or_default().push(node.clone());
             if let Some(reason) = machine.reason {
                 failures.insert(node.clone(), reason);
+            }
+            if let Some(reason) = machine.unchecked {
+                unchecked.insert(node.clone(), reason);
             }
             if let Some(reason) = machine.unconfirmed {
                 unconfirmed.insert(node, reason);
@@ -97,6 +103,7 @@ impl RolloutView {
             machines,
             failures,
             unconfirmed,
+            unchecked,
             stalled_since,
         }))
     }
@@ -112,6 +119,7 @@ impl RolloutView {
             machines: BTreeMap::new(),
             failures: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
+            unchecked: BTreeMap::new(),
             stalled_since: None,
         }
     }
@@ -149,6 +157,9 @@ impl RolloutView {
             && let Some(reason) = reason
         {
             lines.push(format!("  {reason}"));
+        }
+        for (node, reason) in self.unchecked.iter().take(MAX_NAMED) {
+            lines.push(format!("  {node} is unchecked: {reason}"));
         }
         for (node, reason) in self.unconfirmed.iter().take(MAX_NAMED) {
             lines.push(format!("  {node} has not confirmed the rollback: {reason}"));

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_runtime::clock::rfc3339;
 
-use super::Condition::{Applied, Behind, Failed, Offline, Unknown, Waiting};
+use super::Condition::{Applied, Behind, Failed, Offline, Unchecked, Unknown, Waiting};
 use super::{Condition, Finding, MachineView, Repair};
 use crate::control::state::{ModuleRevisions, PLAN, Side, has_no_plan};
 use crate::wire::key::config_key;
@@ -49,6 +49,7 @@ fn passing(state: Condition, reason: &str) -> Finding {
         is_expected: false,
         is_settled: false,
         is_leftover: false,
+        has_files: false,
         repair: None,
     }
 }
@@ -61,6 +62,14 @@ fn settled(state: Condition, reason: &str) -> Finding {
 /// A state that the machine leaves when it gets its entries.
 fn lacking(state: Condition, reason: &str) -> Finding {
     Finding { repair: Some(Repair::Entries(None)), ..passing(state, reason) }
+}
+
+impl Finding {
+    /// The state of a module that has the declared files. `Behind` means that its programs are still being
+    /// watched.
+    pub fn of_programs(state: Condition, reason: &str) -> Self {
+        Self { has_files: true, is_settled: state != Behind, ..passing(state, reason) }
+    }
 }
 
 /// The state of a module that the machine has, but should no longer have.
@@ -120,6 +129,15 @@ impl Expected<'_> {
         let difference = module.difference(node, answer);
         let secrets = self.judge_secrets(node, &answer.secrets);
 
+        if cause == Some(Cause::Programs) && difference.is_none() && secrets.has_files {
+            return match &answer.health {
+                ModuleHealth::Failed(reason) => Finding::of_programs(Failed, reason),
+                ModuleHealth::Incomplete(reason) => Finding::of_programs(Unchecked, reason),
+                ModuleHealth::Pending(reason) => Finding::of_programs(Behind, reason),
+                ModuleHealth::Applied(_) => secrets,
+            };
+        }
+
         if let ModuleHealth::Failed(reason) = &answer.health {
             // The plan has vanished from the broker, so writing it again cures this failure.
             if cause == Some(Cause::LostAssignment) {
@@ -140,7 +158,7 @@ impl Expected<'_> {
 
         match (&answer.health, cause) {
             (_, Some(Cause::Removing)) => leftover(answer, cause),
-            (ModuleHealth::Applied(_), _) => secrets,
+            (ModuleHealth::Applied(_), _) | (_, Some(Cause::Programs)) => secrets,
             // Without a plan, there is nothing to report.
             (ModuleHealth::Pending(_), _) if has_no_plan(&module.assignment(node)) => secrets,
             // `Incomplete` lacks a value that nobody has set, and `Missing` one that may still come.
@@ -187,7 +205,7 @@ impl Expected<'_> {
             (None, Some((name, _))) => {
                 passing(Behind, &format!("it has an old version of the secret {name}"))
             }
-            (None, None) => return settled(Applied, ""),
+            (None, None) => return Finding::of_programs(Applied, ""),
         };
         Finding { repair: Some(Repair::Secrets(old)), ..found }
     }

@@ -54,6 +54,8 @@ named_enum! {
         /// It doesn't have the declared revision or the current secrets yet.
         Behind = "behind",
         Unknown = "unknown",
+        /// It has its files, but a program was not seen to work with them.
+        Unchecked = "unchecked",
         Applied = "applied",
     }
 }
@@ -71,6 +73,9 @@ pub(crate) struct Finding {
     /// The machine should no longer have files of the module.
     #[serde(skip)]
     pub is_leftover: bool,
+    /// The machine has the declared files, so the state is that of the module's programs.
+    #[serde(skip)]
+    pub has_files: bool,
     #[serde(skip)]
     pub repair: Option<Repair>,
 }

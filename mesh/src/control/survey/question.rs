@@ -42,7 +42,7 @@ impl<'a> Question<'a> {
         SurveyRequest {
             request: HealthRequest { survey: true, ..HealthRequest::default() },
             declared: self.0.keys().filter_map(id).collect(),
-            known: None,
+            ..SurveyRequest::default()
         }
     }
 

@@ -3,7 +3,7 @@
 //! It sums up a survey, which has a view of each machine with a finding for each of its modules.
 //!
 //! A module is `Applied` if the machine has what is declared, `Behind` if it has an older revision or older
-//! secrets, and `Waiting` if it lacks a value or a service.
+//! secrets, and `Waiting` if it lacks a value or a service. It is `Unchecked` if a unit of it is stopped.
 
 use std::collections::BTreeMap;
 
@@ -52,6 +52,7 @@ fn remedy(found: &Finding, node: &str, module: &str) -> String {
         Condition::Offline => format!("check that they are on, or: quartermaster-mesh remove {node}"),
         Condition::Waiting => format!("set what it lacks; see: quartermaster-mesh show {node} {module}"),
         Condition::Unknown => "upgrade their client, or start the vault".to_owned(),
+        Condition::Unchecked => format!("on {node}, start the unit; or take it out of `on-change`"),
         Condition::Failed | Condition::Behind | Condition::Applied => {
             format!("quartermaster-mesh show {node} {module}")
         }

@@ -12,7 +12,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::Condition::{Applied, Behind, Failed, Offline, Unknown, Waiting};
+use super::Condition::{Applied, Behind, Failed, Offline, Unchecked, Unknown, Waiting};
 use super::ask::{GRACE, collect};
 use super::judge::{Expected, ExpectedModule};
 use super::question::Question;
@@ -29,7 +29,7 @@ const SECRET: &str = "own/app/key";
 const MISLEADING: &str = "it waits; its assignment disappeared, restored from a backup";
 
 /// Each situation, its state, and whether sending something again can help.
-const SITUATIONS: [(&str, Condition, bool); 22] = [
+const SITUATIONS: [(&str, Condition, bool); 26] = [
     ("current", Applied, false),
     ("before its turn", Behind, false),
     ("disconnected", Offline, false),
@@ -49,6 +49,10 @@ const SITUATIONS: [(&str, Condition, bool); 22] = [
     ("unknown cause", Behind, true),
     ("broken", Failed, false),
     ("broken, missed the fix", Failed, true),
+    ("dead unit", Failed, false),
+    ("stopped unit", Unchecked, false),
+    ("stopped unit, old secret", Behind, true),
+    ("unobserved unit", Behind, false),
     ("lost assignment", Failed, true),
     ("missed removal", Behind, true),
     ("failed removal", Failed, false),
@@ -70,6 +74,11 @@ fn messages(node: &str, situation: &str) -> Vec<Option<Value>> {
         "partial revision" => (json!({"pending": "…"}), json!({"app": "partial-revision"})),
         "unknown cause" => (json!({"pending": "…"}), json!({"app": "from-the-future"})),
         "broken" | "broken, missed the fix" => (json!({"failed": MISLEADING}), json!({})),
+        "dead unit" => (json!({"failed": "…"}), json!({"app": "programs"})),
+        "stopped unit" | "stopped unit, old secret" => {
+            (json!({"incomplete": "…"}), json!({"app": "programs"}))
+        }
+        "unobserved unit" => (json!({"pending": "…"}), json!({"app": "programs"})),
         "lost assignment" => (json!({"failed": "…"}), json!({"app": "lost-assignment"})),
         "failed removal" => (json!({"failed": "…"}), json!({"app": "removing"})),
         _ => (json!({"applied": {"units": {}}}), json!({})),
@@ -81,7 +90,7 @@ fn messages(node: &str, situation: &str) -> Vec<Option<Value>> {
         "old plan" => app["plan"] = json!(1),
         "old value" | "before its turn" | "broken, missed the fix" => app["values"]["port"] = json!(1),
         "deleted value" => app["values"]["debug"] = json!(1),
-        "old secret" => app["secrets"][SECRET] = json!(6),
+        "old secret" | "stopped unit, old secret" => app["secrets"][SECRET] = json!(6),
         _ => {}
     }
 

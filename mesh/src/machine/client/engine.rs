@@ -19,10 +19,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::local::lines::{LineError, LineReader};
 use crate::logged::OrLog as _;
 use crate::wire::fill::{
-    Body, Failure, Greeting, NoticeRequest, Op, PROTOCOL, RemainingModules, RemainingReply, RemainingRequest,
-    Reply, Request, RequestCode, RevisionNotice, Write, Written,
+    Body, CheckReply, Failure, Greeting, NoticeRequest, Op, PROTOCOL, RemainingModules, RemainingReply,
+    RemainingRequest, Reply, Request, RequestCode, RevisionNotice, Write, Written,
 };
-use crate::wire::rollout::ProgramHealth;
+use crate::wire::health::Observation;
 
 /// Capacity of the queue. When it is full, callers wait.
 const QUEUE: usize = 64;
@@ -148,15 +148,15 @@ impl EngineClient {
 
 /// Asks for the state of a module's programs. It uses a connection of its own, so that a slow check doesn't
 /// delay files.
-pub(super) async fn check_programs(socket: &Path, node: &str, module: String) -> Option<ProgramHealth> {
+pub(super) async fn observe_programs(socket: &Path, node: &str, module: String) -> Option<Observation> {
     let mut session = EngineSession::open(socket, node).await.or_log("connect to the engine")?;
     session.send(Op::Check { module }).await.or_log("ask the engine")?;
 
-    let reply = timeout(REPLY_TIMEOUT, session.receive())
+    let line = timeout(REPLY_TIMEOUT, session.lines.next())
         .await
         .or_log("read the engine's reply")?
-        .or_log("read the engine's reply")?;
-    if let Body::Checked(health) = reply.body { Some(health) } else { None }
+        .or_log("read the engine's reply")??;
+    CheckReply::read(&line)
 }
 
 /// Asks which modules have a plan or aren't completely removed. Returns `None` if the engine can't say.

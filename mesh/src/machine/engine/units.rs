@@ -4,6 +4,8 @@
 //! systemd refuses to start a unit more often than `StartLimitBurst` times in an interval, so a quick series
 //! of changes could leave a service down. The engine therefore remembers its own starts, and waits for room.
 
+mod state;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::process::Stdio;
@@ -14,8 +16,10 @@ use quartermaster_kit::text::escape_bounded;
 use quartermaster_runtime::internal::quoted;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::state::{SHOW, UnitState};
 use super::program::ActionError;
 use crate::logged::OrLog as _;
+use crate::wire::health::UnitCondition;
 
 /// Timeout for a unit to restart or reload.
 const UNIT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -25,26 +29,17 @@ const MAX_ERROR: usize = 200;
 const BOOTED: &str = "/run/systemd/system";
 /// How long a unit must keep running before its restart counts as done.
 const SETTLE: Duration = Duration::from_secs(1);
-/// How long after that a failure is still put down to the change.
-const WATCHED: Duration = Duration::from_mins(3);
 /// The longest wait for a start limit. Beyond that the action fails, and is tried again later.
 const MAX_WAIT: Duration = Duration::from_secs(30);
 /// Number of starts within a limit that are left to others, such as an operator.
 const SPARE_STARTS: usize = 2;
 /// If leaving them would mean a longer wait than this, the engine uses them itself.
 const MAX_SPARING: Duration = Duration::from_secs(10);
-const SHOW: [&str; 2] = [
-    "show",
-    "--property=LoadState,ActiveState,SubState,Result,InvocationID,NeedDaemonReload,StartLimitIntervalUSec,StartLimitBurst",
-];
 
-/// What the engine did to a unit.
+/// The engine's recent starts of a unit.
 #[derive(Default)]
 struct UnitHistory {
     starts: VecDeque<Instant>,
-    notified: Option<Instant>,
-    /// It failed after a change, so the next change starts it.
-    is_left_failed: bool,
 }
 
 impl UnitHistory {
@@ -76,29 +71,6 @@ pub(super) struct UnitManager {
     /// Use the user's instance of systemd instead of the system's.
     is_user: bool,
     history: Mutex<BTreeMap<String, UnitHistory>>,
-}
-
-/// The output of `systemctl show`.
-struct UnitState(String);
-
-impl UnitState {
-    fn get(&self, name: &str) -> &str {
-        self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
-    }
-
-    fn has_failed(&self) -> bool {
-        let restarts_after_failure =
-            self.get("SubState").starts_with("auto-restart") && self.get("Result") != "success";
-        self.get("ActiveState") == "failed" || restarts_after_failure
-    }
-
-    fn failure(&self, unit: &str) -> ActionError {
-        let result = escape_bounded(self.get("Result"), MAX_ERROR);
-        ActionError::Failed(format!(
-            "the unit failed after the change ({result}): see `systemctl status {}`",
-            quoted(unit)
-        ))
-    }
 }
 
 /// Reads a time as systemd prints it, such as `1min 30s`.
@@ -133,12 +105,6 @@ impl UnitManager {
         act(self.history.lock().entry(unit.to_owned()).or_default())
     }
 
-    /// Marks a unit whose action an earlier run of the engine didn't complete. If the unit has failed, that
-    /// may be the reason, so the next action starts it.
-    pub fn suspect(&self, unit: &str) {
-        self.with_history(unit, |history| history.is_left_failed = true);
-    }
-
     fn require_systemd(&self) -> Result<(), ActionError> {
         let has_systemd = self.is_user || Path::new(BOOTED).exists();
         if has_systemd {
@@ -156,8 +122,8 @@ impl UnitManager {
         self.systemctl(&["daemon-reload"], None).await.map(drop)
     }
 
-    /// Restarts or reloads the unit. A stopped one is only started with `start`, or if an earlier change has
-    /// broken it; it reads its files when it starts anyway.
+    /// Restarts or reloads the unit. A stopped one is only started with `start`; it reads its files when it
+    /// starts anyway.
     pub async fn notify(&self, unit: &str, is_restart: bool, start: bool) -> Result<(), ActionError> {
         self.require_systemd()?;
 
@@ -170,15 +136,10 @@ impl UnitManager {
             return Err(ActionError::Failed(format!("the unit {unit} does not exist")));
         }
 
-        // A unit that an earlier change has broken is started again, because this change may repair it.
-        let was_broken_by_change =
-            || state.has_failed() && self.with_history(unit, |history| history.is_left_failed);
-        let start = start || was_broken_by_change();
+        // A unit that has died is started again, because this change may repair it.
+        let start = start || state.has_died();
         let verb = match (state.get("ActiveState"), is_restart, start) {
-            ("failed", _, false) => {
-                return Err(ActionError::Skipped("the unit had failed before the change".to_owned()));
-            }
-            ("inactive" | "deactivating", _, false) => return Ok(()),
+            ("inactive" | "deactivating" | "failed", _, false) => return Ok(()),
             (_, true, true) => "restart",
             (_, true, false) => "try-restart",
             (_, false, true) => "reload-or-restart",
@@ -190,12 +151,7 @@ impl UnitManager {
             self.wait_for_limit(unit, &state).await?;
         }
 
-        let result = self.run_and_watch(unit, verb).await;
-        self.with_history(unit, |history| {
-            history.notified = Some(Instant::now());
-            history.is_left_failed = result.is_err();
-        });
-        result
+        self.run_and_watch(unit, verb).await
     }
 
     pub async fn stop(&self, unit: &str) -> Result<(), ActionError> {
@@ -273,18 +229,23 @@ impl UnitManager {
         Ok(())
     }
 
-    /// The failure of a unit that ran at first after its last change.
+    /// The failure of a unit that no action is pending for.
     pub async fn late_failure(&self, unit: &str) -> Option<ActionError> {
-        let is_watched = |history: &mut UnitHistory| {
-            history.notified.is_some_and(|at| history.is_left_failed || at.elapsed() < WATCHED)
-        };
-        if !self.with_history(unit, is_watched) {
-            return None;
-        }
-
+        self.require_systemd().ok()?;
         let state = self.show(unit).await.or_log("read the state of a unit")?;
-        self.with_history(unit, |history| history.is_left_failed = state.has_failed());
         state.has_failed().then(|| state.failure(unit))
+    }
+
+    /// `is_started` means that the unit's action has `start`.
+    pub async fn condition(&self, unit: &str, is_started: bool) -> UnitCondition {
+        let state = async {
+            self.require_systemd()?;
+            self.show(unit).await
+        };
+        match state.await {
+            Ok(state) => state.condition(unit, is_started),
+            Err(error) => UnitCondition::Unknown(error.to_string()),
+        }
     }
 
     /// An ID that changes with each start of the unit; `None` if it isn't active.

@@ -17,6 +17,7 @@ use crate::control::state::{
     ProgressUpdate, Revision, Side,
 };
 use crate::error::MeshError;
+use crate::wire::health::ChangeHealth;
 use crate::wire::plan::Digest;
 use crate::wire::rollout::{
     ExpectedInput, MaxParallel, ModuleHealth, PolicyDuration, ProgramHealth, RolloutPolicy,
@@ -312,8 +313,9 @@ impl PhasePort for Phase {
         self.world.borrow_mut().rollout().id == self.rollout.id
     }
 
-    async fn health(&self, node: &str, _: &[ExpectedInput]) -> Result<Option<ModuleHealth>, MeshError> {
-        self.exchange(|world| world.machines[node].is_online().then(|| world.machines[node].health())).await
+    async fn health(&self, node: &str, _: &[ExpectedInput]) -> Result<Option<ChangeHealth>, MeshError> {
+        self.exchange(|world| world.machines[node].is_online().then(|| world.machines[node].health().into()))
+            .await
     }
 
     fn unix_time(&self) -> i64 {

@@ -32,6 +32,7 @@ fn repairs_back_off_until_recovery() {
             is_expected: false,
             is_settled: false,
             is_leftover: false,
+            has_files: false,
             repair: (second != 10).then_some(Repair::Entries(None)),
         };
         let view = MachineView { modules: [("app".to_owned(), found)].into(), ..MachineView::default() };

@@ -5,6 +5,7 @@
 //!
 //! A module's report only counts when its task has processed all changes of the values that it reads.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,15 +13,16 @@ use async_nats::Message;
 use futures::future::join_all;
 use tokio::time::Instant;
 
+use super::programs::{observe, programs_of};
 use super::requests::answer_all;
 use super::{Settings, survey};
 use crate::bus::Bus;
 use crate::files::check::Want;
 use crate::logged::OrLog as _;
-use crate::machine::client::engine::check_programs;
 use crate::machine::client::lookup::{StoredValue, ValueState};
 use crate::machine::client::secret_requests::SecretEvent;
 use crate::machine::client::{ModuleReader, Node, NodeState, OwnAssignment};
+use crate::wire::health::{ChangeHealth, ModuleFacts, Relation};
 use crate::wire::message::{decode, encode};
 use crate::wire::plan::Digest;
 use crate::wire::report::{MissingReason, MissingValue, Outcome};
@@ -46,74 +48,66 @@ async fn answer(node: &Node, bus: &Bus, settings: &Settings, message: Message) {
     // The sender chooses the reply subject, and must not make this machine publish anywhere else.
     let Some(reply) = message.reply.filter(|reply| reply.starts_with(key::HEALTH_INBOX)) else { return };
     let Some(asked) = decode(&message.payload).or_log("read a request") else { return };
-    let SurveyRequest { request, declared, known } = asked;
+    let SurveyRequest { request, declared, known, wants_verdict, is_outside_rollout } = asked;
 
     let body = if let Some(known) = known {
         encode(&survey::recheck(node, bus.trusted(&settings.pins), known))
     } else if request.survey {
         encode(&survey::reply(node, bus.trusted(&settings.pins), &declared))
     } else {
-        encode(&health_with_programs(node, settings, request).await)
+        let health = change_health(node, settings, &request, is_outside_rollout).await;
+        if wants_verdict { encode(&health) } else { encode(&health.released()) }
     };
 
     // If this fails, the sender asks again.
     bus.client().publish(reply, body.into()).await.or_log("send a reply");
 }
 
-/// Judges a module together with the modules whose files it has changed by its items. If all files are
-/// applied, also asks the engine how their programs are doing.
-async fn health_with_programs(node: &Node, settings: &Settings, request: HealthRequest) -> ModuleHealth {
-    // A request that expects nothing comes before a change, and only notes which units are running.
-    let is_before = request.expected.is_empty();
+/// Judges a module together with those that it affects. The engine is asked about all whose files are applied.
+async fn change_health(
+    node: &Node,
+    settings: &Settings,
+    request: &HealthRequest,
+    is_outside_rollout: bool,
+) -> ChangeHealth {
+    let module = &request.module;
+    // A rollout's request that expects nothing comes before a change, and only notes which units are running.
+    let is_before = request.expected.is_empty() && !is_outside_rollout;
     if is_before
         && !request.hold
-        && let Some(reader) = node.state().readers.get(&request.module)
+        && let Some(reader) = node.state().readers.get(module)
     {
         reader.signals.changed_items.lock().clear();
     }
 
-    let health = health(node, &request);
-    if !matches!(health, ModuleHealth::Applied(_)) {
-        return health;
+    let files = health(node, request);
+    if !matches!(files, ModuleHealth::Applied(_)) {
+        return files.into();
     }
 
-    let mut applied = Vec::new();
-    for (collector, health) in collectors(node, &request.module, is_before) {
-        let blame = |reason| format!("{collector}, which collects its item: {reason}");
-        match health {
-            (ModuleHealth::Applied(_), _) => applied.push(collector),
-            // A module that waits for a value writes no file.
-            (_, cause) if is_before || cause == Some(Cause::Missing) => {}
-            (ModuleHealth::Failed(reason), _) => return ModuleHealth::Failed(blame(reason)),
-            (ModuleHealth::Pending(reason) | ModuleHealth::Incomplete(reason), _) => {
-                return ModuleHealth::Pending(blame(reason));
-            }
-        }
+    let mut affected = {
+        let state = node.state();
+        let collectors = if is_outside_rollout { Vec::new() } else { collectors(&state, module, is_before) };
+        affected_modules(node, &state, module, &collectors)
+    };
+    if is_before {
+        affected.retain(|(_, relation, files)| {
+            *relation == Relation::Collector && matches!(files, ModuleFacts::Applied(_))
+        });
     }
 
-    let checks = [&request.module].into_iter().chain(&applied).map(async |module| {
-        let programs = check_programs(&settings.socket, &node.name, module.clone()).await?;
-        Some((module, programs))
+    let others = affected.into_iter().map(async |(other, relation, files)| {
+        let is_applied = matches!(files, ModuleFacts::Applied(_));
+        let facts = if is_applied { observe(node, &settings.socket, &other).await } else { files };
+        (other, relation, facts)
     });
-    let mut all = ProgramHealth::default();
-    for checked in join_all(checks).await {
-        let Some((module, programs)) = checked else { return pending("the engine does not respond") };
-        let blame = |error| if *module == request.module { error } else { format!("{module}: {error}") };
-
-        all.units.extend(programs.units);
-        all.check_error = all.check_error.or(programs.check_error.map(blame));
-    }
-    ModuleHealth::Applied(all)
+    let (own, affected) = futures::join!(observe(node, &settings.socket, module), join_all(others));
+    ChangeHealth::of(own, &affected)
 }
 
-/// The other modules that read an item which this one has changed in its turn, with their states.
-/// With `with_unchanged`, its unchanged items count too.
-fn collectors(
-    node: &Node,
-    module: &str,
-    with_unchanged: bool,
-) -> Vec<(String, (ModuleHealth, Option<Cause>))> {
-    let state = node.state();
+/// The other modules that read an item which this one has changed in its turn. With `with_unchanged`, its
+/// unchanged items count too.
+fn collectors<'a>(state: &'a NodeState, module: &str, with_unchanged: bool) -> Vec<&'a str> {
     let Some(reader) = state.readers.get(module) else { return Vec::new() };
 
     let mut collections = reader.signals.changed_items.lock().clone();
@@ -121,14 +115,48 @@ fn collectors(
         collections.extend(plan.contents.items.iter().map(|item| item.collection.clone()));
     }
 
-    let mut found = Vec::new();
+    let is_collected = |want: &Want| matches!(want, Want::Collection(name) if collections.contains(name));
+    let readers = state.readers.iter().filter(|(_, reader)| reader.wants.iter().any(is_collected));
+    readers.map(|(other, _)| other.as_str()).filter(|other| *other != module).collect()
+}
+
+/// The collectors, and the modules that have another check for a program which the change notifies. The facts
+/// are those of their files.
+fn affected_modules(
+    node: &Node,
+    state: &NodeState,
+    module: &str,
+    collectors: &[&str],
+) -> Vec<(String, Relation, ModuleFacts)> {
+    let changed = collectors.iter().copied().chain([module]);
+    let notified: Vec<_> = changed.filter_map(|name| programs_of(state.assigned.get(name)?)).collect();
+    // Many modules of one program often have the same check, which only needs to run once.
+    let mut checks: BTreeSet<_> = notified.iter().map(|programs| programs.check()).collect();
+
+    let mut affected = Vec::new();
     for (other, assigned) in state.assigned.iter().filter(|(other, _)| *other != module) {
-        let mut wants = state.readers.get(other).into_iter().flat_map(|reader| &reader.wants);
-        if wants.any(|want| matches!(want, Want::Collection(name) if collections.contains(name))) {
-            found.push((other.clone(), judge(node, &state, other, assigned)));
+        let files = || match judge(node, state, other, assigned) {
+            (ModuleHealth::Pending(reason), Some(Cause::Missing)) => {
+                ModuleFacts::Waiting { reason, is_unset: false }
+            }
+            (health, _) => health.into(),
+        };
+
+        if collectors.contains(&other.as_str()) {
+            affected.push((other.clone(), Relation::Collector, files()));
+        } else if let Some(programs) = programs_of(assigned)
+            && !programs.check().is_empty()
+            && !checks.contains(programs.check())
+            && notified.iter().any(|changed| changed.overlaps(programs))
+        {
+            let files = files();
+            if matches!(files, ModuleFacts::Applied(_)) {
+                checks.insert(programs.check());
+            }
+            affected.push((other.clone(), Relation::SharedProgram, files));
         }
     }
-    found
+    affected
 }
 
 /// Whether the items that a module reads have come back from the broker as their modules have last stored
@@ -212,7 +240,7 @@ fn extend_hold(reader: &ModuleReader) {
     }
 }
 
-/// The state of a module with the inputs that the client has, and its cause if surveys have a name for that.
+/// The state of a module's files with the inputs that the client has, and its cause if surveys have a name for that.
 pub(super) fn judge(
     node: &Node,
     state: &NodeState,

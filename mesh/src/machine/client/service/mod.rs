@@ -8,6 +8,7 @@ pub(super) mod health;
 mod hints;
 mod keys;
 mod metrics;
+mod programs;
 mod requests;
 mod status;
 mod status_socket;
@@ -34,6 +35,7 @@ use quartermaster_runtime::supervise::{Heartbeat, OverseerHandle};
 use tokio::time::timeout;
 
 use self::health::serve_health;
+use self::programs::watch_programs;
 use self::requests::serve_requests;
 use self::status_socket::{STATUS_SOCKET, serve_status};
 use crate::bus::fetch::{Cache, CacheError, Fetcher, TemplateStore};
@@ -315,6 +317,7 @@ async fn prepare(
     // fixed list of users, and such a mesh has no rollouts.
     if credentials.jwt.is_some() {
         tasks.add("health", &shared, |(node, bus, settings)| serve_health(node, bus, settings));
+        tasks.add("programs", &shared, |(node, _, settings)| watch_programs(node, settings.socket));
     }
     tasks.add("status", &shared, |(node, bus, settings)| {
         serve_status(node, bus, settings.state.join(STATUS_SOCKET))

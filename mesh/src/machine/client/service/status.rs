@@ -12,7 +12,9 @@ use parking_lot::Mutex;
 use quartermaster_kit::named_enum;
 use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 
+use super::programs::KeptVerdict;
 use crate::machine::client::engine::EngineReply;
 use crate::wire::report::{Action, MissingValue, Outcome, Report};
 use crate::wire::stamp;
@@ -96,6 +98,8 @@ pub struct Missing {
 struct ModuleProgress {
     state: ModuleState,
     report: Option<Arc<Report>>,
+    /// What was observed of its programs since that report.
+    verdict: Option<KeptVerdict>,
     files: usize,
     last_write: Option<WallClock>,
     last_look: Option<WallClock>,
@@ -137,6 +141,8 @@ pub(in crate::machine::client) struct Statuses {
     leftovers: Mutex<Leftovers>,
     /// The engine has said which modules it has. Until then, those from before this run are missing.
     knows_leftovers: AtomicBool,
+    /// A module has a new report or verdict.
+    changed: Notify,
 }
 
 /// The modules whose removal is unfinished. They have a report once it is slow or has failed.
@@ -156,7 +162,33 @@ impl Statuses {
         self.change(module, |progress| {
             progress.state = state;
             progress.report = Some(Arc::clone(report));
+            progress.verdict = None;
         });
+        self.changed.notify_one();
+    }
+
+    /// Replaces the verdict on a module's programs, unless it has a newer report than this one.
+    pub(super) fn keep_verdict(
+        &self,
+        module: &str,
+        report: &Arc<Report>,
+        next: impl FnOnce(Option<&KeptVerdict>) -> KeptVerdict,
+    ) {
+        if let Some(progress) = self.modules.lock().get_mut(module)
+            && progress.report.as_ref().is_some_and(|latest| Arc::ptr_eq(latest, report))
+        {
+            progress.verdict = Some(next(progress.verdict.as_ref()));
+        }
+        self.changed.notify_one();
+    }
+
+    pub(super) fn verdict(&self, module: &str) -> Option<KeptVerdict> {
+        self.modules.lock().get(module)?.verdict.clone()
+    }
+
+    /// Waits for a new report or verdict. Only one task may do so.
+    pub(super) async fn changed(&self) {
+        self.changed.notified().await;
     }
 
     /// Records the engine's reply to a write request.

@@ -5,8 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::health::judge;
+use super::programs::programs_of;
 use crate::files::check::Want;
 use crate::machine::client::{Node, NodeState};
+use crate::wire::health::{PlannedPrograms, Verdict, check_failure};
 use crate::wire::message::encode;
 use crate::wire::nkey::PublicNkey;
 use crate::wire::report::Outcome;
@@ -40,7 +42,16 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Surv
     let mut causes = BTreeMap::new();
 
     for (module, assigned) in &state.assigned {
-        let (health, cause) = judge(node, state, module, assigned);
+        let (mut health, mut cause) = judge(node, state, module, assigned);
+        let is_observable = programs_of(assigned).is_some_and(PlannedPrograms::is_observable);
+        if matches!(health, ModuleHealth::Applied(_))
+            && is_observable
+            && let Some(problem) = problem_of_programs(node, module)
+        {
+            health = problem;
+            cause = Some(Cause::Programs);
+        }
+
         modules.insert(module.clone(), describe(node, state, module, health));
         if let Some(cause) = cause {
             causes.insert(module.clone(), cause);
@@ -68,6 +79,21 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Surv
     };
     reply.state = Some(TextId::of(encode(&(&reply, state.mirror_changes))));
     reply
+}
+
+/// The latest verdict on a module whose files are applied, unless it is healthy.
+fn problem_of_programs(node: &Node, module: &str) -> Option<ModuleHealth> {
+    let Some(kept) = node.statuses.verdict(module) else {
+        return Some(ModuleHealth::Pending("its programs have not been checked yet".to_owned()));
+    };
+
+    match kept.verdict {
+        Verdict::Failed(reason) => Some(ModuleHealth::Failed(reason)),
+        Verdict::CheckFailed(error) => Some(ModuleHealth::Failed(check_failure(&error))),
+        Verdict::Pending(reason) => Some(ModuleHealth::Pending(reason)),
+        Verdict::Incomplete(reason) | Verdict::Unchecked(reason) => Some(ModuleHealth::Incomplete(reason)),
+        Verdict::Healthy => None,
+    }
 }
 
 fn describe(node: &Node, state: &NodeState, module: &str, health: ModuleHealth) -> ModuleAnswer {

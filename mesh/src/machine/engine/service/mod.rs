@@ -7,7 +7,9 @@
 //!
 //! The action for a changed file is pending in the ledger until it has run.
 
+mod activity;
 mod commands;
+mod health;
 mod mirror;
 mod notices;
 mod notify;
@@ -35,11 +37,12 @@ use quartermaster_runtime::text::causes;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
+use self::activity::Activity;
 use self::notify::{FailedAction, report};
 use self::replaced::ReplacedTexts;
 use crate::machine::engine::declaration::{Declaration, Declarations};
 use crate::machine::engine::ledger::LedgerError;
-use crate::machine::engine::program::{CHECK_TIMEOUT, SystemRunner, in_order};
+use crate::machine::engine::program::{SystemRunner, in_order};
 use crate::machine::engine::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::{Body, Failure, FileReply, RequestCode, Write, Written};
 use crate::wire::plan::OnChange;
@@ -83,6 +86,7 @@ struct Engine {
     write_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// By module and action.
     failed_actions: Mutex<BTreeMap<(String, OnChange), FailedAction>>,
+    activity: Activity,
     replaced: Mutex<ReplacedTexts>,
     /// Why the ledger couldn't record the last removals.
     removal_error: Mutex<Option<String>>,
@@ -134,24 +138,6 @@ impl Engine {
             }
             Err(failure) => Body::Failed(failure),
         }
-    }
-
-    /// Reports the state of a module's programs. The units and the command come from the engine's own copy of
-    /// the plan.
-    async fn check(self: &Arc<Self>, module: &str) -> Body {
-        let Some(declaration) = self.declaration(module) else {
-            return Body::Failed(Failure::new(
-                RequestCode::UnknownModule,
-                "the module is not declared on this machine",
-            ));
-        };
-
-        let actions: Vec<_> = declaration.actions().cloned().collect();
-        let mut health = self.runner.check(&actions, &[]).await;
-        if !declaration.check.is_empty() {
-            health.check_error = self.run_command(module, &declaration.check, CHECK_TIMEOUT).await.err();
-        }
-        Body::Checked(health)
     }
 
     fn declaration(&self, module: &str) -> Option<Arc<Declaration>> {

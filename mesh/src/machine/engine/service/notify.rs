@@ -118,14 +118,6 @@ impl Engine {
     /// Retries the pending actions of all modules, at once and then periodically.
     pub(super) async fn retry_pending(self: &Arc<Self>) {
         let mut modules = self.pending_at_start.clone();
-        for module in &modules {
-            let pending = self.pending_of(module).await;
-            for unit in pending.iter().filter_map(|pending| pending.action.unit()) {
-                // The earlier run may have left the unit failed. If so, the retry must start it.
-                self.runner.units.suspect(unit);
-            }
-        }
-
         loop {
             // An action that is still running needs no second attempt yet.
             for module in modules.into_iter().filter(|module| !self.is_notifying(module)) {
@@ -141,6 +133,7 @@ impl Engine {
     /// Runs an action. One that the plan no longer has must not keep the module failed for ever, so it is
     /// given up if it has also failed with an earlier plan.
     async fn notify(self: &Arc<Self>, module: &str, action: &OnChange) -> Result<(), ActionError> {
+        let _running = self.activity.begin(action);
         let is_loaded = self.declarations.borrow().is_some();
         let declaration = self.declaration(module);
         let plan = declaration.as_ref().map(|declaration| declaration.plan);

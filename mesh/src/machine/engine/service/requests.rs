@@ -22,8 +22,8 @@ use crate::local::lines::{LineError, LineReader};
 use crate::local::peers;
 use crate::logged::OrLog as _;
 use crate::wire::fill::{
-    Body, Failure, Greeting, Hello, LIMITS, NoticeRequest, Op, PROTOCOL, RemainingReply, RemainingRequest,
-    Reply, Request, RequestCode,
+    Body, CheckReply, Failure, Greeting, Hello, LIMITS, NoticeRequest, Op, PROTOCOL, RemainingReply,
+    RemainingRequest, Reply, Request, RequestCode,
 };
 
 /// Maximum number of connections. Further ones wait until one is closed.
@@ -146,7 +146,7 @@ async fn reply_to(line: Zeroizing<Vec<u8>>, engine: Arc<Engine>) -> Vec<u8> {
         Ok(Request { id, op }) => {
             // The line may contain secrets, so it is wiped before the request runs.
             drop(line);
-            Reply { id, body: answer(op, engine).await }.encode()
+            answer(id, op, engine).await
         }
         Err((id, fault)) => {
             // Two kinds of requests aren't variants of `Op`, and have parsers of their own. One asks which
@@ -164,16 +164,20 @@ async fn reply_to(line: Zeroizing<Vec<u8>>, engine: Arc<Engine>) -> Vec<u8> {
     }
 }
 
-async fn answer(op: Op, engine: Arc<Engine>) -> Body {
+async fn answer(id: u64, op: Op, engine: Arc<Engine>) -> Vec<u8> {
     let failed = |code, reason: String| Body::Failed(Failure::new(code, reason));
-    match op {
+    let body = match op {
         Op::Hello { protocol: PROTOCOL } => {
             Body::Hello(Hello { protocol: PROTOCOL, node: engine.node.clone() })
         }
         Op::Hello { .. } => failed(RequestCode::BadRequest, format!("uses protocol {PROTOCOL}")),
-        Op::Check { module } => engine.check(&module).await,
+        Op::Check { module } => match engine.observe(&module).await {
+            Ok(observed) => return CheckReply::encode(id, observed),
+            Err(failure) => Body::Failed(failure),
+        },
         Op::Write(request) => detached(engine.write(request)).await,
-    }
+    };
+    Reply { id, body }.encode()
 }
 
 /// Runs a request in its own task, so that a client that disconnects doesn't interrupt the restart of a

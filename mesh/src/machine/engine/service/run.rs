@@ -15,6 +15,7 @@ use quartermaster_runtime::supervise::{Heartbeat, OverseerHandle};
 use rustix::fs::{Access, access};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
+use super::activity::Activity;
 use super::mirror::{MirrorSource, check_format, follow_assignments};
 use super::requests::serve;
 use super::sources::follow_folder;
@@ -224,6 +225,7 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         module_locks: Mutex::default(),
         write_locks: Mutex::default(),
         failed_actions: Mutex::default(),
+        activity: Activity::default(),
         replaced: Mutex::default(),
         removal_error: Mutex::default(),
         _closing: closing,

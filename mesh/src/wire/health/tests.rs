@@ -1,0 +1,82 @@
+//! The verdict for each kind of facts, and the forms of earlier releases.
+
+use super::*;
+use crate::wire::message::encode;
+
+fn facts(words: &str) -> ModuleFacts {
+    let mut programs = Observation { actions: Some(1), ..Observation::default() };
+    for word in words.split(' ') {
+        let condition = match word {
+            "unwritten" => return ModuleFacts::Failed(String::new()),
+            "unset" => return ModuleFacts::Waiting { reason: String::new(), is_unset: true },
+            "unserved" => return ModuleFacts::Waiting { reason: String::new(), is_unset: false },
+            "writing" => return ModuleFacts::Pending(String::new()),
+            "running" => UnitCondition::Running("1".to_owned()),
+            "finished" => UnitCondition::Finished,
+            "starting" => UnitCondition::Changing,
+            "stopped" => UnitCondition::Stopped,
+            "died" => UnitCondition::Died(String::new()),
+            "unknown" => UnitCondition::Unknown(String::new()),
+            _ => {
+                programs.is_busy |= word == "busy";
+                programs.check_error = programs.check_error.or((word == "bad").then(String::new));
+                continue;
+            }
+        };
+        programs.units.insert(word.to_owned(), condition);
+    }
+    ModuleFacts::Applied(programs)
+}
+
+fn name(health: &ChangeHealth) -> &'static str {
+    match health.verdict {
+        Verdict::Failed(_) => "failed",
+        Verdict::Incomplete(_) => "incomplete",
+        Verdict::Pending(_) => "pending",
+        Verdict::CheckFailed(_) => "check",
+        Verdict::Unchecked(_) => "unchecked",
+        Verdict::Healthy => "healthy",
+    }
+}
+
+#[test]
+fn only_what_was_observed_is_healthy() {
+    // The facts of a module, and the verdict if it is the changed one, a collector, or shares a program.
+    for (words, expected) in [
+        ("files", ["healthy", "healthy", "healthy"]),
+        ("running finished", ["healthy", "healthy", "healthy"]),
+        ("running stopped", ["unchecked", "unchecked", "healthy"]),
+        ("unknown", ["unchecked", "unchecked", "healthy"]),
+        ("running died", ["failed", "failed", "healthy"]),
+        ("starting bad", ["pending", "pending", "check"]),
+        ("stopped bad", ["check", "check", "check"]),
+        ("busy died bad", ["pending", "pending", "pending"]),
+        ("writing", ["pending", "pending", "pending"]),
+        ("unwritten", ["failed", "failed", "healthy"]),
+        ("unset", ["incomplete", "unchecked", "healthy"]),
+        ("unserved", ["pending", "unchecked", "healthy"]),
+    ] {
+        let with =
+            |relation| ChangeHealth::of(facts("running"), &[("other".to_owned(), relation, facts(words))]);
+        let found =
+            [ChangeHealth::of(facts(words), &[]), with(Relation::Collector), with(Relation::SharedProgram)];
+        assert_eq!(found.each_ref().map(name), expected, "{words}");
+    }
+}
+
+#[test]
+fn earlier_releases_are_understood_and_answered() {
+    for (reply, expected) in [
+        (r#"{"applied":{"units":{"a":"1"},"check_error":null}}"#, "healthy"),
+        (r#"{"applied":{"units":{"a":null},"check_error":null}}"#, "unchecked"),
+        (r#"{"applied":{"units":{"a":"1"},"check_error":"no"}}"#, "check"),
+        (r#"{"incomplete":"why"}"#, "incomplete"),
+        (r#"{"pending":"why"}"#, "pending"),
+        (r#"{"failed":"why"}"#, "failed"),
+    ] {
+        let health = ChangeHealth::read(reply.as_bytes()).unwrap();
+        assert_eq!(name(&health), expected);
+        assert_eq!(ChangeHealth::read(&encode(&health)).as_ref(), Ok(&health));
+        assert_eq!(encode(&health.released()), reply.as_bytes());
+    }
+}
