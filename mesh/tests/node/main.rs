@@ -57,6 +57,7 @@ mod slow {
     pub mod lossy;
     pub mod month;
     pub mod released;
+    pub mod restored_parts;
     pub mod revisions;
     pub mod rollouts;
     pub mod unreadable;

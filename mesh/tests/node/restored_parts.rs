@@ -1,0 +1,271 @@
+//! Restores broker, `serve` and vault in each combination, after a user name has changed with its password.
+//!
+//! web1 runs all the time, web2 restarts after the restore, and web3 is off from the backup until then.
+
+use quartermaster_lab::mesh::fleet::EmulatedMachines;
+use serde_json::{Value, json};
+
+use crate::support::{Fleet, Ready, Team};
+
+const BROKER: &str = "mesh/broker";
+/// The operator's copy of the state would repair the broker just as that of `serve` does.
+const SERVE: &str = "serve mesh/copy";
+const VAULT: &str = "mesh/vault";
+
+/// The user name, the password, and a secret that never changes.
+const OLD: &str = "old old cert";
+const NEW: &str = "new new cert";
+const APPLY: &str = "apply site --secret own/app/key=key --wait";
+const SET_AGAIN: &str = "apply DIR --now --secret own/app/key=FILE";
+const APPLY_NOW: &str = "apply DIR --now`";
+
+struct Restore {
+    team: Team,
+    machines: [Option<EmulatedMachines>; 3],
+}
+
+impl Restore {
+    /// All machines have the old revision, and there is a backup of all services.
+    async fn backed_up(policy: Value) -> Self {
+        let mut site = Self { team: Team::running("").await, machines: [None, None, None] };
+        site.team.write_app("site", "${config:title} ${secret:key} ${secret:cert}", policy);
+        site.team.write("cert", "cert");
+        site.write("old");
+        site.team.ok("apply site --secret own/app/key=key --secret own/app/cert=cert").await;
+        for number in 1..=3 {
+            site.boot(number).await;
+        }
+        site.team.wait_for(Ready::Everything).await;
+        site.has([OLD; 3]).await;
+
+        site.back_up().await;
+        site
+    }
+
+    async fn back_up(&mut self) {
+        self.machines[2] = None;
+        self.team.kill("");
+        self.team
+            .sh(&format!("rm -rf backup; mkdir backup; cp -a --parents {BROKER} {SERVE} {VAULT} backup"));
+
+        self.start_services().await;
+        self.team.wait_for(Ready::Services).await;
+        self.shows(&["applied 2"]).await;
+    }
+
+    /// Writes the user name into the folder, and the password into the file `key`.
+    fn write(&self, word: &str) {
+        self.team.write_site("web[1-3]", word);
+        self.team.write("key", word);
+    }
+
+    async fn change_both(&self) {
+        self.write("new");
+        self.team.ok(&format!("{APPLY} --allow-offline")).await;
+        self.has([NEW, NEW, OLD]).await;
+    }
+
+    async fn boot(&mut self, number: usize) {
+        let token = format!("token{number}");
+        if !self.team.at(&token).exists() {
+            self.team.write(&token, self.team.ok(&format!("invite web{number}")).await);
+            self.team.sh("mkdir -p machines");
+        }
+
+        let token = std::fs::read_to_string(self.team.at(&token)).unwrap();
+        let machine = EmulatedMachines::start(&self.team.at("machines"), &token, &[format!("web{number}")]);
+        self.machines[number - 1] = Some(machine.unwrap());
+    }
+
+    async fn start_services(&mut self) {
+        self.team.start_brokers();
+        self.team.wait_for(Ready::Brokers).await;
+        self.team.start("serve", "serve --state-dir serve");
+        self.team.start("vault", "vault");
+    }
+
+    /// The machines start together with the services, so that they may ask before anything is repaired.
+    async fn restore(&mut self, parts: &[&str]) {
+        self.machines[1] = None;
+        self.team.kill("");
+        let parts = parts.join(" ");
+        self.team.sh(&format!("rm -r {parts}; cd backup; cp -a --parents {parts} .."));
+
+        self.start_services().await;
+        self.boot(2).await;
+        self.boot(3).await;
+    }
+
+    fn files(&self) -> [String; 3] {
+        [1, 2, 3].map(|number| crate::support::file_of(&self.team.at(&format!("machines/web{number}"))))
+    }
+
+    async fn has(&self, files: [&str; 3]) {
+        Fleet::until(files.map(str::to_owned), async || self.files()).await;
+    }
+
+    /// Waits until `status` has all these texts.
+    async fn shows(&self, texts: &[&str]) {
+        Fleet::until(None, async || {
+            let status = self.team.run("status").await;
+            texts.iter().any(|text| !status.out.contains(text)).then(|| status.out + &status.err)
+        })
+        .await;
+    }
+
+    /// Waits until exactly these machines wait with this remedy, and all others are applied. No file may
+    /// change meanwhile.
+    async fn keeps(&self, files: [&str; 3], waiting: &[&str], remedy: &str) {
+        let expected = (json!(waiting), json!(3 - waiting.len()));
+
+        Fleet::until((expected, String::new()), async || {
+            assert_eq!(self.files(), files);
+            let ran = self.team.run("status --json").await;
+            let status: Value = serde_json::from_str(&ran.out).unwrap_or_default();
+
+            let findings = status["findings"].as_array().into_iter().flatten();
+            let (named, others): (Vec<_>, Vec<_>) =
+                findings.partition(|found| found["reason"].as_str().unwrap().contains(remedy));
+            let machines = named.first().map_or(Value::Null, |found| found["machines"].clone());
+            let others = others.iter().map(ToString::to_string).collect();
+            ((machines, status["modules"]["applied"].clone()), others)
+        })
+        .await;
+
+        self.team.fails("status --fail-on any", remedy).await;
+        assert_eq!(self.files(), files);
+    }
+
+    /// Runs a remedy as it is printed.
+    async fn recovers(&self, remedy: &str, content: &str) {
+        self.team.ok(&remedy.replace("DIR", "site").replace("FILE", "key").replace('`', "")).await;
+        self.has([content; 3]).await;
+        self.team.wait_for(Ready::Everything).await;
+    }
+}
+
+fn policy() -> Value {
+    json!({"max_parallel": 3, "min_healthy_time": "0s"})
+}
+
+#[tokio::test]
+async fn all_three() {
+    let mut site = Restore::backed_up(policy()).await;
+    site.change_both().await;
+    site.restore(&[BROKER, SERVE, VAULT]).await;
+    site.keeps([NEW, NEW, OLD], &["web1", "web2"], SET_AGAIN).await;
+
+    // The folder of the backup alone changes no file, and neither does a single value.
+    site.write("old");
+    site.team.fails("apply site --now --wait --timeout 2s", SET_AGAIN).await;
+    site.team.fails("config set @web app title old --now --wait", SET_AGAIN).await;
+    assert_eq!(site.files(), [NEW, NEW, OLD]);
+
+    site.write("new");
+    site.team.ok(APPLY).await;
+    assert_eq!(site.files(), [NEW; 3]);
+    site.team.wait_for(Ready::Everything).await;
+}
+
+#[tokio::test]
+async fn broker_and_serve() {
+    let mut site = Restore::backed_up(Value::Null).await;
+    site.change_both().await;
+    site.restore(&[BROKER, SERVE]).await;
+
+    site.keeps([NEW, NEW, OLD], &["web1", "web2", "web3"], SET_AGAIN).await;
+    site.recovers(SET_AGAIN, NEW).await;
+}
+
+#[tokio::test]
+async fn broker_and_serve_after_two_commands() {
+    let mut site = Restore::backed_up(Value::Null).await;
+    site.team.ok("vault set own/app/key < new").await;
+    site.team.ok("config set @web app title new --wait").await;
+    site.has([NEW, NEW, OLD]).await;
+    site.restore(&[BROKER, SERVE]).await;
+
+    site.keeps([NEW, NEW, OLD], &["web1", "web2", "web3"], SET_AGAIN).await;
+    site.recovers(SET_AGAIN, OLD).await;
+}
+
+#[tokio::test]
+async fn broker_and_vault() {
+    let mut site = Restore::backed_up(policy()).await;
+    site.change_both().await;
+    site.restore(&[BROKER, VAULT]).await;
+
+    site.keeps([NEW, NEW, OLD], &["web1", "web2", "web3"], SET_AGAIN).await;
+    site.recovers(SET_AGAIN, NEW).await;
+}
+
+#[tokio::test]
+async fn serve_and_vault() {
+    let mut site = Restore::backed_up(Value::Null).await;
+    site.change_both().await;
+    site.restore(&[SERVE, VAULT]).await;
+
+    site.keeps([NEW, NEW, OLD], &["web1", "web2", "web3"], SET_AGAIN).await;
+    site.recovers(SET_AGAIN, NEW).await;
+}
+
+#[tokio::test]
+async fn broker_alone_needs_no_operator() {
+    let mut site = Restore::backed_up(Value::Null).await;
+    site.change_both().await;
+    site.restore(&[BROKER]).await;
+
+    site.has([NEW; 3]).await;
+    site.team.wait_for(Ready::Everything).await;
+}
+
+#[tokio::test]
+async fn newer_value_alone_is_kept() {
+    let mut site = Restore::backed_up(Value::Null).await;
+    site.team.ok("config set @web app title new --wait").await;
+    site.restore(&[BROKER, SERVE, VAULT]).await;
+
+    site.keeps(["new old cert", "new old cert", OLD], &["web1", "web2"], APPLY_NOW).await;
+    site.recovers(APPLY_NOW, OLD).await;
+}
+
+#[tokio::test]
+async fn newer_plan_is_kept() {
+    let mut site = Restore::backed_up(Value::Null).await;
+    site.team.write_app("other", "changed", Value::Null);
+    site.team.sh("cp site/mesh.yaml other");
+    site.team.ok("apply other --wait --allow-offline").await;
+    site.restore(&[BROKER, SERVE, VAULT]).await;
+
+    site.keeps(["changed", "changed", OLD], &["web1", "web2"], APPLY_NOW).await;
+    site.recovers(APPLY_NOW, OLD).await;
+}
+
+/// Nothing that the broker has shows this loss to a machine that keeps running.
+#[tokio::test]
+async fn newer_secret_alone_is_kept_and_removals_act() {
+    let mut site = Restore::backed_up(Value::Null).await;
+    site.team.ok("vault set own/app/key --wait < new").await;
+    site.restore(&[BROKER, SERVE, VAULT]).await;
+    site.keeps(["old new cert", "old new cert", OLD], &["web1", "web2"], SET_AGAIN).await;
+
+    site.team.ok("group remove web web1 --wait").await;
+    assert_eq!(site.files(), ["", "old new cert", OLD]);
+    site.team.ok("remove web2").await;
+    assert_eq!(site.team.may_log_in("web2", "machines").await, [false]);
+}
+
+/// The versions that machines see also rise with the values of other groups.
+#[tokio::test]
+async fn secret_of_one_machine_is_not_replaced_by_the_shared_one() {
+    let mut site = Restore::backed_up(Value::Null).await;
+    site.team.ok("vault set own/app/key/web1 --wait < own").await;
+    site.back_up().await;
+    site.team.ok("vault set own/app/key/web1 --wait < newer").await;
+    site.restore(&[BROKER, SERVE, VAULT]).await;
+
+    let remedy = "--secret own/app/key/web1=FILE";
+    site.keeps(["old newer cert", OLD, OLD], &["web1"], remedy).await;
+    site.team.fails("vault set own/app/key --wait < shared", remedy).await;
+    site.keeps(["old newer cert", "old shared cert", "old shared cert"], &["web1"], remedy).await;
+}
