@@ -11,6 +11,7 @@ mod mesh;
 mod support;
 mod t16_https;
 mod t45_programs;
+mod turns;
 mod upgrades;
 mod vault;
 mod wire_fuzzing;

@@ -1,5 +1,7 @@
 //! Validation, and files that leave a module: by a rollback, a removal, or a move to another module.
 
+mod vetoes;
+
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;

@@ -4,6 +4,8 @@ use std::fs;
 
 use quartermaster_mesh::bus::seen::Seen;
 use quartermaster_mesh::wire::key;
+use quartermaster_testkit::repository;
+use redb::TableDefinition;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde_json::{Value, json};
 
@@ -86,6 +88,27 @@ fn unreadable_rows_are_neither_removed_nor_done() {
     assert_eq!(status["modules"]["web"]["files"], json!([page]));
     assert_eq!(status["modules"]["web"]["owed"], 1);
     assert_eq!(status["unreadable"].as_array().unwrap().len(), 2);
+}
+
+#[test]
+fn unfinished_change_is_undone_at_the_start() {
+    let sample = Sample::unpack(SECOND);
+    let row = fs::read_to_string(repository().join("tests/upgrades/stored/next/change.json")).unwrap();
+    sample.edit("web1/engine/ledger", |transaction| {
+        let mut table = transaction.open_table(TableDefinition::<&str, &str>::new("changes")).unwrap();
+        table.insert("motd", sample.moved(&row).as_str()).unwrap();
+    });
+
+    let etc = sample.at("web1/root/etc");
+    fs::rename(etc.join("motd.d/motd"), etc.join("motd.d/.motd.qm-5f0c19ab.old")).unwrap();
+    fs::create_dir(etc.join("added")).unwrap();
+    for file in ["motd.d/motd", "added/f", "added/.g.qm-0123abcd"] {
+        fs::write(etc.join(file), "new\n").unwrap();
+    }
+
+    let _engine = sample.start_engine(&sample.engine());
+    eventually_blocking("the new folder is gone", || !etc.join("added").exists());
+    eventually_blocking("the files are back", || sample.files("web1/root") == sample.files("seen/root-web1"));
 }
 
 #[test]

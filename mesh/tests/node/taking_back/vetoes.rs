@@ -1,0 +1,88 @@
+//! What a `validate` command can refuse, and what it can only object to.
+
+use super::*;
+
+/// Once the program has had bad files, it refuses everything.
+const STUBBORN: &str = "! grep -qs bad ../../reloads || { echo no way back >&2; exit 1; }";
+
+impl OneMachineMesh {
+    /// `port` contributes the value `word` to the file `wall`, and has it in a file of its own.
+    fn write_collection(&self) {
+        let items = json!([{"collection": "rules", "template": "own"}]);
+        self.module("port", &[("own", "${config:word}")], json!({"items": items}));
+
+        let mut wall = staged();
+        wall["collections"] = json!([{"collection": "rules", "comment": "#"}]);
+        self.module("wall", &[("wall", "${collected:rules}")], wall);
+        let values = "values: {web1: {port: {word: one}}}";
+        self.0.write("site/mesh.yaml", format!("assignments: {{web1: [port, wall]}}\n{values}\n"));
+    }
+
+    async fn has_files(&self, expected: &str) {
+        Fleet::until(expected.to_owned(), async || self.files()).await;
+    }
+}
+
+#[tokio::test]
+async fn rollback_cannot_be_refused_slow() {
+    let site = OneMachineMesh::new().await;
+    site.command("valid", STUBBORN);
+    let mut plan = staged();
+    plan["secrets"] = json!([{"name": "pw"}]);
+    let write = |word: &str| {
+        site.module("web", &[("a", &format!("{word} ${{config:v}} ${{secret:pw}}"))], plan.clone())
+    };
+
+    write("one");
+    site.0.write("site/mesh.yaml", "assignments: {web1: [web]}\nvalues: {web1: {web: {v: two}}}\n");
+    site.0.ok("vault set own/web/pw < three").await;
+    site.0.ok(APPLY).await;
+
+    write("bad");
+    for change in ["config set web1 web v bad --wait", "vault set own/web/pw --wait < bad", APPLY] {
+        site.0.write("web1/reloads", "");
+        site.0.fails(change, "rolled").await;
+        site.has_files("one two three packaged").await;
+        assert_eq!(site.reloads().len(), 2, "{change}");
+        site.report_with("changed although validation with valid failed").await;
+    }
+
+    // The next change is validated again.
+    site.0.fails("config set web1 web v other --now --wait", "no way back").await;
+    site.has_files("one two three packaged").await;
+}
+
+#[tokio::test]
+async fn item_follows_its_files_both_ways() {
+    let site = OneMachineMesh::new().await;
+    site.write_collection();
+    site.0.ok(APPLY).await;
+    site.has_files("packaged one # port one").await;
+
+    // Only the contributor's own file is refused.
+    site.command("valid", r#"[ "${1##*/}" != own ] || ! grep typo "$1""#);
+    site.0.fails("config set web1 port word typo --now --wait", "validation").await;
+    site.0.ok("config set web1 port word two --now --wait").await;
+    site.has_files("packaged two # port two").await;
+    assert!(site.reloads().iter().all(|files| !files.contains("typo")), "{:?}", site.reloads());
+
+    site.command("valid", "! grep -q bad wall");
+    site.0.fails("config set web1 port word bad --wait", "rolled").await;
+    site.has_files("packaged two # port two").await;
+}
+
+#[tokio::test]
+async fn lost_module_goes_and_the_objection_is_shown() {
+    let site = OneMachineMesh::new().await;
+    site.module("web", &[("a", "one"), ("main", "ours")], json!({}));
+    site.assign("web");
+    site.0.ok(APPLY).await;
+
+    site.command("valid", "! grep -q 'main\t$' || { echo main is missing >&2; exit 1; }");
+    site.0.fails("unassign web1 web --wait", "main is missing").await;
+    assert_eq!(site.files(), "");
+
+    site.0.ok("unassign web1 web --restore").await;
+    site.has_files("packaged").await;
+    Fleet::until(0, async || site.0.states().await.len()).await;
+}
