@@ -16,6 +16,7 @@ use crate::election::ElectionHandle;
 pub use crate::fleet::handle::FleetQueries;
 pub use crate::fleet::roster::{RetryPolicy, RosterSettings};
 pub use crate::fleet::view::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
+pub use crate::helper::command::{HelperWords, HelperWrapper};
 pub use crate::host::ports::{ClaimEnd, ClaimedHost};
 pub use crate::host::provider_steps::step_of_server;
 pub use crate::host::reply_check::key_problem;

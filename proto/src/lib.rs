@@ -14,7 +14,7 @@ pub mod helper;
 pub mod internal {
     pub use crate::choria::question::{CallAnswer, CallQuestion};
     pub use crate::choria::throwaway::{ThrowawayError, ThrowawayKey, throwaway_ed25519};
-    pub use crate::helper::input::{DRY_RUN, dry_run_json};
+    pub use crate::helper::input::{DRY_RUN, dry_run_json, dry_run_obstacle};
     pub use crate::helper::needs::call_back_obstacle;
     pub use crate::helper::policy::findings::policy_findings;
     pub use crate::helper::policy::{CallAuthority, PolicyCaller};

@@ -11,6 +11,7 @@ pub mod steps;
 pub mod internal {
     pub use crate::provider::confine::ProviderConfine;
     pub use crate::provider::environment::ProviderEnv;
+    pub use crate::provider::inspect::{changed_code, declared_schema};
     pub use crate::provider::probe::{probe, probe_by_describe};
     pub use crate::provider::program::command;
     pub use crate::provider::restart::Restart;

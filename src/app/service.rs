@@ -184,7 +184,7 @@ type StatusSource<T> = Arc<dyn Fn() -> T + Send + Sync>;
 fn cluster_source(config: &Config, parts: &AppParts) -> StatusSource<ClusterView> {
     let cluster = parts.cluster.clone();
     let logins = logins(config, &parts.link, &parts.fleet_links, Some(&parts.service.link));
-    let files = FilesInUse::new(&[&config.yaml_file, &config.choria_file]);
+    let files = FilesInUse::new(&[&config.yaml_file, &config.choria_file], parts.providers.clone());
     let instance = config.identity.clone();
 
     Arc::new(move || {

@@ -19,6 +19,7 @@ use quartermaster_actors::link::{
     ConnectHints, Hint, Inbox, LinkSettings, ReservedNames, ServerAddress, Servers,
 };
 use quartermaster_actors::rules::{Rules, RulesSite};
+use quartermaster_actors::internal::HelperWords;
 use quartermaster_actors::vault::{KnownNetwork, PROVISIONER_USER, Security, TlsMode, own_certificate};
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;
@@ -163,6 +164,14 @@ pub fn helper(config: &Config) -> HelperSettings {
     }
 }
 
+/// The whole command of a long-running helper. An entry in `providers` may have a `wrapper` before its program.
+pub(crate) fn helper_words(config: &Config) -> HelperWords {
+    let wrapper = config.providers.get(HELPER_PROVIDER).map(|entry| entry.wrapper.clone());
+    let mut words = wrapper.unwrap_or_default();
+    words.extend(HelperWords::new(&config.helper.program, &config.helper.arguments).0);
+    HelperWords(words)
+}
+
 /// The helper as a long-running program, with as many processes as are needed for `workers` concurrent calls.
 /// They start with the first call, because a paused or standby instance needs no helper, and stop when idle.
 pub(crate) fn helper_provider(config: &Config) -> ProviderSettings {
@@ -179,6 +188,11 @@ pub(crate) fn helper_provider(config: &Config) -> ProviderSettings {
         settings.restart.window = HELPER_WINDOW;
         settings
     };
+
+    let is_wrapped = helper_words(config).wrapper().is_some();
+    if !is_wrapped {
+        settings.code = HelperWords::new(&config.helper.program, &config.helper.arguments).loaded_files();
+    }
 
     settings.user.clone_from(&config.helper_runs.user);
     // `at_once` starts as many processes as that many calls need. It would override `instances`, so it is

@@ -40,7 +40,7 @@ pub(super) const UNCOMPARED: [(RehearsalReason, &str); 2] = [
     (RehearsalReason::HelperFails, "the helper has failed"),
 ];
 const WITHOUT_DRY_RUNS: (RehearsalReason, &str) =
-    (RehearsalReason::HelperDecides, "a helper decides, and `helper_dry_run` is not set");
+    (RehearsalReason::HelperDecides, "a helper decides, and `helper_dry_run` is not set or has no effect");
 
 pub(super) fn verbs() -> [Verb; 2] {
     let of_diff = "Show what running servers would get now, and whose call back would fail";

@@ -1,10 +1,12 @@
 //! Finds the files of an instance that say something else than it does. While there are any, no comparison with
-//! its rules and settings shows that a server is up to date.
+//! its rules, helper and settings shows that a server is up to date.
 
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use quartermaster_actors::internal::unapplied_rules;
+use quartermaster_providers::internal::changed_code;
+use quartermaster_providers::provider::ProviderHandle;
 use quartermaster_runtime::file::{SMALL_FILE, read_bytes};
 
 use super::{Finding, FindingKind, FindingLevel, Operator};
@@ -12,20 +14,26 @@ use super::{Finding, FindingKind, FindingLevel, Operator};
 pub struct FilesInUse {
     /// The files that are only read at the start, each with its digest then.
     settings: Vec<(PathBuf, Vec<u8>)>,
+    /// The helper is among them if it keeps running.
+    providers: Vec<ProviderHandle>,
 }
 
 impl FilesInUse {
-    pub fn new(settings: &[&Path]) -> Self {
+    pub fn new(settings: &[&Path], providers: Vec<ProviderHandle>) -> Self {
         let settings = settings.iter().filter_map(|path| Some((path.to_path_buf(), digest(path)?)));
-        Self { settings: settings.collect() }
+        Self { settings: settings.collect(), providers }
     }
 
-    /// One for each file that has changed since the start. Refused rules have a warning of their own.
+    /// One for each file that has changed since it was loaded. Refused rules have a warning of their own.
     pub fn findings(&self, instance: &str) -> impl Iterator<Item = Finding> {
         let changed =
             self.settings.iter().filter(|(path, loaded)| digest(path).is_some_and(|now| now != *loaded));
-        changed.map(move |(path, _)| {
-            let summary = format!("{} has changed since {instance} started", path.display());
+        let settings = changed.map(move |(path, _)| format!("{} has changed since {instance} started", path.display()));
+
+        let changed = self.providers.iter().filter_map(changed_code);
+        let helpers = changed.map(move |path| format!("the helper {} has changed, and is not loaded on {instance}", path.display()));
+
+        settings.chain(helpers).map(|summary| {
             Finding::new(FindingLevel::Unproven, FindingKind::Outdated, summary)
                 .remedy("restart that instance")
         })
@@ -66,7 +74,7 @@ mod tests {
     fn only_a_changed_setting_counts() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "site: ams\n").unwrap();
-        let files = FilesInUse::new(&[file.path()]);
+        let files = FilesInUse::new(&[file.path()], Vec::new());
 
         for (text, is_found) in [("# Amsterdam\r\n\r\nsite: ams \r\n", false), ("site: lon\n", true)] {
             std::fs::write(&file, text).unwrap();

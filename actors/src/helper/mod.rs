@@ -5,6 +5,7 @@
 //! manages both, [`execute()`] is one run, and [`quartermaster_runtime::child`] handles the process. The
 //! content of the reply is not interpreted here.
 
+pub(crate) mod command;
 mod run;
 mod runner;
 
@@ -30,6 +31,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
+use self::command::HelperWords;
 use self::runner::{QueueDryRun, QueueRun, RunInput};
 
 // Paths of earlier releases.
@@ -80,6 +82,11 @@ impl HelperSettings {
         Self { program: program.into(), arguments, environment, ..Self::default() }
     }
 
+    /// What errors call the helper: the site's own file, and not its interpreter or wrapper.
+    fn name(&self) -> String {
+        HelperWords::new(&self.program, &self.arguments).name().to_owned()
+    }
+
     /// How many of the slots dry runs may have.
     fn dry_slots(&self) -> usize {
         (self.slots.get() / 2).clamp(1, MAX_DRY_RUNS)
@@ -114,6 +121,12 @@ pub struct HelperRun {
     pub waited: Duration,
     /// Its last lines on standard error, oldest first; escaped and limited in length.
     pub stderr_tail: Vec<String>,
+}
+
+pub(crate) enum DryRun {
+    Replied(Box<HelperReply>),
+    /// The helper was not run, because it would take the run for a real one.
+    Withheld(&'static str),
 }
 
 #[derive(Debug)]
@@ -184,7 +197,7 @@ impl HelperHandle {
         // replaced.
         let Ok(_place) = self.parts.places.try_acquire() else {
             let settings = &self.parts.settings;
-            let error = HelperError::QueueFull { program: settings.program.clone(), queued: settings.queue };
+            let error = HelperError::QueueFull { program: settings.name(), queued: settings.queue };
             return Err(error.into());
         };
 
@@ -201,7 +214,7 @@ impl HelperHandle {
         &self,
         identity: Identity,
         input: &HelperInput,
-    ) -> Result<HelperReply, HelperError> {
+    ) -> Result<DryRun, HelperError> {
         let _place = self.parts.dry_places.acquire().await;
 
         let runner = self.slot.addr().ok_or(HelperError::Down)?;

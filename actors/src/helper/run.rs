@@ -49,12 +49,9 @@ pub async fn execute(
 
     // A child of the helper may keep the pipe open after the helper's exit. A whole reply ends that wait.
     let complete = |output: &[u8]| decode_reply(output).is_ok();
-    child::execute(&launch, &limits, orphans, input, complete, log).await.map_err(|error| {
-        let program = settings.program.clone();
-        match error {
-            RunError::Start(source) => HelperError::Start { program, source },
-            RunError::Follow(source) => HelperError::Follow { program, source },
-        }
+    child::execute(&launch, &limits, orphans, input, complete, log).await.map_err(|error| match error {
+        RunError::Start(source) => HelperError::Start { program: settings.program.clone(), source },
+        RunError::Follow(source) => HelperError::Follow { program: settings.name(), source },
     })
 }
 
@@ -62,7 +59,7 @@ impl HelperSettings {
     /// Returns the reply if the run was successful: the helper exited with status 0 and wrote exactly one
     /// JSON object.
     pub fn reply_of(&self, run: &Execution) -> Result<HelperReply, HelperError> {
-        let program = self.program.clone();
+        let program = self.name();
         let stderr = run.stderr.clone();
 
         match run.ending {
@@ -80,7 +77,8 @@ impl HelperSettings {
             && run.stdout.is_empty()
             && let Some(reason) = stderr.last().filter(|line| line.starts_with(SETPRIV))
         {
-            return Err(HelperError::Start { program, source: io::Error::other(reason.clone()) });
+            let source = io::Error::other(reason.clone());
+            return Err(HelperError::Start { program: self.program.clone(), source });
         }
 
         match run.status.map(|status| (status.code(), status.signal())) {
@@ -133,7 +131,7 @@ pub(super) async fn provision(
     let answer = provider.call(call, None).await;
     let done = answer.map_err(|error| failed(settings, error))?.executed().ok_or(HelperError::Lost)?;
     reply_of_outputs(&Value::Object(done.outputs)).map_err(|source| HelperError::Reply {
-        program: settings.program.clone(),
+        program: settings.name(),
         source,
         stderr: Vec::new(),
     })
@@ -155,8 +153,8 @@ pub(super) async fn paused_without_process(provider: &ProviderHandle, mut run_st
 
 /// Converts the error of a call. One with a *host code* was raised by us, as the host of the provider's
 /// process, and not by the provider. An `Unknown` outcome means that the provider may have acted.
-fn failed(settings: &HelperSettings, mut error: CallError) -> HelperError {
-    let program = settings.program.clone();
+pub(super) fn failed(settings: &HelperSettings, mut error: CallError) -> HelperError {
+    let program = settings.name();
     let stderr = std::mem::take(&mut error.stderr);
     if matches!((error.outcome, error.host_code()), (CallOutcome::Unknown, Some(HostCode::Timeout))) {
         return HelperError::TimedOut { program, after: settings.timeout, stderr };
@@ -169,8 +167,8 @@ fn failed(settings: &HelperSettings, mut error: CallError) -> HelperError {
     HelperError::Provider { program, source: error, stderr }
 }
 
-/// Why a helper run gave no reply. `program` is the configured path. No text contains the helper's standard
-/// output, which may be secret.
+/// Why a helper run gave no reply. `program` is the site's helper as configured, or the program that could
+/// not be started. No text contains the helper's standard output, which may be secret.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HelperError {

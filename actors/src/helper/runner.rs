@@ -11,6 +11,8 @@ use std::time::Duration;
 use actix::{Actor, Context, Handler, Message};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::{HelperInput, HelperReply};
+use quartermaster_proto::internal::dry_run_obstacle;
+use quartermaster_providers::internal::declared_schema;
 use quartermaster_providers::provider::ProviderHandle;
 use quartermaster_runtime::child::Orphans;
 use quartermaster_runtime::supervise::ExitNotice;
@@ -20,8 +22,8 @@ use tokio::time::{Instant, sleep};
 use tracing::Instrument as _;
 use zeroize::Zeroizing;
 
-use super::run::{HelperError, execute, paused_without_process, provision};
-use super::{FailedRun, HelperRun, HelperSettings};
+use super::run::{HelperError, execute, failed, paused_without_process, provision};
+use super::{DryRun, FailedRun, HelperRun, HelperSettings};
 use crate::control::RunStateReceiver;
 use crate::metrics::Recorder;
 use crate::rules::{Rules, RulesDecision};
@@ -84,7 +86,7 @@ impl HelperParts {
         if self.run_state.borrow().starts_helpers() {
             Ok(())
         } else {
-            Err(HelperError::Paused { program: self.settings.program.clone() })
+            Err(HelperError::Paused { program: self.settings.name() })
         }
     }
 
@@ -140,7 +142,7 @@ pub struct QueueRun {
 pub(super) struct QueueDryRun {
     pub identity: Identity,
     pub input: Zeroizing<Vec<u8>>,
-    pub answer: oneshot::Sender<Result<HelperReply, HelperError>>,
+    pub answer: oneshot::Sender<Result<DryRun, HelperError>>,
 }
 
 /// A fail point: the run for this host panics when its helper writes its first line to standard error, while
@@ -286,7 +288,7 @@ async fn perform(
             tokio::select! {
                 reply = provision(settings, provider, host, input.into_json()) => Ok((reply?, Vec::new())),
                 () = paused_without_process(provider, parts.run_state.clone()) => {
-                    Err(HelperError::Paused { program: settings.program.clone() })
+                    Err(HelperError::Paused { program: settings.name() })
                 }
             }
         }
@@ -306,7 +308,7 @@ async fn dry_run(
     slots: &Semaphore,
     host: &str,
     input: Zeroizing<Vec<u8>>,
-) -> Result<HelperReply, HelperError> {
+) -> Result<DryRun, HelperError> {
     // The semaphore gives a freed slot to the runs that wait, so one is only available while there are none.
     let patient_until = Instant::now() + DRY_RUN_PATIENCE;
     while slots.available_permits() == 0 && Instant::now() < patient_until {
@@ -315,11 +317,18 @@ async fn dry_run(
     let _slot = slots.acquire().await;
 
     let settings = &parts.settings;
-    match &parts.kind {
-        HelperKind::Process => settings.reply_of(&execute(settings, &parts.orphans, &input, drop).await?),
-        HelperKind::Provider(provider) => provision(settings, provider, host, input).await,
-        HelperKind::Rules(rules) => Ok(rules.decide(&input).await.reply?.reply),
-    }
+    let reply = match &parts.kind {
+        HelperKind::Process => settings.reply_of(&execute(settings, &parts.orphans, &input, drop).await?)?,
+        HelperKind::Provider(provider) => {
+            let schema = declared_schema(provider).await.map_err(|error| failed(settings, error))?;
+            if let Some(why) = dry_run_obstacle(&schema) {
+                return Ok(DryRun::Withheld(why));
+            }
+            provision(settings, provider, host, input).await?
+        }
+        HelperKind::Rules(rules) => rules.decide(&input).await.reply?.reply,
+    };
+    Ok(DryRun::Replied(Box::new(reply)))
 }
 
 /// Runs the helper as a process. A failed start is retried for [`START_RETRY_LIMIT`].

@@ -66,8 +66,8 @@ rehearsal_reasons! {
     /// broker, or let the instance reach it. Calls then continue by themselves.
     BrokerSilent = "broker_silent",
     /// The helper fails in a [dry run](helpers.md#dry-runs), and the message has its error.
-    /// `quartermaster helper test --identity NAME` runs it as for a real server. If that works, correct
-    /// how the helper treats `dry_run`.
+    /// `quartermaster helper test --identity NAME` makes a real run, with all side effects, and `--dry-run` a
+    /// dry one. If only that fails, correct how the helper treats `dry_run`.
     HelperFails = "helper_fails",
     /// The rules read the labels of the server's machine, and Quartermaster has lost them, for example
     /// with its disk. Give them back with
@@ -163,8 +163,9 @@ rehearsal_reasons! {
     /// `quartermaster reprovision NAME --why check`.
     RouteUnknown = "route_unknown",
     /// The other checks have passed, and the rest depends on the helper. A helper may have side effects,
-    /// so rehearsals only run it if you [allow dry runs](helpers.md#dry-runs).
-    /// `quartermaster helper test --identity NAME` runs it with this server's input.
+    /// so rehearsals only run it if you [allow dry runs](helpers.md#dry-runs). A provider must also
+    /// declare the attribute `dry_run`.
+    /// `quartermaster helper test --identity NAME` makes a real run with this server's input.
     HelperDecides = "helper_decides",
     /// A step that each renewal runs can't be filled in for this server. Most often it reads a fact or a
     /// column that is missing, or the outputs of a step with `once`, which a renewal skips. Correct the
@@ -248,7 +249,7 @@ impl RehearsalReason {
                 "its next renewal shows it, or: quartermaster reprovision {host} --why check"
             }
             Self::HelperDecides => {
-                "set `helper_dry_run`, see docs/helpers.md#dry-runs; or run: quartermaster helper test --identity {host}"
+                "set `helper_dry_run` as docs/helpers.md#dry-runs says; or make a real run: quartermaster helper test --identity {host}"
             }
             Self::NotRehearsed => "quartermaster diff {host}",
         };

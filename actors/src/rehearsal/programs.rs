@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::helper::{HelperInput, HelperReply};
+use quartermaster_proto::helper::HelperInput;
 use quartermaster_proto::internal::throwaway_ed25519;
 use quartermaster_providers::internal::KnownStep;
 use quartermaster_providers::provider::ProviderHandle;
 use quartermaster_runtime::text::chain;
 
 use super::Finding;
-use crate::helper::HelperHandle;
+use crate::helper::{DryRun, HelperHandle};
 use crate::model::RehearsalReason as Reason;
 use crate::rehearsal::site::RehearsalSite;
 use crate::vault::throwaway::throwaway_request;
@@ -84,13 +84,13 @@ fn is_unusable(program: &Path) -> bool {
 }
 
 impl RehearsalSite {
-    /// Gives `input` throwaway keys, so that nobody can use what the helper signs, and returns its reply.
+    /// Gives `input` throwaway keys, so that nobody can use what the helper signs, and runs it.
     pub(super) async fn dry_run(
         &self,
         helper: &HelperHandle,
         name: &Identity,
         input: &mut HelperInput,
-    ) -> Result<HelperReply, Finding> {
+    ) -> Result<DryRun, Finding> {
         let failed = |why: String| (Reason::HelperFails, why);
 
         if let Some(stored) = &mut input.csr {

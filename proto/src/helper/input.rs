@@ -200,6 +200,12 @@ pub fn dry_run_json(input: &HelperInput) -> Vec<u8> {
     std::mem::take(&mut *json::to_secret_bytes(&DryRunInput { input, dry_run: true }))
 }
 
+/// Why a provider with this schema can't be told that a run is dry: it only gets the attributes that it declares.
+pub fn dry_run_obstacle(schema: &Schema) -> Option<&'static str> {
+    let has_sign = schema.actions.get(PROVISION).is_some_and(|action| action.attrs.contains_key(DRY_RUN));
+    (!has_sign).then_some("the helper gets no dry runs, because its schema does not declare the attribute `dry_run`")
+}
+
 /// The memory that the values of one server may take while steps or rules use them, in bytes.
 // limit: a server's facts, if steps or rules refer to them: {bytes} in memory
 const MAX_FACTS_MEMORY: usize = 8 << 20;

@@ -117,8 +117,6 @@ pub struct Connection {
     pub last_frame: Cell<Instant>,
     warnings: RefCell<BTreeSet<String>>,
     stderr: RefCell<Stderr>,
-    /// What the only open call is for, such as a server's name. Lines on standard error are logged with it.
-    about: RefCell<Option<Arc<str>>>,
 }
 
 impl Connection {
@@ -137,7 +135,6 @@ impl Connection {
             last_frame: Cell::new(Instant::now()),
             warnings: RefCell::default(),
             stderr: RefCell::new(stderr),
-            about: RefCell::default(),
         }
     }
 
@@ -182,8 +179,9 @@ impl Connection {
         }
     }
 
-    /// Masks secrets in an error, and adds the last lines on standard error if they may explain it.
-    pub fn explained(&self, error: CallError) -> CallError {
+    /// Masks secrets in an error, and adds the last lines on standard error if they may explain it. The error of
+    /// a call that is `about` a server only gets the lines about that server.
+    pub fn explained(&self, error: CallError, about: Option<&str>) -> CallError {
         let masks = &self.parts.masks;
         let mut error = error.with_texts(|text| masks.shown(text));
         for diagnostic in &mut error.error.more.diagnostics {
@@ -202,7 +200,7 @@ impl Connection {
             )
         );
         if is_explained_by_log || error.outcome == CallOutcome::NotSent {
-            error.stderr = self.stderr.borrow().tail();
+            error.stderr = self.stderr.borrow().tail(about);
         }
 
         error
@@ -285,6 +283,12 @@ impl Connection {
 
     /// Remembers a request. Call this before writing it.
     pub(crate) fn expect_reply(&self, id: CallId, pending: PendingReply) {
+        if let PendingReply::Call(open) = &pending
+            && let Some(about) = &open.call.about
+        {
+            self.stderr.borrow_mut().forget(about);
+        }
+
         if let Some(all) = self.pending.borrow_mut().as_mut() {
             all.insert(id, pending);
         }
@@ -354,7 +358,7 @@ impl Connection {
             _ => None,
         });
         let only = calls.next().filter(|_| calls.next().is_none());
-        *self.about.borrow_mut() = only.and_then(|call| call.about.clone());
+        self.stderr.borrow_mut().attribute_to(only.and_then(|call| call.about.clone()));
     }
 
     /// Reads standard output until it ends or breaks the protocol.
@@ -462,7 +466,9 @@ impl Connection {
                     let name = open.call.name();
                     let what = format!("sent the wrong kind of reply to `{name}`: {}", error.message());
                     // This call fails together with all others.
-                    self.expect_reply(id, PendingReply::Call(open));
+                    if let Some(all) = self.pending.borrow_mut().as_mut() {
+                        all.insert(id, PendingReply::Call(open));
+                    }
                     return Err(self.bad_frame(&FrameError::BadResult(what), line));
                 }
 
@@ -496,11 +502,7 @@ impl Connection {
 
     /// Logs standard error until it ends.
     pub async fn log(&self, stderr: impl AsyncRead + Unpin) {
-        let say = |line: LogLine| {
-            let about = line.about.clone().or_else(|| self.about.borrow().clone());
-            self.parts.report(ProviderEvent::Log(self.number, LogLine { about, ..line }));
-        };
-
+        let say = |line: LogLine| self.parts.report(ProviderEvent::Log(self.number, line));
         read_log(stderr, &self.stderr, say).await;
         self.change(|status| status.errors_closed = true);
     }

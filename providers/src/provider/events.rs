@@ -216,7 +216,14 @@ pub struct Stderr {
     reader: LogReader,
     masks: Masks,
     prefix: String,
-    tail: VecDeque<String>,
+    /// The last lines, each with what it is about.
+    tail: VecDeque<(Option<Arc<str>>, String)>,
+    /// What the only open call is for, such as a server's name.
+    about: Option<Arc<str>>,
+    /// The last bytes have not ended their line.
+    is_in_line: bool,
+    /// That line has begun before `about` changed.
+    is_line_mixed: bool,
     /// The start of the second whose lines `in_second` counts for the rate limit.
     second: Option<Instant>,
     in_second: u32,
@@ -231,6 +238,9 @@ impl Stderr {
             masks,
             prefix: format!("[{provider}] "),
             tail: VecDeque::new(),
+            about: None,
+            is_in_line: false,
+            is_line_mixed: false,
             second: None,
             in_second: 0,
             dropped: 0,
@@ -240,6 +250,7 @@ impl Stderr {
     /// Handles the next bytes; calls `say` with each line to log.
     fn push(&mut self, bytes: &[u8], now: Instant, say: &mut impl FnMut(LogLine)) {
         self.lines.push(bytes);
+        self.is_in_line = !bytes.ends_with(b"\n");
         while let Some(Ok(line)) = self.lines.next_line() {
             self.line(&line, now, say);
         }
@@ -265,8 +276,21 @@ impl Stderr {
         self.report_dropped(say);
     }
 
-    pub fn tail(&self) -> Vec<String> {
-        self.tail.iter().cloned().collect()
+    /// Says what the next lines are about, unless they say so themselves.
+    pub fn attribute_to(&mut self, about: Option<Arc<str>>) {
+        self.is_line_mixed |= self.is_in_line && about != self.about;
+        self.about = about;
+    }
+
+    /// Drops the kept lines of earlier calls about this subject.
+    pub fn forget(&mut self, subject: &str) {
+        self.tail.retain(|(about, _)| about.as_deref() != Some(subject));
+    }
+
+    /// The last lines, or with a subject those that are known to be about it.
+    pub fn tail(&self, subject: Option<&str>) -> Vec<String> {
+        let lines = self.tail.iter().filter(|(about, _)| subject.is_none() || about.as_deref() == subject);
+        lines.map(|(_, text)| text.clone()).collect()
     }
 
     fn line(&mut self, line: &[u8], now: Instant, say: &mut impl FnMut(LogLine)) {
@@ -280,6 +304,9 @@ impl Stderr {
             text = format!("{text} {name}={value}");
         }
 
+        let is_mixed = std::mem::take(&mut self.is_line_mixed);
+        let about = about.or_else(|| self.about.clone().filter(|_| !is_mixed));
+
         let text = printable(self.masks.text(&text).as_bytes());
         if text.is_empty() {
             return;
@@ -289,7 +316,7 @@ impl Stderr {
         if self.tail.len() == TAIL {
             self.tail.pop_front();
         }
-        self.tail.push_back(text.chars().take(TAIL_LINE).collect());
+        self.tail.push_back((about.clone(), text.chars().take(TAIL_LINE).collect()));
 
         let fresh = self.second.is_none_or(|second| now.saturating_duration_since(second) >= SECOND);
         if fresh {
@@ -310,7 +337,7 @@ impl Stderr {
         if self.dropped > 0 {
             let dropped = std::mem::take(&mut self.dropped);
             let text = format!("{}… {dropped} more lines not logged", self.prefix);
-            say(LogLine { level: Level::Warn, text, about: None, dropped });
+            say(LogLine { level: Level::Warn, text, about: self.about.clone(), dropped });
         }
     }
 }

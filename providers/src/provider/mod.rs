@@ -11,6 +11,8 @@ pub(crate) mod confine;
 mod connection;
 pub(crate) mod environment;
 mod events;
+pub(crate) mod inspect;
+mod loaded;
 mod pool;
 pub(crate) mod probe;
 mod process;
@@ -57,6 +59,7 @@ use quartermaster_runtime::supervise::{ChildSpec, ExitNotice, RestartPolicy, Slo
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
+use self::loaded::LoadedCode;
 use self::pool::{Pool, QueuedCall};
 use self::session::Masks;
 
@@ -225,6 +228,9 @@ pub struct ProviderParts {
     trace: Option<TraceSink>,
     created: Instant,
     snapshot: Mutex<ProviderSnapshot>,
+    /// A copy of the present runner's.
+    schema: Mutex<Option<Arc<Schema>>>,
+    code: LoadedCode,
 }
 
 impl fmt::Debug for ProviderParts {
@@ -236,6 +242,7 @@ impl fmt::Debug for ProviderParts {
 impl settings::ProviderSettings {
     pub fn into_parts(self, record: ProviderSink, orphans: Orphans) -> ProviderParts {
         ProviderParts {
+            code: LoadedCode::new(&self.code),
             settings: Arc::new(self),
             orphans,
             masks: Masks::default(),
@@ -243,6 +250,7 @@ impl settings::ProviderSettings {
             trace: None,
             created: Instant::now(),
             snapshot: Mutex::default(),
+            schema: Mutex::default(),
         }
     }
 }
@@ -350,6 +358,7 @@ impl Drop for ProviderRunner {
         let mut snapshot = self.parts.snapshot();
         (snapshot.ready, snapshot.queued, snapshot.open) = (0, 0, 0);
         drop(snapshot);
+        *self.parts.schema.lock() = None;
         self.parts.report(ProviderEvent::Load(Load::default()));
     }
 }

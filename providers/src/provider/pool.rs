@@ -271,7 +271,10 @@ impl Pool {
         process.change(|status| status.open -= 1);
 
         match result {
-            Some(result) => self.answer(call, result.map_err(|error| process.explained(error))),
+            Some(result) => {
+                let result = result.map_err(|error| process.explained(error, call.call.about.as_deref()));
+                self.answer(call, result);
+            }
             // The process surely didn't receive the call, so another one can take it.
             None => self.requeue(call),
         }
@@ -354,6 +357,7 @@ impl Pool {
                 state.size = state.size.max(calls.get().div_ceil(session.max_in_flight()));
             }
             state.schema = Some(Arc::clone(schema));
+            *self.parts.schema.lock() = Some(Arc::clone(schema));
         }
         let starting = std::mem::take(&mut state.starting);
         drop(state);
@@ -409,7 +413,12 @@ impl Pool {
     }
 
     /// Refuses all calls for a while. Returns how long to wait before a process may start.
-    fn disable(&self, error: CallError) -> Duration {
+    fn disable(&self, mut error: CallError) -> Duration {
+        // All later callers get this error, and what a process wrote during a call may be about another server.
+        if error.outcome != CallOutcome::NotSent {
+            error.stderr.clear();
+        }
+
         let error = error.with_outcome(CallOutcome::NotSent);
         self.parts.report(ProviderEvent::Failed(error.clone()));
         self.parts.snapshot().failure = Some(error.error.to_string());

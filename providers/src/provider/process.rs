@@ -52,13 +52,14 @@ pub enum ProcessEnding {
 
 /// Starts a process, makes it available for calls, and ends it. Dropping the future kills the process group.
 pub async fn run(process: &Rc<Connection>, pool: &Rc<Pool>) -> ProcessEnding {
+    let _loaded = process.parts.code.load();
     let started = tokio::select! {
         started = program::start(&process.parts.settings, &process.parts.orphans) => started,
         _ = pool.closing() => return ProcessEnding::Closed,
     };
     let program::Process { stdin, stdout, stderr, exited, signal } = match started {
         Ok(started) => started,
-        Err(error) => return ProcessEnding::Failed(process.explained(error)),
+        Err(error) => return ProcessEnding::Failed(process.explained(error, None)),
     };
     *process.input.lock().await = Some(stdin);
 
@@ -92,7 +93,7 @@ pub async fn run(process: &Rc<Connection>, pool: &Rc<Pool>) -> ProcessEnding {
         let _ = timeout(LINGER, rest).await;
 
         match ending {
-            ProcessEnding::Failed(error) => ProcessEnding::Failed(process.explained(error)),
+            ProcessEnding::Failed(error) => ProcessEnding::Failed(process.explained(error, None)),
             ending => ending,
         }
     };

@@ -79,6 +79,8 @@ section! {
     and {
         name: String = String::new();
         arguments: Vec<OsString> = Vec::new();
+        /// The files that a process only reads when it starts, if their changes are to be noticed.
+        code: Vec<PathBuf> = Vec::new();
         /// The user to run as: `USER` or `USER:GROUP`. `None` keeps our own.
         user: Option<String> = None;
         /// The programs that may be started at all.

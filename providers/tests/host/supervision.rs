@@ -259,6 +259,8 @@ async fn errors_quote_no_other_server() {
 def execute(id, params):
     if "say" in params["attrs"]["x"]:
         sys.stderr.write(params["attrs"]["x"] + "\n"); sys.stderr.flush()
+    if params["attrs"]["x"] == "begin a line":
+        sys.stderr.write("unfinished"); sys.stderr.flush()
     if "crash" in params["attrs"]["x"]:
         os._exit(7)
     ok(id)
@@ -274,6 +276,7 @@ serve(LOOSE, execute)
 
     call("web2", "say earlier").await.unwrap();
     call("web1", "say one").await.unwrap();
+    call("web1", "begin a line").await.unwrap();
     assert_eq!(call("web2", "crash").await.unwrap_err().stderr, [""; 0]);
 
     call("web1", "say one").await.unwrap();

@@ -12,27 +12,14 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use parking_lot::Mutex;
+use quartermaster_actors::internal::HelperWords;
 use quartermaster_actors::rules::Rules;
+use quartermaster_providers::internal::changed_code;
+use quartermaster_providers::provider::ProviderHandle;
 use serde_json::Value;
 
-use crate::config::HelperCommand;
 use crate::config::settings::Config;
 
-/// If the helper is one of these programs, its script is among the arguments.
-const INTERPRETERS: [&str; 12] = [
-    "env",
-    "sh",
-    "bash",
-    "dash",
-    "python",
-    "ruby",
-    "perl",
-    "node",
-    "php",
-    "preload.py",
-    "preload.rb",
-    "quartermaster",
-];
 /// Of larger files, size and modification time stand for the content.
 const MAX_HASHED: u64 = 4 << 20;
 /// Length of a revision's digest, in hexadecimal digits.
@@ -96,6 +83,8 @@ pub(super) struct RevisionDigest {
     /// The helper, and `jwt_verify_cert` and the CA if they are files.
     files: Vec<PathBuf>,
     rules: Option<Arc<Rules>>,
+    /// The helper is among them if it keeps running.
+    providers: Vec<ProviderHandle>,
     cached: Mutex<Option<(RevisionStamp, Arc<[String]>)>>,
 }
 
@@ -108,7 +97,7 @@ impl RevisionDigest {
 
         let mut files = Vec::new();
         if config.rules.is_none() {
-            files.push(helper_file(&config.helper));
+            files.push(HelperWords::new(&config.helper.program, &config.helper.arguments).file());
         }
         files.extend(config.vault.jwt_verify_cert.iter().map(PathBuf::from).filter(|path| path.is_file()));
         if let Some(certificates) = &config.vault.certificates
@@ -117,11 +106,15 @@ impl RevisionDigest {
             files.push(ca.certificate.clone());
         }
 
-        Self { settings, arguments, files, rules: None, cached: Mutex::new(None) }
+        Self { settings, arguments, files, rules: None, providers: Vec::new(), cached: Mutex::new(None) }
     }
 
     pub fn with_rules(self, rules: Option<Arc<Rules>>) -> Self {
         Self { rules, ..self }
+    }
+
+    pub fn with_providers(self, providers: Vec<ProviderHandle>) -> Self {
+        Self { providers, ..self }
     }
 
     pub fn current(&self) -> String {
@@ -140,9 +133,12 @@ impl RevisionDigest {
             rules_digest: self.rules.as_ref().map(|rules| rules.digest()).unwrap_or_default(),
         };
 
+        // A correction that is not loaded must not end a pause, or get the blame for the old code's losses.
+        let runs_old_code = || self.providers.iter().any(|provider| changed_code(provider).is_some());
+
         let mut cached = self.cached.lock();
         if let Some((cached_stamp, digests)) = cached.as_ref()
-            && *cached_stamp == stamp
+            && (*cached_stamp == stamp || runs_old_code())
         {
             return Arc::clone(digests);
         }
@@ -199,27 +195,6 @@ fn bytes_to_hash(file: &Path, meta: Option<&Metadata>) -> Vec<u8> {
 
     // A helper that only another user may read is recognized by its metadata.
     std::fs::read(file).unwrap_or_else(|_| format!("{:?}", file_stamp(meta)).into_bytes())
-}
-
-/// Whether a word of a command names an interpreter, with any folder and version, such as
-/// `/usr/bin/python3.12`.
-fn is_interpreter(word: &str) -> bool {
-    let name = word.rsplit('/').next().unwrap_or(word);
-    INTERPRETERS.contains(&name.trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'))
-}
-
-/// The file with the helper's code: its script, or else the program itself.
-fn helper_file(helper: &HelperCommand) -> PathBuf {
-    let script = helper.arguments.iter().find(|word| !is_interpreter(word) && Path::new(word).is_file());
-    if is_interpreter(&helper.program)
-        && let Some(script) = script
-    {
-        return script.into();
-    }
-
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    quartermaster_runtime::child::find_program(Path::new(&helper.program), &path)
-        .unwrap_or_else(|| helper.program.clone().into())
 }
 
 #[cfg(test)]

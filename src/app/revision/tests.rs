@@ -4,6 +4,7 @@ use quartermaster_actors::internal::{CertificateSettings, LocalCa};
 use quartermaster_testkit::samples;
 
 use super::*;
+use crate::config::HelperCommand;
 
 #[test]
 fn the_digest_follows_the_script_and_the_configuration() {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use quartermaster_actors::internal::unknown_roots;
 use quartermaster_kit::provider::{ActionSchema, Declared as _, Members, Schema, ValidationError, Value};
 use quartermaster_proto::helper::schema_problems;
+use quartermaster_proto::internal::dry_run_obstacle;
 use quartermaster_providers::internal::{
     ProviderSettings, ResolvedStep, StepConfig, StepProblem, resolve_steps,
 };
@@ -151,6 +152,12 @@ pub(super) fn examine_helper(config: &Config, faults: &mut Faults) {
             for problem in schema_problems(&schema, *config.cycle.features) {
                 let help = "see docs/helpers.md for the schema of a helper that is a provider";
                 faults.error(KEY, format!("it cannot be used as a provider: {problem}"), help);
+            }
+            if config.helper_dry_run
+                && let Some(why) = dry_run_obstacle(&schema)
+            {
+                let help = "declare it as `bool`, leave out side effects when it is true, and restart Quartermaster";
+                faults.warning("helper_dry_run", why, help);
             }
         }
         Some(Err(error)) => {

@@ -1,16 +1,17 @@
 //! The rules or the helper that `diff` tries instead of those in use. They run in the command's process.
 
+use std::io::Read as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::helper::{HelperHandle, HelperParts};
-use quartermaster_actors::internal::SitePrograms;
+use quartermaster_actors::internal::{HelperWords, HelperWrapper, SitePrograms};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::rules::Rules;
 use quartermaster_providers::provider::{ProviderHandle, ProviderSource};
-use quartermaster_runtime::child::Orphans;
+use quartermaster_runtime::child::{Orphans, find_program};
 use quartermaster_runtime::cli::out::say;
 use quartermaster_runtime::shell;
 use quartermaster_runtime::text::chain;
@@ -23,6 +24,9 @@ use crate::commands::check::{Style, render};
 use crate::config::loading::load;
 use crate::config::settings::Config;
 use crate::config::{HelperProtocol, SystemContext};
+
+/// Bytes that Linux reads of a program's first line.
+const FIRST_LINE: u64 = 256;
 
 pub(super) struct Candidate {
     pub config: Arc<Config>,
@@ -55,7 +59,8 @@ impl Candidate {
         Ok(Self { config, rules: Some(Arc::new(rules)), helper: None, provider: None })
     }
 
-    /// `command` is written like the key `helper`. All other settings of the helper are those of the site.
+    /// `command` is written like the key `helper`. All other settings of the helper are those of the site,
+    /// and so is the wrapper.
     pub fn helper(
         config: Option<Arc<Config>>,
         command: &str,
@@ -69,6 +74,7 @@ impl Candidate {
         }
 
         let words = shell::split(command).map_err(|error| format!("--helper cannot be read: {error}"))?;
+        let (HelperWords(words), protocol) = as_on_site(HelperWords(words), &config);
         let (program, arguments) = words.split_first().ok_or("--helper has no program")?;
 
         let mut runs = settings::helper(&config);
@@ -79,7 +85,7 @@ impl Candidate {
         let run_state = watch::Sender::new(RunState::working()).subscribe();
         let mut parts = HelperParts::new(runs, run_state, recorder, Orphans::unadopted());
 
-        let is_provider = config.helper_protocol == HelperProtocol::Provider;
+        let is_provider = protocol == HelperProtocol::Provider;
         let provider = is_provider.then(|| start_provider(&config, program, arguments));
         if let Some(provider) = &provider {
             parts = parts.provided(provider.clone());
@@ -98,6 +104,44 @@ impl Candidate {
         if let Some(provider) = self.provider {
             provider.close(Duration::ZERO).await;
         }
+    }
+}
+
+/// The whole command for another helper, and how it is spoken to. A helper that expects one server's input must
+/// never be started as a provider: nothing would tell it that the run is dry.
+fn as_on_site(new: HelperWords, config: &Config) -> (HelperWords, HelperProtocol) {
+    if new.wrapper().is_some() {
+        return (new, HelperProtocol::Provider);
+    }
+
+    let in_use = HelperWords::new(&config.helper.program, &config.helper.arguments);
+    let is_provider = config.helper_protocol == HelperProtocol::Provider;
+    let (Some(wrapper), Some(program)) = (in_use.wrapper().filter(|_| is_provider), new.0.first()) else {
+        return (new, config.helper_protocol);
+    };
+
+    if can_run(&wrapper, Path::new(program)) {
+        (HelperWords([wrapper.words, new.0.as_slice()].concat()), HelperProtocol::Provider)
+    } else {
+        (new, HelperProtocol::Exec)
+    }
+}
+
+/// False for a program in another language than the wrapper's, such as an interpreter.
+fn can_run(wrapper: &HelperWrapper<'_>, program: &Path) -> bool {
+    let Some(language) = wrapper.language else { return true };
+
+    let mut start = Vec::new();
+    let read = std::fs::File::open(program).and_then(|file| file.take(FIRST_LINE).read_to_end(&mut start));
+    if read.is_err() {
+        // The wrapper says what is wrong with a file.
+        return find_program(program, &std::env::var_os("PATH").unwrap_or_default()).is_none();
+    }
+
+    let start = String::from_utf8_lossy(&start);
+    match start.lines().next() {
+        Some(line) if line.starts_with("#!") => line.contains(language),
+        _ => !start.contains('\0'),
     }
 }
 

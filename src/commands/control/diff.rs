@@ -44,7 +44,7 @@ pub struct DiffArgs {
     /// Try this table instead of the one in `lookup.file`
     #[arg(long, value_name = "FILE", conflicts_with = "server")]
     table: Option<PathBuf>,
-    /// Try this helper, with its arguments, instead of the one in use; needs `helper_dry_run`
+    /// Try this helper, with its arguments, instead of the one in use, in the same wrapper; needs `helper_dry_run`
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["server", "rules", "table"])]
     helper: Option<String>,
     /// Exit with 1 if a server differs or would fail, if none can be compared, or if changed files are not in use

@@ -4,6 +4,7 @@
 //! The helper can be a program that runs once for each server, a provider, or a file of rules. `sample.rs`
 //! invents its input, and `outcome.rs` judges its reply.
 
+mod dry_run;
 mod outcome;
 mod report;
 mod sample;
@@ -18,14 +19,14 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quartermaster_actors::helper::{HelperSettings, execute};
-use quartermaster_actors::internal::{examine_name, fleet_logins};
+use quartermaster_actors::internal::{HelperWords, examine_name, fleet_logins};
 use quartermaster_actors::rules::{Rules, RulesDecision};
 use quartermaster_actors::vault::Security;
 use quartermaster_kit::provider::Value;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::{HelperReply, NetworkTrust, PROVISION, reply_of_outputs, schema_problems};
-use quartermaster_proto::internal::{PolicyCaller, policy_findings};
+use quartermaster_proto::internal::{PolicyCaller, dry_run_obstacle, policy_findings};
 use quartermaster_providers::provider::{
     CallOutcome, JsonAction, ProviderCall, ProviderEvent, ProviderHandle, ProviderReply, ProviderRequest,
 };
@@ -57,7 +58,7 @@ const RELEVANT_KEYS: [&str; 4] = ["helper", "features", "rules", "certificates"]
 #[derive(Debug, Clone, clap::Args)]
 #[command(
     group = clap::ArgGroup::new("whom").required(true),
-    after_help = "Nothing is sent to any server. It succeeds if the server would come into service with the reply; deferring and stopping a server are valid replies."
+    after_help = "Nothing is sent to any server, but without --dry-run the helper has all its side effects. It succeeds if the server would come into service with the reply; deferring and stopping a server are valid replies."
 )]
 pub struct HelperTestArgs {
     /// YAML configuration file; only the settings of the helper must be valid [default: that of `init` in
@@ -77,7 +78,10 @@ pub struct HelperTestArgs {
     /// Use the sample without asking an instance
     #[arg(long, requires = "identity", conflicts_with = "server")]
     pub sample: bool,
-    /// Show tokens, keys and passwords
+    /// Tell the helper that the run is dry, as `diff` does; needs `helper_dry_run`
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Show tokens, keys, passwords and the helper's arguments
     #[arg(long)]
     pub show_secrets: bool,
     /// One JSON object instead of text
@@ -92,6 +96,8 @@ enum TestError {
     Read { file: PathBuf, source: std::io::Error },
     #[error("{} is not helper input: it must be a JSON object with a string `identity`", .file.display())]
     Input { file: PathBuf, source: serde_json::Error },
+    #[error("the helper might ignore --dry-run: if it has no side effects in dry runs, set `helper_dry_run: true`; see docs/helpers.md#dry-runs")]
+    DryRunNotAllowed,
     #[error("--identity")]
     Identity(#[from] quartermaster_proto::choria::identity::IdentityError),
     #[error(transparent)]
@@ -203,10 +209,20 @@ fn certifies(config: &Config, name: &Identity, reply: &HelperReply) -> Result<bo
 
 /// Gets the input, asks the helper or the rules, and judges the reply.
 fn test(args: &HelperTestArgs, config: &Config, rules: Option<&Rules>) -> Result<HelperReport, TestError> {
-    let (input, server, origin) = input(args, config, quartermaster_runtime::clock::now().seconds())?;
+    let may_be_dry = config.helper_dry_run || rules.is_some();
+    if args.dry_run && !may_be_dry {
+        return Err(TestError::DryRunNotAllowed);
+    }
+
+    let (mut input, server, origin) = input(args, config, quartermaster_runtime::clock::now().seconds())?;
+    if args.dry_run && rules.is_none() {
+        input = dry_run::with_sign(&input)?;
+    }
+
     let settings = settings::helper(config);
     let mut report = HelperReport::new(&settings, &server.identity, args.server.as_deref(), &input);
     report.note_origin(origin);
+    report.dry_run = rules.is_none().then(|| may_be_dry && dry_run::has_sign(&input));
 
     let reply = match (rules, config.helper_protocol) {
         (Some(rules), _) => apply_rules(rules, &input, &mut report)?,
@@ -218,7 +234,11 @@ fn test(args: &HelperTestArgs, config: &Config, rules: Option<&Rules>) -> Result
             orphans.sweep();
             reply
         }
-        (None, HelperProtocol::Provider) => call_provider(config, settings.timeout, &input, &mut report),
+        (None, HelperProtocol::Provider) => {
+            let words = HelperWords::new(&settings.program, &settings.arguments);
+            let reply = call_provider(config, settings.timeout, &input, &mut report);
+            reply.map_err(|why| format!("helper `{}` returned no decision: {why}", words.name()))
+        }
     };
 
     match reply {
@@ -240,6 +260,11 @@ fn judge(
     report: &HelperReport,
     timeout: Duration,
 ) -> HelperOutcome {
+    // As in a rehearsal, a helper that signs may leave that out in a dry run.
+    let certifies = certifies(config, &server.identity, reply);
+    let is_unsigned = config.cycle.features.pki && reply.certificate.is_empty() && certifies == Ok(false);
+    let would_sign = is_unsigned && report.dry_run == Some(true);
+
     let network = settings::network(config);
     let site = ReplyContext {
         features: *config.cycle.features,
@@ -250,9 +275,12 @@ fn judge(
         now: quartermaster_runtime::clock::now().seconds(),
         network: network.current(),
         joins_network: network.is_destination_of(reply),
-        certifies: certifies(config, &server.identity, reply),
+        certifies: if would_sign { Ok(true) } else { certifies },
     };
     let mut outcome = outcome::outcome(reply, server, &site);
+    if would_sign && outcome.decision == HelperDecision::Configure {
+        outcome.warnings.push("the dry run has no `certificate`, so signing was not tested".to_owned());
+    }
 
     let name = server.identity.as_str();
     if site.features.pki && config.cert_deny_list.iter().any(|pattern| pattern.0.is_match(name)) {
@@ -366,6 +394,10 @@ fn input(
         input.machine = None;
     }
 
+    if args.dry_run && matches!(origin, InputOrigin::Real(_)) {
+        dry_run::replace_keys(&mut input).map_err(sample::SampleError::from)?;
+    }
+
     let bytes = Zeroizing::new(input.to_json());
     let server = serde_json::from_slice(&bytes)?;
     Ok((bytes, server, origin))
@@ -432,6 +464,11 @@ async fn provision(
     let problems = schema_problems(&schema, *config.cycle.features);
     if !problems.is_empty() {
         return Err(format!("the provider cannot be used as a helper: {}", problems.join("; ")));
+    }
+
+    if let Some(why) = dry_run_obstacle(&schema).filter(|_| dry_run::has_sign(input)) {
+        report.dry_run = None;
+        return Err(why.to_owned());
     }
 
     let action = JsonAction { action: PROVISION.to_owned(), attrs: input.to_vec().into(), context: None };

@@ -17,7 +17,10 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 
 use super::outcome::{HelperDecision, HelperOutcome};
-use crate::redact::redact;
+use crate::redact::{REDACTED, redact};
+
+const REAL_RUN_NOTE: &str = "note: this was a real run, with any side effects; see --dry-run";
+const DRY_RUN_NOTE: &str = "note: this was a dry run";
 
 /// How the process ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -50,6 +53,12 @@ pub enum InputOrigin {
 #[derive(Debug, Serialize)]
 pub struct HelperReport {
     command: Vec<String>,
+    /// The arguments in `command` are hidden.
+    #[serde(skip)]
+    is_redacted: bool,
+    /// `None` for rules, which have no side effects, and for a dry run that was not made.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dry_run: Option<bool>,
     identity: String,
     input_from: String,
     /// Why a sample stands in for the real server.
@@ -84,6 +93,8 @@ impl HelperReport {
         let input_from = file.map_or_else(|| "sample".to_owned(), |file| file.display().to_string());
         Self {
             command,
+            is_redacted: false,
+            dry_run: None,
             identity: identity.to_string(),
             input_from,
             invented_because: None,
@@ -140,6 +151,11 @@ impl HelperReport {
     /// Redacts all secrets. Output that isn't JSON is removed completely, because it can contain secrets
     /// anywhere.
     pub(crate) fn redact(&mut self) {
+        self.is_redacted = true;
+        for argument in self.command.iter_mut().skip(1) {
+            REDACTED.clone_into(argument);
+        }
+
         redact(&mut self.input);
         if matches!(self.stdout, Some(Value::String(_))) {
             self.stdout = None;
@@ -195,7 +211,12 @@ impl HelperReport {
     }
 
     fn heading(&self) -> Vec<String> {
-        let command: Vec<String> = self.command.iter().map(|word| quoted(&printable(word))).collect();
+        let mut command: Vec<String> = self.command.iter().map(|word| quoted(&printable(word))).collect();
+        if self.is_redacted && command.len() > 1 {
+            let count = command.split_off(1).len();
+            command.push(if count == 1 { "(1 argument)".to_owned() } else { format!("({count} arguments)") });
+        }
+
         let ms = self.took.as_millis();
         vec![
             format!("{}    {}", if self.rules.is_some() { "rules " } else { "helper" }, command.join(" ")),
@@ -233,6 +254,7 @@ impl HelperReport {
     /// The last line is the verdict.
     fn conclusion(&self) -> Vec<String> {
         let mut lines = vec![String::new()];
+        lines.extend(self.dry_run.map(|is_dry| if is_dry { DRY_RUN_NOTE } else { REAL_RUN_NOTE }.to_owned()));
         if let Some(why) = &self.invented_because {
             lines.push(format!(
                 "note: the facts are invented, so a real server may get something else ({})",

@@ -29,7 +29,7 @@ use super::programs::SitePrograms;
 use super::route::{Routes, brokers_of};
 use super::{Finding, Rehearser};
 use crate::admission::Applicant;
-use crate::helper::HelperHandle;
+use crate::helper::{DryRun, HelperHandle};
 use crate::host::{HelperWish, ReplyRecipient, ServerSoftware, update_request};
 use crate::model::conditions::{ConditionKind, RehearsalChecks};
 use crate::model::{CycleError, PartChange, Rehearsal, RehearsalReason as Reason};
@@ -273,8 +273,14 @@ impl<'a> RehearsalBatch<'a> {
         server.machine.clone_from(&machine);
         let (input, reply) = match (&self.rules, &self.programs.helper) {
             (Some(rules), _) => self.ask_rules(server, machine, rules).await?,
-            (None, Some(helper)) => self.ask_helper(server, machine, helper).await?,
-            (None, None) => return self.sign_for_helper(server).await,
+            (None, Some(helper)) => match self.ask_helper(server, machine, helper).await? {
+                (input, DryRun::Replied(reply)) => (input, *reply),
+                (_, DryRun::Withheld(why)) => return self.sign_for_helper(server, why).await,
+            },
+            (None, None) => {
+                let why = "a helper decides, and `helper_dry_run` is not set";
+                return self.sign_for_helper(server, why).await;
+            }
         };
 
         match HelperWish::of(&reply).map_err(|error| failure(&error))? {
@@ -369,7 +375,7 @@ impl<'a> RehearsalBatch<'a> {
         server: &RehearsedServer<'_>,
         machine: Option<VerifiedMachine>,
         helper: &HelperHandle,
-    ) -> Result<(HelperInput, HelperReply), Finding> {
+    ) -> Result<(HelperInput, DryRun), Finding> {
         let stored = server.snapshot.as_ref().and_then(ServerSnapshot::helper_input);
         let stored = stored.ok_or_else(|| server.unknown())?;
 
@@ -380,8 +386,8 @@ impl<'a> RehearsalBatch<'a> {
 
         let machine = machine.filter(|_| has_admission);
         let mut input = HelperInput { identity: server.name.to_string(), machine, ..stored };
-        let reply = self.site.dry_run(helper, server.name, &mut input).await?;
-        Ok((input, reply))
+        let run = self.site.dry_run(helper, server.name, &mut input).await?;
+        Ok((input, run))
     }
 
     /// Whether the helper, which has signed the server's last certificate, has only left that out in its dry run.
@@ -506,8 +512,8 @@ impl<'a> RehearsalBatch<'a> {
         Ok(())
     }
 
-    /// Checks what Quartermaster would add to the helper's last reply. The rest is unknown.
-    async fn sign_for_helper(&self, server: &mut RehearsedServer<'_>) -> Result<(), Finding> {
+    /// Checks what Quartermaster would add to the helper's last reply. The rest is unknown, for the reason `why`.
+    async fn sign_for_helper(&self, server: &mut RehearsedServer<'_>, why: &str) -> Result<(), Finding> {
         if let Some(snapshot) = &server.snapshot {
             let mut sent = snapshot.sent.clone();
             // `is_certified` means that its last certificate came from us, and not from the helper.
@@ -526,7 +532,7 @@ impl<'a> RehearsalBatch<'a> {
             }
         }
 
-        Err((Reason::HelperDecides, "a helper decides, and `helper_dry_run` is not set".to_owned()))
+        Err((Reason::HelperDecides, why.to_owned()))
     }
 
     /// Whether we can sign, even if the decision is unknown.

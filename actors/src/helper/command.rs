@@ -1,0 +1,149 @@
+//! The parts of a helper's command line: an interpreter, one of our wrappers, and the site's own helper.
+
+use std::path::{Path, PathBuf};
+
+use quartermaster_runtime::child::find_program;
+
+/// If the helper is one of these programs, its script is among the arguments. Revisions depend on this list.
+const INTERPRETERS: [&str; 12] = [
+    "env",
+    "sh",
+    "bash",
+    "dash",
+    "python",
+    "ruby",
+    "perl",
+    "node",
+    "php",
+    "preload.py",
+    "preload.rb",
+    "quartermaster",
+];
+/// With these options, an interpreter takes no script.
+const INLINE_OPTIONS: [&str; 3] = ["-c", "-e", "-m"];
+/// Our wrappers, each with the name of its language.
+const PRELOADERS: [(&str, &str); 2] = [("preload.py", "python"), ("preload.rb", "ruby")];
+/// Other files among the arguments may be logs or data, which change all the time.
+const CODE_EXTENSIONS: [&str; 8] = ["py", "rb", "pl", "js", "mjs", "php", "sh", "jar"];
+
+/// The program and its arguments.
+pub struct HelperWords(pub Vec<String>);
+
+/// A provider of ours that reads the site's helper for each run.
+pub struct HelperWrapper<'a> {
+    /// All that precedes the helper.
+    pub words: &'a [String],
+    /// `None` if it runs any program.
+    pub language: Option<&'static str>,
+}
+
+impl HelperWords {
+    pub fn new(program: &str, arguments: &[String]) -> Self {
+        Self([&[program.to_owned()], arguments].concat())
+    }
+
+    pub fn wrapper(&self) -> Option<HelperWrapper<'_>> {
+        (1..self.0.len()).find_map(|length| {
+            let (words, rest) = self.0.split_at_checked(length)?;
+            let last = words.last()?;
+            if rest.first()?.starts_with('-') {
+                return None;
+            }
+
+            let language = PRELOADERS.iter().find(|(name, _)| *name == file_name(last)).map(|found| found.1);
+            let is_wrap = last == "--" && words.windows(2).any(|pair| pair == ["provider", "wrap"]);
+            (language.is_some() || is_wrap).then_some(HelperWrapper { words, language })
+        })
+    }
+
+    /// The word by which messages name the site's helper.
+    pub fn name(&self) -> &str {
+        let wrapped = self.wrapper().map_or(0, |wrapper| wrapper.words.len());
+        let Some([program, arguments @ ..]) = self.0.get(wrapped..) else { return "" };
+        if !is_interpreter(program) {
+            return program;
+        }
+
+        let mut candidates = arguments.iter().take_while(|word| !INLINE_OPTIONS.contains(&word.as_str()));
+        candidates.find(|word| is_script(word)).unwrap_or(program)
+    }
+
+    /// The file with the helper's code: its script, or else the program itself.
+    pub fn file(&self) -> PathBuf {
+        let Some((program, arguments)) = self.0.split_first() else { return PathBuf::new() };
+        let script = arguments.iter().find(|word| is_script(word)).filter(|_| is_interpreter(program));
+        script.map(PathBuf::from).or_else(|| in_path(program)).unwrap_or_else(|| program.into())
+    }
+
+    /// The files whose changes a long-running helper with this command misses.
+    pub fn loaded_files(&self) -> Vec<PathBuf> {
+        if self.wrapper().is_some() {
+            return Vec::new();
+        }
+
+        // The program may only start the helper, as `sudo`, `bundle` and `java` do.
+        let arguments = self.0.iter().skip(1).filter(|word| !is_interpreter(word));
+        let code = arguments.filter_map(|word| {
+            let is_code = word.rsplit_once('.').is_some_and(|(_, end)| CODE_EXTENSIONS.contains(&end));
+            if is_code { Some(word.into()) } else { in_path(word) }
+        });
+
+        let mut files = vec![self.file()];
+        files.extend(code);
+        files.dedup();
+        files
+    }
+}
+
+fn file_name(word: &str) -> &str {
+    word.rsplit('/').next().unwrap_or(word)
+}
+
+/// Whether a word names an interpreter, with any folder and version, such as `/usr/bin/python3.12`.
+fn is_interpreter(word: &str) -> bool {
+    INTERPRETERS.contains(&file_name(word).trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'))
+}
+
+fn is_script(word: &str) -> bool {
+    !is_interpreter(word) && Path::new(word).is_file()
+}
+
+fn in_path(word: &str) -> Option<PathBuf> {
+    find_program(Path::new(word), &std::env::var_os("PATH").unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use quartermaster_testkit::files::write_script;
+
+    use super::*;
+
+    #[test]
+    fn finds_the_helper_of_the_site() {
+        let folder = tempfile::tempdir().unwrap();
+        let prefix = format!("{}/", folder.path().display());
+        write_script(&folder.path().join("site"), "");
+        for file in ["site.py", "site.jar", "log"] {
+            std::fs::write(folder.path().join(file), "").unwrap();
+        }
+
+        for (command, name, loaded) in [
+            ("@site --log @log", "@site", "@site"),
+            ("/usr/bin/python3.12 -u @site.py @log", "@site.py", "@site.py"),
+            ("env TOKEN=secret python3 @site.py", "@site.py", "@site.py"),
+            ("@java -jar @site.jar", "@java", "@java @site.jar"),
+            ("@sudo -u nobody @site", "@sudo", "@sudo @site"),
+            ("@preload.py @missing.py --site london", "@missing.py", ""),
+            ("ruby -rbundler/setup @preload.rb @site", "@site", ""),
+            ("quartermaster provider wrap --at-once 2 -- python3 @site.py", "@site.py", ""),
+            ("quartermaster provider wrap -- sh -c true @log", "sh", ""),
+            ("@preload.py --site london", "@preload.py", "@preload.py"),
+        ] {
+            let words = HelperWords(command.split(' ').map(|word| word.replace('@', &prefix)).collect());
+            let files: Vec<_> = words.loaded_files().iter().map(|file| file.display().to_string()).collect();
+
+            assert_eq!(words.name().replace(&prefix, "@"), name, "{command}");
+            assert_eq!(files.join(" ").replace(&prefix, "@"), loaded, "{command}");
+        }
+    }
+}

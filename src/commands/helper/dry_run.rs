@@ -1,0 +1,34 @@
+//! Turns the input of `helper test` into that of a dry run.
+
+use std::collections::BTreeMap;
+
+use quartermaster_proto::helper::HelperInput;
+use quartermaster_proto::internal::{DRY_RUN, ThrowawayError, ThrowawayKey, throwaway_ed25519};
+use serde_json::value::{RawValue, to_raw_value};
+use zeroize::Zeroizing;
+
+/// The members of an input, whose values stay as they are written.
+type Members<'a> = BTreeMap<String, &'a RawValue>;
+
+pub(super) fn has_sign(input: &[u8]) -> bool {
+    let members: Members<'_> = serde_json::from_slice(input).unwrap_or_default();
+    members.get(DRY_RUN).is_some_and(|sign| sign.get() == "true")
+}
+
+pub(super) fn with_sign(input: &[u8]) -> Result<Zeroizing<Vec<u8>>, serde_json::Error> {
+    let sign = to_raw_value(&true)?;
+    let mut members: Members<'_> = serde_json::from_slice(input)?;
+    members.insert(DRY_RUN.to_owned(), &sign);
+    serde_json::to_vec(&members).map(Zeroizing::new)
+}
+
+/// Replaces a real server's keys, so that what the helper signs is of no use.
+pub(super) fn replace_keys(input: &mut HelperInput) -> Result<(), ThrowawayError> {
+    if let Some(request) = &mut input.csr {
+        *request = ThrowawayKey::generate()?.request(std::slice::from_ref(&input.identity), &request.ssldir)?;
+    }
+    if let Some(key) = &mut input.ed25519_pubkey {
+        *key = throwaway_ed25519(&key.directory)?;
+    }
+    Ok(())
+}
