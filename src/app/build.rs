@@ -159,7 +159,8 @@ pub(super) fn build(
 
     // It watches the PKI of HashiCorp Vault, if that signs the servers' certificates.
     let pki = PkiWatch::default();
-    let digest = Arc::new(RevisionDigest::new(config).with_rules(rules.clone()).with_providers(providers.clone()));
+    let digest =
+        Arc::new(RevisionDigest::new(config).with_rules(rules.clone()).with_providers(providers.clone()));
     let instance = rollout::Instance {
         identity: config.identity.clone(),
         vault: vault.clone(),

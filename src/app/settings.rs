@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use quartermaster_actors::helper::{HelperSettings, allowed_environment};
 use quartermaster_actors::host::{CycleSettings, SiteSteps};
+use quartermaster_actors::internal::HelperWords;
 use quartermaster_actors::internal::{self, RosterSettings, VaultSettings, reply_check};
 use quartermaster_actors::link::{
     ConnectHints, Hint, Inbox, LinkSettings, ReservedNames, ServerAddress, Servers,
 };
 use quartermaster_actors::rules::{Rules, RulesSite};
-use quartermaster_actors::internal::HelperWords;
 use quartermaster_actors::vault::{KnownNetwork, PROVISIONER_USER, Security, TlsMode, own_certificate};
 use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;

@@ -28,10 +28,13 @@ impl FilesInUse {
     pub fn findings(&self, instance: &str) -> impl Iterator<Item = Finding> {
         let changed =
             self.settings.iter().filter(|(path, loaded)| digest(path).is_some_and(|now| now != *loaded));
-        let settings = changed.map(move |(path, _)| format!("{} has changed since {instance} started", path.display()));
+        let settings =
+            changed.map(move |(path, _)| format!("{} has changed since {instance} started", path.display()));
 
         let changed = self.providers.iter().filter_map(changed_code);
-        let helpers = changed.map(move |path| format!("the helper {} has changed, and is not loaded on {instance}", path.display()));
+        let helpers = changed.map(move |path| {
+            format!("the helper {} has changed, and is not loaded on {instance}", path.display())
+        });
 
         settings.chain(helpers).map(|summary| {
             Finding::new(FindingLevel::Unproven, FindingKind::Outdated, summary)

@@ -6,6 +6,7 @@ use std::process::{Command, Output};
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{AdmissionFacts, EvidenceError, FreshKey};
+use quartermaster_testkit::files::write_script;
 use quartermaster_testkit::require;
 use serde_json::value::to_raw_value;
 use serde_json::{Value, json};
@@ -84,6 +85,24 @@ impl Machine {
             assert_eq!(output.status.success(), is_optional, "{failed}: {output:?}");
         }
         panic!("the script does not end");
+    }
+
+    /// Replaces a program by these commands, or removes it.
+    fn replace(&self, program: &str, commands: Option<&str>) {
+        let path = self.0.path().join("bin").join(program);
+        fs::remove_file(&path).unwrap();
+        if let Some(commands) = commands {
+            write_script(&path, commands);
+        }
+    }
+
+    /// Standard error must be one line with these words. Returns whether the script has succeeded.
+    #[track_caller]
+    fn says_only(&self, arguments: &str, words: &str) -> bool {
+        let (output, _) = self.run(arguments, 0);
+        let said = String::from_utf8_lossy(&output.stderr);
+        assert!(said.lines().count() == 1 && said.contains(words), "{words}: {said}");
+        output.status.success()
     }
 
     fn evidence(&self) -> Option<Value> {
@@ -210,4 +229,70 @@ fn client_fails_loudly() {
          cp client/choria ../script"
     ));
     machine.fail_each(":", "ping", &[], || ());
+
+    machine.replace("choria", None);
+    assert!(!machine.says_only("ping", "needs the program choria"));
+}
+
+#[test]
+fn evidence_says_what_it_lacks() {
+    // As OpenSSH 8.0p1 and OpenSSL 1.0.2k answer.
+    const OLD_SSH: &str =
+        "echo 'unknown option -- Y' >&2; echo 'usage: ssh-keygen [-q] [-b bits]' >&2; exit 1";
+    const OLD_SSL: &str = "[ $1 = version ] && echo 'OpenSSL 1.0.2k  26 Jan 2017'";
+
+    for (program, commands, words) in [
+        ("ssh-keygen", Some(OLD_SSH), "needs OpenSSH 8.1 or later"),
+        ("ssh-keygen", None, "needs the program ssh-keygen"),
+        ("openssl", Some(OLD_SSL), "needs OpenSSL 1.1.1 or later"),
+        ("openssl", None, "needs the program openssl"),
+    ] {
+        let machine = Machine::with_host_keys(&["ed25519", "ecdsa"]);
+        machine.replace(program, commands);
+
+        assert!(!machine.says_only(". .", words));
+        assert!(!machine.shell("ls").contains("evidence"));
+    }
+}
+
+#[test]
+fn rescue_says_what_it_lacks() {
+    require::programs(&["bash"]);
+    let script = repository().join("src/commands/init/image/quartermaster-rescue");
+
+    for (before, words) in
+        [("BASH_VERSION=4.2.46", "needs bash 4.4"), ("PATH=$PWD", "needs the program base64")]
+    {
+        let machine = Machine::with(&format!(
+            "export PATH=$REAL_PATH QM_RESCUE_STATE=state QM_RESCUE_RUNTIME=run QM_RESCUE_CONFIG=$PWD/server.conf
+             exec bash -c 'systemctl() {{ :; }}; {before}; . \"$0\"' '{}'",
+            script.display()
+        ));
+        assert!(!machine.says_only("", words));
+    }
+}
+
+#[test]
+fn samples_say_what_they_lack() {
+    for (script, program) in [("make-ca.sh", "openssl"), ("shell/simple.sh", "jq")] {
+        let machine = Machine::with(&shipped(&format!("examples/helpers/{script}")));
+        machine.replace(program, None);
+        assert!(!machine.says_only("argument", &format!("needs the program {program}")));
+    }
+}
+
+#[test]
+fn package_names_an_old_systemd() {
+    let machine = Machine::with(&shipped("packaging/postinstall").replace(" /", " ./"));
+    machine.shell("mkdir -p usr/sbin run/systemd/system");
+    machine.replace("systemctl", Some("[ $1 != --version ] || echo 'systemd 239 (239-82.el8)'"));
+    assert!(machine.says_only("1", "need systemd 247 or later"));
+
+    let script = shipped("packaging/with-changes").replace("/run/nox-mesh-host/", "./");
+    let machine = Machine::with(&script.replace("PATH=/usr/sbin:", "PATH=$HOME/old:/usr/sbin:"));
+    machine.shell("mkdir old");
+    let old =
+        "[ $1 != --version ] || exec echo 'systemd 239 (239-82.el8)'; echo 'Invalid argument' >&2; exit 1";
+    write_script(&machine.0.path().join("old/systemd-run"), old);
+    assert!(!machine.says_only("true </dev/null", "needs systemd 240 or later"));
 }

@@ -8,6 +8,7 @@ import argparse
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -24,8 +25,12 @@ DNS.1 = $ENV::SERVER_NAME
 
 
 def openssl(*arguments, text=None, name=""):
-    done = subprocess.run(["openssl", *arguments], input=text, capture_output=True, text=True, check=False,
-                          env={**os.environ, "SERVER_NAME": name})
+    done = subprocess.run(["openssl", *arguments], input=text, stdout=subprocess.PIPE, stderr=subprocess.PIPE,
+                          universal_newlines=True, check=False, env={**os.environ, "SERVER_NAME": name})
+    if done.returncode != 0 and arguments[0] == "x509":
+        version = openssl("version").strip()
+        if version.startswith("OpenSSL 1."):
+            sys.exit(f"x509.py needs OpenSSL 3 or later, and this machine has {version}.")
     if done.returncode != 0:
         # Standard error is logged. The exit status fails this server, which is retried later.
         sys.exit(f"openssl {arguments[0]}: {done.stderr.strip()}")
@@ -55,6 +60,9 @@ def main():
     parser.add_argument("--brokers", required=True)
     parser.add_argument("--renewer", default="choria=provisioner.mcollective", help="caller ID of the provisioner")
     options = parser.parse_args()
+
+    if not shutil.which("openssl"):
+        sys.exit("x509.py needs the program openssl, which is not in the PATH.")
 
     server = json.load(sys.stdin)
     if server["csr"] is None:

@@ -6,6 +6,8 @@
 #
 #   helper: /opt/helpers/issuer.rb --brokers nats://broker.example.net:4222 --issuer PUBLIC_KEY --domain example.net
 #   helper_dry_run: true    # it has no side effects
+abort "issuer.rb needs Ruby 2.4 or later, and runs with #{RUBY_VERSION}." if (RUBY_VERSION.split(".").map(&:to_i) <=> [2, 4]) < 0
+
 require "json"
 require "optparse"
 

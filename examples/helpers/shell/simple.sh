@@ -5,13 +5,14 @@
 #   helper_dry_run: true    # it has no side effects
 set -eu
 brokers=${1:?"usage: simple.sh BROKERS [DOMAIN [CALLER ID OF THE PROVISIONER]]"}
+command -v jq >/dev/null || { echo "simple.sh needs the program jq, which is not in the PATH." >&2; exit 1; }
 
 # The inventory is a string that contains JSON. Servers choose their own names and facts, so only accept known values.
 exec jq --arg brokers "$brokers" --arg domain "${2:-example.net}" --arg renewer "${3:-choria=provisioner.mcollective}" '
   (.inventory | fromjson | .facts.role) as $role
   | if .identity | endswith("." + $domain) and (rtrimstr("." + $domain) | test("\\A[a-z0-9-]+\\z")) | not then
       error("this is not a host name in \($domain)")
-    elif $role | IN("web", "db") then
+    elif $role == "web" or $role == "db" then
       {
         configuration: ({
           identity,

@@ -203,7 +203,8 @@ pub fn dry_run_json(input: &HelperInput) -> Vec<u8> {
 /// Why a provider with this schema can't be told that a run is dry: it only gets the attributes that it declares.
 pub fn dry_run_obstacle(schema: &Schema) -> Option<&'static str> {
     let has_sign = schema.actions.get(PROVISION).is_some_and(|action| action.attrs.contains_key(DRY_RUN));
-    (!has_sign).then_some("the helper gets no dry runs, because its schema does not declare the attribute `dry_run`")
+    (!has_sign)
+        .then_some("the helper gets no dry runs, because its schema does not declare the attribute `dry_run`")
 }
 
 /// The memory that the values of one server may take while steps or rules use them, in bytes.

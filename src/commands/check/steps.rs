@@ -156,7 +156,8 @@ pub(super) fn examine_helper(config: &Config, faults: &mut Faults) {
             if config.helper_dry_run
                 && let Some(why) = dry_run_obstacle(&schema)
             {
-                let help = "declare it as `bool`, leave out side effects when it is true, and restart Quartermaster";
+                let help =
+                    "declare it as `bool`, leave out side effects when it is true, and restart Quartermaster";
                 faults.warning("helper_dry_run", why, help);
             }
         }

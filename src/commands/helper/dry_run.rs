@@ -25,7 +25,8 @@ pub(super) fn with_sign(input: &[u8]) -> Result<Zeroizing<Vec<u8>>, serde_json::
 /// Replaces a real server's keys, so that what the helper signs is of no use.
 pub(super) fn replace_keys(input: &mut HelperInput) -> Result<(), ThrowawayError> {
     if let Some(request) = &mut input.csr {
-        *request = ThrowawayKey::generate()?.request(std::slice::from_ref(&input.identity), &request.ssldir)?;
+        *request =
+            ThrowawayKey::generate()?.request(std::slice::from_ref(&input.identity), &request.ssldir)?;
     }
     if let Some(key) = &mut input.ed25519_pubkey {
         *key = throwaway_ed25519(&key.directory)?;

@@ -96,7 +96,9 @@ enum TestError {
     Read { file: PathBuf, source: std::io::Error },
     #[error("{} is not helper input: it must be a JSON object with a string `identity`", .file.display())]
     Input { file: PathBuf, source: serde_json::Error },
-    #[error("the helper might ignore --dry-run: if it has no side effects in dry runs, set `helper_dry_run: true`; see docs/helpers.md#dry-runs")]
+    #[error(
+        "the helper might ignore --dry-run: if it has no side effects in dry runs, set `helper_dry_run: true`; see docs/helpers.md#dry-runs"
+    )]
     DryRunNotAllowed,
     #[error("--identity")]
     Identity(#[from] quartermaster_proto::choria::identity::IdentityError),

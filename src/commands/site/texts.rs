@@ -272,7 +272,10 @@ fn client_script(site: &Site, operator: &SiteOperator) -> String {
 set -e
 export MCOLLECTIVE_CERTNAME={}
 
-if ! help=$(choria --help "$@" 2>&1 </dev/null); then
+if ! command -v choria >/dev/null; then
+  echo "This script needs the program choria, which is not in the PATH." >&2
+  exit 1
+elif ! help=$(choria --help "$@" 2>&1 </dev/null); then
   printf '%s\n' "$help" >&2
   exit 1
 elif [ "${{help#*--config=}}" != "$help" ]; then
@@ -380,10 +383,15 @@ fn vault_setup(site: &Site) -> String {
 # Gives Vault the CA for servers, and writes the provisioner's token. Log in to Vault first. For OpenBao, set VAULT=bao.
 # It only changes the mount and the policy {PKI}. Run it again after a failure, or for a new token.
 set -eu
-trap '[ $? = 0 ] || echo "setup.sh failed. Correct the cause above, and run it again." >&2' EXIT
 folder=$(dirname "$0")
 cd "$folder"
 vault=${{VAULT:-vault}}
+if ! command -v "$vault" >/dev/null; then
+  echo "setup.sh needs the program $vault, which is not in the PATH." >&2
+  exit 1
+fi
+
+trap '[ $? = 0 ] || echo "setup.sh failed. Correct the cause above, and run it again." >&2' EXIT
 export VAULT_ADDR={address}
 
 if [ -e bundle.pem ]; then

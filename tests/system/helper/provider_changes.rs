@@ -106,7 +106,9 @@ async fn candidate_runs_in_the_wrapper() {
     let _machine = scene.serving().await;
 
     let [new, broken] = ["new.py", "broken.py"].map(|name| scene.path(name).display().to_string());
-    for candidate in [new.clone(), format!("{wrapper} {new}"), format!("{} {new}", require::python().display())] {
+    for candidate in
+        [new.clone(), format!("{wrapper} {new}"), format!("{} {new}", require::python().display())]
+    {
         scene.run(&format!("quartermaster diff --helper '{candidate}'")).await.says("loglevel");
     }
     assert_eq!(scene.read("runs").matches("real").count(), 1);
