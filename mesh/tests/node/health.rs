@@ -1,5 +1,5 @@
 //! What counts as healthy in rollouts, `--wait` and `status`. The unit is a stand-in that only dies or stops when
-//! the test says so; `tests/system/packaging/services.rs` has the real systemd.
+//! the test says so; `tests/system/packaging/services.sh` has the real systemd.
 
 use std::fs;
 use std::process::Command;

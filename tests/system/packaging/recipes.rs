@@ -1,4 +1,5 @@
 //! Tests the recipes of docs/mesh/modules.md as they are printed, with Debian's programs under the packaged unit.
+//! With them, `services.sh` tries health, turns and whole changes on a real nginx.
 
 use quartermaster_testkit::require;
 
@@ -14,13 +15,14 @@ fn printed(heading: &str, language: &str) -> &'static str {
     block.split_once("```").unwrap().0
 }
 
-#[test]
-fn recipes_guard_real_programs() {
-    require::programs(&["/usr/bin/ssh-keygen", "/usr/bin/curl"]);
+/// Runs these shell functions on a machine with the package and the commands of the manual.
+fn run_steps(steps: &[&str]) {
+    require::programs(&["/usr/bin/ssh-keygen", "/usr/bin/curl", "/usr/bin/pgrep"]);
     let machine = Machine::boot();
     machine.install();
     let nats = machine.bring(require::nats_server());
     let packages = machine.bring(require::fetched("debian-servers"));
+    let [broker, ssh, http] = [(); 3].map(|()| free_port());
 
     machine.put("/etc/default/quartermaster-node", printed("Validate", ""));
     machine.must("mkdir -p /etc/quartermaster/commands");
@@ -28,11 +30,15 @@ fn recipes_guard_real_programs() {
         machine.put(&format!("/etc/quartermaster/commands/check-{name}"), printed(name, "sh"));
         machine.put(&format!("/tmp/{name}.json"), printed(name, "json"));
     }
+    for (name, default, port) in [("sshd", "22", ssh), ("nginx", "80", http)] {
+        let check = printed(&format!("A check for {name}"), "sh").replacen(default, &port.to_string(), 1);
+        machine.put(&format!("/etc/quartermaster/commands/{name}-works"), &check);
+    }
 
-    let [broker, ssh, http] = [(); 3].map(|()| free_port());
     let settings = format!("nats='{nats}' packages='{packages}' broker={broker} ssh={ssh} http={http}");
-    for step in ["set_up", "try_sudo", "try_systemd", "try_sshd", "try_nginx", "try_rollback"] {
-        let done = machine.run(&format!("{settings}\n{}\n{step}", include_str!("recipes.sh")));
+    let functions = concat!(include_str!("recipes.sh"), include_str!("services.sh"));
+    for step in steps {
+        let done = machine.run(&format!("{settings}\n{functions}\n{step}"));
         let trace = String::from_utf8_lossy(&done.stderr);
         assert!(
             done.status.success(),
@@ -40,4 +46,22 @@ fn recipes_guard_real_programs() {
             machine.must("journalctl --no-pager --lines=50")
         );
     }
+}
+
+#[test]
+fn recipes_guard_real_programs() {
+    run_steps(&["set_up", "try_sudo", "try_systemd", "try_sshd", "try_nginx", "try_rollback"]);
+}
+
+#[test]
+fn services_are_guarded() {
+    run_steps(&[
+        "set_up",
+        "start_nginx",
+        "failed_reload_is_noticed",
+        "dead_unit_is_started",
+        "stopped_units_stay_stopped",
+        "modules_take_turns",
+        "change_is_whole_or_absent",
+    ]);
 }

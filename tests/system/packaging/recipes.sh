@@ -14,10 +14,12 @@ eventually() {
     return 1
 }
 
-# assign MODULE FILES [MEMBERS]
+# assign MODULE FILES [MEMBERS [OPTION…]]
 assign() {
     printf '{"files": [%s]%s}' "$2" "${3:-}" > module.json
-    quartermaster-mesh assign web1 "$1" --module module.json --templates templates
+    name=$1
+    shift $(($# < 3 ? $# : 3))
+    quartermaster-mesh assign web1 "$name" --module module.json --templates templates "$@"
 }
 
 reports() { quartermaster-mesh report web1 "$1" --json | grep "$2" >&2; }
@@ -71,10 +73,14 @@ try_sshd() {
 
     systemctl start ssh
     sed -i s/Logn/Login/ templates/sshd
-    assign sshd "$(cat sshd.json)"
-    eventually reports sshd '"applied"'
+    assign sshd "$(cat sshd.json)" ', "rollout": {"min_healthy_time": "1s", "check": ["sshd-works"]}' --now --wait
     cmp templates/sshd /etc/ssh/sshd_config
     systemctl is-active ssh
+
+    # sshd runs, but no longer where it is expected.
+    sed -i s/127.0.0.1/127.0.0.2/ templates/sshd
+    assign sshd "$(cat sshd.json)" ', "rollout": {"min_healthy_time": "1s", "check": ["sshd-works"]}'
+    quartermaster-mesh rollout status sshd --watch | grep 'the check failed'
 }
 
 # A file of locations, which nginx.conf includes.
@@ -107,7 +113,7 @@ try_nginx() {
 
 # A revision takes over nginx.conf and starts a unit of its own.
 try_rollback() {
-    policy=', "rollout": {"min_healthy_time": "3s", "check": ["check-nginx"]}'
+    policy=', "rollout": {"min_healthy_time": "3s", "check": ["nginx-works"]}'
     assign web "$locations" "$policy"
     eventually reports web '"applied"'
 
