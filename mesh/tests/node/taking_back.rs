@@ -139,7 +139,7 @@ async fn killed_background_process_is_reported() {
     for command in ["reload", "valid"] {
         site.command(command, "sleep 60 >/dev/null 2>&1 &");
 
-        for line in [&format!("config set web1 web word {command} --wait"), "status"] {
+        for line in [&format!("config set web1 web word {command} --wait"), "status --fail-on failed"] {
             let output = site.0.command(line).output().unwrap();
             let shown = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
             let is_reported = shown.contains(KILLED) && shown.contains("systemd unit");
