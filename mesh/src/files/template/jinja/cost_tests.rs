@@ -78,6 +78,19 @@ fn round_of_a_loop_does_not_visit_all_hosts() {
 }
 
 #[test]
+fn grown_namespace_is_only_measured_in_the_latest_sum() {
+    let template = "{% set ns = namespace(all=[]) %}\
+        {% for i in range(100) %}{% set ns.all = ns.all + [namespace()] %}{% endfor %}\
+        {% for one in ns.all %}{% set one.index = loop.index %}{% endfor %}={{ ns.all[99].index }}";
+
+    let (output, visits) = output_and_visits(Rules::Earlier, template);
+
+    // Each assignment visits 100 namespaces with at most one member.
+    assert_eq!(output, "=100");
+    assert!(visits < 100 * 400, "{visits}");
+}
+
+#[test]
 fn comparisons_count_their_items() {
     // Both have 10,000 numbers below their first level, which is all that fuel pays for.
     let start = "{% set a = [range(10000) | list] %}{% set b = [range(10000) | list] %}";

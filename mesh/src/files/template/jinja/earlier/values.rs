@@ -11,11 +11,12 @@
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
+use minijinja::tests::is_sameas;
 use minijinja::value::{DynObject, ObjectRepr, ValueKind};
 use minijinja::{Error, ErrorKind, Value};
 
 use super::copied::CopiedSequence;
-use crate::files::template::jinja::budget::is_library_type;
+use crate::files::template::jinja::budget::{count_visits, is_library_type};
 use crate::files::template::jinja::extent::{Extent, forget_namespaces, measure, record, recorded, walk};
 use crate::files::template::jinja::kept::{KeptSequence, MAX_SUMMANDS, SequenceSource, summands};
 use crate::files::template::jinja::namespace::Namespace;
@@ -121,7 +122,24 @@ impl RunValues {
         } else {
             Value::from_object(CopiedSequence::new(lazy, extent.size, &self.copied_bytes)?)
         };
+        if extent.namespaces > 0 {
+            self.end_watch_of_summands([left, right])?;
+        }
         self.admit_with(sum, extent)
+    }
+
+    /// A sum has all items of its operands, so it is enough to watch the sum. Only the result of `items` can
+    /// get others.
+    fn end_watch_of_summands(&mut self, operands: [&Value; 2]) -> Result<(), Error> {
+        count_visits(self.watched.len())?;
+
+        for operand in operands {
+            let is_view = operand.downcast_object_ref::<KeptSequence>().and_then(KeptSequence::map).is_some();
+            if !is_view {
+                self.watched.retain(|watched| !is_sameas(watched, operand));
+            }
+        }
+        Ok(())
     }
 
     /// Takes the lazy result of `map | items`.
