@@ -21,7 +21,7 @@ use crate::logged::OrLog as _;
 use crate::wire::health::ChangeHealth;
 use crate::wire::message::encode;
 use crate::wire::plan::{Digest, Plan};
-use crate::wire::revision::is_for_other_machine;
+use crate::wire::revision::{MANIFEST, is_for_other_machine};
 use crate::wire::rollout::{
     ExpectedInput, HealthRequest, ServiceReply, ServiceRequest, StagedSecret, StagingAction,
 };
@@ -60,6 +60,15 @@ impl RolloutPhase {
         let plan = revisions.target.plan_of(&node).and_then(|id| read_plan(revisions.text(id)));
         let mut expected = self.expected_entries(&node, side);
         expected.extend(self.switch_secrets(&node, plan.as_ref(), side).await?);
+
+        // The machine must learn from its manifest that this is a rollback before it uses the old secrets.
+        if side == Side::Undo && snapshot.rollouts(&self.module).undoes_secrets() {
+            let manifest = snapshot.modules.get(&self.module).and_then(|all| all.manifest(side, &node, true));
+            expected.extend(manifest.map(|manifest| ExpectedInput::Entry {
+                config: Some(MANIFEST.to_owned()),
+                sha256: Some(Digest::of(&encode(&manifest)).hex()),
+            }));
+        }
 
         let delivery = |_: &str| MachineDelivery::Give(side);
         write_differences(mesh, &snapshot, self.store.pin, &self.module, &scope, &found, delivery).await?;

@@ -208,6 +208,7 @@ pub(crate) async fn write_differences(
     // The mark is the time at which the state was last restored, so after a restore all entries are written
     // again.
     let mark = Some(snapshot.restored());
+    let undoes_secrets = snapshot.rollouts(module).undoes_secrets();
     let mut written = BTreeSet::new();
     let mut conflict = Ok(());
     for chunk in Vec::from_iter(nodes).chunks(MACHINES_AT_ONCE) {
@@ -221,7 +222,9 @@ pub(crate) async fn write_differences(
                 MachineDelivery::KeepReplacedTarget => None,
                 MachineDelivery::Give(side) => Some(side),
             };
-            let own = MachineEntries { node, module, revisions, found, scope, side, mark, pin }.writes()?;
+            let own =
+                MachineEntries { node, module, revisions, found, scope, side, undoes_secrets, mark, pin }
+                    .writes()?;
 
             if own.iter().any(|write| write.setting != MANIFEST) {
                 written.insert((*node).clone());

@@ -115,6 +115,12 @@ impl ModuleRollouts {
         if self.last.as_ref().is_some_and(|last| last.state.is_undone()) { Side::Undo } else { Side::Target }
     }
 
+    /// Whether the last change is the rollback of staged secrets.
+    pub fn undoes_secrets(&self) -> bool {
+        let undone = self.last.as_ref().filter(|last| last.state.is_undone() && !last.is_superseded);
+        undone.is_some_and(|last| !last.secrets.is_empty())
+    }
+
     /// Starts a rollout. It replaces an active one, and keeps that one's secrets unless it is being rolled
     /// back.
     pub fn start(&mut self, what: String, policy: RolloutPolicy) -> &mut ModuleRollout {

@@ -53,6 +53,8 @@ pub(super) struct MachineEntries<'a> {
     /// The revision that the machine gets: the new one (`Target`) or the old one. `None` while it keeps a
     /// replaced target.
     pub side: Option<Side>,
+    /// Staged secrets are rolled back, which the revisions don't show.
+    pub undoes_secrets: bool,
     /// See [`EntryWrite::mark`].
     pub mark: Option<u64>,
     /// The operator's public key, which verifies the serial numbers of stored plans.
@@ -73,7 +75,7 @@ impl MachineEntries<'_> {
         }
 
         let manifest = match self.side {
-            Some(side) => self.revisions.manifest(side, self.node),
+            Some(side) => self.revisions.manifest(side, self.node, self.undoes_secrets),
             None => self.carried_manifest(&writes),
         };
         let text = manifest.map(|manifest| String::from_utf8_lossy(&encode(&manifest)).into_owned());
@@ -195,18 +197,19 @@ impl MachineEntries<'_> {
 
 impl ModuleRevisions {
     /// Returns `None` if the machine doesn't have the module.
-    fn manifest(&self, side: Side, node: &str) -> Option<Manifest> {
+    pub fn manifest(&self, side: Side, node: &str, undoes_secrets: bool) -> Option<Manifest> {
         let plan = TextId::of(self.entry(side, node, PLAN)?);
         let revision = self.revision(side);
 
         let inputs = revision.machines.get(node)?;
-        // `is_rollback` lets the machine restore earlier files, so it is only set if the rollback changes
-        // something for it.
+        // `is_rollback` lets the machine restore earlier files against the objection of a `validate` command,
+        // so it is only set if the rollback may change something for it.
         let differs = self.target.machines.get(node) != Some(inputs) || self.target.batch != revision.batch;
+        let is_rollback = side == Side::Undo && (differs || undoes_secrets);
 
         let mut values = Inputs::clone(inputs);
         values.remove(PLAN);
-        Some(Manifest { plan, values, batch: revision.batch, is_rollback: side == Side::Undo && differs })
+        Some(Manifest { plan, values, batch: revision.batch, is_rollback })
     }
 
     /// Whether a machine's setting was changed without waiting for its turn, and is the same in both

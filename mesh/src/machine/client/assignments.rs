@@ -21,7 +21,7 @@ use crate::bus::membership::Membership;
 use crate::bus::seen::Seen;
 use crate::files::check::Want;
 use crate::wire::nkey::PublicNkey;
-use crate::wire::plan::{Digest, Plan, Planned};
+use crate::wire::plan::{Digest, Plan, Planned, read_validators};
 use crate::wire::revision::AssignmentScope;
 use crate::wire::{FieldError, esc, key};
 
@@ -147,6 +147,7 @@ fn update_modules(node: &Node, loading: &mut Option<BTreeSet<String>>, is_pinned
                 digest: Digest::of(&value),
                 planned: assignment.planned,
                 scope: AssignmentScope::read(&value),
+                is_validated: read_validators(&value).is_ok_and(|commands| !commands.is_empty()),
             };
             node.assign(&module, Some(assigned));
         }
@@ -207,7 +208,8 @@ fn fail_if_unassigned(node: &Node, module: &str, reason: &str) {
     if node.assigned(module).is_none() {
         let planned = Planned::Unreadable(FieldError::new("", reason));
         // No entry has the revision 0, so it identifies an assignment that is lost.
-        let placeholder = OwnAssignment { revision: 0, digest: Digest::of(b""), planned, scope: None };
+        let placeholder =
+            OwnAssignment { revision: 0, digest: Digest::of(b""), planned, scope: None, is_validated: false };
         node.assign(module, Some(placeholder));
     }
 }

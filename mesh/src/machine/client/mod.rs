@@ -104,6 +104,8 @@ struct OwnAssignment {
     planned: Planned,
     /// Set if the module must wait for a manifest, which lists the values that belong to the plan.
     scope: Option<AssignmentScope>,
+    /// One of its files has a `validate` command.
+    is_validated: bool,
 }
 
 impl OwnAssignment {

@@ -10,12 +10,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::declaration::Declarations;
-use super::disk::{ExistingFile, FilePath, FolderCache, OpenFolder};
-use super::job::{Job, JobResult, NewContent, sync_files};
+use super::disk::{ExistingFile, FilePath, OpenFolder};
+use super::job::{Change, FileChange, Job, JobResult, NewContent};
 use super::ledger::{Checkpoint, DisplacedFile, EarlierFile, FileState, LedgerError};
 use super::program::{reload_for, stop};
-use super::writer::{FileWriter, reply};
-use crate::wire::fill::{FileCode, FileFailure, FileReply, RevisionId};
+use super::writer::{FileWriter, ModuleRequest};
+use crate::wire::fill::{FileCode, FileFailure, RevisionId};
 use crate::wire::plan::{OnChange, WriteMode};
 use crate::wire::report::Action;
 use crate::wire::rollout::TextId;
@@ -68,11 +68,12 @@ impl FileWriter {
         Ok(())
     }
 
-    /// Adds the files that these jobs are about to change to the checkpoints of earlier revisions.
-    pub(super) fn extend_checkpoints(&mut self, module: &str, jobs: &[JobResult]) -> Result<(), LedgerError> {
+    /// Adds the files that are about to change to the checkpoints of earlier revisions.
+    pub(super) fn extend_checkpoints(&mut self, change: &Change) -> Result<(), LedgerError> {
+        let module = &change.module;
         let mut all = self.ledger().checkpoints(module).to_vec();
         for checkpoint in all.iter_mut().filter(|checkpoint| !checkpoint.is_current()) {
-            for job in jobs.iter().flatten().filter(|job| job.changes_file() || job.previous != job.next) {
+            for job in change.jobs().filter(|job| job.changes_file() || job.previous != job.next) {
                 let known = checkpoint.files.remove(job.path.as_str());
                 // A file that can't be saved doesn't stop this change. A rollback reports the failure.
                 let earlier = self.earlier_file(module, job, known).unwrap_or_else(EarlierFile::Lost);
@@ -93,7 +94,8 @@ impl FileWriter {
             // The saved content stays. The hashes follow the engine's writes until somebody else edits the
             // file.
             if let EarlierFile::Saved { unedited, .. } = &mut known {
-                let sha256 = self.read_file(&job.path)?.as_ref().map(FileState::sha256).unwrap_or_default();
+                let found = if job.needs_room { None } else { self.read_file(&job.path)? };
+                let sha256 = found.as_ref().map(FileState::sha256).unwrap_or_default();
                 if unedited.contains(&sha256) {
                     *unedited = hashes_around(job, sha256);
                 }
@@ -113,46 +115,45 @@ impl FileWriter {
         Ok(EarlierFile::Saved { file, unedited: hashes_around(job, found.sha256()) })
     }
 
-    fn read_file(&self, path: &FilePath) -> Result<Option<FileState>, FileFailure> {
+    pub(super) fn read_file(&self, path: &FilePath) -> Result<Option<FileState>, FileFailure> {
         let Some(folder) = OpenFolder::open(path)? else { return Ok(None) };
         let existing = ExistingFile::open(&folder, path.name())?;
         existing.map(|file| self.store.read_any(file, path.name())).transpose()
     }
 
-    /// Brings back the files in the current revision's checkpoint. It can be repeated after a failure.
-    pub(super) fn restore_checkpoint(
-        &mut self,
-        declarations: &Declarations,
-        module: &str,
-    ) -> Result<Vec<FileReply>, LedgerError> {
-        let mut files = self.files_to_restore(module);
-        let stops: BTreeSet<_> =
-            files.iter().filter_map(|(path, earlier)| self.stop_for(declarations, path, earlier)).collect();
+    /// Plans the return of the files in the current revision's checkpoint. One that can't return is reported,
+    /// and doesn't keep the others from it.
+    pub(super) fn plan_checkpoint(&self, request: &ModuleRequest) -> Change {
+        let mut change = Change::new(&request.declaration.module);
+        let files = self.files_to_restore(&change.module);
+        let stop_for = |(path, earlier): &(_, _)| self.stop_for(&request.declarations, path, earlier);
+        let stops: BTreeSet<_> = files.iter().filter_map(stop_for).collect();
 
-        // Removals come first, because a new file may be in the way of an old one's folder, or vice versa.
-        files.sort_by_key(|(_, earlier)| *earlier != EarlierFile::Foreign);
+        let (foreign, own): (Vec<_>, Vec<_>) =
+            files.into_iter().partition(|(_, earlier)| *earlier == EarlierFile::Foreign);
+        let foreign: Vec<_> = foreign.into_iter().map(|(path, _)| path).collect();
+        let mut removals = self.plan_removals(&mut change.folders, request, &foreign);
+        let freed = self.make_room(&mut removals, &own.iter().map(|(path, _)| path).collect::<Vec<_>>());
 
-        let mut replies = Vec::new();
-        for (path, earlier) in files {
-            let mut staged = match earlier {
-                EarlierFile::Foreign => self.stage_removal(declarations, &path),
-                EarlierFile::Saved { file, unedited } => self.stage_earlier(&path, &file, &unedited),
+        for (path, earlier) in own {
+            let job = match earlier {
+                EarlierFile::Saved { file, unedited } => {
+                    self.plan_earlier(&path, &file, &unedited, freed.contains(&path))
+                }
                 EarlierFile::Lost(failure) => Err(failure),
+                EarlierFile::Foreign => continue,
             };
-            if let Ok(job) = &mut staged
-                && job.changes_file()
-            {
-                job.notifications.extend(stops.iter().cloned());
-            }
-
-            let mut jobs = [staged];
-            let new_folders = jobs.iter().flatten().flat_map(Job::new_folders).collect();
-            sync_files(&mut jobs);
-            self.commit(module, &mut jobs, new_folders)?;
-            self.remove_folders()?;
-            replies.extend(jobs.map(|job| reply(path.as_str(), job)));
+            change
+                .files
+                .push(FileChange { is_optional: job.is_err(), ..FileChange::write(path.as_str(), job) });
         }
-        Ok(replies)
+        change.files.extend(removals);
+
+        let jobs = change.files.iter_mut().filter_map(|file| file.job.as_mut().ok());
+        for job in jobs.filter(|job| job.changes_file()) {
+            job.notifications.extend(stops.iter().cloned());
+        }
+        change
     }
 
     /// The files of the current checkpoint, without those that another module has taken since.
@@ -186,14 +187,22 @@ impl FileWriter {
         (is_new && entry.history.was_stopped && !is_needed).then(|| stop(unit))
     }
 
-    /// Stages the saved state of a file. `unedited` has the hashes that it can have if nobody else changed
-    /// it.
-    fn stage_earlier(&self, path: &FilePath, saved: &DisplacedFile, unedited: &[String]) -> JobResult {
+    /// Plans the return of a file's saved state. `unedited` has the hashes that it can have if nobody else
+    /// changed it.
+    fn plan_earlier(
+        &self,
+        path: &FilePath,
+        saved: &DisplacedFile,
+        unedited: &[String],
+        needs_room: bool,
+    ) -> JobResult {
         self.roots.admit(path)?;
         let (entry, file) = self.store.recall(saved)?;
-        let found = self.read_file(path)?;
+        let found = if needs_room { None } else { self.read_file(path)? };
 
         let mut job = Job::new(self.ledger(), path.clone());
+        job.needs_room = needs_room;
+        job.validate.clone_from(&entry.history.validate);
         job.next = Some(entry.clone());
         if found.as_ref() == Some(&file) {
             return Ok(job);
@@ -225,10 +234,7 @@ impl FileWriter {
         job.sha256 = file.sha256();
 
         job.content = Some(NewContent { file, is_private: entry.record.is_private });
-        // The *intent* is the entry that the ledger has while either version may be on disk, so that a crash
-        // leaves no unknown file.
-        job.intent.get_or_insert(entry);
-        job.stage(&self.store, &mut FolderCache::default())
+        Ok(job)
     }
 }
 

@@ -106,6 +106,11 @@ impl Declaration {
         Self { files: self.files.and_then(|files| files.into_iter().map(moved).collect()), ..self }
     }
 
+    /// Stands for a module that has no assignment.
+    pub fn unassigned(module: String) -> Self {
+        Self { files: Some(Vec::new()), has_plan: false, ..Self::unreadable(module) }
+    }
+
     /// Stands for a module whose assignment was never valid, so that its files aren't removed.
     pub fn unreadable(module: String) -> Self {
         Self { module, plan: Digest::of(b""), revision: 0, files: None, check: Vec::new(), has_plan: true }

@@ -1,20 +1,37 @@
-//! The change of one file, from its staging to its place on disk. Writes and removals are both such jobs.
+//! A change of a module's files, as a job for each file. Writes and removals are both such jobs.
 //!
-//! A job is *planned* without a change in the target's folder, so that it can be validated first. The jobs of
-//! a request then go through the same steps together: [`Job::stage`], which writes the new content into a
-//! temporary file, [`sync_files`], a record in the ledger, [`Job::place`], and [`sync_folders`].
+//! A job is *planned* without a change in the target's folder, so that it can be validated first. `placement`
+//! then carries out all jobs of a change, or none.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
-use super::disk::{
-    FileAttributes, FilePath, FolderCache, OpenFolder, StagedFile, UnsyncedFile, remove_file, sync_all,
-};
+use super::disk::{FileAttributes, FilePath, FolderCache, OpenFolder, StagedFile, UnsyncedFile, sync_all};
 use super::ledger::{EngineLedger, FileEntry, FileHistory, FileState, LedgerStore};
 use super::removal::RemovalOutcome;
 use crate::wire::fill::FileFailure;
 use crate::wire::plan::OnChange;
 use crate::wire::report::Action;
+
+/// The files of one module that change together.
+pub(super) struct Change {
+    pub module: String,
+    pub files: Vec<FileChange>,
+    /// The folders stay open from planning to the end, so that no other user can exchange them in between.
+    pub folders: FolderCache,
+}
+
+pub(super) struct FileChange {
+    /// As it was requested, so it may not be valid.
+    pub path: String,
+    pub job: JobResult,
+    /// The module gives the file up.
+    pub is_removal: bool,
+    /// If it fails, the other files still change.
+    pub is_optional: bool,
+}
+
+/// A job, or why it can't be done.
+pub(super) type JobResult = Result<Job, FileFailure>;
 
 pub(super) struct Job {
     pub path: FilePath,
@@ -23,13 +40,13 @@ pub(super) struct Job {
     pub action: Action,
     /// The ledger's entry before the job.
     pub previous: Option<FileEntry>,
-    /// The entry while either version may be on disk. With it, the job can be repeated after a crash.
-    pub intent: Option<FileEntry>,
     /// The entry after the job.
     pub next: Option<FileEntry>,
     /// The original that the ledger keeps for the path while that has no entry: before the job, and after it.
     pub kept: Option<FileHistory>,
     pub kept_next: Option<FileHistory>,
+    /// The file's `validate` command; may be empty.
+    pub validate: Vec<String>,
     /// The restarts, reloads and commands that follow if the file changes.
     pub notifications: Vec<OnChange>,
     /// A remark for the module's report.
@@ -38,10 +55,16 @@ pub(super) struct Job {
     pub sha256: String,
     /// What becomes of a file that no module declares any more. Writes don't use it.
     pub removal: RemovalOutcome,
+    /// For an old file: the new path for which it has to go first.
+    pub makes_room_for: Option<FilePath>,
+    /// For a new file: its path is only free when such old files have gone.
+    pub needs_room: bool,
     /// What the file becomes, until it is staged.
     pub content: Option<NewContent>,
     /// The folder in which the file was found or staged, if it has to be written.
     pub folder: Option<Arc<OpenFolder>>,
+    /// Where the old file is kept during the change.
+    pub backup: Option<FilePath>,
     unsynced: Option<UnsyncedFile>,
     /// The new content after it was synced.
     staged: Option<StagedFile>,
@@ -53,8 +76,46 @@ pub(super) struct NewContent {
     pub is_private: bool,
 }
 
-/// A job, or why it can't be done.
-pub(super) type JobResult = Result<Job, FileFailure>;
+impl Change {
+    pub fn new(module: &str) -> Self {
+        Self { module: module.to_owned(), files: Vec::new(), folders: FolderCache::default() }
+    }
+
+    /// The jobs that haven't failed.
+    pub fn jobs(&self) -> impl Iterator<Item = &Job> {
+        self.files.iter().filter_map(|file| file.job.as_ref().ok())
+    }
+
+    /// The first file that keeps the change from happening.
+    pub fn failure(&self) -> Option<(&str, &FileFailure)> {
+        self.files.iter().find_map(|file| Some((file.path.as_str(), file.blocking_failure()?)))
+    }
+
+    pub fn fail_all(&mut self, failure: &FileFailure) {
+        for file in &mut self.files {
+            file.job = Err(failure.clone());
+        }
+    }
+}
+
+impl FileChange {
+    pub fn write(path: &str, job: JobResult) -> Self {
+        Self { path: path.to_owned(), job, is_removal: false, is_optional: false }
+    }
+
+    pub fn blocking_failure(&self) -> Option<&FileFailure> {
+        self.job.as_ref().err().filter(|_| !self.is_optional)
+    }
+
+    /// Takes the next step of the job, unless it has failed.
+    pub fn attempt(&mut self, step: impl FnOnce(&mut Job) -> Result<(), FileFailure>) {
+        if let Ok(job) = &mut self.job
+            && let Err(failure) = step(job)
+        {
+            self.job = Err(failure);
+        }
+    }
+}
 
 impl Job {
     /// A job that changes nothing.
@@ -65,17 +126,20 @@ impl Job {
         Self {
             path,
             action: Action::Kept,
-            intent: previous.clone(),
             next: previous.clone(),
             previous,
             kept_next: kept.clone(),
             kept,
+            validate: Vec::new(),
             notifications: Vec::new(),
             note: None,
             sha256: String::new(),
             removal: RemovalOutcome::Absent,
+            makes_room_for: None,
+            needs_room: false,
             content: None,
             folder: None,
+            backup: None,
             unsynced: None,
             staged: None,
         }
@@ -92,8 +156,8 @@ impl Job {
     }
 
     /// Writes the new content into a temporary file, and creates the folders that it needs.
-    pub fn stage(mut self, store: &LedgerStore, folders: &mut FolderCache) -> JobResult {
-        let Some(NewContent { file, is_private }) = self.content.take() else { return Ok(self) };
+    pub fn stage(&mut self, store: &LedgerStore, folders: &mut FolderCache) -> Result<(), FileFailure> {
+        let Some(NewContent { file, is_private }) = self.content.take() else { return Ok(()) };
 
         // Programs must be able to reach the file, but other users can't list the folder of a secret.
         let mode = if is_private { 0o711 } else { 0o755 };
@@ -104,15 +168,17 @@ impl Job {
 
         self.unsynced = Some(store.stage_any(&folder, &self.path, &file)?);
         self.folder = Some(folder);
-        Ok(self)
+        Ok(())
     }
 
-    /// Changes the target. New content is only durable once the folder is synced.
-    pub fn place(&mut self) -> Result<(), FileFailure> {
-        if self.action == Action::Removed {
-            return remove_file(&self.path).map(drop);
-        }
+    /// Deletes the temporary file, if it wasn't placed.
+    pub fn unstage(&mut self) {
+        self.unsynced = None;
+        self.staged = None;
+    }
 
+    /// Moves the staged content into place. It is only durable once the folder is synced.
+    pub fn place(&mut self) -> Result<(), FileFailure> {
         let Some(staged) = self.staged.take() else { return Ok(()) };
         if self.action != Action::Seeded {
             return staged.replace();
@@ -133,33 +199,19 @@ impl Job {
 }
 
 /// Syncs all staged files together.
-pub(super) fn sync_files(jobs: &mut [JobResult]) {
-    let mut files = Vec::new();
+pub(super) fn sync_files(files: &mut [FileChange]) {
+    let mut unsynced = Vec::new();
     let mut writing = Vec::new();
-    for result in jobs {
-        let Ok(job) = result.as_mut() else { continue };
-        let Some(file) = job.unsynced.take() else { continue };
-        files.push(file);
-        writing.push(result);
+    for file in files {
+        let Some(staged) = file.job.as_mut().ok().and_then(|job| job.unsynced.take()) else { continue };
+        unsynced.push(staged);
+        writing.push(file);
     }
 
-    for (result, synced) in writing.into_iter().zip(sync_all(files)) {
-        let Ok(job) = result else { continue };
-        match synced {
-            Ok(staged) => job.staged = Some(staged),
-            Err(failure) => *result = Err(failure),
-        }
-    }
-}
-
-/// Syncs each folder with a placed file once.
-pub(super) fn sync_folders(jobs: &mut [JobResult]) {
-    let mut synced = HashMap::new();
-    for result in jobs {
-        let Ok(Job { folder: Some(folder), .. }) = result else { continue };
-        let outcome = synced.entry(Arc::as_ptr(folder)).or_insert_with(|| folder.sync());
-        if let Err(failure) = outcome {
-            *result = Err(failure.clone());
-        }
+    for (file, synced) in writing.into_iter().zip(sync_all(unsynced)) {
+        file.attempt(|job| {
+            job.staged = Some(synced?);
+            Ok(())
+        });
     }
 }

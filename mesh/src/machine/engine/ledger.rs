@@ -4,12 +4,14 @@
 //! [`EngineLedger`] has all of it in memory, and [`LedgerStore`] commits each change to disk before it
 //! applies it there. A row that can't be read is set aside, and doesn't keep the engine from starting.
 
+mod changes;
 mod checkpoints;
 mod history;
 mod large;
 mod migrate;
 mod taken;
 
+pub(crate) use changes::{ChangeRecord, UndoStep};
 pub(crate) use checkpoints::{Checkpoint, EarlierFile};
 pub(crate) use history::{DisplacedFile, FileEntry, FileHistory, FileState, LedgerBatch, Original};
 
@@ -24,6 +26,7 @@ use redb::{
 };
 use serde::{Deserialize, Serialize};
 
+use self::changes::{CHANGES, write_change};
 use self::checkpoints::CHECKPOINTS;
 use self::history::HISTORIES;
 use self::taken::{TAKEN, TakenKey};
@@ -155,6 +158,8 @@ pub struct EngineLedger {
     /// By module: the files as they were while it had a version that could not be written, for example for
     /// lack of a value. A rollback to that version can't fill them, so it takes them from here.
     checkpoints: BTreeMap<String, Vec<Checkpoint>>,
+    /// By module: the change that is under way.
+    changes: BTreeMap<String, ChangeRecord>,
     folders: BTreeSet<FilePath>,
     pending: BTreeMap<(String, OnChange), u64>,
     /// Rows that couldn't be read when the ledger was opened.
@@ -302,6 +307,7 @@ impl LedgerStore {
         transaction.open_table(TAKEN)?;
         transaction.open_table(HISTORIES)?;
         transaction.open_table(CHECKPOINTS)?;
+        transaction.open_table(CHANGES)?;
         transaction.commit()?;
 
         let ledger = read(&database, path)?;
@@ -341,7 +347,7 @@ impl LedgerStore {
 
     /// Like [`Self::write`], with the histories of files.
     pub(crate) fn write_batch(&mut self, batch: LedgerBatch) -> Result<(), LedgerError> {
-        if batch.changes.is_empty() && batch.histories.is_empty() && batch.checkpoints.is_none() {
+        if batch.is_empty() {
             return Ok(());
         }
 
@@ -356,6 +362,9 @@ impl LedgerStore {
 
         for change in batch.changes {
             self.ledger.apply(change);
+        }
+        if let Some((module, record)) = batch.change {
+            self.ledger.apply_change(module, record);
         }
         self.ledger.checkpoints.extend(batch.checkpoints);
         self.ledger.checkpoints.retain(|_, all| !all.is_empty());
@@ -377,6 +386,10 @@ impl LedgerStore {
             } else {
                 table.insert(module.as_str(), json(all)?.as_str())?;
             }
+        }
+
+        if let Some((module, record)) = &batch.change {
+            write_change(&transaction, module, record)?;
         }
 
         write_histories(&transaction, &batch.histories)?;
@@ -460,6 +473,7 @@ fn read(database: &Database, file: &Path) -> Result<EngineLedger, LedgerError> {
     ledger.read_pending(&transaction)?;
     ledger.read_histories(&transaction)?;
     ledger.read_checkpoints(&transaction)?;
+    ledger.read_changes(&transaction)?;
     Ok(ledger)
 }
 

@@ -1,9 +1,9 @@
 //! The engine: the only program that writes a machine's managed files.
 //!
 //! Suggested reading order: `FileWriter::write` writes the files of one request, as far as `declaration` and
-//! `ownership` allow. `staging` and `removal` decide what each file becomes; `disk`, [`ledger`] and
-//! `crate::files::managed` are their tools. [`service`] receives the requests and notifies programs
-//! ([`program`]).
+//! `ownership` allow. `staging` and `removal` decide what each file becomes, and `placement` changes all of
+//! them or none; `disk`, [`ledger`] and `crate::files::managed` are their tools. [`service`] receives the
+//! requests, gives each its turn, and notifies programs ([`program`]).
 
 mod checkpoint;
 mod declaration;
@@ -12,7 +12,9 @@ mod masking;
 mod obstacles;
 mod originals;
 mod ownership;
+mod placement;
 mod removal;
+mod rollback;
 mod staging;
 mod validation;
 mod writer;

@@ -18,6 +18,7 @@ pub(super) fn kept_original(FileEntry { record, history }: &FileEntry) -> Option
     matches!(history.original, Original::Saved(_)).then(|| FileHistory {
         original: history.original.clone(),
         on_change: history.on_change.clone(),
+        validate: history.validate.clone(),
         left_by: Some(record.module.clone()),
         ..FileHistory::default()
     })
@@ -35,7 +36,8 @@ impl FileWriter {
 
     /// Makes the job put the kept original back. It never replaces a file.
     pub(super) fn plan_return(&self, mut job: Job) -> JobResult {
-        let Some(FileHistory { original: Original::Saved(saved), on_change, .. }) = &job.kept else {
+        let Some(FileHistory { original: Original::Saved(saved), on_change, validate, .. }) = &job.kept
+        else {
             return Ok(job);
         };
 
@@ -52,6 +54,7 @@ impl FileWriter {
 
         let file = self.store.load(saved)?;
         job.notifications = on_change.iter().cloned().chain(reload_for(job.path.as_str())).collect();
+        job.validate = validate.clone();
         job.action = Action::Seeded;
         job.removal = RemovalOutcome::Restored;
         job.sha256 = file.sha256();

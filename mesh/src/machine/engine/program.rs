@@ -192,7 +192,7 @@ pub(super) fn stop(unit: &str) -> OnChange {
 }
 
 /// The unit, if this action was made by [`stop`].
-fn stopped_unit(action: &OnChange) -> Option<&str> {
+pub(super) fn stopped_unit(action: &OnChange) -> Option<&str> {
     let OnChange::Command(words) = action else { return None };
     let unit = words.last()?.as_str();
     (*action == stop(unit)).then_some(unit)

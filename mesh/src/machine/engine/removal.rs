@@ -4,28 +4,25 @@
 //! it replaced. A managed file loses only the engine's keys or block. A seed stays if its program has changed
 //! it. The ledger has what is needed to decide this.
 //!
-//! If a request of the client is expected, the old files only go after it has written the new ones.
+//! If a request of the client is expected, the old files go in the same change as its new ones.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
 use super::declaration::{Declaration, Declarations};
-use super::disk::{ExistingFile, FilePath, FolderCache, OpenFolder, RemoveEffect, remove_folder};
-use super::job::{Job, JobResult, NewContent, sync_files};
+use super::disk::{ExistingFile, FilePath, FolderCache, RemoveEffect, remove_folder};
+use super::job::{FileChange, Job, JobResult, NewContent};
 use super::ledger::{DisplacedFile, FileEntry, FileRecord, FileState, LedgerChange, LedgerError, Original};
 use super::originals::kept_original;
 use super::program::{daemon_reload, reload_for, stop};
 use super::shared::damaged;
-use super::writer::{FileWriter, reply};
+use super::writer::{FileWriter, ModuleRequest};
 use crate::files::managed;
-use crate::wire::fill::{FileFailure, FileReply};
+use crate::wire::fill::FileFailure;
 use crate::wire::plan::{OnChange, WriteMode};
 use crate::wire::report::Action;
 use crate::wire::transition::ChangeCause;
 
 pub(super) const UNKNOWN_ORIGINAL: &str = "left in place, because the file that it replaced was not saved";
-/// Number of removals that are staged together. Each may need two file descriptors.
-const AT_ONCE: usize = 128;
 
 /// Result for a file that is no longer declared.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -97,7 +94,7 @@ impl FileWriter {
             }
         }
 
-        // If a request is expected, it removes the old files after it has written the new ones.
+        // If a request is expected, it removes the old files together with writing the new ones.
         let waits_for_request =
             |module: &str| declarations.get(module).is_some_and(|found| self.expects_request(found));
         modules.retain(|module, _| !waits_for_request(module));
@@ -122,48 +119,45 @@ impl FileWriter {
         self.complete(dropped)
     }
 
-    /// Removes these files of a module, then the engine's empty folders. One failure doesn't hold back the
-    /// other files. Returns the results that need attention.
-    ///
-    /// # Errors
-    /// [`LedgerError`]. The removal is then repeated the next time, which is harmless.
-    pub(super) fn remove(
-        &mut self,
-        declarations: &Declarations,
-        module: &str,
+    /// Plans the removal of these files. In a forced change, one that can't be removed holds back no other,
+    /// but the originals that a program is going to read still return together.
+    pub(super) fn plan_removals(
+        &self,
+        folders: &mut FolderCache,
+        request: &ModuleRequest,
         paths: &[FilePath],
-    ) -> Result<Vec<FileReply>, LedgerError> {
-        let mut replies = Vec::new();
-        for paths in paths.chunks(AT_ONCE) {
-            let mut jobs: Vec<_> = paths.iter().map(|path| self.stage_removal(declarations, path)).collect();
-            sync_files(&mut jobs);
-            self.commit(module, &mut jobs, BTreeSet::new())?;
+    ) -> Vec<FileChange> {
+        let restores = request.declarations.restores(&request.declaration.module);
 
-            for (path, mut job) in paths.iter().zip(jobs) {
-                let result = job.as_ref().map(|job| job.removal).map_err(Clone::clone);
-                self.removed.push(RemovedFile { path: path.to_string(), module: module.to_owned(), result });
-
-                if let Err(failure) = &mut job {
-                    self.failed_removals.insert(path.clone(), failure.clone());
-                    failure.reason = format!("it is no longer declared, but could not be removed: {failure}");
-                }
-                replies.push(reply(path.as_str(), job));
-            }
-        }
-
-        if !paths.is_empty() {
-            self.remove_folders()?;
-        }
-        replies.retain(|reply| reply.err.is_some() || reply.note.is_some());
-        Ok(replies)
+        let plan = |path: &FilePath| {
+            let job = self.plan_removal(folders, &request.declarations, path);
+            let returns_content = restores && job.as_ref().is_ok_and(|job| job.content.is_some());
+            let is_optional = request.is_forced && !returns_content;
+            FileChange { path: path.to_string(), job, is_removal: true, is_optional }
+        };
+        paths.iter().map(plan).collect()
     }
 
-    pub(super) fn stage_removal(&self, declarations: &Declarations, path: &FilePath) -> JobResult {
-        self.plan_removal(declarations, path)?.stage(&self.store, &mut FolderCache::default())
+    /// Keeps the result of a removal for the log and the status, and explains a failure for the report.
+    pub(super) fn note_removal(&mut self, module: &str, file: &mut FileChange) {
+        let result = file.job.as_ref().map(|job| job.removal).map_err(Clone::clone);
+        self.removed.push(RemovedFile { path: file.path.clone(), module: module.to_owned(), result });
+
+        if let Err(failure) = &mut file.job
+            && let Ok(path) = FilePath::parse(&file.path)
+        {
+            self.failed_removals.insert(path, failure.clone());
+            failure.reason = format!("it is no longer declared, but could not be removed: {failure}");
+        }
     }
 
     /// Works out the job that takes a module's file away.
-    pub(super) fn plan_removal(&self, declarations: &Declarations, path: &FilePath) -> JobResult {
+    fn plan_removal(
+        &self,
+        folders: &mut FolderCache,
+        declarations: &Declarations,
+        path: &FilePath,
+    ) -> JobResult {
         self.roots.admit(path)?;
 
         let mut job = Job::new(self.ledger(), path.clone());
@@ -174,7 +168,8 @@ impl FileWriter {
         // `job.next` is the ledger's entry after the job, so taking it makes the ledger forget the file.
         let Some(mut entry) = job.next.take() else { return Ok(job) };
         job.kept_next = kept_original(&entry);
-        let Some(folder) = OpenFolder::open(path)?.map(Arc::new) else { return Ok(job) };
+        job.validate.clone_from(&entry.history.validate);
+        let Some(folder) = folders.open(path)? else { return Ok(job) };
 
         let existing = ExistingFile::open(&folder, path.name())?;
         let links = existing.as_ref().map(|existing| existing.links);

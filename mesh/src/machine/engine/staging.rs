@@ -7,11 +7,12 @@
 //! was first owned (`Intact` if it never was), `displaced` is an owned file's last state in another mode or
 //! module, and `undeclared` has the attributes from before the module declared them.
 
+use std::collections::BTreeSet;
+
 use super::declaration::{DeclaredAttributes, DeclaredFile};
 use super::disk::{ExistingFile, FileAttributes, FilePath, FolderCache, OpenFolder};
 use super::job::{Job, JobResult, NewContent};
 use super::ledger::{FileEntry, FileHistory, FileRecord, FileState, LedgerStore, Original};
-use super::obstacles::Obstacles;
 use super::ownership::PathAccess;
 use super::program::reload_for;
 use super::removal::{Remains, undo_action, without_our_part};
@@ -63,13 +64,14 @@ fn record_on_change(history: &mut FileHistory, file: &DeclaredFile, request: &Mo
 }
 
 impl FileWriter {
-    /// Compares a file with the requested content. The job has the new content if they differ.
+    /// Compares a file with the requested content. The job has the new content if they differ. The paths in
+    /// `freed` count as empty.
     pub(super) fn plan(
         &self,
         folders: &mut FolderCache,
         request: &ModuleRequest,
         requested: &FillFile,
-        obstacles: &Obstacles,
+        freed: &BTreeSet<FilePath>,
     ) -> JobResult {
         if digest(&requested.content) != requested.sha256 {
             return Err(FileFailure::new(FileCode::HashMismatch, "the content does not match its hash"));
@@ -103,7 +105,8 @@ impl FileWriter {
             is_rewound: false,
         };
 
-        let folder = if obstacles.freed.contains(&path) { None } else { folders.open(&path)? };
+        job.needs_room = freed.contains(&path);
+        let folder = if job.needs_room { None } else { folders.open(&path)? };
         if let Some(folder) = &folder {
             draft.read(folder)?;
         }
@@ -116,10 +119,10 @@ impl FileWriter {
 
         let Wanted { mut entry, file: wanted, note } = draft.wanted()?;
         record_on_change(&mut entry.history, file, request);
+        entry.history.validate.clone_from(&file.validate);
+        job.validate.clone_from(&file.validate);
         job.note = note;
-        // The ledger has `intent` while either content may be on disk, and `next` afterwards.
-        job.intent = Some(entry.clone());
-        job.next = Some(entry.clone());
+        job.next = Some(entry);
 
         let Some(wanted) = wanted else { return Ok(job) };
         let is_as_requested = wanted.large.is_none() && wanted.content == requested.content;
@@ -131,7 +134,6 @@ impl FileWriter {
 
         job.action = draft.action(wanted.attributes);
         job.note = job.note.or_else(|| draft.tightened_note(wanted.attributes));
-        job.intent = if draft.needs_old_entry() { job.previous.clone() } else { Some(draft.intent(entry)?) };
 
         job.notifications.extend(file.on_change.clone());
         job.notifications.extend(reload_for(path.as_str()));
@@ -440,39 +442,5 @@ impl Draft<'_> {
         let is_tightened =
             self.is_private() && self.file.attributes.mode.is_none() && existing.mode != wanted.mode;
         is_tightened.then(|| tightened(existing.mode, wanted.mode))
-    }
-
-    /// Whether the ledger must keep the old entry until the file is replaced. After a crash, only that entry
-    /// leads to the same result from both the old and the new content.
-    fn needs_old_entry(&self) -> bool {
-        let leaves_managed = self.was_managed() && self.file.write == WriteMode::Seed;
-        self.is_rewound || leaves_managed
-    }
-
-    /// The entry until the file is replaced. A crash can leave either content, so it also has the keys that
-    /// are about to go, and the attributes that are about to return.
-    fn intent(&self, mut entry: FileEntry) -> Result<FileEntry, FileFailure> {
-        if let Some(previous) = self.same_mode_record() {
-            let mut claims = entry.record.claims();
-            claims.include(&previous.claims());
-            entry.record.set_claims(claims);
-            entry.record.replaced = entry.record.replaced.or(previous.replaced);
-        }
-        if let Some(previous) = &self.previous {
-            entry.history.undeclared = entry.history.undeclared.or(previous.history.undeclared);
-        }
-
-        // One entry can't describe two formats, or the marker lines around the blocks of two modules. So the
-        // old state is saved with it.
-        let stays_managed = self.was_managed() && matches!(self.file.write, WriteMode::Managed(_));
-        let keeps_syntax =
-            self.same_mode_record().is_some_and(|old| !old.is_block() || old.module == self.module);
-        if let Some((previous, found)) = self.previous.as_ref().zip(self.found.as_ref())
-            && stays_managed
-            && !keeps_syntax
-        {
-            entry.history.converted = Some(Box::new(self.store.displace(previous.clone(), found)?));
-        }
-        Ok(entry)
     }
 }

@@ -1,5 +1,6 @@
 mod rollbacks;
 mod shared;
+mod whole;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -44,7 +45,8 @@ impl Machine {
     fn restart(self) -> Self {
         let Self { root, state, writer, declared, arrivals } = self;
         drop(writer);
-        let writer = open(&root, &state);
+        let mut writer = open(&root, &state);
+        assert!(writer.settle_all());
         Self { root, state, writer, declared, arrivals }
     }
 
@@ -127,8 +129,8 @@ impl Machine {
     fn remove_undeclared(&mut self) -> Vec<Result<RemovalOutcome, FileCode>> {
         let declarations = self.declarations();
         self.writer.drop_notifications(&declarations).unwrap();
-        for (module, paths) in self.writer.abandoned(&declarations) {
-            self.writer.remove(&declarations, &module, &paths).unwrap();
+        for module in self.writer.abandoned(&declarations).keys() {
+            self.writer.write(&ModuleRequest::removal(Arc::new(declarations.clone()), module)).unwrap();
         }
         for module in self.declared.clone().keys() {
             self.request(module, &[]);

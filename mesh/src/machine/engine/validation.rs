@@ -1,13 +1,13 @@
-//! Shows the new content of a module to its `validate` commands.
+//! Shows the change of a module to its `validate` commands.
 //!
 //! The commands get candidates: copies of the new files in hidden folders. The files are written anew
-//! afterwards, so other modules needn't wait for a command, and a command can't change what is written. A
-//! *verdict* links the two by the hash of the accepted content.
+//! afterwards, so modules of other programs needn't wait for a command, and a command can't change what is
+//! written. A *verdict* links the two by the hash of the accepted content.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::disk::{CandidateFolder, FilePath, FolderCache, first_entry, folders_between};
-use super::job::Job;
+use super::disk::{CandidateFolder, FilePath, first_entry, folders_between};
+use super::job::{Change, FileChange, Job};
 use super::ledger::{FileHistory, FileState, LedgerBatch, LedgerError};
 use super::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::{FileCode, FileFailure};
@@ -17,46 +17,96 @@ use crate::wire::plan::CANDIDATE;
 pub(super) type Verdicts = BTreeMap<FilePath, Result<String, FileFailure>>;
 
 /// A file that is about to change.
+#[derive(Clone)]
 pub(super) struct Candidate {
     pub target: FilePath,
     /// Where its new content is; empty if it is going to be deleted.
     pub path: String,
     pub sha256: String,
-    /// The command with its final arguments; empty if there is none.
-    pub command: Vec<String>,
+}
+
+/// One run of a `validate` command.
+#[derive(Clone)]
+pub(super) struct Validation {
+    /// The file whose change is refused if the command fails.
+    pub subject: FilePath,
+    /// The command as the plan has it, and the file for which it does.
+    pub words: Vec<String>,
+    pub target: FilePath,
+    /// The candidate of that file. One that is going to be deleted has none.
+    pub candidate: Option<String>,
 }
 
 /// The files of a request that are about to change. Dropping this removes their candidates.
 #[derive(Default)]
 pub(super) struct CandidateSet {
     pub files: Vec<Candidate>,
+    pub validations: Vec<Validation>,
     /// By the folder that each stands for.
     pub folders: BTreeMap<String, CandidateFolder>,
 }
 
-impl ModuleRequest {
-    /// The `validate` command of a job's file, if it has one and the job changes it.
-    fn validator(&self, job: &Job) -> Option<&[String]> {
-        // Several modules may declare the path, but only this one's command counts.
-        let mut claimants = self.declarations.claimants(&job.path);
-        let (_, file) = claimants.find(|(claimant, _)| claimant.module == self.declaration.module)?;
-        (job.changes_file() && !file.validate.is_empty()).then_some(file.validate.as_slice())
-    }
+/// A file that stays as it is, but whose command is asked because another file leaves.
+struct Neighbour<'a> {
+    path: &'a FilePath,
+    validate: &'a [String],
+    file: FileState,
+}
 
-    /// Checks that exactly this content was accepted, if it needs that.
-    pub(super) fn check_verdict(&self, job: &Job) -> Result<(), FileFailure> {
-        if self.validator(job).is_none() {
-            return Ok(());
+impl Validation {
+    /// The command with the path of the candidate, or else of the file itself, in place of `%s` or at the end.
+    pub fn command(&self) -> Vec<String> {
+        let path = self.candidate.as_deref().unwrap_or(self.target.as_str());
+        let mut command = self.words.clone();
+        if !self.has_placeholder() {
+            command.push(CANDIDATE.to_owned());
         }
 
-        match self.verdicts.get(&job.path) {
+        for argument in command.iter_mut().skip(1) {
+            *argument = argument.replace(CANDIDATE, path);
+        }
+        command
+    }
+
+    /// Whether the command asks for the content of a file that is going to be deleted. Its failure may then be
+    /// about that content, which is no reason to keep the file.
+    pub fn reads_deleted_file(&self) -> bool {
+        self.candidate.is_none() && self.has_placeholder()
+    }
+
+    fn has_placeholder(&self) -> bool {
+        self.words.iter().skip(1).any(|word| word.contains(CANDIDATE))
+    }
+}
+
+impl ModuleRequest {
+    /// The files that stay may include one that leaves, so a removal also needs the verdict of their commands.
+    fn needs_verdict(&self, file: &FileChange) -> bool {
+        let Ok(job) = &file.job else { return false };
+        let has_validators = || self.declaration.files.iter().flatten().any(|file| !file.validate.is_empty());
+
+        job.changes_file() && (!job.validate.is_empty() || (file.is_removal && has_validators()))
+    }
+
+    /// Fails a job unless exactly its result was accepted. In a forced change, an objection is only noted.
+    pub(super) fn apply_verdict(&self, file: &mut FileChange) {
+        let needs_verdict = self.needs_verdict(file);
+
+        file.attempt(|job| match self.verdicts.get(&job.path) {
+            _ if !needs_verdict => Ok(()),
             Some(Ok(sha256)) if *sha256 == job.sha256 => Ok(()),
+            Some(Err(failure)) if self.is_forced => {
+                let earlier = job.note.take().map(|note| format!("; {note}")).unwrap_or_default();
+                job.note = Some(format!("changed although {failure}{earlier}"));
+                Ok(())
+            }
+            _ if self.is_forced => Ok(()),
             Some(Err(failure)) => Err(failure.clone()),
             _ => Err(FileFailure::new(
                 FileCode::Io,
                 "it was changed during validation, and will be tried again",
             )),
-        }
+        });
     }
 }
 
@@ -65,61 +115,107 @@ impl FileWriter {
     /// there are none, and the files get the failure as their verdict.
     pub(super) fn candidates(&mut self, request: &mut ModuleRequest) -> Result<CandidateSet, LedgerError> {
         // The write reports the files that can't be planned.
-        let obstacles = self.obstacles(request);
-        let mut folders = FolderCache::default();
-        let plan = |requested| self.plan(&mut folders, request, requested, &obstacles).ok();
-        let mut jobs: Vec<Job> = request.files.iter().filter_map(plan).filter(Job::changes_file).collect();
-        if jobs.iter().all(|job| request.validator(job).is_none()) {
+        let change = self.plan_change(request);
+        if !change.files.iter().any(|file| request.needs_verdict(file)) {
             return Ok(CandidateSet::default());
         }
 
-        // The commands also learn which files are going away.
-        let leaving = self.leaving(&request.declarations, &request.declaration.module);
-        let removals = leaving.iter().filter_map(|path| self.plan_removal(&request.declarations, path).ok());
-        jobs.extend(removals.filter(Job::changes_file));
+        let jobs: Vec<&Job> = change.jobs().filter(|job| job.changes_file()).collect();
+        let prepared = match self.neighbours(request, &change) {
+            Ok(neighbours) => {
+                let paths = jobs.iter().map(|job| &job.path).chain(neighbours.iter().map(|file| file.path));
+                let mut entries: Vec<_> = paths.map(first_entry).collect();
+                entries.extend(folders_between(&entries));
 
-        let mut entries: Vec<_> = jobs.iter().map(|job| first_entry(&job.path)).collect();
-        entries.extend(folders_between(&entries));
-        self.record_candidates(&entries)?;
+                self.record_candidates(&entries)?;
+                self.write_candidates(&change, &neighbours, &entries)
+            }
+            Err(failure) => Err(failure),
+        };
 
-        Ok(self.write_candidates(request, &jobs, &entries).unwrap_or_else(|failure| {
-            request.verdicts.extend(jobs.into_iter().map(|job| (job.path, Err(failure.clone()))));
+        Ok(prepared.unwrap_or_else(|failure| {
+            let failure = FileFailure::new(failure.code, format!("it could not be validated: {failure}"));
+            request.verdicts.extend(jobs.iter().map(|job| (job.path.clone(), Err(failure.clone()))));
             CandidateSet::default()
         }))
     }
 
-    /// The folder of each entry gets a hidden one. The first entries are those of the jobs.
+    /// The unchanged files that have a command, if the change removes a file.
+    fn neighbours<'a>(
+        &self,
+        request: &'a ModuleRequest,
+        change: &Change,
+    ) -> Result<Vec<Neighbour<'a>>, FileFailure> {
+        let mut neighbours = Vec::new();
+        if first_removal(change).is_none() {
+            return Ok(neighbours);
+        }
+
+        // A file that can't be planned counts as changed, because it may not be readable.
+        let changed = change.files.iter().filter(|file| file.job.as_ref().map_or(true, Job::changes_file));
+        let changed: BTreeSet<_> = changed.map(|file| file.path.as_str()).collect();
+
+        for declared in request.declaration.files.iter().flatten() {
+            if declared.validate.is_empty() || changed.contains(declared.path.as_str()) {
+                continue;
+            }
+            if let Some(file) = self.read_file(&declared.path)? {
+                neighbours.push(Neighbour { path: &declared.path, validate: &declared.validate, file });
+            }
+        }
+        Ok(neighbours)
+    }
+
+    /// The folder of each entry gets a hidden one. The first entries are those of the files that change,
+    /// followed by those of the neighbours.
     fn write_candidates(
         &self,
-        request: &ModuleRequest,
-        jobs: &[Job],
+        change: &Change,
+        neighbours: &[Neighbour<'_>],
         entries: &[FilePath],
     ) -> Result<CandidateSet, FileFailure> {
-        let mut candidates = CandidateSet::default();
+        let mut folders = BTreeMap::new();
         for real in entries.iter().map(FilePath::folder) {
-            candidates.folders.entry(real.to_owned()).or_insert_with(|| CandidateFolder::new(real));
+            folders.entry(real.to_owned()).or_insert_with(|| CandidateFolder::new(real));
         }
 
+        let mut hidden = entries.iter().filter_map(|entry| folders.get(entry.folder()));
+        let mut files = Vec::new();
+        let mut validations = Vec::new();
         let mut deleted = BTreeSet::new();
-        for (job, entry) in jobs.iter().zip(entries) {
-            let folder = candidates.folders.get(entry.folder());
-            let path = if let Some((folder, content)) = folder.zip(job.content.as_ref()) {
-                self.write_candidate(folder, &job.path, &content.file)?
-            } else {
+        for (job, folder) in change.jobs().filter(|job| job.changes_file()).zip(&mut hidden) {
+            let written = job.content.as_ref().map(|new| self.write_candidate(folder, &job.path, &new.file));
+            let candidate = written.transpose()?;
+            if candidate.is_none() {
                 deleted.insert(job.path.as_str());
-                String::new()
-            };
+            }
 
-            let command =
-                request.validator(job).map(|words| with_candidate(words, &path)).unwrap_or_default();
-            let sha256 = job.sha256.clone();
-            candidates.files.push(Candidate { target: job.path.clone(), path, sha256, command });
+            let target = job.path.clone();
+            let path = candidate.clone().unwrap_or_default();
+            files.push(Candidate { target: target.clone(), path, sha256: job.sha256.clone() });
+            validations.push(Validation {
+                subject: target.clone(),
+                words: job.validate.clone(),
+                target,
+                candidate,
+            });
         }
 
-        for folder in candidates.folders.values() {
-            folder.link_others(&deleted, &candidates.folders)?;
+        if let Some(removal) = first_removal(change) {
+            for (neighbour, folder) in neighbours.iter().zip(hidden) {
+                validations.push(Validation {
+                    subject: removal.clone(),
+                    words: neighbour.validate.to_vec(),
+                    target: neighbour.path.clone(),
+                    candidate: Some(self.write_candidate(folder, neighbour.path, &neighbour.file)?),
+                });
+            }
         }
-        Ok(candidates)
+
+        for folder in folders.values() {
+            folder.link_others(&deleted, &folders)?;
+        }
+        Ok(CandidateSet { files, validations: without_needless(validations), folders })
     }
 
     fn write_candidate(
@@ -142,15 +238,17 @@ impl FileWriter {
     }
 }
 
-/// Puts the path in place of `%s`, or else at the end.
-fn with_candidate(words: &[String], path: &str) -> Vec<String> {
-    let mut command = words.to_vec();
-    if !words.iter().skip(1).any(|word| word.contains(CANDIDATE)) {
-        command.push(CANDIDATE.to_owned());
-    }
+fn first_removal(change: &Change) -> Option<&FilePath> {
+    let removals = change.files.iter().filter(|file| file.is_removal);
+    removals.filter_map(|file| file.job.as_ref().ok()).find(|job| job.changes_file()).map(|job| &job.path)
+}
 
-    for argument in command.iter_mut().skip(1) {
-        *argument = argument.replace(CANDIDATE, path);
-    }
-    command
+/// A deleted file has no content to judge, so its command only runs if it doesn't for another file.
+fn without_needless(mut validations: Vec<Validation>) -> Vec<Validation> {
+    validations.retain(|validation| !validation.words.is_empty());
+    validations.sort_by_key(|validation| validation.candidate.is_none());
+
+    let mut seen = BTreeSet::new();
+    validations.retain(|validation| seen.insert(validation.words.clone()) || validation.candidate.is_some());
+    validations
 }

@@ -1,21 +1,15 @@
-//! Writes files to disk and records them in the ledger.
+//! Plans the change that a request asks for, has it carried out, and says what became of each file.
 //!
-//! Each file is a [`Job`]. It is first *staged* as a temporary file beside its target, then recorded together
-//! with the programs to notify, and only then *placed*. So after a crash, the ledger knows of every file that
-//! may have changed. Start reading at [`FileWriter::write`].
-//!
-//! All files of a request are staged before any target is replaced, so that a module never has a mix of
-//! versions.
+//! New content and the removal of files that have left the plan are one [`Change`], so that a module never
+//! has a mix of versions. Start reading at [`FileWriter::write`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::declaration::{Declaration, Declarations};
 use super::disk::{Accounts, FilePath, FolderCache, Roots, sweep};
-use super::job::{Job, JobResult, sync_files, sync_folders};
+use super::job::{Change, FileChange, Job};
 use super::ledger::{EngineLedger, LedgerBatch, LedgerChange, LedgerError, LedgerStore, PendingAction};
-use super::obstacles::Obstacles;
-use super::program::stop;
 use super::removal::RemovedFile;
 use super::validation::Verdicts;
 use crate::wire::fill::{FileCode, FileFailure, FileReply, FillFile};
@@ -34,17 +28,31 @@ pub struct FileWriter {
     pub(super) failed_removals: BTreeMap<FilePath, FileFailure>,
 }
 
-/// The requested files of one module, with what the service has found out for them.
+/// What a module's files should become, with what the service has found out for them.
 pub(super) struct ModuleRequest {
     /// The engine's copies of all modules' plans.
     pub declarations: Arc<Declarations>,
     /// The plan of this module.
     pub declaration: Arc<Declaration>,
+    pub kind: RequestKind,
+    /// The contents from the client.
     pub files: Vec<FillFile>,
+    /// It is a rollback or the loss of the whole module, which no `validate` command can refuse.
+    pub is_forced: bool,
     /// The results of the module's `validate` commands.
     pub verdicts: Verdicts,
     /// Units that the plan newly starts, and that are not running.
     pub stopped_units: BTreeSet<String>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RequestKind {
+    /// Writes the client's files, and removes those that have left the plan.
+    Write,
+    /// Removes the files for which no write is expected.
+    Removal,
+    /// Brings back the files of the current revision's checkpoint.
+    Checkpoint,
 }
 
 impl ModuleRequest {
@@ -53,7 +61,31 @@ impl ModuleRequest {
         declaration: Arc<Declaration>,
         files: Vec<FillFile>,
     ) -> Self {
-        Self { declarations, declaration, files, verdicts: Verdicts::new(), stopped_units: BTreeSet::new() }
+        Self {
+            declarations,
+            declaration,
+            kind: RequestKind::Write,
+            files,
+            is_forced: false,
+            verdicts: Verdicts::new(),
+            stopped_units: BTreeSet::new(),
+        }
+    }
+
+    pub fn removal(declarations: Arc<Declarations>, module: &str) -> Self {
+        let declaration = declarations.get(module).cloned();
+        let declaration = declaration.unwrap_or_else(|| Arc::new(Declaration::unassigned(module.to_owned())));
+
+        let is_forced = !declaration.has_plan;
+        Self { kind: RequestKind::Removal, is_forced, ..Self::new(declarations, declaration, Vec::new()) }
+    }
+
+    pub fn checkpoint(declarations: Arc<Declarations>, declaration: Arc<Declaration>) -> Self {
+        Self {
+            kind: RequestKind::Checkpoint,
+            is_forced: true,
+            ..Self::new(declarations, declaration, Vec::new())
+        }
     }
 }
 
@@ -68,9 +100,12 @@ impl FileWriter {
 
     /// Removes temporary files that a killed engine left behind. Returns their number.
     pub fn sweep(&self) -> usize {
+        let ledger = self.ledger();
+        let unfinished = ledger.changes().flat_map(|(_, record)| &record.steps).map(|step| &step.path);
+
         let mut swept = 0;
         let mut seen = BTreeSet::new();
-        for path in self.ledger().files().map(|(path, _)| path).chain(self.ledger().unrecorded()) {
+        for path in ledger.files().map(|(path, _)| path).chain(ledger.unrecorded()).chain(unfinished) {
             let is_new_folder = seen.insert(path.folder_parts());
             if !is_new_folder {
                 continue;
@@ -93,135 +128,132 @@ impl FileWriter {
         self.remove_folders()
     }
 
-    /// Writes the requested files of one module, and removes those that have left its plan. Returns the
-    /// results in the order of the request, followed by those of removals that need attention.
+    /// Carries out a request. Returns the results in its order, followed by those of removals that need
+    /// attention.
     ///
-    /// All files are staged before any target is replaced. If one can't be staged or isn't valid, no file
-    /// gets new content or is removed, so that a module never has a mix of versions. Files that were changed
-    /// locally are still restored.
+    /// If one file isn't valid or can't be changed, no file gets new content or is removed. Files that were
+    /// changed locally are still restored.
     ///
     /// # Errors
-    /// [`LedgerError`]. Every file is recorded before it is placed.
+    /// [`LedgerError`]. A change that can't be recorded is undone.
     pub(super) fn write(&mut self, request: &ModuleRequest) -> Result<Vec<FileReply>, LedgerError> {
         let module = &request.declaration.module;
-        let mut folders = FolderCache::default();
+        let settled = self.settle(module, &mut FolderCache::default());
 
-        let obstacles = self.obstacles(request);
-        let mut jobs = self.plan_valid(&mut folders, request, &obstacles);
-        if !obstacles.files.is_empty() && jobs.iter().all(Result::is_ok) {
-            self.remove(&request.declarations, module, &obstacles.files)?;
-            folders = FolderCache::default();
-            jobs = self.plan_valid(&mut folders, request, &Obstacles::default());
+        let mut change = self.plan_change(request);
+        for file in &mut change.files {
+            request.apply_verdict(file);
         }
+        if let Err(failure) = &settled {
+            change.fail_all(failure);
+            return Ok(self.replies(request, change));
+        }
+        self.commit(&mut change)?;
 
-        let stage = |job: JobResult| job?.stage(&self.store, &mut folders);
-        let mut jobs: Vec<_> = jobs.into_iter().map(stage).collect();
-        drop(folders);
-        let new_folders = jobs.iter().flatten().flat_map(Job::new_folders).collect();
-
-        sync_files(&mut jobs);
-        hold_back_after_failure(&mut jobs, &request.files);
-        self.commit(module, &mut jobs, new_folders)?;
-
-        let results = request.files.iter().zip(jobs);
-        let mut replies: Vec<_> = results.map(|(requested, job)| reply(&requested.path, job)).collect();
-        if replies.iter().all(|reply| reply.err.is_none()) {
+        let has_removals = change.files.iter().any(|file| file.is_removal);
+        if change.failure().is_some() {
+            self.hold_back(request, &mut change)?;
+        } else if request.kind == RequestKind::Write {
             // This version could be written, so a rollback to it needs no saved files.
             self.end_checkpoint(module, TextId::from(&request.declaration.plan))?;
-            let leaving = self.leaving(&request.declarations, module);
-            replies.extend(self.remove(&request.declarations, module, &leaving)?);
-        } else {
-            // Staging may have created folders that now stay empty.
+            self.store.edit_change(module, |record| record.is_rollback_due = false)?;
+        }
+        if has_removals {
             self.remove_folders()?;
         }
 
         // Deletes the saved copies of large files that the ledger no longer refers to.
         self.store.sweep_large();
-        Ok(replies)
+        Ok(self.replies(request, change))
     }
 
-    /// Plans the requested files. If one fails or wasn't accepted, so do all that would get new content.
-    fn plan_valid(
-        &self,
-        folders: &mut FolderCache,
-        request: &ModuleRequest,
-        obstacles: &Obstacles,
-    ) -> Vec<JobResult> {
-        let plan = |requested| {
-            let job = self.plan(folders, request, requested, obstacles)?;
-            request.check_verdict(&job)?;
-            Ok(job)
+    /// Works out what becomes of each file, without changing any.
+    pub(super) fn plan_change(&self, request: &ModuleRequest) -> Change {
+        let ModuleRequest { declarations, declaration, .. } = request;
+        let leaving = match request.kind {
+            RequestKind::Write => self.leaving(declarations, &declaration.module),
+            RequestKind::Removal => {
+                self.abandoned(declarations).remove(&declaration.module).unwrap_or_default()
+            }
+            RequestKind::Checkpoint => return self.plan_checkpoint(request),
         };
 
-        let mut jobs: Vec<_> = request.files.iter().map(plan).collect();
-        hold_back_after_failure(&mut jobs, &request.files);
-        jobs
+        let mut change = Change::new(&declaration.module);
+        let mut removals = self.plan_removals(&mut change.folders, request, &leaving);
+        let declared: Vec<_> = declaration.files.iter().flatten().map(|file| &file.path).collect();
+        let freed = self.make_room(&mut removals, &declared);
+
+        for requested in &request.files {
+            let job = self.plan(&mut change.folders, request, requested, &freed);
+            change.files.push(FileChange::write(&requested.path, job));
+        }
+        change.files.extend(removals);
+        change
     }
 
-    /// Records the jobs, changes their files, and then records what has really happened.
-    pub(super) fn commit(
-        &mut self,
-        module: &str,
-        jobs: &mut [JobResult],
-        new_folders: BTreeSet<FilePath>,
-    ) -> Result<(), LedgerError> {
-        // Save the present files for a rollback to an earlier version that could not be written.
-        self.extend_checkpoints(module, jobs)?;
-        let new_actions = self.record(module, jobs, new_folders)?;
+    /// After a change has failed: fails all files that would get new content, and forgets the removals. The
+    /// other files aren't part of the change, so each is restored on its own.
+    fn hold_back(&mut self, request: &ModuleRequest, change: &mut Change) -> Result<(), LedgerError> {
+        let Some((path, failure)) = change.failure() else { return Ok(()) };
+        let reason = format!("not written, because {path} of the same module cannot be changed: {failure}");
+        let held_back = FileFailure::new(FileCode::Io, reason);
+        let is_new = |job: &Job| matches!(job.action, Action::Written | Action::Seeded);
 
-        let mut corrections = LedgerBatch::default();
-        let mut needed = BTreeSet::new();
-        for result in &mut *jobs {
-            let Ok(job) = result else { continue };
-            if let Err(failure) = job.place() {
-                corrections.set(self.ledger(), &job.path, job.previous.as_ref(), job.kept.as_ref());
-                *result = Err(failure);
-            } else {
-                // Notify the program even if the folder can't be synced: it already sees the new file.
-                needed.extend(job.notifications.iter().cloned());
-                corrections.set(self.ledger(), &job.path, job.next.as_ref(), job.kept_next.as_ref());
-                self.failed_removals.remove(&job.path);
+        change.files.retain(|file| !file.is_removal || file.job.is_err());
+        // The requested files come first, in the order of the request.
+        let mut requested = request.files.iter();
+        for file in &mut change.files {
+            let requested = requested.next();
+            let Ok(job) = &file.job else { continue };
+
+            let Some(requested) = requested.filter(|_| !is_new(job)) else {
+                file.attempt(|job| if job.changes_file() { Err(held_back.clone()) } else { Ok(()) });
+                continue;
+            };
+
+            let mut alone = Change::new(&change.module);
+            let job = self.plan(&mut alone.folders, request, requested, &BTreeSet::new());
+            let mut again = FileChange::write(&requested.path, job);
+            again.attempt(|job| if is_new(job) { Err(held_back.clone()) } else { Ok(()) });
+            request.apply_verdict(&mut again);
+
+            // The steps of a change that could not be undone must stay in the ledger.
+            let is_settled = self.ledger().change_of(&change.module).steps.is_empty();
+            again.attempt(|_| if is_settled { Ok(()) } else { Err(held_back.clone()) });
+
+            alone.files.push(again);
+            self.commit(&mut alone)?;
+            if let Some(result) = alone.files.pop() {
+                *file = result;
             }
         }
-        sync_folders(jobs);
-
-        // A program needn't be notified if none of its files was placed after all.
-        let needless = new_actions.into_iter().filter(|pending| !needed.contains(&pending.action));
-        corrections.changes.extend(needless.map(LedgerChange::Done));
-        self.store.write_batch(corrections)
+        Ok(())
     }
 
-    /// Records the files to be placed and the programs to notify, in one transaction. Returns the actions
-    /// that weren't already pending.
-    pub(super) fn record(
-        &mut self,
-        module: &str,
-        jobs: &[JobResult],
-        new_folders: BTreeSet<FilePath>,
-    ) -> Result<Vec<PendingAction>, LedgerError> {
-        let mut batch = LedgerBatch::default();
-        let mut actions = BTreeSet::new();
-        for job in jobs.iter().flatten() {
-            // A crash may come before or after the file is placed. The intent is an entry that is right in
-            // both cases; `commit` replaces it with `next`, or after a failure with `previous`.
-            batch.set(self.ledger(), &job.path, job.intent.as_ref(), job.kept.as_ref());
-            actions.extend(job.notifications.iter().cloned());
-        }
-        batch.changes.extend(new_folders.into_iter().map(new_folder));
+    fn replies(&mut self, request: &ModuleRequest, change: Change) -> Vec<FileReply> {
+        let mut replies = Vec::new();
+        for mut file in change.files {
+            if let Ok(job) = &file.job {
+                self.failed_removals.remove(&job.path);
+            }
+            if file.is_removal {
+                self.note_removal(&change.module, &mut file);
+            }
 
+            let is_plain_removal = file.is_removal && file.job.as_ref().is_ok_and(|job| job.note.is_none());
+            if !is_plain_removal || request.kind == RequestKind::Checkpoint {
+                replies.push(reply(file));
+            }
+        }
+        replies
+    }
+
+    /// Makes actions of a module pending, although none of their files has changed.
+    pub(super) fn add_pending(&mut self, module: &str, actions: Vec<OnChange>) -> Result<(), LedgerError> {
         let number = self.ledger().next_number();
-        let pending = |action| PendingAction { module: module.to_owned(), action, number };
-        // An action that starts a unit cancels a stop that is still pending.
-        let outdated_stops = actions.iter().filter_map(OnChange::started_unit).map(stop);
-        batch.changes.extend(outdated_stops.map(pending).map(LedgerChange::Done));
-        batch.changes.extend(actions.iter().cloned().map(pending).map(LedgerChange::Pending));
-
-        // `commit` may cancel the returned actions, which must not happen to those of an earlier write.
-        for known in self.ledger().pending_of(module) {
-            actions.remove(&known.action);
-        }
-        self.store.write_batch(batch)?;
-        Ok(actions.into_iter().map(pending).collect())
+        let pending =
+            |action| LedgerChange::Pending(PendingAction { module: module.to_owned(), action, number });
+        self.store.write(actions.into_iter().map(pending).collect())
     }
 
     /// Marks actions as done.
@@ -233,34 +265,16 @@ impl FileWriter {
     }
 }
 
-/// If a file has failed, fails all that would get new content.
-fn hold_back_after_failure(jobs: &mut [JobResult], request: &[FillFile]) {
-    let failed = request.iter().zip(&*jobs).find_map(|(file, job)| Some((&file.path, job.as_ref().err()?)));
-    let Some((path, failure)) = failed else { return };
-
-    let reason = format!("not written, because {path} of the same module cannot be written: {failure}");
-    for result in jobs {
-        if let Ok(Job { action: Action::Written | Action::Seeded, .. }) = result {
-            *result = Err(FileFailure::new(FileCode::Io, reason.clone()));
-        }
-    }
-}
-
 /// What the client is told about a file.
-pub(super) fn reply(path: &str, result: JobResult) -> FileReply {
-    let note = result.as_ref().ok().and_then(|job| job.note.clone());
-    let (action, sha256, err) = match result {
+fn reply(FileChange { path, job, .. }: FileChange) -> FileReply {
+    let note = job.as_ref().ok().and_then(|job| job.note.clone());
+    let (action, sha256, err) = match job {
         // A seed file only gets its first content from the engine, so one that existed wasn't checked.
         Ok(Job { action: Action::Kept, .. }) => (Some(Action::Kept), None, None),
         Ok(Job { action, sha256, .. }) => (Some(action), Some(sha256), None),
         Err(failure) => (None, None, Some(failure)),
     };
-    FileReply { path: path.to_owned(), action, sha256, err, note }
-}
-
-/// Records a folder as created by the engine.
-const fn new_folder(path: FilePath) -> LedgerChange {
-    LedgerChange::Folder { path, is_ours: true }
+    FileReply { path, action, sha256, err, note }
 }
 
 pub(super) fn digest(content: &[u8]) -> String {

@@ -31,6 +31,10 @@ pub(crate) struct RevisionNotice {
     pub is_rollback: bool,
     /// The module waits or has failed. Otherwise its files follow.
     pub is_blocked: bool,
+    /// Set if the files only change because the items of other modules were rolled back: the digest of all
+    /// items that they have then.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undone_items: Option<TextId>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]

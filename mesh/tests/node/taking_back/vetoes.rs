@@ -53,7 +53,7 @@ async fn rollback_cannot_be_refused_slow() {
 }
 
 #[tokio::test]
-async fn item_follows_its_files_both_ways() {
+async fn item_follows_its_files_both_ways_slow() {
     let site = OneMachineMesh::new().await;
     site.write_collection();
     site.0.ok(APPLY).await;

@@ -1,18 +1,45 @@
-//! Tells which items of a module have changed. A rollout is also judged by the modules that collect those.
+//! Gives a module's items to the other modules, and notices when theirs are rolled back.
+//!
+//! Items are part of a change, so they follow when the engine has accepted its files. A rollout is also judged
+//! by the modules that collect the items that have changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::Module;
+use crate::files::check::{Prepared, Want};
+use crate::files::fill::{Incomplete, Values};
+use crate::machine::client::OwnAssignment;
+use crate::machine::client::lookup::{StoredValue, ValueState};
+use crate::wire::message::encode;
 use crate::wire::records::CollectionItem;
+use crate::wire::report::MissingReason;
+use crate::wire::revision::Manifest;
 use crate::wire::rollout::TextId;
+
+/// What a module contributes to collections.
+#[derive(Clone, Default)]
+pub(super) struct OwnItems {
+    /// The collections in which it has items. One that can't be filled at the moment keeps its published text.
+    keep: BTreeSet<String>,
+    filled: Vec<CollectionItem>,
+}
+
+/// The items of other modules in a module's files, and the revision of its other inputs.
+#[derive(Clone)]
+pub(super) struct ReadItems {
+    assignment: u64,
+    manifest: Option<Manifest>,
+    /// The digests, by contributor and collection.
+    digests: BTreeMap<(String, String), TextId>,
+}
 
 /// The digest of each item, by collection.
 #[derive(Default)]
 pub(super) struct ItemDigests(BTreeMap<String, TextId>);
 
 impl ItemDigests {
-    /// Takes the collections in which the module has items, and the items that could be `filled`. Returns the
-    /// collections that differ from the last call. After a start, that is all of them.
-    pub fn update(&mut self, keep: &BTreeSet<String>, filled: &[CollectionItem]) -> Vec<String> {
+    /// Returns the collections that differ from the last call. After a start, that is all of them.
+    fn update(&mut self, OwnItems { keep, filled }: &OwnItems) -> Vec<String> {
         let dropped = self.0.extract_if(.., |collection, _| !keep.contains(collection));
         let mut changed: Vec<_> = dropped.map(|(collection, _)| collection).collect();
 
@@ -23,5 +50,88 @@ impl ItemDigests {
             }
         }
         changed
+    }
+}
+
+impl Module {
+    /// Fills the items whose values are there, and puts them into the module's own view of the collections,
+    /// so that its files have them before any other module does.
+    pub(super) fn fill_items(&self, prepared: &Prepared, values: &mut Values<'_>) -> OwnItems {
+        let mut items = OwnItems::default();
+        for item in &prepared.items {
+            items.keep.insert(item.collection.clone());
+            if values.complete_for(&item.filled).is_err() {
+                continue;
+            }
+
+            // `fill` reports the error.
+            let Ok(text) = values.fill_item(&item.collection, &item.filled) else { continue };
+            items.filled.push(CollectionItem {
+                node: self.node.name.clone(),
+                collection: item.collection.clone(),
+                contributor: self.name.clone(),
+                text,
+            });
+        }
+
+        for (want, value) in &mut values.found {
+            let (Want::Collection(name), ValueState::Here(StoredValue::Items(texts))) = (want, value) else {
+                continue;
+            };
+
+            texts.remove(&self.name);
+            let own = items.filled.iter().filter(|item| item.collection == *name);
+            texts.extend(own.map(|item| (self.name.clone(), item.text.clone())));
+        }
+        items
+    }
+
+    /// Whether the items go out although the files can't be filled: if they only lack a value, and no command
+    /// is going to validate them.
+    pub(super) fn needs_no_files(assigned: &OwnAssignment, incomplete: &Incomplete) -> bool {
+        let Incomplete::Missing(missing) = incomplete else { return false };
+        let may_last = missing.iter().any(|(_, _, why)| *why != MissingReason::NotLoaded);
+        may_last && !assigned.is_validated
+    }
+
+    /// Whether a rollback has brought back the revision that a module has.
+    pub(super) fn is_rolled_back(&self, module: &str) -> bool {
+        let state = self.node.state();
+        let manifest =
+            state.assigned.get(module).and_then(|assigned| state.manifest(module, assigned).ok()?);
+        manifest.is_some_and(|manifest| manifest.is_rollback)
+    }
+
+    pub(super) fn publish_items(&mut self, items: OwnItems) {
+        self.signals.changed_items.lock().extend(self.items.update(&items));
+        self.node.record(|records| records.set_items(&self.name, items.keep, items.filled));
+    }
+
+    pub(super) fn read_items(&self, values: &Values<'_>) -> ReadItems {
+        let mut digests = BTreeMap::new();
+        for (want, value) in &values.found {
+            if let (Want::Collection(name), ValueState::Here(StoredValue::Items(texts))) = (want, value) {
+                let others = texts.iter().filter(|(module, _)| **module != self.name);
+                digests
+                    .extend(others.map(|(module, text)| ((module.clone(), name.clone()), TextId::of(text))));
+            }
+        }
+        ReadItems { assignment: self.revision, manifest: self.notices.manifest.clone(), digests }
+    }
+
+    /// The digest of these items, if only the rollbacks of other modules make them differ from those in the
+    /// files. The module's `validate` commands must not keep such a rollback from happening.
+    pub(super) fn undone_items(&self, read: &ReadItems) -> Option<TextId> {
+        let placed = self.placed_items.as_ref()?;
+        if placed.assignment != read.assignment || placed.manifest != read.manifest {
+            return None;
+        }
+
+        let all = placed.digests.keys().chain(read.digests.keys());
+        let changed = all.filter(|item| placed.digests.get(*item) != read.digests.get(*item));
+        let modules: BTreeSet<_> = changed.map(|(module, _)| module).collect();
+
+        let is_undone = !modules.is_empty() && modules.iter().all(|module| self.is_rolled_back(module));
+        is_undone.then(|| TextId::of(encode(&Vec::from_iter(&read.digests))))
     }
 }

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use quartermaster_kit::time::WallClock;
 
 use self::debounce::Debounce;
-use self::items::ItemDigests;
+use self::items::{ItemDigests, OwnItems, ReadItems};
 use self::notices::Notices;
 use self::writing::{Applied, Filled, Touched, Writing};
 use crate::bus::backoff::RetryDelays;
@@ -37,7 +37,6 @@ use crate::machine::client::{ModuleSignals, Node, OwnAssignment};
 use crate::wire::Kind;
 use crate::wire::fill::Write;
 use crate::wire::plan::{Plan, Planned, Templates as TemplatesPlan};
-use crate::wire::records::CollectionItem;
 use crate::wire::registry::RegistryEntry;
 use crate::wire::report::{Action, MissingReason, MissingValue, Outcome, Report};
 use crate::wire::revision::Manifest;
@@ -93,6 +92,8 @@ struct FilledFiles {
     /// The manifest of the values.
     manifest: Option<Manifest>,
     files: Arc<[Filled]>,
+    items: OwnItems,
+    read_items: ReadItems,
 }
 
 /// A module of this node. It outlives its assignments.
@@ -108,6 +109,8 @@ pub(super) struct Module {
     writing: Writing,
     notices: Notices,
     items: ItemDigests,
+    /// The items of other modules in its files, unless the engine has refused those.
+    placed_items: Option<ReadItems>,
     /// Number of consecutive requests that the engine didn't answer or couldn't process yet.
     engine_failed: u32,
     /// The users of this module's services that the last fill left out for lack of a usable credential, so
@@ -134,6 +137,7 @@ impl Module {
             writing: Writing::with_phase(phase),
             notices: Notices::default(),
             items: ItemDigests::default(),
+            placed_items: None,
             engine_failed: 0,
             skipped: Skipped::new(),
         }
@@ -214,20 +218,31 @@ impl Module {
         let filled = if let Some(filled) = self.filled.take().filter(|filled| filled.changes == changes) {
             filled
         } else {
-            let files = self.fill_files(assigned).await?.into();
-            FilledFiles { changes, manifest: self.notices.manifest.clone(), files }
+            self.fill_files(assigned, changes).await?
         };
 
         self.notices.manifest.clone_from(&filled.manifest);
+        self.notices.undone_items = self.undone_items(&filled.read_items);
         let files = Arc::clone(&filled.files);
+        let items = filled.items.clone();
+        let read_items = filled.read_items.clone();
         self.filled = Some(filled);
 
-        let applied = self.write(assigned, &files).await?;
-        self.check_items(applied)
+        let written = self.write(assigned, &files).await;
+        match &written {
+            // The files are in place, even if their program has failed.
+            Ok(_) | Err(Blocked::NotWritten { touched: Touched { is_placed: true, .. }, .. }) => {
+                self.placed_items = Some(read_items);
+                self.publish_items(items);
+            }
+            Err(Blocked::Engine(_)) => {}
+            Err(_) => self.placed_items = None,
+        }
+        self.check_items(written?)
     }
 
-    /// Waits for the templates and the values of one revision, records the items and returns the files.
-    async fn fill_files(&mut self, assigned: &OwnAssignment) -> Result<Vec<Filled>, Blocked> {
+    /// Waits for the templates and the values of one revision, and fills the files and the items.
+    async fn fill_files(&mut self, assigned: &OwnAssignment, changes: u64) -> Result<FilledFiles, Blocked> {
         let plan = match &assigned.planned {
             Planned::Plan(plan) => plan,
             Planned::Nothing => return Err(Blocked::Unplanned),
@@ -245,12 +260,24 @@ impl Module {
         let (registry, found) = self.whole_revision(assigned, &prepared.wants).await;
         let groups = assigned.scope.as_ref().and_then(|scope| scope.groups.as_deref());
         let plan = &plan.for_machine(&self.node.name, groups.unwrap_or_default());
-        let values = Values { plan, registry, found };
+        let mut values = Values { plan, registry, found };
 
-        self.record_items(&prepared, &values);
-        values.complete(&prepared)?;
+        let items = self.fill_items(&prepared, &mut values);
+        let complete = values.complete(&prepared);
+        let needs_no_files = complete.as_ref().is_err_and(|gap| Self::needs_no_files(assigned, gap));
+        // Nothing may keep the items of a change that is being rolled back.
+        if needs_no_files || self.is_rolled_back(&self.name) {
+            self.publish_items(items.clone());
+        }
+        complete?;
 
-        self.fill(&prepared, &values)
+        Ok(FilledFiles {
+            changes,
+            manifest: self.notices.manifest.clone(),
+            files: self.fill(&prepared, &values)?.into(),
+            items,
+            read_items: self.read_items(&values),
+        })
     }
 
     /// A module is not applied if the broker doesn't take its items.
@@ -341,38 +368,13 @@ impl Module {
         });
         let checked = checked.map(Arc::new).map_err(|error| error.to_string());
 
-        if checked.is_err() {
-            // An invalid plan contributes no items.
-            self.node.record(|records| records.set_items(module, BTreeSet::new(), Vec::new()));
+        // An invalid plan changes no items, unless a rollback has brought it back.
+        if checked.is_err() && self.is_rolled_back(&self.name) {
+            self.publish_items(OwnItems::default());
         }
 
         self.checked = Some(CheckedPlan { registry, result: checked.clone() });
         checked.map_err(Blocked::failed)
-    }
-
-    /// Records the items for collections. A value that is missing for a file doesn't delay them.
-    fn record_items(&mut self, prepared: &Prepared, values: &Values<'_>) {
-        let mut filled = Vec::new();
-        for item in &prepared.items {
-            if values.complete_for(&item.filled).is_err() {
-                continue;
-            }
-
-            // `fill` reports the error.
-            let Ok(text) = values.fill_item(&item.collection, &item.filled) else { continue };
-            filled.push(CollectionItem {
-                node: self.node.name.clone(),
-                collection: item.collection.clone(),
-                contributor: self.name.clone(),
-                text,
-            });
-        }
-
-        // An item that can't be filled at the moment keeps its published text.
-        let keep = prepared.items.iter().map(|item| item.collection.clone()).collect();
-
-        self.signals.changed_items.lock().extend(self.items.update(&keep, &filled));
-        self.node.record(|records| records.set_items(&self.name, keep, filled));
     }
 
     /// Fills all files. An item that can't be filled is an error, too.

@@ -14,6 +14,7 @@ use crate::machine::client::engine::EngineReply;
 use crate::wire::fill::{RequestCode, RevisionNotice};
 use crate::wire::report::MissingReason;
 use crate::wire::revision::Manifest;
+use crate::wire::rollout::TextId;
 
 /// The pause after a rollback that the engine could not complete.
 const RETRY_INTERVAL: Duration = Duration::from_mins(1);
@@ -22,6 +23,8 @@ const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 pub(super) struct Notices {
     /// The manifest, which lists the digests of a revision's inputs, for the values that were just read.
     pub manifest: Option<Manifest>,
+    /// See [`Module::undone_items`].
+    pub undone_items: Option<TextId>,
     /// When to repeat a notice that has failed.
     pub retry_at: Option<Duration>,
     /// The last notice that the engine has processed. It isn't sent again.
@@ -74,6 +77,7 @@ impl Module {
             values: manifest.map(Manifest::values_id),
             is_rollback: manifest.is_some_and(|manifest| manifest.is_rollback),
             is_blocked,
+            undone_items: self.notices.undone_items.filter(|_| !is_blocked),
         };
         if !has_revisions || self.notices.accepted.as_ref() == Some(&notice) {
             return Ok(());

@@ -69,6 +69,8 @@ pub(super) struct Touched {
     pub disk: bool,
     /// At least one program was notified, successfully or not.
     pub program: bool,
+    /// All files are as the request has them.
+    pub is_placed: bool,
 }
 
 impl Writing {
@@ -152,7 +154,7 @@ impl Writing {
         }
 
         let disk = written.files.iter().any(|file| file.action.is_some_and(Action::is_change));
-        let touched = Touched { disk, program: !written.programs.is_empty() };
+        let touched = Touched { disk, program: !written.programs.is_empty(), is_placed: failure.is_none() };
         if let Some(reason) = failure.or_else(|| program_failure(written)) {
             return Err(Blocked::NotWritten { reason, touched });
         }

@@ -42,6 +42,13 @@ pub(crate) fn first_entry(path: &FilePath) -> FilePath {
     entry
 }
 
+/// The folders of a path that don't exist yet, deepest first.
+pub(crate) fn missing_folders(path: &FilePath) -> Vec<FilePath> {
+    let first = first_entry(path);
+    let parent = |entry: &FilePath| FilePath::parse(entry.folder()).ok().filter(|_| *entry != first);
+    std::iter::successors(parent(path), parent).collect()
+}
+
 /// The subfolders that lead from the folder of one of these paths to that of another.
 pub(crate) fn folders_between(entries: &[FilePath]) -> BTreeSet<FilePath> {
     let folders: BTreeSet<_> = entries.iter().map(|entry| format!("{}/", entry.folder())).collect();

@@ -1,4 +1,4 @@
-//! Reads, replaces and removes files. New content goes into a temporary file, which then atomically replaces
+//! Reads and replaces files. New content goes into a temporary file, which then atomically replaces
 //! the target.
 //!
 //! A temporary file is first an [`UnsyncedFile`], and becomes a [`StagedFile`] when it is synced. Where the
@@ -8,7 +8,7 @@ use std::io::Read as _;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::sync::Arc;
 
-use rustix::fs::{self, AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, Uid};
+use rustix::fs::{self, AtFlags, CWD, Dir, FileType, Gid, IFlags, Mode, OFlags, Uid};
 use rustix::io::Errno;
 use zeroize::Zeroizing;
 
@@ -104,6 +104,11 @@ impl ExistingFile {
         self.fd.into()
     }
 
+    /// Whether `chattr` forbids replacing it. File systems without such flags have no locked files.
+    pub(crate) fn is_locked(&self) -> bool {
+        fs::ioctl_getflags(&self.fd).is_ok_and(|flags| flags.intersects(IFlags::IMMUTABLE | IFlags::APPEND))
+    }
+
     pub(crate) const fn is_too_large(&self) -> bool {
         self.size > MAX_FILE_BYTES as u64
     }
@@ -132,23 +137,6 @@ pub enum RemoveEffect {
     Removed,
     Absent,
     NotEmpty,
-}
-
-/// Removes a regular file.
-///
-/// # Errors
-/// [`FileCode::PathRefused`] if it is not a regular file; otherwise if it can't be removed.
-pub fn remove_file(path: &FilePath) -> Result<RemoveEffect, FileFailure> {
-    let Some(folder) = OpenFolder::open(path)? else { return Ok(RemoveEffect::Absent) };
-    if ExistingFile::open(&folder, path.name())?.is_none() {
-        return Ok(RemoveEffect::Absent);
-    }
-
-    match fs::unlinkat(&folder, path.name(), AtFlags::empty()) {
-        Ok(()) => folder.sync().map(|()| RemoveEffect::Removed),
-        Err(Errno::NOENT) => Ok(RemoveEffect::Absent),
-        Err(error) => Err(system_error(&format!("removing {path}"), error)),
-    }
 }
 
 /// Removes a folder if it is empty.
@@ -267,7 +255,6 @@ impl UnsyncedFile {
     ///
     /// # Errors
     /// [`FileCode::NoSpace`], or another code if `fsync` fails.
-    #[cfg(test)]
     pub fn sync(self) -> Result<StagedFile, FileFailure> {
         let synced = self.flush();
         self.synced(synced)
@@ -384,6 +371,12 @@ impl StagedFile {
             }
             Err(error) => Err(self.fault(error)),
         }
+    }
+
+    /// Gives the file this name, instead of that of its target.
+    pub(super) fn keep_as(mut self, name: &str) -> Result<(), FileFailure> {
+        name.clone_into(&mut self.target);
+        self.replace()
     }
 
     /// Creates the target. Returns false if it already exists.

@@ -62,6 +62,11 @@ impl OpenFolder {
         made.ok_or_else(|| system_error(&format!("opening the folder of {path}"), Errno::NOENT))
     }
 
+    pub(crate) fn attributes(&self) -> Result<FileAttributes, FileFailure> {
+        let stat = fs::fstat(&self.fd).map_err(|error| system_error("checking a folder", error))?;
+        Ok(FileAttributes { user: stat.st_uid, group: stat.st_gid, mode: stat.st_mode & 0o7777 })
+    }
+
     /// Makes completed renames and links in the folder durable.
     pub fn sync(&self) -> Result<(), FileFailure> {
         fs::fsync(&self.fd).map_err(|error| system_error("syncing a folder", error))
@@ -189,6 +194,11 @@ impl FolderCache {
 
         let folder = OpenFolder::open_or_make(path, new)?;
         Ok(self.keep(path, folder))
+    }
+
+    /// Closes a folder that was removed.
+    pub(crate) fn forget(&mut self, folder: &FilePath) {
+        self.0.remove(folder.as_str());
     }
 
     fn keep(&mut self, path: &FilePath, folder: OpenFolder) -> Arc<OpenFolder> {

@@ -4,15 +4,17 @@
 //! New content goes into a temporary file, which then atomically replaces the target.
 
 mod accounts;
+mod backup;
 mod candidates;
 mod extended;
 mod file;
 mod folder;
 
 pub use accounts::Accounts;
-pub(crate) use candidates::{CandidateFolder, first_entry, folders_between};
+pub(crate) use backup::{backup_path, chunks};
+pub(crate) use candidates::{CandidateFolder, first_entry, folders_between, missing_folders};
 pub(crate) use file::{ExistingFile, FileAttributes, RemoveEffect, StagedFile, UnsyncedFile, remove_folder};
-pub use file::{remove_file, sweep, sync_all};
+pub use file::{sweep, sync_all};
 pub(crate) use folder::{FolderCache, OpenFolder};
 
 use std::fmt;
@@ -37,8 +39,17 @@ pub enum PathError {
 }
 
 /// An absolute, normalized path of a file: no empty parts, no `.` and no `..`.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
+#[serde(try_from = "String")]
 pub struct FilePath(String);
+
+impl TryFrom<String> for FilePath {
+    type Error = PathError;
+
+    fn try_from(path: String) -> Result<Self, PathError> {
+        Self::parse(&path)
+    }
+}
 
 impl fmt::Display for FilePath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -211,8 +211,9 @@ fn folders_go_only_when_they_are_empty() {
     fs::create_dir(folder.as_str()).unwrap();
     fs::write(place.path("a/x").as_str(), "").unwrap();
     assert_eq!(remove_folder(&folder).unwrap(), RemoveEffect::NotEmpty);
-    assert_eq!(remove_file(&place.path("a/x")).unwrap(), RemoveEffect::Removed);
-    assert_eq!(remove_file(&place.path("a/x")).unwrap(), RemoveEffect::Absent);
+    for _ in 0..2 {
+        FolderCache::default().unlink(&place.path("a/x")).unwrap();
+    }
     assert_eq!(remove_folder(&folder).unwrap(), RemoveEffect::Removed);
     assert_eq!(remove_folder(&folder).unwrap(), RemoveEffect::Absent);
 }

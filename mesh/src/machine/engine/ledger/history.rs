@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::taken::TakenKey;
-use super::{Checkpoint, EngineLedger, FileRecord, LedgerChange, LedgerStore};
+use super::{ChangeRecord, Checkpoint, EngineLedger, FileRecord, LedgerChange, LedgerStore};
 use crate::machine::engine::declaration::DeclaredAttributes;
 use crate::machine::engine::disk::{FileAttributes, FilePath};
 use crate::wire::fill::{FileCode, FileFailure};
@@ -40,6 +40,9 @@ pub(crate) struct FileHistory {
     pub original: Original,
     /// The restart, reload or command that its module last declared for changes of the file.
     pub on_change: Option<OnChange>,
+    /// The `validate` command that its module last declared. It is also asked when the file leaves the plan.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub validate: Vec<String>,
     /// The unit of that action was not running before the action started it.
     pub was_stopped: bool,
     /// The value that each attribute, such as owner or permissions, had before the module declared it.
@@ -52,7 +55,8 @@ pub(crate) struct FileHistory {
     pub whole_sha256: Option<String>,
     /// For an owned file: its last state in another write mode or another module.
     pub displaced: Option<Box<DisplacedFile>>,
-    /// While a managed file changes its format or its markers: its state before that.
+    /// Only written by earlier releases, while a managed file changed its format or its markers: its state
+    /// before that.
     pub converted: Option<Box<DisplacedFile>>,
     /// For a path without a record: the module whose removal with `--restore` brings the original back.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -169,9 +173,18 @@ pub(crate) struct LedgerBatch {
     /// A module with all its checkpoints: the saved files for rollbacks to versions of the module that could
     /// not be written.
     pub checkpoints: Option<(String, Vec<Checkpoint>)>,
+    /// A module with the record of its current change.
+    pub change: Option<(String, ChangeRecord)>,
 }
 
 impl LedgerBatch {
+    pub(super) const fn is_empty(&self) -> bool {
+        self.changes.is_empty()
+            && self.histories.is_empty()
+            && self.checkpoints.is_none()
+            && self.change.is_none()
+    }
+
     /// Sets the entry of a file, or replaces it by the original that is `kept`, if any. Parts that the ledger
     /// already has are left out of the batch.
     pub fn set(
@@ -266,7 +279,8 @@ impl LedgerStore {
         Ok((entry, self.load(&displaced.file)?))
     }
 
-    /// After a crash during a change of format, goes back to the old entry if the file is still the old one.
+    /// After an earlier release has crashed during a change of format, goes back to the old entry if the file
+    /// is still the old one.
     pub(crate) fn recover(
         &self,
         entry: &mut FileEntry,

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Write as _};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use zeroize::Zeroizing;
 use super::taken::TakenKey;
 use super::{EarlierFile, FileState, LedgerStore};
 use crate::logged::OrLog as _;
-use crate::machine::engine::disk::{ExistingFile, FilePath, OpenFolder, UnsyncedFile};
+use crate::machine::engine::disk::{ExistingFile, FilePath, OpenFolder, UnsyncedFile, chunks};
 use crate::wire::fill::{FileCode, FileFailure};
 use crate::wire::vault::BOX_OVERHEAD;
 
@@ -135,17 +135,4 @@ impl LedgerStore {
             }
         }
     }
-}
-
-/// Reads a file in chunks of `size` bytes. Only the last one can be shorter.
-fn chunks(source: &File, size: usize) -> impl Iterator<Item = io::Result<Zeroizing<Vec<u8>>>> {
-    std::iter::from_fn(move || {
-        // With a spare byte, the buffer doesn't grow and leave copies of secrets in memory.
-        let mut chunk = Zeroizing::new(Vec::with_capacity(size + 1));
-        match source.take(size as u64).read_to_end(&mut chunk) {
-            Ok(0) => None,
-            Ok(_) => Some(Ok(chunk)),
-            Err(error) => Some(Err(error)),
-        }
-    })
 }

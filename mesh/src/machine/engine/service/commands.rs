@@ -14,59 +14,97 @@ use crate::machine::engine::disk::{ExistingFile, FilePath, OpenFolder};
 use crate::machine::engine::ledger::EngineLedger;
 use crate::machine::engine::masking::{PrivateText, masked};
 use crate::machine::engine::program::CommandFailure;
-use crate::machine::engine::validation::{Candidate, CandidateSet};
+use crate::machine::engine::validation::{Candidate, CandidateSet, Validation};
 use crate::machine::engine::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::{FileCode, FileFailure};
 
 /// Timeout of a `validate` command.
 const VALIDATE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// A `validate` command that has failed, with all that is needed to ask it again after the change.
+pub(super) struct Objection {
+    pub reason: String,
+    pub validation: Validation,
+    deletions: Vec<Candidate>,
+}
+
 impl Engine {
-    /// Runs the `validate` commands of the files that would change, and adds their verdicts to the request.
+    /// Runs the `validate` commands of a change, and adds their verdicts to the request.
     pub(super) async fn validate(
         self: &Arc<Self>,
         mut request: ModuleRequest,
-    ) -> Result<ModuleRequest, String> {
+    ) -> Result<(ModuleRequest, Option<Objection>), String> {
         let staged = self.on_disk(move |engine, writer| {
             // If the module's list of files has changed meanwhile, the request will be rejected anyway.
-            let is_current = engine.refresh(&mut request);
+            let is_current = engine.refresh(writer, &mut request);
             let candidates =
                 if is_current { writer.candidates(&mut request)? } else { CandidateSet::default() };
             Ok((request, candidates))
         });
         let (mut request, candidates) = staged.await?;
 
-        // One failure holds back all files, so the other commands needn't run.
-        let mut held_back = None;
-        for candidate in candidates.files.iter().filter(|candidate| !candidate.command.is_empty()) {
-            let verdict = match held_back.clone() {
-                Some(failure) => Err(failure),
-                None => self.judge(&request, candidate, &candidates).await,
-            };
-            if verdict.is_err() {
-                let reason =
-                    format!("not written, because {} of the same module is not valid", candidate.target);
-                held_back.get_or_insert(FileFailure::new(FileCode::Io, reason));
+        // The write only accepts content with these hashes.
+        let hashes = candidates.files.iter().map(|file| (file.target.clone(), Ok(file.sha256.clone())));
+        request.verdicts.extend(hashes);
+
+        let mut remaining = candidates.validations.iter();
+        while let Some(validation) = remaining.next() {
+            let Err(failure) = self.judge(&request, validation, &candidates).await else { continue };
+            let subject = &validation.subject;
+
+            // One failure holds back all files, so the other commands needn't run.
+            if request.is_forced {
+                let module = &request.declaration.module;
+                tracing::warn!(module, path = %subject, error = %failure, "a rollback or removal is not valid, but goes ahead");
+            } else {
+                let reason = format!("not changed, because {subject} of the same module is not valid");
+                let held_back = FileFailure::new(FileCode::Io, reason);
+                request.verdicts.extend(remaining.map(|next| (next.subject.clone(), Err(held_back.clone()))));
             }
-            // The write only accepts content with this hash.
-            request.verdicts.insert(candidate.target.clone(), verdict.map(|()| candidate.sha256.clone()));
+
+            let objection = Objection {
+                reason: failure.reason.clone(),
+                validation: Validation { candidate: None, ..validation.clone() },
+                deletions: candidates.files.iter().filter(|file| file.path.is_empty()).cloned().collect(),
+            };
+            request.verdicts.insert(subject.clone(), Err(failure));
+            return Ok((request, Some(objection)));
         }
-        Ok(request)
+        Ok((request, None))
     }
 
-    /// Runs the `validate` command of one candidate.
+    /// Asks a command again, now that the change has happened. If it can't be asked, its objection stands.
+    pub(super) async fn still_objects(&self, objection: &Objection) -> bool {
+        let asked = self.ask(&objection.validation, &objection.deletions).await;
+        !matches!(asked, Ok(None))
+    }
+
+    /// Runs a `validate` command for these changes. Returns its failure, if any.
+    async fn ask(
+        &self,
+        validation: &Validation,
+        changes: &[Candidate],
+    ) -> Result<Option<CommandFailure>, FileFailure> {
+        let input = self.list_changes(changes).map_err(|error| {
+            FileFailure::new(FileCode::Io, format!("listing the changes for its validation: {error}"))
+        })?;
+        Ok(self.runner.command(&validation.command(), input, VALIDATE_TIMEOUT).await.err())
+    }
+
     async fn judge(
         self: &Arc<Self>,
         request: &ModuleRequest,
-        candidate: &Candidate,
+        validation: &Validation,
         all: &CandidateSet,
     ) -> Result<(), FileFailure> {
-        let input = self.list_changes(&all.files).map_err(|error| {
-            FileFailure::new(FileCode::Io, format!("listing the changes for its validation: {error}"))
-        })?;
-        let Err(mut failure) = self.runner.command(&candidate.command, input, VALIDATE_TIMEOUT).await else {
+        let Some(mut failure) = self.ask(validation, &all.files).await? else { return Ok(()) };
+
+        // It must be possible to delete a file that has become invalid, such as the unit of a missing program.
+        let fails_without_change =
+            validation.reads_deleted_file() && self.ask(validation, &[]).await?.is_some();
+        if fails_without_change {
             return Ok(());
-        };
+        }
 
         // The hidden folders have random names, with which the same failure would look new in each report.
         for folder in all.folders.values() {
@@ -76,7 +114,7 @@ impl Engine {
         let secrets = request.files.iter().filter(|file| file.sensitive);
         let secrets = secrets.map(|file| PrivateText { content: file.content.clone(), is_own: true });
         let reason = self.describe(&request.declaration.module, failure, secrets.collect()).await;
-        let program = candidate.command.first().map_or("", String::as_str);
+        let program = validation.words.first().map_or("", String::as_str);
         // By this code, the client tells the rejected file from those that are only held back.
         Err(FileFailure::new(FileCode::Other, format!("validation with {program} failed: {reason}")))
     }

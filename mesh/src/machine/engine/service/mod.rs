@@ -3,16 +3,19 @@
 //!
 //! The client sends the contents of files. A request is only carried out if it matches the engine's own
 //! declaration of the module. All work on files and on the ledger goes through `Engine::on_disk`, one
-//! operation at a time. Start reading at `Engine::write_files`.
+//! operation at a time. Start reading at `Engine::write_files`, and go on to `Engine::carry_out`.
 //!
 //! The action for a changed file is pending in the ledger until it has run.
 
 mod activity;
+mod changes;
 mod commands;
 mod health;
 mod mirror;
 mod notices;
 mod notify;
+mod objections;
+mod queues;
 mod removals;
 mod replaced;
 mod requests;
@@ -27,7 +30,7 @@ pub use run::{DeclarationSource, EngineConfig, EngineOptions, STATE, run};
 pub(crate) use run::{EngineError, RunningEngine};
 pub use status::{EngineMetrics, EngineStatus};
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,14 +42,16 @@ use tokio::time::Instant;
 
 use self::activity::Activity;
 use self::notify::{FailedAction, report};
+use self::objections::Objections;
+use self::queues::Queues;
 use self::replaced::ReplacedTexts;
 use crate::machine::engine::declaration::{Declaration, Declarations};
 use crate::machine::engine::ledger::LedgerError;
 use crate::machine::engine::program::{SystemRunner, in_order};
 use crate::machine::engine::writer::{FileWriter, ModuleRequest};
-use crate::wire::fill::{Body, Failure, FileReply, RequestCode, Write, Written};
+use crate::wire::fill::{Body, Failure, RequestCode, Write, Written};
 use crate::wire::plan::OnChange;
-use crate::wire::report::{Action, ProgramReport};
+use crate::wire::report::ProgramReport;
 
 /// Maximum number of concurrent write requests, including those whose client has disconnected.
 const MAX_WRITES: usize = 128;
@@ -80,10 +85,10 @@ struct Engine {
     runner: SystemRunner,
     metrics: Option<EngineMetrics>,
     writes: Semaphore,
-    /// A lock per module, so that its programs are notified of one change at a time.
-    module_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    /// Another lock per module, so that no request overtakes one that is being validated.
-    write_locks: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    queues: Queues,
+    /// The modules for which a task of `Engine::catch_up` waits for its turn.
+    catching_up: Mutex<BTreeSet<String>>,
+    objections: Mutex<Objections>,
     /// By module and action.
     failed_actions: Mutex<BTreeMap<(String, OnChange), FailedAction>>,
     activity: Activity,
@@ -144,81 +149,24 @@ impl Engine {
         self.declarations.borrow().as_ref()?.get(module).cloned()
     }
 
-    /// Gives a request the latest declarations. Returns false if its own has changed since it was found; its
-    /// files may then already have been removed.
-    fn refresh(&self, request: &mut ModuleRequest) -> bool {
-        let Some(latest) = self.declarations.borrow().clone() else { return false };
-        request.declarations = latest;
-        request.declarations.get(&request.declaration.module) == Some(&request.declaration)
-    }
-
-    /// Validates and writes the files, and says whether the module has pending actions. Returns `None` if the
-    /// declaration has changed meanwhile.
-    async fn change_files(
-        self: &Arc<Self>,
-        mut request: ModuleRequest,
-    ) -> Result<Option<(Vec<FileReply>, bool)>, String> {
-        let module = request.declaration.module.clone();
-        let write_lock = Arc::clone(self.write_locks.lock().entry(module.clone()).or_default());
-        let _guard = write_lock.lock().await;
-
-        if request.declaration.files.iter().flatten().any(|file| !file.validate.is_empty()) {
-            request = self.validate(request).await?;
-        }
-        // A rollback must stop the units that only run because of this change.
-        request.stopped_units = self.stopped_units(Arc::clone(&request.declaration)).await?;
-
-        let written = self.on_disk(move |engine, writer| {
-            let is_current = engine.refresh(&mut request);
-            if !is_current {
-                return Ok(None);
-            }
-
-            let files = engine.replacing(writer, &module, |writer| writer.write(&request))?;
-            engine.note_removals(writer);
-            Ok(Some((files, !writer.ledger().pending_of(&module).is_empty())))
-        });
-        written.await
-    }
-
     /// Writes the files of a request, and then notifies their programs.
     async fn write_files(self: &Arc<Self>, request: Write) -> Result<Written, Failure<RequestCode>> {
         let (declarations, declaration) = self.find_declaration(&request).await?;
         let Write { module, files, .. } = request;
         let actions: Vec<_> = declaration.actions().cloned().collect();
 
-        let started = Instant::now();
-        let written = self.change_files(ModuleRequest::new(declarations, declaration, files)).await;
-        let written = written.map_err(|error| {
+        let turn = self.module_turn(&module).await;
+        let result = self.carry_out(&turn, ModuleRequest::new(declarations, declaration, files)).await;
+        let result = result.map_err(|error| {
             tracing::error!(module, error, "could not write the files of a module");
             Failure::new(RequestCode::Internal, error)
         })?;
-        let (files, has_pending) =
-            written.ok_or_else(|| Failure::new(RequestCode::Behind, "the declaration has just changed"))?;
+        let mut written = result.ok_or_else(outdated)?;
 
-        if let Some(metrics) = &self.metrics {
-            metrics.wrote(&files, started.elapsed().as_secs_f64());
+        if written.programs.is_empty() {
+            written.programs = self.late_failures(&actions).await;
         }
-        for file in &files {
-            log(&module, file);
-        }
-
-        let has_changed = files.iter().any(|file| file.action.is_some_and(Action::is_change));
-        let mut programs = if !has_pending {
-            Vec::new()
-        } else if has_changed {
-            self.run_pending(&module).await
-        } else {
-            self.join_or_run_pending(&module).await
-        };
-        if programs.is_empty() {
-            programs = self.late_failures(&actions).await;
-        }
-
-        if has_changed || !programs.is_empty() {
-            self.status_changed.notify_one();
-        }
-        Ok(Written { files, programs })
+        Ok(written)
     }
 
     /// Reports the units that ran at first after their last change, but have failed since.
@@ -312,13 +260,7 @@ fn modules_with_pending(writer: &FileWriter) -> Vec<String> {
     writer.ledger().modules_with_pending().into_iter().map(str::to_owned).collect()
 }
 
-fn log(module: &str, file: &FileReply) {
-    let path = &file.path;
-    match (&file.err, file.action) {
-        (Some(error), _) => {
-            tracing::warn!(module, path, code = error.code.name(), %error, "could not write a file");
-        }
-        (None, Some(action)) if action.is_change() => tracing::info!(module, path, ?action, "file"),
-        (None, action) => tracing::trace!(module, path, ?action, "file"),
-    }
+/// The reply to a request whose declaration was replaced while it waited.
+fn outdated() -> Failure<RequestCode> {
+    Failure::new(RequestCode::Behind, "the declaration has just changed")
 }

@@ -2,12 +2,12 @@
 //!
 //! The client announces each revision of a module. If that is blocked, a checkpoint remembers the files as
 //! they are. When a rollback returns to that revision, the client still can't fill its files, so the engine
-//! restores the checkpoint.
+//! restores the checkpoint. If it isn't blocked, the notice says whether the files that follow are a rollback.
 
 use std::sync::Arc;
 
-use super::{Engine, log};
-use crate::machine::engine::writer::{FileWriter, ModuleRequest};
+use super::{Engine, outdated};
+use crate::machine::engine::writer::ModuleRequest;
 use crate::wire::fill::{Body, Failure, RequestCode, RevisionId, RevisionNotice, Write, Written};
 use crate::wire::rollout::TextId;
 use crate::wire::transition::ChangeCause;
@@ -23,7 +23,7 @@ impl Engine {
         self: &Arc<Self>,
         notice: RevisionNotice,
     ) -> Result<Written, Failure<RequestCode>> {
-        let RevisionNotice { module, plan, revision, values, is_rollback, is_blocked } = notice;
+        let RevisionNotice { module, plan, revision, values, is_rollback, is_blocked, undone_items } = notice;
         let plan =
             plan.parse().map_err(|_| Failure::new(RequestCode::BadRequest, "the plan is not a digest"))?;
 
@@ -34,15 +34,15 @@ impl Engine {
         // `values` is the digest of the revision's values. If it is set, `is_rollback` is exact. Otherwise
         // only the assignment's mark is left to go by, which stays set when values change after a rollback.
         let is_plan_rolled_back = values.is_none() && declarations.cause(&module) == ChangeCause::Rollback;
-        let restores = is_blocked && (is_rollback || is_plan_rolled_back);
+        let is_rollback = is_rollback || is_plan_rolled_back;
         let revision = RevisionId { plan: TextId::from(&lookup.plan), values };
-        let mut request = ModuleRequest::new(declarations, declaration, Vec::new());
+        let mut request = ModuleRequest::checkpoint(declarations, declaration);
+        let internal = |error| Failure::new(RequestCode::Internal, error);
 
-        let write_lock = Arc::clone(self.write_locks.lock().entry(module.clone()).or_default());
-        let guard = write_lock.lock().await;
-        let changed = self.on_disk(move |engine, writer| {
-            // The plan may have changed while this waited for the lock, and its files may be gone already.
-            let is_current = engine.refresh(&mut request);
+        let turn = self.module_turn(&module).await;
+        let entered = self.on_disk(move |engine, writer| {
+            // The plan may have changed while this waited, and its files may be gone already.
+            let is_current = engine.refresh(writer, &mut request);
             if !is_current {
                 return Ok(None);
             }
@@ -50,33 +50,30 @@ impl Engine {
             let module = &request.declaration.module;
             // This selects the revision's checkpoint, if it has one.
             writer.enter(module, revision)?;
+            // A module that is blocked before it has read its values doesn't know their revision.
+            if !is_blocked || values.is_some() {
+                writer.expect_files(module, is_rollback.then_some(revision), undone_items.is_some())?;
+            }
+            Ok(Some(request))
+        });
+        let request = entered.await.map_err(internal)?.ok_or_else(outdated)?;
 
-            let restore = |writer: &mut FileWriter| writer.restore_checkpoint(&request.declarations, module);
-            let files = if restores { engine.replacing(writer, module, restore)? } else { Vec::new() };
+        let mut written = Written::default();
+        if is_blocked && is_rollback {
+            written = self.carry_out(&turn, request).await.map_err(internal)?.ok_or_else(outdated)?;
+        }
 
-            // After a failure, the old checkpoint stays for the next attempt.
-            if is_blocked && files.iter().all(|file| file.err.is_none()) {
-                writer.begin_checkpoint(module, revision)?;
+        // After a failure, the old checkpoint stays for the next attempt.
+        let begins_checkpoint = is_blocked && written.files.iter().all(|file| file.err.is_none());
+        let finished = self.on_disk(move |_, writer| {
+            if begins_checkpoint {
+                writer.begin_checkpoint(&module, revision)?;
             }
             // Checkpoints that were dropped may have left copies of large files.
             writer.store.sweep_large();
-            Ok(Some(files))
+            Ok(())
         });
-        let changed = changed.await.map_err(|error| Failure::new(RequestCode::Internal, error))?;
-        drop(guard);
-
-        let files =
-            changed.ok_or_else(|| Failure::new(RequestCode::Behind, "the declaration has just changed"))?;
-        for file in &files {
-            log(&module, file);
-        }
-        // Restored files cause the restarts, reloads and commands that the plan names for them.
-        if !files.is_empty() {
-            self.run_pending(&module).await;
-            self.status_changed.notify_one();
-        }
-
-        let programs = if restores { self.failed_programs(&module).await } else { Vec::new() };
-        Ok(Written { files, programs })
+        finished.await.map_err(internal)?;
+        Ok(written)
     }
 }

@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quartermaster_runtime::internal::command_line;
+use tokio::time::Instant;
 
+use super::queues::Turn;
 use super::{Engine, RETRY_INTERVAL, modules_with_pending, or_logged};
 use crate::machine::engine::declaration::{Declaration, DeclaredFile};
 use crate::machine::engine::ledger::PendingAction;
@@ -18,6 +20,8 @@ use crate::wire::report::{Program, ProgramReport, ProgramResult};
 /// The last attempt of an action that is still pending.
 pub(super) struct FailedAction {
     reason: String,
+    /// When the attempt ended.
+    at: Instant,
     /// The module's assignment at that time, if it had one.
     plan: Option<Digest>,
     /// That plan had the action.
@@ -25,17 +29,21 @@ pub(super) struct FailedAction {
 }
 
 impl Engine {
-    /// Runs a module's pending actions. Those that fail stay pending.
-    pub(super) async fn run_pending(self: &Arc<Self>, module: &str) -> Vec<ProgramReport> {
-        if self.pending_of(module).await.is_empty() {
+    /// Runs a module's pending actions in the turn of their programs. Those that fail stay pending.
+    ///
+    /// A caller that has changed no file says since when it has waited. An attempt that has failed in that
+    /// time is as good as a new one. If each caller had its own, the replies for a program that hangs would
+    /// queue up, and none would arrive.
+    pub(super) async fn run_pending(
+        self: &Arc<Self>,
+        _turn: &Turn,
+        module: &str,
+        waiting_since: Option<Instant>,
+    ) -> Vec<ProgramReport> {
+        let pending = self.pending_of(module).await;
+        if pending.is_empty() {
             return Vec::new();
         }
-
-        let module_lock = self.module_lock(module);
-        let _guard = module_lock.lock().await;
-
-        // Whoever held the lock may have completed some of them.
-        let pending = self.pending_of(module).await;
         let actions: Vec<OnChange> = pending.iter().map(|pending| pending.action.clone()).collect();
 
         let mut reports = Vec::new();
@@ -43,7 +51,7 @@ impl Engine {
         // `in_order` combines the actions on a unit: a restart replaces its reload, for example. So one run
         // `completes` several. An action that was skipped counts as completed too.
         for action in in_order(&actions) {
-            let result = self.notify(module, &action).await;
+            let result = self.notify(module, &action, waiting_since).await;
             if let Err(ActionError::Failed(reason)) = &result {
                 tracing::warn!(
                     module,
@@ -73,44 +81,19 @@ impl Engine {
         reports
     }
 
-    /// For a request that has changed no file: an attempt that is under way is as good as a new one. If each
-    /// request had its own, the replies for a program that hangs would queue up, and none would arrive.
-    pub(super) async fn join_or_run_pending(self: &Arc<Self>, module: &str) -> Vec<ProgramReport> {
-        if self.is_notifying(module) {
-            drop(self.module_lock(module).lock().await);
+    /// Why an attempt of the action has failed since then, and when. One for an earlier plan of this module
+    /// doesn't count.
+    fn recent_failure(&self, module: &str, action: &OnChange, since: Instant) -> Option<(String, Instant)> {
+        let plan = self.declaration(module).map(|declaration| declaration.plan);
 
-            let plan = self.declaration(module).map(|declaration| declaration.plan);
-            let is_outdated = self
-                .failed_actions
-                .lock()
-                .iter()
-                .any(|((owner, _), failure)| owner == module && failure.plan != plan);
-            let failures = self.failed_programs(module).await;
-            if !is_outdated && !failures.is_empty() {
-                return failures;
-            }
-        }
-        self.run_pending(module).await
+        self.failed_actions.lock().iter().find_map(|((owner, failed), failure)| {
+            let is_outdated = owner == module && failure.plan != plan;
+            let counts = failed == action && failure.at > since && !is_outdated;
+            counts.then(|| (failure.reason.clone(), failure.at))
+        })
     }
 
-    /// Runs a module's pending actions in a task of their own, so that a slow program delays no other module.
-    pub(super) fn run_pending_apart(self: &Arc<Self>, module: String) {
-        let engine = Arc::clone(self);
-        tokio::spawn(async move {
-            engine.run_pending(&module).await;
-            engine.status_changed.notify_one();
-        });
-    }
-
-    fn module_lock(&self, module: &str) -> Arc<tokio::sync::Mutex<()>> {
-        Arc::clone(self.module_locks.lock().entry(module.to_owned()).or_default())
-    }
-
-    fn is_notifying(&self, module: &str) -> bool {
-        self.module_lock(module).try_lock().is_err()
-    }
-
-    async fn pending_of(self: &Arc<Self>, module: &str) -> Vec<PendingAction> {
+    pub(super) async fn pending_of(self: &Arc<Self>, module: &str) -> Vec<PendingAction> {
         let module = module.to_owned();
         or_logged(self.on_disk(move |_, writer| Ok(writer.ledger().pending_of(&module))).await)
     }
@@ -119,9 +102,8 @@ impl Engine {
     pub(super) async fn retry_pending(self: &Arc<Self>) {
         let mut modules = self.pending_at_start.clone();
         loop {
-            // An action that is still running needs no second attempt yet.
-            for module in modules.into_iter().filter(|module| !self.is_notifying(module)) {
-                self.run_pending_apart(module);
+            for module in modules {
+                self.catch_up(module);
             }
 
             tokio::time::sleep(RETRY_INTERVAL).await;
@@ -132,7 +114,12 @@ impl Engine {
 
     /// Runs an action. One that the plan no longer has must not keep the module failed for ever, so it is
     /// given up if it has also failed with an earlier plan.
-    async fn notify(self: &Arc<Self>, module: &str, action: &OnChange) -> Result<(), ActionError> {
+    async fn notify(
+        self: &Arc<Self>,
+        module: &str,
+        action: &OnChange,
+        waiting_since: Option<Instant>,
+    ) -> Result<(), ActionError> {
         let _running = self.activity.begin(action);
         let is_loaded = self.declarations.borrow().is_some();
         let declaration = self.declaration(module);
@@ -140,9 +127,12 @@ impl Engine {
         // While the plans aren't known, no action is given up.
         let is_planned = !is_loaded || declaration.is_some_and(|found| may_have_action(&found, action));
 
+        let recent = waiting_since.and_then(|since| self.recent_failure(module, action, since));
         // The engine's own actions, such as `daemon-reload`, also have the form of commands.
         // `planned_command` only returns those that came from a plan.
-        let result = if let Some(words) = planned_command(action) {
+        let result = if let Some((reason, _)) = &recent {
+            Err(ActionError::Failed(reason.clone()))
+        } else if let Some(words) = planned_command(action) {
             self.run_command(module, words, COMMAND_TIMEOUT).await.map_err(ActionError::Failed)
         } else if let Some(unit) = action.unit()
             && !is_planned
@@ -174,22 +164,10 @@ impl Engine {
         }
 
         if is_loaded {
-            failures.insert(key, FailedAction { reason: reason.clone(), plan, was_planned: is_planned });
+            let at = recent.map_or_else(Instant::now, |(_, at)| at);
+            failures.insert(key, FailedAction { reason: reason.clone(), at, plan, was_planned: is_planned });
         }
         Err(ActionError::Failed(reason))
-    }
-
-    /// The pending actions of a module whose last attempt has failed.
-    pub(super) async fn failed_programs(self: &Arc<Self>, module: &str) -> Vec<ProgramReport> {
-        let pending = self.pending_of(module).await;
-
-        let mut reports = Vec::new();
-        for ((owner, action), failure) in &*self.failed_actions.lock() {
-            if owner == module && pending.iter().any(|one| completes(action, &one.action)) {
-                reports.push(report(action.clone(), Err(ActionError::Failed(failure.reason.clone()))));
-            }
-        }
-        reports
     }
 
     /// Why one of these actions of a removed module has failed.

@@ -10,14 +10,15 @@ use super::{Engine, RETRY_INTERVAL, or_logged};
 use crate::machine::engine::declaration::Declarations;
 use crate::machine::engine::ledger::LedgerError;
 use crate::machine::engine::removal::{RemovalOutcome, UNKNOWN_ORIGINAL};
-use crate::machine::engine::writer::FileWriter;
+use crate::machine::engine::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::RemainingModules;
 
-/// The result of one attempt to remove all files that are no longer declared.
+/// What is left to do after the declarations have changed.
 struct RemovalPass {
-    /// The modules to notify.
+    /// The modules that have files to remove.
     modules: Vec<String>,
-    is_done: bool,
+    /// No unfinished change is left to undo.
+    is_settled: bool,
 }
 
 impl Engine {
@@ -41,49 +42,90 @@ impl Engine {
         self.declarations.borrow().clone().filter(|latest| !latest.is_old)
     }
 
-    /// Removes files and notifies their programs. Returns false if files are left to remove.
+    /// Starts the removals that are due. Returns false if there may be more to do later.
     async fn remove_undeclared(self: &Arc<Self>) -> bool {
-        let removed = self.on_disk(Self::remove_files).await;
-        *self.removal_error.lock() = removed.as_ref().err().cloned();
-        let pass = match removed {
+        let RemovalPass { modules, is_settled } = match self.on_disk(Self::find_removals).await {
             Ok(pass) => pass,
             Err(error) => {
                 tracing::error!(error, "failed to remove files that are no longer declared");
+                *self.removal_error.lock() = Some(error);
                 return false;
             }
         };
 
-        for module in pass.modules {
-            self.run_pending_apart(module);
+        let is_done = modules.is_empty() && is_settled;
+        if is_done {
+            *self.removal_error.lock() = None;
         }
-        pass.is_done
+        for module in modules {
+            self.catch_up(module);
+        }
+        is_done
     }
 
-    fn remove_files(&self, writer: &mut FileWriter) -> Result<RemovalPass, LedgerError> {
-        let mut modules = Vec::new();
-        let Some(declarations) = self.latest() else { return Ok(RemovalPass { modules, is_done: true }) };
+    fn find_removals(&self, writer: &mut FileWriter) -> Result<RemovalPass, LedgerError> {
+        let is_settled = writer.settle_all();
+        let Some(declarations) = self.latest() else {
+            return Ok(RemovalPass { modules: Vec::new(), is_settled });
+        };
 
-        // Modules that have left lose the files that were saved for rollbacks and, unless their originals are
-        // restored, their pending actions.
+        // Modules that have left lose what was saved for rollbacks and, unless their originals are restored,
+        // their pending actions.
         writer.drop_checkpoints(&declarations)?;
+        writer.drop_rollbacks(&declarations)?;
         writer.drop_notifications(&declarations)?;
         self.replaced.lock().forget_notified(writer.ledger());
-
-        // Abandoned files are no longer declared, and no write request is expected that would remove them.
-        for (module, paths) in writer.abandoned(&declarations) {
-            self.replacing(writer, &module, |writer| writer.remove(&declarations, &module, &paths))?;
-            modules.push(module);
-        }
+        self.objections.lock().retain(|module, _| !declarations.has_plan(module));
 
         // This deletes the saved copies of large files to which the ledger no longer refers.
         writer.store.sweep_large();
-        self.note_removals(writer);
         self.status_changed.notify_one();
-        Ok(RemovalPass { modules, is_done: writer.abandoned(&declarations).is_empty() })
+
+        // Abandoned files are no longer declared, and no write request is expected that would remove them.
+        Ok(RemovalPass { modules: writer.abandoned(&declarations).into_keys().collect(), is_settled })
     }
 
-    /// Logs the writer's latest removals, and adds them to the status.
-    pub(super) fn note_removals(&self, writer: &mut FileWriter) {
+    /// Removes a module's abandoned files and runs its pending actions. That happens in a task of its own, so
+    /// that a slow program delays no module of another one.
+    pub(super) fn catch_up(self: &Arc<Self>, module: String) {
+        let is_waiting_already = !self.catching_up.lock().insert(module.clone());
+        if is_waiting_already {
+            return;
+        }
+
+        let engine = Arc::clone(self);
+        tokio::spawn(async move {
+            if let Err(error) = engine.remove_and_notify(&module).await {
+                tracing::error!(module, error, "failed to remove files that are no longer declared");
+                *engine.removal_error.lock() = Some(error);
+            }
+            engine.status_changed.notify_one();
+        });
+    }
+
+    async fn remove_and_notify(self: &Arc<Self>, module: &str) -> Result<(), String> {
+        let module_turn = self.module_turn(module).await;
+        self.catching_up.lock().remove(module);
+
+        let name = module.to_owned();
+        let removal = self.on_disk(move |engine, writer| {
+            let latest = engine.latest().filter(|latest| writer.abandoned(latest).contains_key(&name));
+            Ok(latest.map(|latest| ModuleRequest::removal(latest, &name)))
+        });
+
+        if let Some(request) = removal.await? {
+            self.carry_out(&module_turn, request).await?;
+        } else if !self.pending_of(module).await.is_empty() {
+            let (turn, _) = self.program_turn(module, None).await?;
+            turn.release_validators();
+            self.run_pending(&turn, module, Some(module_turn.since)).await;
+        }
+        Ok(())
+    }
+
+    /// Logs the writer's latest removals, and adds them to the status. Returns whether one has succeeded.
+    pub(super) fn note_removals(&self, writer: &mut FileWriter) -> bool {
+        let has_removed = writer.removed.iter().any(|file| file.result.is_ok());
         for file in std::mem::take(&mut writer.removed) {
             let module = &file.module;
             let path = &file.path;
@@ -105,6 +147,7 @@ impl Engine {
             self.status.lock().add_removed(&file);
             self.status_changed.notify_one();
         }
+        has_removed
     }
 
     /// The modules that have a plan or aren't completely removed; `None` until that is known.
@@ -138,6 +181,10 @@ impl Engine {
 
         for module in writer.ledger().modules_with_pending() {
             add(module, self.notification_failure(&writer.ledger().pending_of(module)));
+        }
+
+        for (module, objection) in &*self.objections.lock() {
+            add(module, objection.reason.clone());
         }
 
         // A file whose record can't be read is never removed.

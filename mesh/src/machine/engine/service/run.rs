@@ -17,6 +17,7 @@ use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
 use super::activity::Activity;
 use super::mirror::{MirrorSource, check_format, follow_assignments};
+use super::queues::Queues;
 use super::requests::serve;
 use super::sources::follow_folder;
 use super::{DeclarationsReceiver, Engine, EngineMetrics, EngineStatus, MAX_WRITES, modules_with_pending};
@@ -222,8 +223,9 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         runner: SystemRunner::new(commands, user_units),
         metrics,
         writes: Semaphore::new(MAX_WRITES),
-        module_locks: Mutex::default(),
-        write_locks: Mutex::default(),
+        queues: Queues::default(),
+        catching_up: Mutex::default(),
+        objections: Mutex::default(),
         failed_actions: Mutex::default(),
         activity: Activity::default(),
         replaced: Mutex::default(),
@@ -264,9 +266,10 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
     Ok(PreparedEngine { tasks, declarations, closed })
 }
 
-/// Removes the temporary files that an earlier run has left behind.
+/// Removes the temporary files that an earlier run has left behind, and undoes the change in which it ended.
 fn remove_unfinished_files(writer: &mut FileWriter) -> Result<(), LedgerError> {
     let swept = writer.sweep();
+    writer.settle_all();
     // Candidates are the temporary files on which a module's `validate` command runs. The ledger lists them
     // only so that `sweep` finds them.
     writer.forget_candidates()?;

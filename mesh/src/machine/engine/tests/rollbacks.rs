@@ -1,10 +1,6 @@
 //! Changes that are taken back, and paths that move between modules.
 
-use std::collections::BTreeSet;
-
 use super::*;
-use crate::machine::engine::disk::FolderCache;
-use crate::machine::engine::job::sync_files;
 use crate::machine::engine::ledger::{FileRecord, LedgerChange};
 use crate::machine::engine::program::{in_order, stop};
 use crate::wire::fill::RevisionId;
@@ -19,6 +15,7 @@ enum Crash {
     Never,
     BeforePlacing,
     AfterPlacing,
+    AfterRecording,
 }
 
 impl Machine {
@@ -50,23 +47,13 @@ impl Machine {
             return self.restart();
         }
 
-        let mut folders = FolderCache::default();
-        let obstacles = self.writer.obstacles(&request);
-        let stage = |file| {
-            self.writer
-                .plan(&mut folders, &request, file, &obstacles)?
-                .stage(&self.writer.store, &mut folders)
-        };
-        let mut jobs: Vec<_> = filled.iter().map(stage).collect();
-        for path in self.writer.leaving(&request.declarations, "forge") {
-            jobs.push(self.writer.stage_removal(&request.declarations, &path));
+        let mut change = self.writer.plan_change(&request);
+        self.writer.begin(&mut change).unwrap();
+        if crash != Crash::BeforePlacing {
+            self.writer.place(&mut change).unwrap();
         }
-        sync_files(&mut jobs);
-        self.writer.record("forge", &jobs, BTreeSet::new()).unwrap();
-        if crash == Crash::AfterPlacing {
-            for job in jobs {
-                job.unwrap().place().unwrap();
-            }
+        if crash == Crash::AfterRecording {
+            self.writer.record(&change).unwrap();
         }
         self.restart()
     }
@@ -121,7 +108,7 @@ fn all_changes(machine: &Machine) -> (Vec<String>, [Vec<(DeclaredFile, FillFile)
 #[test]
 fn rollback_restores_every_write_mode() {
     let mut wrong = Vec::new();
-    for crash in [Crash::Never, Crash::BeforePlacing, Crash::AfterPlacing] {
+    for crash in [Crash::Never, Crash::BeforePlacing, Crash::AfterPlacing, Crash::AfterRecording] {
         let mut machine = Machine::new();
         let (names, [good, bad]) = all_changes(&machine);
         let states = |machine: &Machine| names.iter().map(|name| machine.state_of(name)).collect::<Vec<_>>();
@@ -135,12 +122,19 @@ fn rollback_restores_every_write_mode() {
         machine = machine.apply(&good, Crash::Never);
         let before = states(&machine);
 
-        machine = machine.apply(&bad, crash);
         machine.owed();
+        machine = machine.apply(&bad, crash);
+        let is_undone = matches!(crash, Crash::BeforePlacing | Crash::AfterPlacing);
+        assert_eq!(machine.owed().is_empty(), is_undone, "{crash:?}");
+        if is_undone {
+            compare("crash", before.clone(), &machine);
+            machine = machine.apply(&bad, Crash::Never);
+            machine.owed();
+        }
         machine.arrive("forge", 3, because(ChangeCause::Rollback));
         machine = machine.apply(&good, crash).apply(&good, Crash::Never);
         compare("rollback", before, &machine);
-        assert!(crash == Crash::BeforePlacing || machine.owed() == [restart("forge.service")]);
+        assert_eq!(machine.owed(), [restart("forge.service")]);
 
         machine = machine.apply(&[], crash).apply(&[], Crash::Never);
         compare("removal", at_first, &machine);
@@ -287,7 +281,9 @@ impl Machine {
     /// Returns the paths that have failed.
     fn return_to_waiting(&mut self) -> Vec<String> {
         self.writer.enter("forge", Self::WAITING).unwrap();
-        let replies = self.writer.restore_checkpoint(&self.declarations(), "forge").unwrap();
+        let request =
+            ModuleRequest::checkpoint(Arc::new(self.declarations()), self.declared["forge"].clone());
+        let replies = self.writer.write(&request).unwrap();
         replies.into_iter().filter(|reply| reply.err.is_some()).map(|reply| reply.path).collect()
     }
 }
@@ -361,4 +357,46 @@ fn large_file_stays_unless_it_is_saved() {
 
     assert_eq!(machine.write("f", "ours"), Err(FileCode::Io));
     assert_eq!(fs::metadata(machine.path("f")).unwrap().len(), 9 << 20);
+}
+
+#[test]
+fn checkpoint_turns_a_folder_back_into_a_file() {
+    for names in [["a", "a/b/c"], ["a/b/c", "a"]] {
+        let mut machine = Machine::new();
+        for name in names {
+            machine.declare("forge", vec![machine.file(name, WriteMode::Owned)]);
+            machine.write(name, name).unwrap();
+            if name == names[0] {
+                machine.wait_and_go_on();
+            }
+        }
+
+        assert_eq!(machine.return_to_waiting(), [""; 0]);
+        assert_eq!(machine.read(names[0]), names[0]);
+    }
+}
+
+#[test]
+fn rollback_is_forced_once() {
+    let is_due = |machine: &Machine| machine.writer.ledger().change_of("forge").is_rollback_due;
+    let mut machine = owning(WriteMode::Owned);
+
+    machine.writer.expect_files("forge", Some(Machine::WAITING), false).unwrap();
+    let mut machine = machine.restart();
+    assert!(is_due(&machine));
+
+    machine.write("f", "older\n").unwrap();
+    // A client that has restarted announces the same revision again.
+    machine.writer.expect_files("forge", Some(Machine::WAITING), false).unwrap();
+    assert!(!is_due(&machine));
+}
+
+#[test]
+fn rollback_does_not_force_what_was_never_valid() {
+    let mut machine = owning(WriteMode::Owned);
+    machine.wait_and_go_on();
+
+    machine.writer.enter("forge", Machine::WAITING).unwrap();
+    machine.writer.expect_files("forge", Some(Machine::WAITING), false).unwrap();
+    assert!(!machine.writer.ledger().change_of("forge").is_rollback_due);
 }

@@ -3,6 +3,7 @@ use super::{
     life::FILE,
 };
 use crate::bus::bucket::BucketEvent;
+use crate::wire::fill::FileCode;
 use crate::wire::key;
 use crate::wire::report::Action;
 
@@ -62,8 +63,8 @@ async fn an_item_that_names_a_secret_fails_the_module_and_nothing_is_recorded() 
     drive.assign(1, &format!(r#"{FILE},"items":[{{"collection":"c","template":"i"}}]"#)).await;
     drive.archive(&[("a", "x"), ("i", "fine")]).await;
     drive.settle().await;
-    assert_eq!(drive.items().len(), 1);
     drive.engine_does(Action::Written).await;
+    assert_eq!(drive.items().len(), 1);
     drive.other_archive();
     let secrets = r#""secrets":[{"name":"pw"}]"#;
     drive.assign(2, &format!(r#"{FILE},{secrets},"items":[{{"collection":"c","template":"i"}}]"#)).await;
@@ -74,6 +75,40 @@ async fn an_item_that_names_a_secret_fails_the_module_and_nothing_is_recorded() 
         drive.said(),
         "failed template `i`, line 1: secret pw: items are stored in a bucket and cannot contain secrets"
     );
-    assert!(drive.items().is_empty());
+    assert_eq!(drive.items()["c"], "fine", "an invalid plan changes nothing for other modules");
     assert_eq!(drive.writes.len(), writes);
+}
+
+#[tokio::test(start_paused = true)]
+async fn item_waits_until_its_files_are_accepted() {
+    let file = r#""files":[{"path":"/a","template":"a","owner-at-runtime":"owned","validate":["valid"]}]"#;
+    let mut drive = ModuleDriver::new().await;
+    drive.assign(1, &format!(r#"{file},"items":[{{"collection":"c","template":"i"}}]"#)).await;
+    drive.archive(&[("a", "${config:port}${config:other}"), ("i", "${config:port}")]).await;
+    drive.config("port", "1").await;
+    drive.settle().await;
+    assert!(drive.items().is_empty(), "the files may still be refused");
+
+    drive.config("other", "0").await;
+    drive.settle().await;
+    drive.engine_does(Action::Written).await;
+    assert_eq!(drive.items()["c"], "1");
+
+    drive.config("port", "2").await;
+    drive.settle().await;
+    drive.engine_refuses_file(FileCode::Other, "not valid").await;
+    assert_eq!(drive.items()["c"], "1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn own_item_is_in_the_first_write() {
+    let mut drive = ModuleDriver::new().await;
+    let lists =
+        r##""items":[{"collection":"c","template":"i"}],"collections":[{"collection":"c","comment":"#"}]"##;
+    drive.assign(1, &format!("{FILE},{lists}")).await;
+    drive.archive(&[("a", "${collected:c}"), ("i", "own")]).await;
+    drive.settle().await;
+
+    assert_eq!(drive.sent()[0].1, "# forge\nown\n");
+    assert!(drive.items().is_empty());
 }

@@ -161,7 +161,9 @@ impl ModuleDriver {
             assert!(plan.contains("bad"), "{fault}");
         }
         let (digest, planned) = (Digest::of(text.as_bytes()), assignment.planned);
-        self.node.assign("forge", Some(OwnAssignment { revision, digest, planned, scope: None }));
+        let is_validated = plan.contains("validate");
+        self.node
+            .assign("forge", Some(OwnAssignment { revision, digest, planned, scope: None, is_validated }));
         if self.module.as_ref().is_none_or(JoinHandle::is_finished) {
             let module = Module::new(Arc::clone(&self.node), "forge".to_owned(), self.phase);
             self.module = Some(tokio::spawn(module.run()));

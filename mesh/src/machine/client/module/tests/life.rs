@@ -135,10 +135,11 @@ async fn a_new_plan_replaces_the_old_one_whole() {
     assert_eq!(drive.items().len(), 1);
     drive.assign(2, FILE).await;
     assert_eq!(drive.needs().len(), 1, "needs it no longer has are gone");
-    assert!(drive.items().is_empty());
+    assert_eq!(drive.items().len(), 1, "its item only goes with its file");
     assert_eq!(drive.sent(), [("/a".to_owned(), "1".to_owned())], "values that are held are not waited for");
     assert_eq!(drive.writes.last().unwrap().revision, 2);
     drive.engine_does(Action::Unchanged).await;
+    assert!(drive.items().is_empty());
     assert_eq!(drive.said(), "applied /a=unchanged");
     assert_eq!(drive.reports.last().unwrap().revision, 2);
     drive.other_archive();

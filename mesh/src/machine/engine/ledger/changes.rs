@@ -1,0 +1,116 @@
+//! Stores what the engine must know about a module's current change after a crash: how to undo it, and
+//! whether it is a rollback.
+
+use redb::{ReadTransaction, ReadableTable as _, TableDefinition, WriteTransaction};
+use serde::{Deserialize, Serialize};
+
+use super::{EngineLedger, LedgerBatch, LedgerError, LedgerStore, UnreadableRow, json};
+use crate::machine::engine::disk::{FileAttributes, FilePath};
+use crate::wire::fill::RevisionId;
+
+/// A [`ChangeRecord`] as JSON, by module. Most modules have no row.
+pub(super) const CHANGES: TableDefinition<'_, &str, &str> = TableDefinition::new("changes");
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ChangeRecord {
+    /// The files that are being changed, in that order. The rest of the ledger knows nothing of this yet.
+    pub steps: Vec<UndoStep>,
+    /// The backups of a change that is complete, until they are deleted.
+    pub obsolete: Vec<FilePath>,
+    /// The module's revision, if a rollback has brought it back.
+    pub rolled_back_to: Option<RevisionId>,
+    /// The files of a rollback have yet to be written.
+    pub is_rollback_due: bool,
+}
+
+/// How to undo the change of one file, whether or not it has happened.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UndoStep {
+    pub path: FilePath,
+    /// Where the old file is kept; `None` if there was none.
+    pub backup: Option<FilePath>,
+    /// SHA-256 of the new file; `None` if the file is deleted.
+    pub sha256: Option<String>,
+    /// The file is the engine's alone, so no edit of another program has to be preserved.
+    pub is_owned: bool,
+    /// The attributes of the old file's folder, if that has to make room for a file.
+    pub old_folder: Option<FileAttributes>,
+    /// The folders that are created for the new file, deepest first.
+    pub new_folders: Vec<FilePath>,
+}
+
+impl EngineLedger {
+    pub(crate) fn change_of(&self, module: &str) -> ChangeRecord {
+        self.changes.get(module).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn changes(&self) -> impl Iterator<Item = (&String, &ChangeRecord)> {
+        self.changes.iter()
+    }
+
+    pub(super) fn apply_change(&mut self, module: String, record: ChangeRecord) {
+        if record == ChangeRecord::default() {
+            self.changes.remove(&module);
+        } else {
+            self.changes.insert(module, record);
+        }
+    }
+
+    pub(super) fn read_changes(&mut self, transaction: &ReadTransaction) -> Result<(), LedgerError> {
+        for row in transaction.open_table(CHANGES)?.iter()? {
+            let (module, text) = row?;
+            let key = module.value().to_owned();
+
+            match serde_json::from_str(text.value()) {
+                Ok(record) => self.apply_change(key, record),
+                Err(error) => self.unreadable.push(UnreadableRow {
+                    table: "changes",
+                    key,
+                    module: None,
+                    text: text.value().to_owned(),
+                    why: error.to_string(),
+                }),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl LedgerBatch {
+    /// Sets the record of a module, unless the ledger already has it.
+    pub fn set_change(&mut self, ledger: &EngineLedger, module: &str, record: ChangeRecord) {
+        if ledger.change_of(module) != record {
+            self.change = Some((module.to_owned(), record));
+        }
+    }
+}
+
+impl LedgerStore {
+    pub(crate) fn edit_change(
+        &mut self,
+        module: &str,
+        edit: impl FnOnce(&mut ChangeRecord),
+    ) -> Result<(), LedgerError> {
+        let mut record = self.ledger.change_of(module);
+        edit(&mut record);
+
+        let mut batch = LedgerBatch::default();
+        batch.set_change(&self.ledger, module, record);
+        self.write_batch(batch)
+    }
+}
+
+pub(super) fn write_change(
+    transaction: &WriteTransaction,
+    module: &str,
+    record: &ChangeRecord,
+) -> Result<(), LedgerError> {
+    let mut table = transaction.open_table(CHANGES)?;
+    if *record == ChangeRecord::default() {
+        table.remove(module)?;
+    } else {
+        table.insert(module, json(record)?.as_str())?;
+    }
+    Ok(())
+}

@@ -1,0 +1,208 @@
+//! One queue for each program. A change validates, places and notifies in its turn, so that a `validate`
+//! command sees what the program will read, and no program reads half of a change.
+//!
+//! A change first waits for the earlier ones of its module, and then for all its programs at once. It holds
+//! none of them while it waits, so there is no deadlock, and a program that hangs only delays its own modules.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::machine::engine::declaration::Declaration;
+use crate::machine::engine::ledger::{EarlierFile, EngineLedger, FileHistory};
+use crate::machine::engine::program::{planned_command, stopped_unit};
+use crate::wire::plan::OnChange;
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum QueueName {
+    /// Keeps the requests of a module in order.
+    Module(String),
+    Unit(String),
+    /// An `on-change` command with its arguments, which say what it notifies.
+    Command(Vec<String>),
+    /// The name of a `validate` command. Its arguments differ from file to file.
+    Validator(String),
+}
+
+impl QueueName {
+    fn of_action(action: &OnChange) -> Option<Self> {
+        let Some(unit) = action.unit().or_else(|| stopped_unit(action)) else {
+            return planned_command(action).map(|words| Self::Command(words.to_vec()));
+        };
+
+        // For systemd, a name without a suffix is that of a service.
+        Some(Self::Unit(unit.strip_suffix(".service").unwrap_or(unit).to_owned()))
+    }
+
+    /// A plan gives the command's name, or its path in the folder of commands.
+    pub fn of_validator(words: &[String]) -> Option<Self> {
+        let name = words.first()?.rsplit('/').next()?;
+        Some(Self::Validator(name.to_owned()))
+    }
+
+    pub const fn is_validator(&self) -> bool {
+        matches!(self, Self::Validator(_))
+    }
+}
+
+/// The programs that a change of a module may concern: those of its plan, and those of the files that it may
+/// give up, take over or bring back.
+pub(super) fn programs_of(
+    module: &str,
+    declaration: Option<&Declaration>,
+    ledger: &EngineLedger,
+) -> BTreeSet<QueueName> {
+    let declared = || declaration.into_iter().flat_map(|declaration| declaration.files.iter().flatten());
+
+    let own = ledger.files().filter(|(_, record)| record.module == module).map(|(path, _)| path);
+    let paths = own.chain(declared().map(|file| &file.path));
+    let mut histories: Vec<&FileHistory> = paths.filter_map(|path| ledger.history(path)).collect();
+
+    let deleted = ledger.unrecorded().filter_map(|path| ledger.kept_original(path));
+    histories.extend(deleted.filter(|history| history.left_by.as_deref() == Some(module)));
+    for earlier in ledger.checkpoints(module).iter().flat_map(|checkpoint| checkpoint.files.values()) {
+        if let EarlierFile::Saved { file, .. } = earlier {
+            histories.push(&file.entry.history);
+        }
+    }
+
+    let planned = declared().map(|file| (&file.on_change, &file.validate));
+    let recorded = histories.into_iter().map(|history| (&history.on_change, &history.validate));
+    let mut programs = BTreeSet::new();
+    for (action, validate) in planned.chain(recorded) {
+        programs.extend(action.as_ref().and_then(QueueName::of_action));
+        programs.extend(QueueName::of_validator(validate));
+    }
+
+    programs.extend(ledger.pending_of(module).iter().filter_map(|one| QueueName::of_action(&one.action)));
+    programs
+}
+
+/// The number of tickets is bounded by that of open requests, plus two for each module.
+#[derive(Clone, Default)]
+pub(super) struct Queues(Arc<Mutex<Tickets>>);
+
+#[derive(Default)]
+struct Tickets {
+    /// In the order of their arrival.
+    open: Vec<Ticket>,
+    last_id: u64,
+}
+
+struct Ticket {
+    id: u64,
+    names: BTreeSet<QueueName>,
+    /// `None` once it has its turn.
+    waiter: Option<oneshot::Sender<()>>,
+}
+
+/// Dropping it lets the next change go.
+pub(super) struct Turn {
+    queues: Queues,
+    id: u64,
+}
+
+impl Queues {
+    /// Waits until the earlier changes of a module are over.
+    pub async fn enter_module(&self, module: &str) -> Turn {
+        self.enter([QueueName::Module(module.to_owned())].into()).await
+    }
+
+    /// Waits until all these queues are free.
+    pub async fn enter(&self, names: BTreeSet<QueueName>) -> Turn {
+        let (waiter, admitted) = oneshot::channel();
+        let id = self.0.lock().add(names, waiter);
+
+        // If this future is dropped, the turn takes the ticket out of the queues.
+        let turn = Turn { queues: self.clone(), id };
+        let _ = admitted.await;
+        turn
+    }
+}
+
+impl Tickets {
+    fn add(&mut self, names: BTreeSet<QueueName>, waiter: oneshot::Sender<()>) -> u64 {
+        self.last_id += 1;
+        self.open.push(Ticket { id: self.last_id, names, waiter: Some(waiter) });
+        self.admit();
+        self.last_id
+    }
+
+    /// Gives a turn to each ticket whose queues are free, oldest first.
+    fn admit(&mut self) {
+        let running = self.open.iter().filter(|ticket| ticket.waiter.is_none());
+        let mut taken: BTreeSet<_> = running.flat_map(|ticket| ticket.names.iter().cloned()).collect();
+
+        for ticket in &mut self.open {
+            if ticket.names.is_disjoint(&taken)
+                && let Some(waiter) = ticket.waiter.take()
+            {
+                taken.extend(ticket.names.iter().cloned());
+                let _ = waiter.send(());
+            }
+        }
+    }
+}
+
+impl Turn {
+    /// Once the files are placed, a `validate` command sees them, so it needn't wait for their programs.
+    pub fn release_validators(&self) {
+        let mut tickets = self.queues.0.lock();
+        for ticket in tickets.open.iter_mut().filter(|ticket| ticket.id == self.id) {
+            ticket.names.retain(|name| !name.is_validator());
+        }
+        tickets.admit();
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        let mut tickets = self.queues.0.lock();
+        tickets.open.retain(|ticket| ticket.id != self.id);
+        tickets.admit();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use futures::future::BoxFuture;
+
+    use super::*;
+
+    fn enter<'a>(queues: &'a Queues, units: &[&str]) -> BoxFuture<'a, Turn> {
+        let restart = |unit: &&str| OnChange::Restart { unit: (*unit).to_owned(), start: false };
+        let names = units.iter().map(restart).filter_map(|action| QueueName::of_action(&action));
+        queues.enter(names.collect()).boxed()
+    }
+
+    #[test]
+    fn turns_come_in_order() {
+        let queues = Queues::default();
+        let first = enter(&queues, &["web"]).now_or_never().unwrap();
+        let mut waiting = [(); 3].map(|()| enter(&queues, &["web.service"]));
+        assert!(waiting.iter_mut().all(|turn| turn.now_or_never().is_none()));
+
+        let [cancelled, second, mut third] = waiting;
+        drop((cancelled, first));
+        assert!((&mut third).now_or_never().is_none());
+        drop(second.now_or_never().unwrap());
+        assert!(third.now_or_never().is_some());
+    }
+
+    #[test]
+    fn waiting_change_holds_no_program() {
+        let queues = Queues::default();
+        let hanging = enter(&queues, &["db"]).now_or_never().unwrap();
+        let mut both = enter(&queues, &["db", "web"]);
+        assert!((&mut both).now_or_never().is_none());
+
+        let web = enter(&queues, &["web"]).now_or_never().unwrap();
+        drop(hanging);
+        assert!((&mut both).now_or_never().is_none());
+        drop(web);
+        assert!(both.now_or_never().is_some());
+    }
+}
