@@ -296,3 +296,15 @@ fn package_names_an_old_systemd() {
     write_script(&machine.0.path().join("old/systemd-run"), old);
     assert!(!machine.says_only("true </dev/null", "needs systemd 240 or later"));
 }
+
+#[test]
+fn vault_setup_says_what_it_lacks() {
+    let machine = Machine::with("");
+    let program = env!("CARGO_BIN_EXE_quartermaster");
+    machine.shell(&format!(
+        "mkdir site; cd site
+         '{program}' init --certificates --vault https://localhost:8200 --broker localhost --names '*.example.net'
+         cp vault/setup.sh ../script"
+    ));
+    assert!(!machine.says_only("", "needs the program vault"));
+}

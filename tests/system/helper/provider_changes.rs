@@ -2,6 +2,7 @@
 
 use quartermaster_testkit::files::write_program;
 use quartermaster_testkit::require;
+use serde_json::Value;
 
 use crate::slow::remedies::scene::Scene;
 
@@ -65,6 +66,8 @@ async fn changed_provider_is_not_loaded() {
     install_provider(&scene, "warn", SIGN);
     scene.run("quartermaster diff --exit-code").await.says("up to date");
 
+    let revision = |scene: &Scene| scene.process().status()["rollout"]["revision"].take();
+    let loaded = revision(&scene);
     install_provider(&scene, "debug", SIGN);
     for command in ["diff --exit-code", "hosts --outdated", "reprovision --outdated --why test"] {
         let said = scene.exits_with(1, &format!("quartermaster {command}")).await;
@@ -73,7 +76,10 @@ async fn changed_provider_is_not_loaded() {
         assert!(!said.has("up to date"));
     }
 
+    assert_eq!(revision(&scene), loaded);
+
     scene.restart("").await;
+    assert_ne!(revision(&scene), loaded);
     let said = scene.exits_with(1, "quartermaster diff --exit-code").await;
     said.says("loglevel");
     assert!(!said.has("not loaded"));
@@ -123,4 +129,20 @@ async fn candidate_runs_in_the_wrapper() {
     let said = scene.run("quartermaster diff").await;
     said.says("loglevel");
     assert!(!said.has("not loaded"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn dry_test_has_a_throwaway_key() {
+    let mut scene = scene_with("DIR/site.py");
+    install_provider(&scene, "warn", SIGN);
+    let machine = scene.serving().await;
+
+    let key = async |option: &str| {
+        let line = format!("quartermaster helper test --json --identity {} {option}", machine.name);
+        let report: Value = serde_json::from_str(&scene.try_run(&line).await.out).unwrap();
+        assert!(report["input_from"].as_str().unwrap().starts_with("its real input"));
+        report["input"]["ed25519_pubkey"]["public_key"].as_str().unwrap().to_owned()
+    };
+    assert_ne!(key("--dry-run").await, key("").await);
+    assert_eq!(scene.read("runs").matches("real").count(), 2);
 }
