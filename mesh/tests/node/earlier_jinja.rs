@@ -196,9 +196,11 @@ async fn render_and_check_use_either() {
     write_module(&team, EARLIER, "", "{{ config.login }}");
     team.ok("check site --strict").await;
     team.ok("check site/modules/app --strict").await;
+    write_module(&team, UNNAMED, "", "{{ config.login }}");
+    team.ok("check site --earlier-jinja --strict").await;
 
     write_module(&team, UNNAMED, "", ONLY_EARLIER);
     team.fails("check site", "`pprint`").await;
-    team.ok("check site --earlier-jinja --strict").await;
+    team.ok("check site --earlier-jinja").await;
     team.fails("check site/modules/app --earlier-jinja", "needs a folder with mesh.yaml").await;
 }

@@ -136,14 +136,15 @@ async fn killed_background_process_is_reported() {
     site.0.write("site/mesh.yaml", "assignments: {web1: [web]}\nvalues: {web1: {web: {word: one}}}\n");
     site.0.ok(APPLY).await;
 
-    for command in ["reload", "valid"] {
+    for (command, named) in [("reload", "commands/reload: it left"), ("valid", "with valid failed: it left")]
+    {
         site.command(command, "sleep 60 >/dev/null 2>&1 &");
 
         for line in [&format!("config set web1 web word {command} --wait"), "status --fail-on failed"] {
             let output = site.0.command(line).output().unwrap();
             let shown = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
             let is_reported = shown.contains(KILLED) && shown.contains("systemd unit");
-            assert!(is_reported && shown.contains(&format!("commands/{command}")), "{line}: {shown}");
+            assert!(is_reported && shown.contains(named), "{line}: {shown}");
             assert_eq!(output.status.code(), Some(1), "{line}: {shown}");
         }
         site.command(command, "true");

@@ -60,6 +60,7 @@ fn round_of_a_loop_does_not_visit_all_hosts() {
         (BOTH, "{% set ns.a = loop %}{% set ns.n = ns.a.index %}"),
         (EARLIER, "{% set ns.n = config.named | items | count %}"),
         (ANSIBLE, "{% set ns.n = 600 if hosts | type_debug == 'list' and hosts is truthy %}"),
+        (ANSIBLE, "{% do map.update(all=hosts) %}{% set ns.n = map.all | count %}"),
         (ANSIBLE, "{% do list.append(h) %}{% set ns.n = list | count %}"),
         (ANSIBLE, "{% do map.setdefault(h.name, []).append(h) %}{% set ns.n = map | count %}"),
         (ANSIBLE, "{% do h.update(index=loop.index) %}{% set ns.n = hosts | count %}"),

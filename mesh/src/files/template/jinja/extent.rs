@@ -13,6 +13,7 @@
 use std::any::Any;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
 use minijinja::tests::is_sameas;
@@ -95,7 +96,10 @@ type Record = (Extent, u64);
 
 /// The field in which one of our own lists or maps keeps its extent.
 #[derive(Debug, Default)]
-pub(super) struct RecordedExtent(Mutex<Option<Record>>);
+pub(super) struct RecordedExtent {
+    record: Mutex<Option<Record>>,
+    is_contained: AtomicBool,
+}
 
 /// The extents of MiniJinja's lists, tuples and maps, which have no such field, by their addresses. A weak
 /// reference keeps an address from being reused, but lets the items be freed.
@@ -184,7 +188,7 @@ pub(super) fn check_compared_by_loop(arguments: &Value) -> Result<(), Error> {
 pub(super) fn recorded(value: &Value) -> Option<Extent> {
     let object = value.as_object()?;
     let (extent, generation) = match own_record(object) {
-        Some(field) => *field.0.lock(),
+        Some(field) => *field.record.lock(),
         None => LIBRARY_RECORDS.with_borrow(|records| records.get(object)),
     }?;
 
@@ -198,9 +202,14 @@ pub(super) fn record(value: &Value, extent: Extent) {
     let record = (extent, GENERATION.get());
 
     match own_record(object) {
-        Some(field) => *field.0.lock() = Some(record),
+        Some(field) => *field.record.lock() = Some(record),
         None => LIBRARY_RECORDS.with_borrow_mut(|records| records.insert(object, record)),
     }
+}
+
+/// Whether one of our own lists or maps has ever been measured as a part of another value.
+pub(super) fn is_contained(value: &Value) -> bool {
+    value.as_object().and_then(own_record).is_some_and(|field| field.is_contained.load(Ordering::Relaxed))
 }
 
 /// Ends the records of all values that have a namespace in them.
@@ -231,6 +240,11 @@ impl Method {
             extent.size += value.as_bytes().map_or(0, <[u8]>::len);
             return Ok(extent);
         };
+        if level > 0
+            && let Some(field) = own_record(object)
+        {
+            field.is_contained.store(true, Ordering::Relaxed);
+        }
         if self == Self::Records
             && let Some(recorded) = recorded(value)
         {

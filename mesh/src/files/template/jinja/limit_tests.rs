@@ -113,6 +113,8 @@ fn deep_values_are_refused() {
         (BOTH, "{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}".to_owned(), "recursion limit"),
         (BOTH, "{% for a in [1] recursive %}{{ loop([1]) }}{% endfor %}".to_owned(), "recursion limit"),
         (BOTH, "{{ 'a' | map(*(['map'] * 99999)) }}".to_owned(), "100 arguments"),
+        (ANSIBLE, "{% set a = [[[]]] %}{% do a[0][0].append({'k': a}) %}".to_owned(), DEEP),
+        (ANSIBLE, "{% set a = {} %}{% do a.update(k=[a] | batch(1)) %}".to_owned(), DEEP),
         (ANSIBLE, "{{ ('[' * 99999) | from_json }}".to_owned(), "not JSON"),
         (ANSIBLE, "{{ ('- ' * 99999) | from_yaml }}".to_owned(), "not YAML"),
     ] {
@@ -147,7 +149,9 @@ fn large_values_are_refused() {
         (ANSIBLE, "dict(*s)", LARGE),
         (ANSIBLE, "s | regex_search('(.*)', *(['\\\\1'] * 9999))", LARGE),
         (ANSIBLE, "'a' is match(s)", "256 KiB"),
-        (ANSIBLE, "range(9999) | map('extract', {}) | map('default', s) | map('split', 'y')", "128 MiB"),
+        (ANSIBLE, "range(9999) | map('extract', {}) | map('default', s) | map('split', 'y')", LARGE),
+        (ANSIBLE, &["([s] * 15) | map('split', 'y') | count"; 3].join(" + "), "128 MiB"),
+        (ANSIBLE, "'y' in [s] * 9999", LARGE),
         (ANSIBLE, "9 ** 9999999999", "out of range"),
         (EARLIER, "(s ~ s ~ s) | split('x')", LARGE),
         (EARLIER, "(s ~ s ~ s) | urlencode", LARGE),
@@ -221,14 +225,18 @@ fn values_that_grow_after_they_were_measured_are_refused() {
 
 /// A builtin that follows such a value overflows the stack, and so ends the test.
 #[test]
-fn no_builtin_follows_a_ring() {
+fn no_builtin_follows_a_ring_slow() {
     // The rings are closed after all of their parts were measured.
-    let lists =
-        "{% set x, y = [[], []] %}{% set a, b = [[x, y], [y, x]] %}{% do x.append(x) %}{% do y.append(y) %}";
-    let maps = "{% set x, y = [{}, {}] %}{% set a, b = [{'k': x, 'l': y}, {'k': y, 'l': x}] %}\
-        {% do x.update(k=x) %}{% do y.update(k=y) %}";
+    let rings_of = |parts: &str| {
+        format!("{{% set p, q = [namespace(), namespace()] %}}{parts}{{% set p.k = x %}}{{% set q.k = y %}}")
+    };
+    let lists = &rings_of("{% set x, y = [[p], [q]] %}{% set a, b = [[x, y], [y, x]] %}");
+    let maps = &rings_of(
+        "{% set x, y = [{'k': p}, {'k': q}] %}{% set a, b = [{'k': x, 'l': y}, {'k': y, 'l': x}] %}",
+    );
 
     for rings in [lists, maps] {
+        assert_eq!(filled(Rules::Ansible, &format!("{rings}={{{{ a | count }}}}")).as_deref(), Ok("=2"));
         assert_refused(ANSIBLE, &format!("{rings}{{{{ a == b }}}}"), DEEP);
         for call in ["", "b", "y"].into_iter().flat_map(calls_of_all_builtins) {
             let result =
@@ -240,8 +248,12 @@ fn no_builtin_follows_a_ring() {
     for expression in ["[a, b] | groupby('k')", "a | dictsort(by='value')", "[a] < [b]", "a in [b]"] {
         assert_refused(ANSIBLE, &format!("{maps}{{{{ {expression} }}}}"), DEEP);
     }
-    let unequal = format!("{maps}{{% do x.update(n=1) %}}{{{{ a | combine(b, recursive=true) }}}}");
-    assert_refused(ANSIBLE, &unequal, DEEP);
+
+    // These differ at each level, and grow at their far ends.
+    let chains = "{% set a, b = [{}, {}] %}{% set end = namespace(a=a, b=b) %}{% for i in range(200) %}\
+        {% do end.a.update(k={}) %}{% do end.b.update(k={}, n=1) %}\
+        {% set end.a = end.a.k %}{% set end.b = end.b.k %}{% endfor %}";
+    assert_refused(ANSIBLE, &format!("{chains}{{{{ a | combine(b, recursive=true) | count }}}}"), DEEP);
 }
 
 #[test]

@@ -13,7 +13,7 @@ use super::python::{
 };
 use crate::files::template::jinja::JinjaRun;
 use crate::files::template::jinja::budget::check_size;
-use crate::files::template::jinja::extent::measure;
+use crate::files::template::jinja::extent::{Extent, measure, walk};
 
 /// Ansible's templates are translated into MiniJinja's, with a filter call for each operation. That takes
 /// about four steps for one of the original, so users are told of a limit of 1,000,000.
@@ -60,10 +60,14 @@ pub(super) fn own_size(value: &Value) -> usize {
     value.as_bytes().map_or_else(|| value.len().unwrap_or_default().saturating_mul(ITEM_SIZE), <[u8]>::len)
 }
 
-fn measure_together<'v>(values: impl Iterator<Item = &'v Value>) -> Outcome<()> {
+/// Fails if the values are too large together, or one of them is nested too deeply.
+fn check_together<'v>(
+    values: impl Iterator<Item = &'v Value>,
+    extent_of: fn(&Value) -> Outcome<Extent>,
+) -> Outcome<()> {
     let mut size = 0;
     for value in values {
-        size += measure(value)?.size;
+        size += extent_of(value)?.size;
         check_size(size)?;
     }
     Ok(())
@@ -132,7 +136,9 @@ impl Builtin {
             return Ok(missing.clone());
         }
 
-        measure_together(std::iter::once(input).chain(args.values()))?;
+        // Recorded sizes may be too large, so only a walk can refuse the call.
+        let given = || std::iter::once(input).chain(args.values());
+        check_together(given(), measure).or_else(|_| check_together(given(), walk))?;
 
         let parameters = || signature.split_whitespace();
         let mut positional = args.positional.into_iter();

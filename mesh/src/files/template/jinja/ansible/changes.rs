@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::python::{Dict, List, Outcome};
 use crate::files::template::jinja::JinjaRun;
-use crate::files::template::jinja::extent::{measure, record};
+use crate::files::template::jinja::extent::{is_contained, measure, record, walk};
 use crate::files::template::jinja::namespace::Namespace;
 
 /// By their addresses.
@@ -48,6 +48,15 @@ pub(super) fn prepare_change(run: &Mutex<JinjaRun>, receiver: &Value, added: &Va
     let extent = measure(receiver)?.joined(measure(added)?);
     record(receiver, extent);
     keep_changed(run, receiver);
+    Ok(())
+}
+
+/// Must be called after that change. Refuses a value that has come to contain itself, which only a part of
+/// another value can.
+pub(super) fn check_change(receiver: &Value, added: &Value) -> Outcome<()> {
+    if is_contained(receiver) {
+        walk(added)?;
+    }
     Ok(())
 }
 

@@ -10,6 +10,9 @@ use minijinja::value::{DynObject, ObjectRepr};
 use super::python::Outcome;
 use crate::files::template::jinja::budget::{check_depth, count_visits};
 
+/// Comparing this much of two texts takes about as long as going to the next item.
+const BYTES_PER_VISIT: usize = 1024;
+
 pub(super) fn is_equal(left: &Value, right: &Value) -> Outcome<bool> {
     is_equal_at(left, right, 0)
 }
@@ -31,7 +34,9 @@ pub(super) fn is_among(items: &[Value], wanted: &Value) -> Outcome<bool> {
 fn is_equal_at(left: &Value, right: &Value, level: usize) -> Outcome<bool> {
     use ObjectRepr::{Iterable, Map, Seq};
 
-    count_visits(1)?;
+    let text_size = left.as_bytes().zip(right.as_bytes()).map_or(0, |(a, b)| a.len().min(b.len()));
+    count_visits(1 + text_size / BYTES_PER_VISIT)?;
+
     let (Some(first), Some(second)) = (left.as_object(), right.as_object()) else { return Ok(left == right) };
     if is_sameas(left, right) {
         return Ok(true);

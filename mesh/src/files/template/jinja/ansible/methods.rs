@@ -11,7 +11,7 @@ use minijinja_contrib::pycompat::unknown_method_callback;
 use parking_lot::Mutex;
 
 use super::call::{Arguments, Builtin, Call, Context, own_size, spend};
-use super::changes::prepare_change;
+use super::changes::{check_change, prepare_change};
 use super::equality::{index_of, is_equal};
 use super::filters::{maps, texts};
 use super::operators::{check_padded, position, same_markup, sorted};
@@ -257,5 +257,6 @@ fn update(call: &Call<'_>, new: &Value) -> Outcome {
 
 /// Counts what was added to a list or a map against the limits of the run.
 fn charge_added(call: &Call<'_>, added: &Value) -> Outcome {
+    check_change(call.input, added)?;
     (call.context.spend)(own_size(added)).map(Value::from)
 }

@@ -209,6 +209,7 @@ fn repeat(sequence: &Value, times: &Value) -> Outcome {
     let once = items(sequence)?;
     let count = once.len().saturating_mul(times);
     bounded(count.saturating_mul(ITEM_SIZE))?;
+    check_size((measure(sequence)?.size - ITEM_SIZE).saturating_mul(times))?;
     like(sequence, once.into_iter().cycle().take(count).collect())
 }
 
