@@ -1,60 +1,51 @@
 #!/usr/bin/env python3
-"""Runs an unchanged Python helper without starting Python for each server.
+"""Runs an unchanged Python helper without starting Python for each server. It needs Python 3.6 or later.
 
     helper: /usr/lib/quartermaster/preload.py /opt/helpers/helper.py --site london
     helper_protocol: provider
 
-This process imports the helper's libraries and never runs the helper's own code. Each call is a fork that does.
+This process answers the host. It starts the helper's interpreter on this file as the loader, which imports the
+installed libraries and forks for each run. The loader is replaced when a file that it has read changes.
 """
 
-from __future__ import annotations
-
-import ast
+import _ast
+import _io
+import _weakref
 import atexit
-import builtins
-import contextlib
-import ctypes
 import gc
-import importlib
-import io
-import json
+import marshal
 import os
-import select
-import signal
 import sys
 import time
-import traceback
-import types
-from typing import Any, NoReturn
+
+STDLIB = os.path.dirname(os.__file__)
+PRELOADS = sys.argv[0] == "-c" and sys.argv[2] != ""
+if not PRELOADS:  # The helper only finds built-in modules loaded, so the site's own may have any other name.
+    sys.path.sort(key=lambda folder: not folder.startswith(STDLIB))
+    import contextlib
+    import ctypes
+    import json
+    import select
+    import shutil
+    import signal
+    import subprocess
+    from typing import Any
 
 ALWAYS_SENT = ["identity", "csr", "ed25519_pubkey", "inventory", "jwt"]
 TYPES = {"identity": "string", "inventory": "string", "dry_run": "bool"}
 ATTRS = {name: {"type": TYPES.get(name, "any")} for name in [*ALWAYS_SENT, "machine", "dry_run"]}
-SCHEMA = {
-    "name": "preloaded-helper",
-    "version": "1",
-    "protocol": "1",
-    "actions": {"provision": {"attrs": ATTRS, "outputs": {"type": "any"}}},
-    "x_extensions": {"cancel": True},
-}
-# The host's limit for a line, less the rest of an answer.
-MAX_REPLY = (16 << 20) - 100
-# Seconds between SIGTERM and SIGKILL.
-GRACE = 1.0
-# Seconds for which a process of the helper may finish the reply after the helper has exited.
-PIPE_GRACE = 0.2
-CHUNK = 1 << 16
-# Bytes of the last line on standard error that a failure quotes.
-MAX_LINE = 500
+SCHEMA = {"name": "preloaded-helper", "version": "1", "protocol": "1", "x_extensions": {"cancel": True},
+          "actions": {"provision": {"attrs": ATTRS, "outputs": {"type": "any"}}}}
+MAX_REPLY = (16 << 20) - 100  # The host's limit for a line, less the rest of an answer.
+MAX_LINE = 500  # Bytes of the last line on standard error that a failure quotes.
+GRACE = 1.0  # Seconds between SIGTERM and SIGKILL.
+PIPE_GRACE = 0.2  # Seconds for which a process of the helper may finish the reply after the helper has exited.
+CHUNK = 16 * os.sysconf("SC_PAGESIZE")  # What a pipe holds.
 PR_SET_CHILD_SUBREAPER = 36
-
-
-class CallError(Exception):
-    """Its message never quotes the helper's standard output, which may have keys."""
-
-    def __init__(self, message: str, code: str = "execute_failed") -> None:
-        super().__init__(message)
-        self.code = code
+# As a script, this file would leave its syntax tree for each fork to free.
+LOADER = "import sys\nwith open(sys.argv[1], 'rb') as file: code = compile(file.read(), file.name, 'exec')\nexec(code)"
+# The collector leaves frozen objects alone, so that a fork doesn't copy them. Python 3.6 can't freeze.
+freeze, unfreeze = getattr(gc, "freeze", gc.collect), getattr(gc, "unfreeze", gc.collect)
 
 
 def read(path: str) -> bytes:
@@ -62,206 +53,297 @@ def read(path: str) -> bytes:
         return file.read()
 
 
-def only_defines(statement: ast.stmt) -> bool:
-    """Whether a statement can't change what later imports mean."""
-    if isinstance(statement, (ast.FunctionDef, ast.ClassDef)):
-        return True
-    if isinstance(statement, ast.Assign):
-        is_plain = all(isinstance(target, ast.Name) for target in statement.targets)
-        return is_plain and not any(isinstance(node, ast.Call) for node in ast.walk(statement))
-    return isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
+def environment() -> "dict[bytes, bytes]":
+    """The variables from before Python has changed its locale, without those that are meant for a provider."""
+    pairs = [variable.partition(b"=") for variable in read("/proc/self/environ").split(b"\0")]
+    return {name: value for name, _, value in pairs if name and not name.startswith(b"X_PROVIDER_")}
 
 
-def import_libraries(source: bytes, seen: set[str]) -> bool:
-    """Imports up to the first statement that does something, and returns False if there is one."""
-    for statement in ast.parse(source).body:
-        if isinstance(statement, ast.Import):
-            names = [alias.name for alias in statement.names]
-        elif isinstance(statement, ast.ImportFrom) and statement.module and not statement.level:
-            names = [statement.module]
-        elif only_defines(statement):
-            continue
-        else:
-            return False
-
-        if not all(import_library(name, seen) for name in names):
-            return False
-    return True
-
-
-def import_library(name: str, seen: set[str]) -> bool:
-    """Modules beside the helper may keep state or be replaced, so only their libraries are imported."""
-    package = os.path.join(sys.path[0], name.partition(".")[0])
-    if os.path.isdir(package):
-        # Its modules could do anything.
-        return False
-
-    path = f"{package}.py"
-    if not os.path.isfile(path):
-        importlib.import_module(name)
-    elif path not in seen:
-        seen.add(path)
-        return import_libraries(read(path), seen)
-    return True
-
-
-class Helper:
-    """The helper's file, compiled again whenever it differs."""
-
-    def __init__(self, path: str) -> None:
-        self.path = os.path.abspath(path)
-        self.source: bytes | None = None
-        self.code: types.CodeType | None = None
-
-    def refresh(self) -> None:
-        try:
-            source = read(self.path)
-        except OSError as error:
-            raise CallError(f"could not read {self.path}: {error.strerror}") from error
-        if source == self.source:
-            return
-
-        sys.path[0] = os.path.dirname(os.path.realpath(self.path))
-        importlib.invalidate_caches()
-        self.source, self.code = source, None
-        # The run meets the same error, and reports it.
-        with contextlib.suppress(Exception, SystemExit):
-            self.code = compile(source, self.path, "exec", dont_inherit=True)
-            import_libraries(source, set())
-
-        sys.stdout.flush()
-        # Otherwise the collector of each fork would touch, and so copy, all that is loaded.
-        gc.freeze()
-
-    def run(self) -> int:
-        """Runs it as the main program, and returns its exit status."""
-        main = sys.modules["__main__"] = types.ModuleType("__main__")
-        main.__dict__.update(__file__=self.path, __builtins__=builtins)
-        try:
-            exec(self.code or compile(self.source or b"", self.path, "exec", dont_inherit=True), main.__dict__)  # noqa: S102
-        except SystemExit as ended:
-            if ended.code is None or isinstance(ended.code, int):
-                return (ended.code or 0) & 0xFF
-            print(ended.code, file=sys.stderr)
-            return 1
-        except BaseException:  # noqa: BLE001
-            traceback.print_exc()
-            return 1
-        return 0
-
-
-def finish_like_python() -> None:
-    """What a program can notice of the interpreter's exit. The rest takes longer than most helpers."""
-    if "threading" in sys.modules:
-        sys.modules["threading"]._shutdown()
-    atexit._run_exitfuncs()
-
-    # A stream of the helper's own making may need its variables.
-    flush([sys.stdout, sys.stderr])
-
-    # This closes the files that it has left open, and deletes its temporary ones.
-    sys.modules["__main__"].__dict__.clear()
-    files = [it for it in gc.get_objects() if isinstance(it, (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom))]
-    flush([*files, sys.stdout, sys.__stdout__, sys.stderr])
-
-
-def flush(streams: list[Any]) -> None:
-    for stream in streams:
-        # It may be closed or detached.
-        with contextlib.suppress(Exception):
-            stream.flush()
-
-
-def kill_leftovers() -> None:
-    """Kills all children. As the subreaper, this process inherits those that a run has left behind."""
-    with contextlib.suppress(ChildProcessError):
-        while True:
-            os.waitpid(-1, os.WNOHANG)
-            for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
-                # This fails for the processes that are no children.
-                with contextlib.suppress(OSError):
-                    if os.waitpid(pid, os.WNOHANG) == (0, 0):
-                        os.kill(pid, signal.SIGKILL)
-                        os.waitpid(pid, 0)
-
-
-def parse_reply(output: bytes) -> dict[str, Any]:
-    if not output.strip():
-        raise CallError("zero bytes received from the helper")
+def stamp(path: str) -> object:
+    """Changes with the file. With a final slash, it changes with the names of the modules in the folder."""
     try:
-        reply = json.loads(output.decode())
-    except (ValueError, RecursionError):
-        reply = None
-    if not isinstance(reply, dict):
-        raise CallError("the reply is not one JSON object: write only the reply to stdout, and logs to stderr")
-    return reply
+        status = os.stat(path)
+        if path.endswith("/"):
+            return status.st_ino, {name for name in os.listdir(path) if name.endswith(".py") or "." not in name}
+    except OSError:
+        return None
+    return status.st_ino, status.st_size, status.st_ctime_ns
 
 
-def read_available(stdout: io.FileIO, output: bytearray) -> bool:
-    """Returns False at the end of the file."""
-    while chunk := stdout.read(CHUNK):
-        output += chunk
-        if len(output) > MAX_REPLY:
-            raise CallError(f"the helper wrote more than {MAX_REPLY} bytes to standard output")
-    return chunk is None
+def is_installed(path: str) -> bool:
+    return path.startswith((STDLIB, "<frozen ")) or "/site-packages" in path or "/dist-packages" in path
 
 
-def read_rest(stdout: io.FileIO, output: bytearray) -> None:
-    deadline = time.monotonic() + PIPE_GRACE
-    while read_available(stdout, output):
-        with contextlib.suppress(CallError):
-            parse_reply(bytes(output))
-            return
-        left = deadline - time.monotonic()
-        if left <= 0 or not select.select([stdout], [], [], left)[0]:
+def import_libraries(path: str) -> None:
+    """Runs the helper's imports, up to one of the site's own modules or a statement that does something else."""
+    tree: Any = compile(read(path), path, "exec", _ast.PyCF_ONLY_AST)
+    for statement in tree.body:
+        value = statement.value if isinstance(statement, (_ast.Expr, _ast.Assign)) else None
+        sets_only_names = all(type(target) is _ast.Name for target in vars(statement).get("targets", []))
+        if sets_only_names and type(value).__name__ in ("Constant", "Str", "Num"):
+            continue
+        if not isinstance(statement, (_ast.Import, _ast.ImportFrom)) or vars(statement).get("level"):
             return
 
+        for alias in statement.names:
+            package = getattr(statement, "module", alias.name).partition(".")[0]
+            spec = next(filter(None, (finder.find_spec(package, None) for finder in sys.meta_path)), None)
+            files = [spec.origin] if spec and spec.has_location else spec and spec.submodule_search_locations
+            # Before 3.8, Python doesn't tell which files a library reads, so only its own are loaded.
+            if not all(is_installed(it) and (sys.version_info >= (3, 8) or "-packages" not in it) for it in map(str, files or [])):
+                return
+            statement.names, tree.body = [alias], [statement]
+            exec(compile(tree, path, "exec"), {"__name__": "__main__"})  # noqa: S102
 
-class Log:
-    """Passes the standard error of a run on, and keeps its end."""
 
-    def __init__(self, pipe: io.FileIO) -> None:
-        os.set_blocking(pipe.fileno(), False)
-        self.pipe = pipe
-        self.end = b""
+def load(path: str) -> "dict[str, object]":
+    """Returns the stamps of all that was read. Fails if a fork would not be like a new process."""
+    started, descriptors, is_loading = time.time(), os.listdir("/proc/self/fd"), True
+    stamps = {it: stamp(it) for it in (folder if is_installed(folder) else f"{folder}/" for folder in sys.path)}
 
-    def pass_on(self) -> bool:
-        """Returns False at the end of the file."""
-        chunk = self.pipe.read(CHUNK)
-        if chunk:
-            sys.stderr.buffer.write(chunk)
-            sys.stderr.buffer.flush()
-            self.end = (self.end + chunk)[-CHUNK:]
-        return chunk != b""
+    def note(event: str, arguments: "tuple[Any, ...]") -> None:
+        file = os.fsdecode(arguments[0]) if is_loading and event in ("open", "os.mkdir") and type(arguments[0]) is not int else ""
+        if file and "/__pycache__" not in file and not file.startswith(("/proc/", "/dev/")):
+            stamps.setdefault(file, stamp(file))
 
-    def explain(self, error: CallError) -> CallError:
-        self.pass_on()
-        line = self.end.rstrip().rpartition(b"\n")[2][:MAX_LINE].decode(errors="replace")
-        return CallError(f"{error}; last line on standard error: {line}", error.code) if line else error
+    getattr(sys, "addaudithook", id)(note)
+    import_libraries(path)
+    is_loading = False
+
+    modules = [vars(module) for module in sys.modules.values() if type(module) is type(sys)]
+    sources = {module["__file__"] for module in modules if module.get("__file__")} - {path}
+    children = f"/proc/self/task/{os.getpid()}/children"
+    is_alone = len(os.listdir("/proc/self/task")) == 1 and not (os.path.exists(children) and read(children))
+    if not (is_alone and os.listdir("/proc/self/fd") == descriptors and os.read(0, 1) and all(map(is_installed, sources))):
+        raise ImportError("a library keeps a thread, process or file open, reads the input, or imports one of your modules")
+
+    mapped = {os.fsdecode(line[line.index(b"/") :]) for line in read("/proc/self/maps").splitlines() if b" /" in line}
+    for file in filter(os.path.exists, sources | mapped | {sys.executable}):
+        stamps[file] = os.stat(file).st_ctime < started and stamp(file)
+    # What has changed meanwhile matches no later stamp.
+    return {file: old if stamp(file) == old else False for file, old in stamps.items()}
+
+
+def fork_runs(orders: int, stamps: str) -> None:
+    """Reports the stamps, and then the ID and status of each run. Returns in each fork, with the pipes of its run."""
+    print("ready", stamps, file=sys.__stdout__, flush=True)
+    freeze()
+    while True:
+        pipes = os.read(orders, CHUNK // 16).split()
+        pid = os.fork() if pipes else os._exit(0)
+        if not pid:
+            break
+        status = os.waitpid(pid, 0)[1]
+        os.write(1, b"%10d" % (os.WEXITSTATUS(status) or -os.WTERMSIG(status)))
+
+    os.setpgid(0, 0)
+    os.write(1, b"%10d" % os.getpid())
+    for number, pipe in enumerate(pipes):
+        os.dup2(os.open(pipe, os.O_WRONLY if number else os.O_RDONLY), number)
+    os.closerange(3, orders + 1 + len(pipes))
+
+
+def has_finalizers() -> bool:
+    """Whether an object that is not frozen would run code when Python frees it."""
+    objects = gc.get_objects()
+    kinds = {kind for kind in set(map(type, objects)) if hasattr(kind, "__del__") and kind is not Ending}
+    callbacks = [getattr(it.__callback__, "__code__", None) for it in objects if type(it) is _weakref.ref]
+    has_callbacks = any(code and not is_installed(code.co_filename) for code in callbacks)
+    return has_callbacks or any(not (isinstance(it, _io._IOBase) and it.closed) for it in objects if type(it) in kinds)
+
+
+class Ending:
+    """Python drops this after the threads and exit handlers of a successful run, and goes on to free all objects.
+    That takes twice as long as the rest of the run, so it is left out if there is nothing to close or finalize."""
+
+    def __del__(self) -> None:
+        try:
+            has_own_streams = sys.stdout is not sys.__stdout__ or sys.stderr is not sys.__stderr__
+            if not has_own_streams and max(map(int, os.listdir("/proc/self/fd"))) <= 3 and not has_finalizers():
+                sys.stdout.flush()
+                sys.stderr.flush()
+                os._exit(0)
+        except (OSError, ValueError, AttributeError):
+            pass  # Python decides whether this is an error.
+        unfreeze()
+
+
+def new_main(path: str) -> "dict[str, Any]":
+    main = sys.modules["__main__"] = type(sys)("__main__")
+    loader = sys.modules["_frozen_importlib_external"].SourceFileLoader("__main__", path)
+    vars(main).update(__file__=path, __cached__=None, __loader__=loader, __builtins__=__builtins__, __annotations__={})
+    return vars(main)
+
+
+def run_helper() -> None:
+    """Is the loader, and in each fork the helper."""
+    orders, (stdin, probe) = os.dup(0), os.pipe()
+    os.write(probe, b"\n")  # A library that reads the input takes this away.
+    os.dup2(stdin, 0)
+    os.closerange(stdin, probe + 1)
+
+    del sys.argv[:2]
+    path = os.path.join(os.getcwd(), sys.argv[0]) if sys.version_info >= (3, 9) else sys.argv[0]
+    sys.path[0] = sys.path[0] or os.path.dirname(os.path.realpath(path))
+    new_main(path)
+    freeze()
+    try:
+        code, stamps = compile(read(path), path, "exec"), marshal.dumps(load(path), 2).hex()
+    except BaseException as error:  # noqa: BLE001
+        os.write(1, f"failed {error}\n".encode(errors="replace"))
+        os._exit(1)
+
+    may_end_early = not has_finalizers()
+    fork_runs(orders, stamps)
+    if "random" in sys.modules and not hasattr(os, "register_at_fork"):
+        sys.modules["random"].seed()
+    try:
+        exec(code, new_main(path))  # noqa: S102
+        vars(sys.modules["__main__"]).pop("__file__", None)
+    except BaseException as error:
+        may_end_early &= isinstance(error, SystemExit) and repr(error.code) in ("None", "0")
+        # The hook gets the traceback without the loader's frames.
+        hook, frames = sys.excepthook, error.__traceback__ and error.__traceback__.tb_next
+        sys.excepthook = lambda kind, it, _: hook(kind, it.with_traceback(frames), frames)
+        raise
+    finally:
+        atexit.register(id, Ending()) if may_end_early else unfreeze()
+
+
+def failure(message: str, code: str = "execute_failed") -> "dict[str, Any]":
+    return {"error": {"code": code, "message": message}}
+
+
+def interpreter(helper: str) -> "tuple[list[str], bool]":
+    """The command that runs the helper, and whether it is Python."""
+    ours = [sys.executable, *os.fsdecode(read("/proc/self/cmdline")).split("\0")[1 : -len(sys.argv) - 1]]
+    first = os.fsdecode(read(helper).partition(b"\n")[0])
+    line = first[2:].strip() if first.startswith("#!") and os.access(helper, os.X_OK) else ""
+    words = line.split()
+    place = next((place for place, word in enumerate(words) if os.path.basename(word).startswith("python")), None)
+    if words and ours == [shutil.which("python3")] and shutil.which(words[place or 0]):
+        return line.split(None, 1), place is not None
+    return ours + ([] if place is None else words[place + 1 :]), True
+
+
+def kill_children(spared: int = 0) -> None:
+    """As the subreaper, this process inherits what a run leaves behind, one generation at a time."""
+    listing, has_more = f"/proc/self/task/{os.getpid()}/children", True
+    while has_more:
+        names, has_more = read(listing).decode().split() if os.path.exists(listing) else os.listdir("/proc"), False
+        for pid in {int(name) for name in names if name.isdigit()} - {spared}:
+            with contextlib.suppress(OSError):  # It is no child, or belongs to another user.
+                if os.waitpid(pid, os.WNOHANG) == (0, 0):
+                    os.kill(pid, signal.SIGKILL)
+                    os.waitpid(pid, 0)
+                has_more = True
+
+
+class Loader:
+    """The process that forks the runs. If it can't preload, each fork starts the interpreter."""
+
+    def __init__(self, helper: str) -> None:
+        self.place, self.stamps = os.path.realpath(helper), {helper: stamp(helper)}
+        self.process: Any = None
+        command, is_python = interpreter(helper)
+        self.obstacle = self.start(command, sys.argv[1:]) if is_python else "its first line names no Python"
+        if self.obstacle:
+            print(f"[WARN] {helper} is started anew for each server: {self.obstacle}", file=sys.stderr, flush=True)
+            self.start([sys.executable, "-I"], ["", *command, *sys.argv[1:]])
+
+    def start(self, command: "list[str]", arguments: "list[str]") -> "str | None":
+        """Returns what has kept it from loading."""
+        kill_children()
+        line, pipe = [*command, "-c", LOADER, __file__, *arguments], subprocess.PIPE
+        self.process = subprocess.Popen(line, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, env=environment())
+        word, _, rest = self.process.stdout.readline().strip().partition(b" ")
+        if word != b"ready":
+            return os.fsdecode(rest) if word == b"failed" and rest else "something prints or warns while it loads"
+        self.stamps = {**marshal.loads(bytes.fromhex(rest.decode())), **self.stamps}
+        return None
+
+    def is_current(self, helper: str) -> bool:
+        is_same = os.path.realpath(helper) == self.place and all(stamp(it) == old for it, old in self.stamps.items())
+        return is_same and self.process.poll() is None
+
+    def report(self) -> int:
+        return int(self.process.stdout.raw.read(10) or -signal.SIGKILL)
+
+
+class Run:
+    """One fork, with its input and output."""
+
+    def __init__(self, loader: Loader, text: bytes) -> None:
+        (its_stdin, stdin), (self.stdout, its_stdout), (self.stderr, its_stderr) = os.pipe(), os.pipe(), os.pipe()
+        os.set_blocking(stdin, False)
+        self.loader, self.its_pipes, self.stdin = loader, [its_stdin, its_stdout, its_stderr], [stdin]
+        self.text, self.output, self.log = text, bytearray(), b""
+        self.status: int | None = None
+        self.reply: Any = None
+        loader.process.stdin.raw.write(b" ".join(b"/proc/%s/fd/%d" % (os.readlink(b"/proc/self"), it) for it in self.its_pipes))
+        self.pid = loader.report()
+
+    def exchange(self, others: "list[int]", seconds: "float | None") -> "list[Any]":
+        """Waits until a pipe or one of the others is ready, serves the pipes, and returns what was readable."""
+        reports = [self.loader.process.stdout] if self.status is None else []
+        readable, writable, _ = select.select([self.stdout, self.stderr, *reports, *others], self.stdin, [], seconds)
+        if writable:
+            self.text = self.text[os.write(writable[0], self.text) :]
+            if not self.text:
+                os.close(self.stdin.pop())
+        if self.stderr in readable:
+            chunk = os.read(self.stderr, CHUNK)
+            os.write(2, chunk)
+            self.log = (self.log + chunk)[-CHUNK:]
+        if self.stdout in readable:
+            self.output += os.read(self.stdout, CHUNK)[: MAX_REPLY + 1 - len(self.output)]
+        if self.loader.process.stdout in readable:
+            self.status = self.loader.report()
+        return readable
+
+    def has_reply(self) -> bool:
+        with contextlib.suppress(ValueError, RecursionError):
+            self.reply = json.loads(self.output.decode())
+        return isinstance(self.reply, dict)
+
+    def finish(self) -> None:
+        """Gives the run some time to end, or its processes to complete the reply. Then it kills them."""
+        deadline = time.monotonic() + (GRACE if self.status is None else PIPE_GRACE)
+        if self.status is None:
+            with contextlib.suppress(OSError):
+                os.killpg(self.pid, signal.SIGTERM)
+        self.exchange([], 0)
+        while time.monotonic() < deadline and not self.status and not (self.status == 0 and self.has_reply()):
+            self.exchange([], PIPE_GRACE)
+
+        kill_children(spared=0 if self.status is None else self.loader.process.pid)
+        self.exchange([], 0)
+        if self.log[-1:] not in b"\n":
+            os.write(2, b"\n")  # The next line is about another server.
+        for descriptor in [*self.stdin, self.stdout, self.stderr, *self.its_pipes]:
+            os.close(descriptor)
+
+    def fault(self) -> "str | None":
+        if len(self.output) > MAX_REPLY:
+            return f"the helper wrote more than {MAX_REPLY} bytes to standard output"
+        if self.status:
+            return f"the helper {'exited with status' if self.status > 0 else 'was killed by signal'} {abs(self.status)}"
+        if not self.output.strip():
+            return "zero bytes received from the helper"
+        return None if isinstance(self.reply, dict) else "the reply is not one JSON object: write only the reply to stdout, and logs to stderr"
 
 
 class Provider:
-    """Answers one call at a time."""
+    """Answers one call at a time. Its errors never quote the helper's standard output, which may have keys."""
 
-    def __init__(self, helper: Helper) -> None:
-        self.helper = helper
-        self.unread = b""
+    def __init__(self, helper: str) -> None:
+        self.helper, self.unread, self.is_open = helper, b"", True
         self.requests: list[dict[str, Any]] = []
-        self.is_open = True
-
-        # Whatever a library prints must not reach the host as an answer.
-        self.input, self.output = os.dup(0), open(os.dup(1), "wb")  # noqa: SIM115
-        with open(os.devnull) as nothing:
-            os.dup2(nothing.fileno(), 0)
-        os.dup2(2, 1)
-
-        self.exits, self.exits_writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        signal.signal(signal.SIGCHLD, lambda *_: None)
-        signal.set_wakeup_fd(self.exits_writer, warn_on_full_buffer=False)
+        self.loader: Loader | None = None
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
     def receive(self) -> None:
-        chunk = os.read(self.input, CHUNK)
+        chunk = os.read(0, CHUNK)
         self.is_open = bool(chunk)
         *lines, self.unread = (self.unread + chunk).split(b"\n")
         self.requests.extend(json.loads(line) for line in lines if line.strip())
@@ -270,154 +352,68 @@ class Provider:
         while self.is_open or self.requests:
             if not self.requests:
                 self.receive()
-                continue
-
-            request = self.requests.pop(0)
+            request = self.requests.pop(0) if self.requests else {}
             if "id" in request:
-                self.output.write(self.answer(request) + b"\n")
-                self.output.flush()
+                sys.stdout.buffer.write(self.answer(request) + b"\n")
+                sys.stdout.buffer.flush()
             if request.get("method") == "shutdown":
-                return
+                break
+        kill_children()
 
-    def answer(self, request: dict[str, Any]) -> bytes:
+    def answer(self, request: "dict[str, Any]") -> bytes:
         try:
-            result = self.result(request)
-            return json.dumps({"id": request["id"], "result": result}, ensure_ascii=False, allow_nan=False).encode()
-        except CallError as failure:
-            error = {"code": failure.code, "message": str(failure)}
+            outcome = self.outcome(request.get("method"), request["id"], request.get("params"))
+            return json.dumps({"id": request["id"], **outcome}, ensure_ascii=False, allow_nan=False).encode()
+        except OSError as error:
+            outcome = failure(f"could not run {self.helper}: {error.strerror}")
         except ValueError:
-            error = {"code": "execute_failed", "message": "the reply has a value that JSON does not allow"}
-        return json.dumps({"id": request["id"], "error": error}).encode()
+            outcome = failure("the reply has a value that JSON does not allow")
+        return json.dumps({"id": request["id"], **outcome}).encode()
 
-    def result(self, request: dict[str, Any]) -> dict[str, Any]:
-        method, params = request.get("method"), request.get("params")
-        if method == "describe":
-            return {"schema": SCHEMA}
-        if method in ("configure", "shutdown"):
-            return {}
+    def outcome(self, method: object, call: int, params: "Any") -> "dict[str, Any]":
+        if method in ("describe", "configure", "shutdown"):
+            return {"result": {"schema": SCHEMA} if method == "describe" else {}}
         if method != "execute":
-            raise CallError("no such method", "unknown_method")
+            return failure("no such method", "unknown_method")
         if not isinstance(params, dict) or not isinstance(params.get("attrs"), dict):
-            raise CallError("`params` should be an object with `attrs`", "invalid_request")
+            return failure("`params` should be an object with `attrs`", "invalid_request")
         if params.get("action") != "provision":
-            raise CallError("the only action is `provision`", "unknown_action")
+            return failure("the only action is `provision`", "unknown_action")
 
         server = {**dict.fromkeys(ALWAYS_SENT), **params["attrs"]}
-        text = json.dumps(server, ensure_ascii=False, separators=(",", ":")).encode()
-        return {"outputs": self.run_once(request["id"], text)}
-
-    def run_once(self, call: int, text: bytes) -> dict[str, Any]:
-        self.helper.refresh()
-        its_stdin, stdin = os.pipe()
-        stdout, its_stdout = os.pipe()
-        stderr, its_stderr = os.pipe()
-        its_pipes = [its_stdin, its_stdout, its_stderr]
-        pid = os.fork()
-        if pid == 0:
-            self.become_helper(its_pipes, [stdin, stdout, stderr])
-
-        for descriptor in its_pipes:
-            os.close(descriptor)
-        with io.FileIO(stdin, "w") as writer, io.FileIO(stdout) as reader, io.FileIO(stderr) as errors:
-            log = Log(errors)
-            try:
-                return parse_reply(self.follow(call, pid, text, (writer, reader), log))
-            except CallError as error:
-                raise log.explain(error) from None
-            finally:
-                kill_leftovers()
-                log.pass_on()
-
-    def become_helper(self, pipes: list[int], others: list[int]) -> NoReturn:
-        status = 1
-        try:
-            os.setpgid(0, 0)
-            signal.set_wakeup_fd(-1)
-            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-            for number, pipe in enumerate(pipes):
-                os.dup2(pipe, number)
-            for descriptor in [*pipes, *others, self.input, self.output.fileno(), self.exits, self.exits_writer]:
-                os.close(descriptor)
-
-            returned = self.helper.run()
-            finish_like_python()
-            status = returned
-        finally:
-            os._exit(status)
+        return self.run_once(call, json.dumps(server, ensure_ascii=False, separators=(",", ":")).encode())
 
     def is_cancelled(self, call: int) -> bool:
-        cancelled = [request["params"]["id"] for request in self.requests if request.get("method") == "x/cancel"]
-        return call in cancelled or not self.is_open
+        return not self.is_open or any(it.get("method") == "x/cancel" and it["params"]["id"] == call for it in self.requests)
 
-    def follow(self, call: int, pid: int, text: bytes, pipes: tuple[io.FileIO, io.FileIO], log: Log) -> bytes:
-        """Gives the run its input, and returns its output once it has exited with status 0."""
-        stdin, stdout = pipes
-        os.set_blocking(stdin.fileno(), False)
-        os.set_blocking(stdout.fileno(), False)
-        output = bytearray()
-        sources: list[Any] = [stdout, log.pipe, self.exits, self.input]
-
-        while True:
-            if self.is_cancelled(call):
-                self.stop(pid)
-                raise CallError("the helper was stopped", "cancelled")
-
-            readable, writable, _ = select.select(sources, [] if stdin.closed else [stdin], [])
-            if self.input in readable:
+    def run_once(self, call: int, text: bytes) -> "dict[str, Any]":
+        loader = self.loader if self.loader and self.loader.is_current(self.helper) else Loader(self.helper)
+        run = Run(loader, text)
+        while run.status is None and len(run.output) <= MAX_REPLY and not self.is_cancelled(call):
+            if 0 in run.exchange([0], None):
                 self.receive()
-            if writable:
-                try:
-                    text = text[stdin.write(text) or 0 :]
-                except BrokenPipeError:
-                    text = b""
-                if not text:
-                    stdin.close()
+        is_cancelled = run.status is None and self.is_cancelled(call)
+        run.finish()
+        # What has kept a failing helper from loading may be repaired by the next call.
+        self.loader = None if run.status and loader.obstacle else loader
 
-            if stdout in readable and not read_available(stdout, output):
-                sources.remove(stdout)
-            if log.pipe in readable and not log.pass_on():
-                sources.remove(log.pipe)
-
-            ended, status = self.poll(pid) if self.exits in readable else (0, 0)
-            if not ended:
-                continue
-            if os.WIFSIGNALED(status):
-                raise CallError(f"the helper was killed by signal {os.WTERMSIG(status)}")
-            if status:
-                raise CallError(f"the helper exited with status {os.WEXITSTATUS(status)}")
-            read_rest(stdout, output)
-            return bytes(output)
-
-    def poll(self, pid: int) -> tuple[int, int]:
-        os.read(self.exits, CHUNK)
-        return os.waitpid(pid, os.WNOHANG)
-
-    def stop(self, pid: int) -> None:
-        """Gives the run some time to end by itself."""
-        with contextlib.suppress(OSError):
-            os.killpg(pid, signal.SIGTERM)
-
-        deadline = time.monotonic() + GRACE
-        while select.select([self.exits], [], [], max(0, deadline - time.monotonic()))[0]:
-            ended, _ = self.poll(pid)
-            if ended:
-                return
+        fault = "the helper was stopped" if is_cancelled else run.fault()
+        if not fault:
+            return {"result": {"outputs": run.reply}}
+        line = run.log.rstrip().rpartition(b"\n")[2][:MAX_LINE].decode(errors="replace")
+        quote = f"; last line on standard error: {line}" if line else ""
+        return failure(fault + quote, "cancelled" if is_cancelled else "execute_failed")
 
 
-def main() -> None:
-    del sys.argv[0]
-    if sys.argv[-1:] == ["schema"]:
-        print(json.dumps(SCHEMA))
-        return
-    if not sys.argv or sys.stdin.isatty():
-        sys.exit(__doc__)
-
-    for name in [name for name in os.environ if name.startswith("X_PROVIDER_")]:
-        del os.environ[name]
-    Provider(Helper(sys.argv[0])).serve()
-
-
-if __name__ == "__main__":
-    # The forks replace `__main__`, and this module must outlive that.
-    sys.modules["quartermaster_preload"] = sys.modules["__main__"]
-    main()
+if PRELOADS:
+    run_helper()
+elif sys.argv[0] == "-c":  # A loader without libraries. After an empty argument, it has the command for each fork.
+    fork_runs(os.dup(0), marshal.dumps({}).hex())
+    signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+    os.execvpe(sys.argv[3], sys.argv[3:], environment())
+elif sys.argv[-1] == "schema":
+    print(json.dumps(SCHEMA))
+elif len(sys.argv) < 2 or sys.stdin.isatty():
+    sys.exit(__doc__)
+else:
+    Provider(sys.argv[1]).serve()

@@ -1,237 +1,290 @@
 #!/usr/bin/env ruby
 # frozen_string_literal: true
 
-require "io/nonblock"
-require "io/wait"
-require "json"
+abort "preload.rb needs Ruby 2.5 or later, and this is #{RUBY_VERSION}." if RUBY_VERSION.to_f < 2.5
+require "rbconfig"
 
 # Runs an unchanged Ruby helper without starting Ruby for each server.
 #
-#   helper: /usr/lib/quartermaster/preload.rb /opt/helpers/helper.rb --site london
-#   helper_protocol: provider
-#
-# This process requires the helper's libraries and never runs the helper's own code. Each call is a fork that does.
+# This process answers the host. It starts the helper's interpreter as the loader, with `-r` and this file, which
+# requires the installed libraries and forks for each run. In each fork, Ruby then runs the helper as it always does.
+# The loader is replaced when a file that it has read changes.
 module QuartermasterPreload
-  ALWAYS_SENT = %w[identity csr ed25519_pubkey inventory jwt].freeze
-  TYPES = { "identity" => "string", "inventory" => "string", "dry_run" => "bool" }.freeze
-  ATTRS = [*ALWAYS_SENT, "machine", "dry_run"].to_h { |name| [name, { type: TYPES.fetch(name, "any") }] }
-  SCHEMA = {
-    name: "preloaded-helper", version: "1", protocol: "1",
-    actions: { provision: { attrs: ATTRS, outputs: { type: "any" } } },
-    x_extensions: { cancel: true }
-  }.freeze
-  # The host's limit for a line, less the rest of an answer.
-  MAX_REPLY = (16 << 20) - 100
-  # Seconds between SIGTERM and SIGKILL.
-  GRACE = 1
-  # Seconds for which a process of the helper may finish the reply after the helper has exited.
-  PIPE_GRACE = 0.2
+  ALWAYS_SENT = { "identity" => nil, "csr" => nil, "ed25519_pubkey" => nil, "inventory" => nil, "jwt" => nil }.freeze
+  TYPES = Hash.new("any").update("identity" => "string", "inventory" => "string", "dry_run" => "bool").freeze
+  ATTRS = [*ALWAYS_SENT.keys, "machine", "dry_run"].map { |name| [name, { type: TYPES[name] }] }.to_h
+  SCHEMA = { name: "preloaded-helper", version: "1", protocol: "1", x_extensions: { cancel: true },
+             actions: { provision: { attrs: ATTRS, outputs: { type: "any" } } } }.freeze
+  MAX_REPLY = (16 << 20) - 100 # The host's limit for a line, less the rest of an answer.
+  MAX_LINE = 500 # Bytes of a line on standard error that a failure quotes.
+  GRACE = 1 # Seconds between SIGTERM and SIGKILL.
+  PIPE_GRACE = 0.2 # Seconds for which a process of the helper may finish the reply after the helper has exited.
   CHUNK = 1 << 16
-  # Bytes of the last line on standard error that a failure quotes.
-  MAX_LINE = 500
   PR_SET_CHILD_SUBREAPER = 36
+  INSTALLED = RbConfig::CONFIG.select { |key, _| key =~ /\A(ruby(lib|arch|gems)|(site|vendor)(arch)?)dir\z/ }.values
+                              .select { |it| File.exist?(it) }.flat_map { |it| [it, File.realpath(it)] }.freeze
+  INSTALLED_FILE = ->(path) { path.to_s.start_with?(*INSTALLED) || path.to_s.include?("/gems/") }
+  DESCRIPTOR = ->(number) { IO.for_fd(number, autoclose: false) } # Leaves the helper's own objects as they are.
 
-  # Its message never quotes the helper's standard output, which may have keys.
-  class CallError < StandardError
-    attr_reader :code
-
-    def initialize(message, code = "execute_failed")
-      super(message)
-      @code = code
-    end
+  # Changes with the file. With a final slash, it changes with the names of the libraries in the folder.
+  def self.stamp(path)
+    status = File.stat(path)
+    [status.ino, path.end_with?("/") ? Dir.children(path).map(&:b).grep(/\.rb\z|\A[^.]*\z/).sort : status.ctime]
+  rescue SystemCallError
+    nil
   end
 
-  # The helper's file, which each run reads anew.
-  class Helper
-    REQUIRE = /\A\s*(require|require_relative)[ (]\s*["']([^"'#]+)["']\s*\)?\s*(#.*)?\Z/.freeze
+  # Loads the installed libraries that the helper requires before it does anything else.
+  class Libraries
+    REQUIRE = %r{\A\s*require[ (]\s*["']([^"'#/.][^"'#]*)["']\s*\)?\s*(#.*)?\Z}.freeze
+    FILE_METHODS = %i[new open read binread readlines foreach write mkdir].freeze
 
-    def initialize(path)
-      @path = File.expand_path(path)
+    def initialize
+      IO.pipe { |probe, writer| DESCRIPTOR[0].reopen(probe) && (writer << "\n") } # A library that reads it is noticed.
+      GC.start # This closes the files that Bundler has dropped.
+      @started = Time.now
+      @descriptors = Dir.children("/proc/self/fd").size
+      @stamps = {}
+      $LOAD_PATH.each { |folder| note(INSTALLED_FILE[folder] ? folder : "#{folder}/") }
+      Gem.path.each { |folder| note("#{folder}/specifications") } if defined?(Gem)
+      ["", ".lock"].each { |suffix| note("#{ENV['BUNDLE_GEMFILE']}#{suffix}") }
     end
 
-    def refresh
-      source = File.binread(@path)
-      require_libraries(@path, []) unless source == @source
-      @source = source
-    rescue SystemCallError => e
-      raise CallError, "could not read #{@path}: #{e.class.new.message}"
-    end
-
-    def run
-      $PROGRAM_NAME = @path
-      data = @source.match(/^__END__\r?\n/)
-      Object.const_set(:DATA, File.open(@path).tap { |file| file.seek(data.end(0)) }) if data
-      # With `load`, its variables would not be those of the top level, which ERB uses.
-      TOPLEVEL_BINDING.eval(@source.dup.force_encoding(Encoding::UTF_8), @path)
-    rescue LocalJumpError => e
-      # A program may end with `return`.
-      raise unless e.reason == :return
+    # Returns the stamps of all that was read. Exits if a fork would not be like a new process.
+    def load
+      observer = observe_files
+      ENV.fetch("RUBYOPT", "").scan(/(?:\A|\s)-r\s*(\S+)/) { |(name)| require name } # Ruby would do that later.
+      File.binread($PROGRAM_NAME).lines.grep_v(/\A\s*(#|\z)/).all? { |line| require_installed(line[REQUIRE, 1]) }
+      observer.remove_method(*FILE_METHODS)
+      loaded_files.each { |file| @stamps[file] = File.ctime(file) < @started && QuartermasterPreload.stamp(file) }
+      # What has changed meanwhile matches no later stamp.
+      @stamps.map { |file, old| [file, QuartermasterPreload.stamp(file) == old && old] }.to_h
+    rescue Exception => e # rubocop:disable Lint/RescueException
+      $stdout.syswrite("failed #{e.message}\n")
+      exit!
     end
 
     private
 
-    # Requires what comes before the first other statement, which could change what later ones mean, and returns
-    # false if there is one. The helper's own files may keep state or be replaced, so only their libraries are required.
-    def require_libraries(path, seen)
-      return true if seen.include?(path)
-
-      seen << path
-      File.binread(path).lines.grep_v(/\A\s*(#|\z)/).all? do |statement|
-        kind, name = REQUIRE.match(statement)&.captures
-        next false unless kind
-
-        own = File.expand_path("#{name.delete_suffix('.rb')}.rb", File.dirname(File.realpath(path)))
-        kind == "require" ? require_library(name) : require_libraries(own, seen)
-      end
-    rescue StandardError, ScriptError, SystemExit
-      # The run meets the same error, and reports it.
-      false
+    def note(file)
+      path = file.is_a?(Integer) ? "/dev/fd" : File.path(file)
+      @stamps[path] = QuartermasterPreload.stamp(path) unless @stamps.key?(path) || path.start_with?("/proc/", "/dev/")
+      file
     end
 
-    def require_library(name)
-      return false if name.start_with?("/", ".")
+    def observe_files(noted = method(:note))
+      FILE_METHODS.each_with_object(Module.new) do |name, observer|
+        observer.define_method(name) { |file, *rest, &block| super(noted.call(file), *rest, &block) }
+        observer.send(:ruby2_keywords, name) if observer.respond_to?(:ruby2_keywords, true)
+        (name == :mkdir ? Dir : IO).singleton_class.prepend(observer)
+      end
+    end
+
+    def require_installed(name)
+      own_folders = $LOAD_PATH.reject(&INSTALLED_FILE)
+      return false if !name || own_folders.any? { |folder| File.exist?("#{folder}/#{name.delete_suffix('.rb')}.rb") }
 
       require name
       true
     end
+
+    def loaded_files
+      GC.start
+      sources = $LOADED_FEATURES.grep(%r{\A/}) - [__FILE__]
+      is_reusable = alone? && !DESCRIPTOR[0].eof? && sources.all?(&INSTALLED_FILE)
+      raise "a library keeps a thread, process or file open, reads the input, or requires your files" unless is_reusable
+
+      (sources | File.binread("/proc/self/maps").scan(%r{ (/.*)}).flatten).select { |file| File.exist?(file) }
+    end
+
+    def alone?
+      has_children = Dir.glob("/proc/self/task/*/children").any? { |listing| !File.read(listing).empty? }
+      !has_children && Thread.list.one? && Dir.children("/proc/self/fd").size == @descriptors
+    end
   end
 
-  # Passes the standard error of a run on, and keeps its end.
-  class Log
-    attr_reader :pipe
+  # Is the loader. It reports the stamps, and then the ID and status of each run. Returns in each fork.
+  def self.fork_runs
+    orders = DESCRIPTOR[0].dup
+    ($stdout << "ready #{[Marshal.dump($PROGRAM_NAME == '-e' ? {} : Libraries.new.load)].pack('m0')}\n").flush
+    # Ruby has begun to read the helper, and all forks share the position in it.
+    script = ObjectSpace.each_object(File).reject(&:closed?).map { |it| [it.fileno, DESCRIPTOR[it.fileno].pos] }
+    script.each { |number, position| DESCRIPTOR[number].sysseek(position) } while follow_order(orders)
+  end
 
-    def initialize(pipe)
-      @pipe = pipe
-      @end = String.new
+  def self.follow_order(orders)
+    pipes = orders.eof? ? exit! : orders.readpartial(4096).split
+    pid = fork or return become_run(orders, pipes)
+    status = Process.wait2(pid).last
+    $stdout.syswrite(format("%10d", status.exitstatus || -status.termsig))
+  end
+
+  def self.become_run(orders, pipes)
+    Process.setpgid(0, 0)
+    $stdout.syswrite(format("%10d", Process.pid))
+    %w[r w w].each_with_index { |mode, fd| File.open(pipes[fd], mode) { |it| DESCRIPTOR[fd].reopen(it) } }
+    orders.close
+  end
+
+  # As the subreaper, this process inherits what a run leaves behind, one generation at a time.
+  def self.kill_children(spared = 0)
+    listing = "/proc/self/task/#{Process.pid}/children"
+    pids = (File.exist?(listing) ? File.read(listing).split : Dir.children("/proc")).map(&:to_i) - [0, spared]
+    kill_children(spared) if pids.count { |pid| kill_child(pid) }.positive?
+  end
+
+  def self.kill_child(pid)
+    Process.wait(pid, Process::WNOHANG) || (Process.kill("KILL", pid) && Process.wait(pid))
+  rescue Errno::ECHILD, Errno::EPERM
+    # It is no child, or belongs to another user.
+  end
+
+  # The process that forks the runs. If it can't preload, each fork starts the interpreter.
+  class Loader
+    attr_reader :pipe, :obstacle
+
+    def initialize(helper)
+      @place = [File.realpath(helper), QuartermasterPreload.stamp(helper)]
+      command, is_ruby = interpreter(File.executable?(helper) ? File.binread(helper)[/\A#!(.*)/, 1].to_s.strip : "")
+      @obstacle = is_ruby ? start(command, ARGV) : "its first line names no Ruby"
+      warn "[WARN] #{helper} is started anew for each server: #{@obstacle}" if @obstacle
+      start([RbConfig.ruby], ["-e", "exec(*ARGV)", "--", *command, *ARGV]) if @obstacle
     end
 
-    def pass_on
-      return if @pipe.closed? || (chunk = @pipe.read_nonblock(CHUNK, exception: false)) == :wait_readable
-      return @pipe.close unless chunk
-
-      $stderr.write(chunk)
-      @end = (@end + chunk)[-CHUNK..] || (@end + chunk)
+    def current?(helper)
+      is_same = @place == [File.realpath(helper), QuartermasterPreload.stamp(helper)]
+      is_same && @stamps.all? { |path, old| QuartermasterPreload.stamp(path) == old } && !IO.select([@pipe], [], [], 0)
     end
 
-    def explain(error)
-      pass_on
-      line = @end.rstrip.rpartition("\n").last[0, MAX_LINE].force_encoding(Encoding::UTF_8).scrub
-      line.empty? ? error : CallError.new("#{error.message}; last line on standard error: #{line}", error.code)
+    def report
+      Integer(@pipe.read(10) || -9)
+    end
+
+    private
+
+    # The command that runs a helper with this text after `#!`, and whether it is Ruby.
+    def interpreter(line)
+      words = line.split
+      place = words.index { |word| File.basename(word).start_with?("ruby") }
+      return [line.split(" ", 2), place] if ours == [which("ruby")] && which(words[place || 0].to_s)
+
+      [ours + (place ? words.drop(place + 1) : []), true]
+    end
+
+    def ours
+      words = File.binread("/proc/self/cmdline").split("\0")
+      [File.realpath(RbConfig.ruby), *words.take(words.index($PROGRAM_NAME.b) || 0).drop(1)]
+    end
+
+    def which(name)
+      places = name.include?("/") ? [name] : ENV.fetch("PATH", "").split(":").map { |folder| "#{folder}/#{name}" }
+      places.select { |file| File.file?(file) }.map { |file| File.realpath(file) }.first
+    end
+
+    # Returns what has kept it from loading.
+    def start(command, arguments)
+      QuartermasterPreload.kill_children
+      @pipe = IO.popen([*command, "-r", File.realpath(__FILE__), *arguments], "r+b", err: %i[child out])
+      word, rest = @pipe.gets.to_s.strip.split(" ", 2)
+      return (word == "failed" && rest) || "something prints or warns while it loads" if word != "ready"
+
+      @stamps = Marshal.load(rest.unpack1("m0")) # rubocop:disable Security/MarshalLoad
+      nil
     end
   end
 
   # One fork, with its input and output.
   class Run
-    attr_reader :log
+    attr_reader :reply
 
-    def initialize(helper, input, private_files)
+    def initialize(loader, input)
+      (its_stdin, @stdin), (@stdout, its_stdout), (@stderr, its_stderr) = Array.new(3) { IO.pipe }
+      @its_pipes = [its_stdin, its_stdout, its_stderr]
+      loader.pipe.write(@its_pipes.map { |pipe| "/proc/#{File.readlink('/proc/self')}/fd/#{pipe.fileno}" }.join(" "))
+      @loader = loader
       @input = input
-      @output = String.new
-      pid = start(helper, private_files)
-
-      @exited, exit_writer = IO.pipe
-      @pid = pid
-      @waiter = Thread.new { Process.wait2(pid).last.tap { exit_writer.close } }
+      @output, @log = Array.new(2) { "".b }
+      @pid = loader.report
     end
 
-    # Returns the output once the run has exited with status 0. The block is called when `requests` can be read.
-    def follow(requests)
-      loop do
-        sources = [@stdout, @log.pipe, @exited, requests].reject(&:closed?)
-        readable, writable = IO.select(sources, [@stdin].reject(&:closed?))
-        yield if readable.include?(requests)
-        feed unless writable.empty?
-        collect
-        @log.pass_on
-        return checked_output if readable.include?(@exited)
-      end
+    # Waits until a pipe or one of the others is ready, serves the pipes, and returns what was readable.
+    def exchange(others, seconds)
+      sources = [@stdout, @stderr, *others, *(@status ? [] : [@loader.pipe])]
+      readable, writable = IO.select(sources, [@stdin].reject(&:closed?), [], seconds) || [[], []]
+      @input = @input.byteslice(@stdin.write_nonblock(@input), @input.bytesize) if writable.any?
+      @stdin.close if @input.empty?
+      readable.each { |pipe| take(pipe) }
     end
 
-    # Gives a run that is still alive some time to end by itself.
-    def close
-      signal("TERM") if @waiter.alive?
-      @waiter.join(GRACE)
+    def active?
+      !@status && @output.size <= MAX_REPLY
+    end
+
+    # Gives the run some time to end, or its processes to complete the reply. Then it kills them.
+    def finish
+      signal("TERM") unless @status
+      wait(Process.clock_gettime(Process::CLOCK_MONOTONIC) + (@status ? PIPE_GRACE : GRACE))
       signal("KILL")
-      Process.kill("KILL", @pid) if @waiter.alive?
-      @waiter.join
-      @log.pass_on
-      [@stdin, @stdout, @log.pipe, @exited].each(&:close)
+      QuartermasterPreload.kill_children(@status ? @loader.pipe.pid : 0)
+      exchange([], 0)
+      $stderr.write("\n") unless @log.empty? || @log.end_with?("\n") # The next line is about another server.
+      [@stdin, @stdout, @stderr, *@its_pipes].each(&:close)
+      self
+    end
+
+    def fault
+      return "the helper wrote more than #{MAX_REPLY} bytes to standard output" if @output.size > MAX_REPLY
+      return "the helper exited with status #{@status}" if @status.positive?
+      return "the helper was killed by signal #{-@status}" if @status.negative?
+      return "zero bytes received from the helper" if @output.strip.empty?
+
+      "the reply is not one JSON object: write only the reply to stdout, and logs to stderr" unless @reply
+    end
+
+    # Ruby prints the frames of an exception after its message.
+    def quote
+      lines = @log.rstrip.split("\n").map { |line| line[0, MAX_LINE].force_encoding(Encoding::UTF_8).scrub }
+      message = lines.grep(/\A\S+:\d+:in /).last if lines.last&.start_with?("\tfrom ")
+      "#{message&.prepend(': ')}#{lines.last&.prepend('; last line on standard error: ')}"
     end
 
     private
 
-    def start(helper, private_files)
-      its_stdin, @stdin = IO.pipe
-      @stdout, its_stdout = IO.pipe
-      stderr, its_stderr = IO.pipe
-      @log = Log.new(stderr)
-
-      its_pipes = [its_stdin, its_stdout, its_stderr]
-      pid = fork { become(helper, its_pipes, [@stdin, @stdout, stderr, *private_files]) }
-      its_pipes.each(&:close)
-      pid
+    def wait(deadline)
+      exchange([], 0)
+      exchange([], PIPE_GRACE) until Process.clock_gettime(Process::CLOCK_MONOTONIC) > deadline || complete?
     end
 
-    def become(helper, pipes, others)
-      Process.setpgid(0, 0)
-      [$stdin, $stdout, $stderr].zip(pipes) do |stream, pipe|
-        pipe.nonblock = false
-        stream.reopen(pipe)
-      end
-      [*pipes, *others].each(&:close)
-      helper.run
+    def take(pipe)
+      @status = @loader.report if pipe == @loader.pipe
+      @output << pipe.readpartial(CHUNK)[0, MAX_REPLY + 1 - @output.size] if pipe == @stdout
+      @log = (@log[-CHUNK, CHUNK] || @log) + pipe.readpartial(CHUNK).tap { |it| $stderr.write(it) } if pipe == @stderr
+    end
+
+    # Ruby's parser would also take comments and unknown escapes.
+    def complete?
+      return @status if @status != 0
+
+      text = @output.dup.force_encoding(Encoding::UTF_8)
+      is_object = text.valid_encoding? && text.gsub(%r{"(?:[^"\\]++|\\["\\/bfnrtu])*+"}, "") =~ %r{\A\s*\{[^/\\]*\z}
+      @reply = JSON.parse(text) if is_object
+    rescue JSON::ParserError
+      false
     end
 
     def signal(name)
-      Process.kill(name, -@pid)
+      Process.kill(name, -@pid) if @pid.positive?
     rescue Errno::ESRCH, Errno::EPERM
       # Nothing is left of it.
     end
-
-    def feed
-      written = @stdin.write_nonblock(@input, exception: false)
-      @input = @input.byteslice(written..) if written.is_a?(Integer)
-      @stdin.close if @input.empty?
-    rescue Errno::EPIPE
-      @stdin.close
-    end
-
-    def collect
-      until @stdout.closed? || (chunk = @stdout.read_nonblock(CHUNK, exception: false)) == :wait_readable
-        chunk ? @output << chunk : @stdout.close
-        raise CallError, "the helper wrote more than #{MAX_REPLY} bytes to standard output" if @output.size > MAX_REPLY
-      end
-    end
-
-    def checked_output
-      status = @waiter.value
-      raise CallError, "the helper was killed by signal #{status.termsig}" if status.signaled?
-      raise CallError, "the helper exited with status #{status.exitstatus}" unless status.success?
-
-      collect_rest
-      @output.force_encoding(Encoding::UTF_8)
-    end
-
-    def collect_rest
-      deadline = Process.clock_gettime(Process::CLOCK_MONOTONIC) + PIPE_GRACE
-      until @stdout.closed? || complete?
-        left = deadline - Process.clock_gettime(Process::CLOCK_MONOTONIC)
-        break unless left.positive? && @stdout.wait_readable(left)
-
-        collect
-      end
-    end
-
-    def complete?
-      JSON.parse(@output.dup).is_a?(Hash)
-    rescue JSON::ParserError, EncodingError
-      false
-    end
   end
 
-  # As the subreaper, this process inherits what a run leaves behind.
-  module Leftovers
-    def self.adopt
+  # Answers one call at a time. Its errors never quote the helper's standard output, which may have keys.
+  class Provider
+    def initialize(helper)
+      @helper = helper
+      @unread = "".b
+      @requests = []
       require "fiddle"
       prctl = Fiddle::Function.new(Fiddle::Handle::DEFAULT["prctl"], [Fiddle::TYPE_LONG] * 5, Fiddle::TYPE_INT)
       prctl.call(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
@@ -239,128 +292,79 @@ module QuartermasterPreload
       warn "[WARN] without the gem fiddle, daemons that a helper starts are only killed when this process ends"
     end
 
-    def self.kill_all
-      loop do
-        Process.wait(-1, Process::WNOHANG)
-        Dir.children("/proc").grep(/\A\d+\z/).each { |pid| kill_if_child(pid.to_i) }
-      end
-    rescue Errno::ECHILD
-      # There are no more.
-    end
-
-    def self.kill_if_child(pid)
-      return if Process.wait(pid, Process::WNOHANG)
-
-      Process.kill("KILL", pid)
-      Process.wait(pid)
-    rescue Errno::ECHILD
-      # It is no child.
-    end
-  end
-
-  # Answers one call at a time.
-  class Provider
-    def initialize(helper)
-      @helper = helper
-      @unread = String.new
-      @requests = []
-
-      # Whatever a library prints must not reach the host as an answer.
-      @input = $stdin.dup
-      @output = $stdout.dup.binmode
-      $stdin.reopen(File::NULL)
-      $stdout.reopen($stderr)
-    end
-
     def serve
-      until @input.closed? && @requests.empty?
-        next receive if @requests.empty?
-
-        request = @requests.shift
-        @output.puts(answer(request)) if request.key?("id")
-        @output.flush
-        return if request["method"] == "shutdown"
+      until @is_closed && @requests.empty?
+        request = @requests.shift or next receive
+        ($stdout << answer(request) << "\n").flush if request.key?("id")
+        break if request["method"] == "shutdown"
       end
+      QuartermasterPreload.kill_children
     end
 
     private
 
     def receive
-      *lines, @unread = (@unread + @input.readpartial(CHUNK)).split("\n", -1)
+      *lines, @unread = (@unread + $stdin.readpartial(CHUNK)).split("\n", -1)
       @requests.concat(lines.grep(/\S/).map { |line| JSON.parse(line, max_nesting: false) })
     rescue EOFError
-      @input.close
+      @is_closed = true
     end
 
     def answer(request)
-      JSON.generate({ id: request["id"], result: result(request) }, max_nesting: false)
-    rescue CallError => e
-      JSON.generate(id: request["id"], error: { code: e.code, message: e.message })
+      JSON.generate({ id: request["id"], **outcome(*request.values_at("method", "id", "params")) }, max_nesting: false)
+    rescue SystemCallError => e
+      JSON.generate(id: request["id"], **error("could not run #{@helper}: #{e.class.new.message}"))
     rescue JSON::GeneratorError
-      error = { code: "execute_failed", message: "the reply has a value that JSON does not allow" }
-      JSON.generate(id: request["id"], error: error)
+      JSON.generate(id: request["id"], **error("the reply has a value that JSON does not allow"))
     end
 
-    def result(request)
-      case request["method"]
-      when "describe" then { schema: SCHEMA }
-      when "configure", "shutdown" then {}
-      when "execute" then { outputs: run_once(request["id"], helper_input(request["params"])) }
-      else raise CallError.new("no such method", "unknown_method")
-      end
+    def error(message, code = "execute_failed")
+      { error: { code: code, message: message } }
     end
 
-    def helper_input(params)
+    def outcome(method, call, params)
+      return { result: { schema: SCHEMA } } if method == "describe"
+      return { result: {} } if %w[configure shutdown].include?(method)
+      return error("no such method", "unknown_method") if method != "execute"
+
       has_attrs = params.is_a?(Hash) && params["attrs"].is_a?(Hash)
-      raise CallError.new("`params` should be an object with `attrs`", "invalid_request") unless has_attrs
-      raise CallError.new("the only action is `provision`", "unknown_action") unless params["action"] == "provision"
+      return error("`params` should be an object with `attrs`", "invalid_request") unless has_attrs
+      return error("the only action is `provision`", "unknown_action") if params["action"] != "provision"
 
-      JSON.generate(ALWAYS_SENT.to_h { |name| [name, nil] }.merge(params["attrs"]), max_nesting: false)
+      run_once(call, JSON.generate(ALWAYS_SENT.merge(params["attrs"]), max_nesting: false))
     end
 
     def run_once(call, input)
-      check_not_cancelled(call)
-      @helper.refresh
-      run = Run.new(@helper, input, [@input, @output])
-      parse_reply(run.follow(@input) { receive_during(call) })
-    rescue CallError => e
-      raise run ? run.log.explain(e) : e
-    ensure
-      run&.close
-      Leftovers.kill_all
+      @loader = Loader.new(@helper) unless @loader&.current?(@helper)
+      run = Run.new(@loader, input)
+      run.exchange([$stdin], nil).include?($stdin) && receive while run.active? && !cancelled?(call)
+      run.active? ? error("the helper was stopped#{run.finish.quote}", "cancelled") : conclude(run.finish)
     end
 
-    def receive_during(call)
-      receive
-      check_not_cancelled(call)
+    def conclude(run)
+      return { result: { outputs: run.reply } } unless run.fault
+
+      @loader = nil if @loader.obstacle # What has kept a failing helper from loading may be repaired by now.
+      error(run.fault + run.quote)
     end
 
-    def check_not_cancelled(call)
-      is_cancelled = @requests.any? { |request| request["method"] == "x/cancel" && request.dig("params", "id") == call }
-      raise CallError.new("the helper was stopped", "cancelled") if is_cancelled || @input.closed?
-    end
-
-    def parse_reply(output)
-      raise CallError, "zero bytes received from the helper" if output.b.strip.empty?
-
-      reply = output.valid_encoding? && JSON.parse(output)
-      reply.is_a?(Hash) ? reply : raise(JSON::ParserError)
-    rescue JSON::ParserError
-      raise CallError, "the reply is not one JSON object: write only the reply to stdout, and logs to stderr"
+    def cancelled?(call)
+      @is_closed || @requests.any? { |request| request["method"] == "x/cancel" && request.dig("params", "id") == call }
     end
   end
 
   def self.main
+    $LOAD_PATH.select!(&INSTALLED_FILE)
+    require "json"
     return puts(JSON.generate(SCHEMA)) if ARGV.last == "schema"
 
-    if ARGV.empty? || $stdin.tty?
-      abort "in provisioner.yaml, set `helper: #{$PROGRAM_NAME} HELPER [ARGUMENTS]` and `helper_protocol: provider`"
-    end
-
+    usage = "in provisioner.yaml, set `helper: #{$PROGRAM_NAME} HELPER [ARGUMENTS]` and `helper_protocol: provider`"
+    abort usage if ARGV.empty? || $stdin.tty?
     ENV.delete_if { |name, _| name.start_with?("X_PROVIDER_") }
-    Leftovers.adopt
-    Provider.new(Helper.new(ARGV.shift)).serve
+    Provider.new(ARGV.first).serve
+  rescue LoadError
+    abort "preload.rb needs Ruby's library json, which Enterprise Linux has in the package rubygem-json."
   end
 end
 
-QuartermasterPreload.main
+$PROGRAM_NAME == __FILE__ ? QuartermasterPreload.main : QuartermasterPreload.fork_runs

@@ -13,3 +13,4 @@ mod samples;
 mod scripts;
 mod support;
 mod verb;
+mod wrapped;

@@ -15,22 +15,24 @@ use super::folder::HelperFolder;
 use super::support::{IDENTITY, recorded, repository};
 
 #[derive(Debug, Clone, Copy)]
-enum Language {
+pub enum Language {
     Python,
     Ruby,
 }
 
 const BOTH: [Language; 2] = [Language::Python, Language::Ruby];
+/// A folder whose libraries count as installed in both languages.
+pub const INSTALLED: &str = "site-packages/gems/lib";
 
 impl Language {
-    fn pick<'a>(self, python: &'a str, ruby: &'a str) -> &'a str {
+    pub fn pick<'a>(self, python: &'a str, ruby: &'a str) -> &'a str {
         match self {
             Self::Python => python,
             Self::Ruby => ruby,
         }
     }
 
-    fn wrapper(self) -> PathBuf {
+    pub fn wrapper(self) -> PathBuf {
         require::programs(&[self.pick("python3", "ruby")]);
         repository().join("packaging").join(self.pick("preload.py", "preload.rb"))
     }
@@ -42,7 +44,7 @@ impl Language {
 }
 
 /// A wrapper with the file `helper`, spoken to as a host would.
-struct Wrapper {
+pub struct Wrapper {
     dir: TempDir,
     process: Child,
     answers: BufReader<ChildStdout>,
@@ -53,18 +55,20 @@ impl Wrapper {
     fn start(language: Language, python: &str, ruby: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         language.write(&dir.path().join("helper"), python, ruby);
-        let libraries = dir.path().join("libraries");
-        fs::create_dir(&libraries).unwrap();
+        let libraries = dir.path().join(INSTALLED);
+        fs::create_dir_all(&libraries).unwrap();
 
-        let mut process = Command::new(language.wrapper())
+        let mut command = Command::new(language.wrapper());
+        command
             .args(["./helper", "--site", "north sea"])
             .envs([("PYTHONPATH", &libraries), ("RUBYLIB", &libraries)])
             .env("PYTHONDONTWRITEBYTECODE", "1")
-            .current_dir(dir.path())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
+            .current_dir(dir.path());
+        Self::spawn(dir, &mut command)
+    }
+
+    pub fn spawn(dir: TempDir, command: &mut Command) -> Self {
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let answers = BufReader::new(process.stdout.take().unwrap());
         Self { dir, process, answers, calls: 0 }
     }
@@ -77,13 +81,13 @@ impl Wrapper {
         writeln!(self.process.stdin.as_mut().unwrap(), "{frame}").unwrap();
     }
 
-    fn begin(&mut self, attrs: &Value) {
+    pub fn begin(&mut self, attrs: &Value) {
         self.calls += 1;
         self.send(&json!({"id": self.calls, "method": "execute", "params": {"action": "provision", "attrs": attrs}}));
     }
 
     /// The outputs, or the error.
-    fn answer(&mut self) -> Value {
+    pub fn answer(&mut self) -> Value {
         let mut line = String::new();
         self.answers.read_line(&mut line).unwrap();
         let answer: Value = serde_json::from_str(&line).unwrap();
@@ -161,35 +165,75 @@ fn libraries_load_once_and_runs_share_nothing() {
     let python = r#"import random, library, beside
 library.calls.append(1)
 os.environ["CALLS"] = os.environ.get("CALLS", "") + "x"
-print(json.dumps({"calls": [len(library.calls), os.environ["CALLS"], beside.VALUE], "random": random.random()}))"#;
+print(json.dumps({"calls": [len(library.calls), os.environ["CALLS"], beside.VALUE], "random": random.random(), "loaded": library.LOADED}))"#;
     let ruby = r#"require "library"
 require_relative "beside"
 CALLS << 1
 ENV["CALLS"] = ENV.fetch("CALLS", "") + "x"
-puts JSON.generate(calls: [CALLS.size, ENV["CALLS"], VALUE], random: rand)"#;
+puts JSON.generate(calls: [CALLS.size, ENV["CALLS"], VALUE], random: rand, loaded: LOADED)"#;
 
     for language in BOTH {
         let mut wrapper = Wrapper::start(language, python, ruby);
         let library = language.pick(
-            "calls = []\nwith open('loads', 'a') as loads: loads.write('x')\nprint('loaded')",
-            "CALLS = []\nFile.write('loads', 'x', mode: 'a')\nputs 'loaded'",
+            "import os\ncalls = []\nLOADED = os.urandom(16).hex()",
+            "CALLS = []\nLOADED = Random.new_seed.to_s",
         );
-        fs::write(wrapper.path(language.pick("libraries/library.py", "libraries/library.rb")), library)
-            .unwrap();
+        fs::write(wrapper.path(INSTALLED).join(language.pick("library.py", "library.rb")), library).unwrap();
         let beside = wrapper.path(language.pick("beside.py", "beside.rb"));
 
         let mut numbers = Vec::new();
+        let mut loads = Vec::new();
         for value in 1..=3 {
             fs::write(&beside, format!("VALUE = {value}")).unwrap();
             let reply = wrapper.call(IDENTITY);
             assert_eq!(reply["calls"], json!([1, "x", value]), "{language:?}: {reply}");
             numbers.push(reply["random"].to_string());
+            loads.push(reply["loaded"].to_string());
         }
 
         numbers.dedup();
         assert_eq!(numbers.len(), 3, "{language:?}");
-        assert_eq!(fs::read_to_string(wrapper.path("loads")).unwrap(), "x", "{language:?}");
+        loads.dedup();
+        assert_eq!(loads.len(), 1, "{language:?}");
     }
+}
+
+#[test]
+fn interpreter_before_the_wrapper_runs_the_helper() {
+    let python = r#"print(json.dumps({"chosen": sys.flags.optimize == 1}))"#;
+    let ruby = "puts JSON.generate(chosen: $VERBOSE.nil?)";
+
+    for language in BOTH {
+        let dir = tempfile::tempdir().unwrap();
+        language.write(&dir.path().join("helper"), python, ruby);
+        let mut command = Command::new(language.pick("python3", "ruby"));
+        command.arg(language.pick("-O", "-W0")).arg(language.wrapper()).arg(dir.path().join("helper"));
+
+        assert_eq!(Wrapper::spawn(dir, &mut command).call(IDENTITY), json!({"chosen": true}), "{language:?}");
+    }
+}
+
+#[test]
+fn error_has_the_message_of_its_own_run() {
+    let python = "if 'first' in sys.stdin.read(): raise KeyError('no rack')\nsys.exit(3)";
+    let ruby = "def rack; raise KeyError, 'no rack'; end\nrack if $stdin.read.include?('first')\nexit 3";
+
+    for language in BOTH {
+        let mut wrapper = Wrapper::start(language, python, ruby);
+        let message = wrapper.call("first")["message"].to_string();
+        assert!(message.contains("no rack") && !message.contains("preload"), "{message}");
+        assert_eq!(wrapper.call("second")["message"], "the helper exited with status 3", "{language:?}");
+    }
+}
+
+/// RuboCop does the same for Ruby 2.5.
+#[test]
+fn wrapper_has_the_syntax_of_python_3_6() {
+    let script = "import ast, sys; ast.parse(open(sys.argv[1]).read(), feature_version=(3, 6))";
+    let wrapper = Language::Python.wrapper();
+
+    assert!(Command::new(require::python()).args(["-c", script]).arg(&wrapper).status().unwrap().success());
+    assert!(!fs::read_to_string(wrapper).unwrap().contains("__future__"));
 }
 
 #[test]
@@ -271,7 +315,11 @@ fn common_habits_of_scripts_work() {
                 language.write(&wrapper.path(name).with_extension(language.pick("py", "rb")), python, ruby);
             };
             write("setup", "os.environ['SET'] = '1'", "ENV['SET'] = '1'");
-            write("libraries/library", "IS_SET = 'SET' in os.environ", "IS_SET = ENV.key?('SET')");
+            write(
+                &format!("{INSTALLED}/library"),
+                "IS_SET = 'SET' in os.environ",
+                "IS_SET = ENV.key?('SET')",
+            );
 
             assert_eq!(wrapper.call(IDENTITY), json!({"defer": true}), "{}", language.pick(python, ruby));
         }
