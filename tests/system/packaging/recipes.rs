@@ -61,6 +61,7 @@ fn services_are_guarded() {
         "failed_reload_is_noticed",
         "dead_unit_is_started",
         "stopped_units_stay_stopped",
+        "crash_loop_fails",
         "modules_take_turns",
         "change_is_whole_or_absent",
     ]);

@@ -94,6 +94,17 @@ stopped_units_stay_stopped() {
     test "$(state_of java)" = failed
 }
 
+crash_loop_fails() {
+    printf 'Restart=always\n' >> /etc/systemd/system/java.service
+    systemctl daemon-reload
+    systemctl start java
+    systemctl kill --signal=KILL java
+    eventually sh -c 'systemctl show java | grep -x NRestarts=1 && systemctl is-active java'
+    fails 'java.service has stopped, and was restarted' apply site --wait --timeout 2s
+    quartermaster-mesh unassign web1 java --wait
+    rm -r site/modules/java
+}
+
 modules_take_turns() {
     part a '# one'
     part b '# one'

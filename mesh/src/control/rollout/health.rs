@@ -260,7 +260,7 @@ mod tests {
             ("112", "a was restarted"),
             ("1p2", "healthy"),
             ("11+222", "healthy"),
-            ("1+!22", "healthy"),
+            ("1+!11", "healthy"),
             ("11+22x", "a has stopped"),
             ("1+23", "a was restarted"),
             ("+1p2", "a was restarted"),

@@ -4,6 +4,7 @@
 //! systemd refuses to start a unit more often than `StartLimitBurst` times in an interval, so a quick series
 //! of changes could leave a service down. The engine therefore remembers its own starts, and waits for room.
 
+mod crashes;
 mod state;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -16,6 +17,7 @@ use quartermaster_kit::text::escape_bounded;
 use quartermaster_runtime::internal::quoted;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::crashes::CrashWatch;
 use self::state::{SHOW, UnitState};
 use super::program::ActionError;
 use crate::logged::OrLog as _;
@@ -36,10 +38,11 @@ const SPARE_STARTS: usize = 2;
 /// If leaving them would mean a longer wait than this, the engine uses them itself.
 const MAX_SPARING: Duration = Duration::from_secs(10);
 
-/// The engine's recent starts of a unit.
+/// The recent starts of a unit: the engine's own, and those by systemd.
 #[derive(Default)]
 struct UnitHistory {
     starts: VecDeque<Instant>,
+    crashes: CrashWatch,
 }
 
 impl UnitHistory {
@@ -212,6 +215,8 @@ impl UnitManager {
         let started = self.show(unit).await?;
         sleep(SETTLE).await;
         let later = self.show(unit).await?;
+        self.with_history(unit, |history| history.crashes = CrashWatch::starting_at(later.restarts()));
+
         for state in [&later, &started] {
             if state.has_failed() {
                 return Err(state.failure(unit));
@@ -242,9 +247,18 @@ impl UnitManager {
             self.require_systemd()?;
             self.show(unit).await
         };
-        match state.await {
-            Ok(state) => state.condition(unit, is_started),
-            Err(error) => UnitCondition::Unknown(error.to_string()),
+        let state = match state.await {
+            Ok(state) => state,
+            Err(error) => return UnitCondition::Unknown(error.to_string()),
+        };
+
+        let has_crashed = self.with_history(unit, |history| history.crashes.has_crashed(state.restarts(), Instant::now()));
+        match state.condition(unit, is_started) {
+            UnitCondition::Running(_) if has_crashed => UnitCondition::Died(format!(
+                "{unit} has stopped, and was restarted by systemd: see `systemctl status {}`",
+                quoted(unit)
+            )),
+            condition => condition,
         }
     }
 

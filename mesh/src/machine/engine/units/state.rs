@@ -15,7 +15,7 @@ use crate::wire::health::UnitCondition;
 pub(super) const SHOW: [&str; 2] = [
     "show",
     "--property=LoadState,ActiveState,SubState,Result,InvocationID,NeedDaemonReload,StartLimitIntervalUSec,\
-     StartLimitBurst,Type,RemainAfterExit,TriggeredBy,ExecMainCode,ExecMainStatus,\
+     StartLimitBurst,NRestarts,Type,RemainAfterExit,TriggeredBy,ExecMainCode,ExecMainStatus,\
      InactiveExitTimestampMonotonic,ActiveExitTimestampMonotonic,ExecMainExitTimestampMonotonic",
 ];
 /// A service that exits with 0 this soon after its start has given up. A later exit is taken for a request
@@ -30,6 +30,11 @@ pub(super) struct UnitState(pub String);
 impl UnitState {
     pub fn get(&self, name: &str) -> &str {
         self.0.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('=')).unwrap_or_default()
+    }
+
+    /// How often systemd has restarted it by itself, since it was last started by request.
+    pub fn restarts(&self) -> u64 {
+        self.get("NRestarts").parse().unwrap_or_default()
     }
 
     /// The time of an event since the boot.
