@@ -240,3 +240,17 @@ impl Progress {
         is_moving && (machine.is_restoring || machine.state == MachineState::Changing)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unchecked_machine_keeps_its_reason_until_its_next_turn() {
+        let sample = r#"{"state":"unchecked","active_units":[],"unchecked":"app.service is not running"}"#;
+        let machine: MachineProgress = serde_json::from_str(sample).unwrap();
+
+        assert_eq!(serde_json::to_string(&machine).unwrap(), sample);
+        assert_eq!(machine.carry_over().unwrap().unchecked, None);
+    }
+}

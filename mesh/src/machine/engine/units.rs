@@ -117,9 +117,13 @@ impl UnitManager {
         }
     }
 
+    fn may_reload_all(&self) -> bool {
+        self.is_user || rustix::process::geteuid().is_root()
+    }
+
     pub async fn reload_all(&self) -> Result<(), ActionError> {
         self.require_systemd()?;
-        if !self.is_user && !rustix::process::geteuid().is_root() {
+        if !self.may_reload_all() {
             return Err(ActionError::Skipped("only root may reload systemd".to_owned()));
         }
         self.systemctl(&["daemon-reload"], None).await.map(drop)
@@ -253,7 +257,13 @@ impl UnitManager {
         };
 
         let has_crashed = self.with_history(unit, |history| history.crashes.has_crashed(state.restarts(), Instant::now()));
+        // `notify` skips such a unit.
+        let is_outdated = state.get("NeedDaemonReload") == "yes" && !self.may_reload_all();
+
         match state.condition(unit, is_started) {
+            UnitCondition::Running(_) if is_outdated => {
+                UnitCondition::Unknown("its file has changed, and only root may reload systemd".to_owned())
+            }
             UnitCondition::Running(_) if has_crashed => UnitCondition::Died(format!(
                 "{unit} has stopped, and was restarted by systemd: see `systemctl status {}`",
                 quoted(unit)
