@@ -88,7 +88,8 @@ pub(super) async fn report(site_args: &SiteArgs, args: &ReportArgs, out: &mut Ou
     }
 
     // A stored `applied` gives way to any present state. A stored problem only gives way to files
-    // that are applied now, so it still counts while the machine is offline and can't say what has become of it.
+    // that are applied now, so it still counts while the machine is offline and can't say what has become of
+    // it.
     let fails_by_report = found.iter().any(|report| {
         let is_outdated = current(report)
             .is_some_and(|current| matches!(report.outcome, Outcome::Applied { .. }) || current.has_files);

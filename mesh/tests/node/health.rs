@@ -1,5 +1,5 @@
-//! What counts as healthy in rollouts, `--wait` and `status`. The unit is a stand-in that only dies or stops when
-//! the test says so; `tests/system/packaging/services.sh` has the real systemd.
+//! What counts as healthy in rollouts, `--wait` and `status`. The unit is a stand-in that only dies or stops
+//! when the test says so; `tests/system/packaging/services.sh` has the real systemd.
 
 use std::fs;
 use std::process::Command;
@@ -199,7 +199,8 @@ async fn item_is_unchecked_while_its_collector_waits() {
         "collections": [{"collection": "rules", "comment": "#"}],
         "files": [{"path": "/etc/rules", "template": "t", "owner-at-runtime": "owned"}],
     });
-    let contributor = json!({"items": [{"collection": "rules", "template": "t"}], "rollout": {"min_healthy_time": "200ms"}});
+    let items = json!([{"collection": "rules", "template": "t"}]);
+    let contributor = json!({"items": items, "rollout": {"min_healthy_time": "200ms"}});
     mesh.plan("firewall", &collector, "${config:word}\n${collected:rules}");
     mesh.plan("app", &contributor, "allow ${config:word}");
     mesh.declare(&[("app", "one"), ("firewall", "one")]);

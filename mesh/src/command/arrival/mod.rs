@@ -194,9 +194,9 @@ pub(super) async fn wait_for_secrets(site_args: &SiteArgs, names: &[impl AsRef<s
     wait_until_settled(&operator, &nodes, &modules, &Declared::default()).await
 }
 
-/// Fails if one of these modules fails, is unchecked or stays behind. Other states are only a warning, because
-/// the next command may set what a module waits for, and scripts for version 0.2.0 expect success while a
-/// machine is offline.
+/// Fails if one of these modules fails, is unchecked or stays behind. Other states are only a warning,
+/// because the next command may set what a module waits for, and scripts for version 0.2.0 expect success
+/// while a machine is offline.
 async fn wait_until_settled(
     operator: &Operator,
     nodes: &BTreeSet<String>,

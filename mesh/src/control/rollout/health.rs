@@ -212,8 +212,8 @@ mod tests {
     use crate::wire::rollout::{ModuleHealth, ProgramHealth};
 
     /// Judges one reply every ten seconds: a digit is the ID of the active unit, `x` a stopped unit, `!` a
-    /// failed check, `p` pending, `i` incomplete, `f` failed and `-` silence. A `+` before a reply is a restart by
-    /// the engine. The decision must come with the last reply.
+    /// failed check, `p` pending, `i` incomplete, `f` failed and `-` silence. A `+` before a reply is a
+    /// restart by the engine. The decision must come with the last reply.
     fn judge(before: &MachineProgress, replies: &str) -> String {
         let applied = |id: Option<char>, error: Option<&str>| {
             ModuleHealth::Applied(ProgramHealth {

@@ -256,7 +256,8 @@ impl UnitManager {
             Err(error) => return UnitCondition::Unknown(error.to_string()),
         };
 
-        let has_crashed = self.with_history(unit, |history| history.crashes.has_crashed(state.restarts(), Instant::now()));
+        let has_crashed =
+            self.with_history(unit, |history| history.crashes.has_crashed(state.restarts(), Instant::now()));
         // `notify` skips such a unit.
         let is_outdated = state.get("NeedDaemonReload") == "yes" && !self.may_reload_all();
 

@@ -63,7 +63,8 @@ async fn answer(node: &Node, bus: &Bus, settings: &Settings, message: Message) {
     bus.client().publish(reply, body.into()).await.or_log("send a reply");
 }
 
-/// Judges a module together with those that it affects. The engine is asked about all whose files are applied.
+/// Judges a module together with those that it affects. The engine is asked about all whose files are
+/// applied.
 async fn change_health(
     node: &Node,
     settings: &Settings,
@@ -240,7 +241,8 @@ fn extend_hold(reader: &ModuleReader) {
     }
 }
 
-/// The state of a module's files with the inputs that the client has, and its cause if surveys have a name for that.
+/// The state of a module's files with the inputs that the client has, and its cause if surveys have a name
+/// for that.
 pub(super) fn judge(
     node: &Node,
     state: &NodeState,

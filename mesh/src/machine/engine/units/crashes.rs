@@ -47,7 +47,11 @@ mod tests {
         for (second, restarts, expected) in
             [(0, 7, false), (60, 8, true), (120, 8, true), (180, 8, false), (240, 9, true), (241, 0, false)]
         {
-            assert_eq!(watch.has_crashed(restarts, began + Duration::from_secs(second)), expected, "{second}");
+            assert_eq!(
+                watch.has_crashed(restarts, began + Duration::from_secs(second)),
+                expected,
+                "{second}"
+            );
         }
     }
 }

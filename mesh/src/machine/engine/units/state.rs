@@ -51,8 +51,8 @@ impl UnitState {
         (began < left).then_some(times)
     }
 
-    /// `systemctl stop` leaves a unit `failed` if its program exits with an error, as Java does. The unit then
-    /// ceases to be active before the process ends; in a crash, the process ends first.
+    /// `systemctl stop` leaves a unit `failed` if its program exits with an error, as Java does. The unit
+    /// then ceases to be active before the process ends; in a crash, the process ends first.
     fn was_stopped(&self) -> bool {
         let may_follow_request = matches!(self.get("Result"), "exit-code" | "signal" | "timeout");
         may_follow_request && self.last_run().is_some_and(|[_, left, ended]| left < ended)
