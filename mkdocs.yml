@@ -30,6 +30,7 @@ nav:
       - production.md
       - switching.md
       - kubernetes.md
+      - systems.md
   - Decide what servers become:
       - rules.md
       - inventories.md
