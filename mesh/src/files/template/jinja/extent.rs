@@ -167,7 +167,19 @@ impl Drop for KeptLoops {
 /// Fails if the value is too large, is nested too deeply or contains itself, as far as its records show.
 pub(super) fn measure(value: &Value) -> Result<Extent, Error> {
     // A record is too large after parts were removed or replaced, so it is no reason to refuse a value.
-    Method::Records.visit(value, 0, 0).and_then(Extent::checked).or_else(|_| walk(value))
+    by_records(value).or_else(|_| measure_again(value)).or_else(|_| walk(value))
+}
+
+/// Renews the record of a value from those of its parts.
+pub(super) fn measure_again(value: &Value) -> Result<Extent, Error> {
+    if let Some(field) = value.as_object().and_then(own_record) {
+        *field.record.lock() = None;
+    }
+    by_records(value)
+}
+
+fn by_records(value: &Value) -> Result<Extent, Error> {
+    Method::Records.visit(value, 0, 0)?.checked()
 }
 
 /// Like [`measure`], but goes through all that the value has now, and renews its records.

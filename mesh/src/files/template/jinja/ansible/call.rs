@@ -13,7 +13,7 @@ use super::python::{
 };
 use crate::files::template::jinja::JinjaRun;
 use crate::files::template::jinja::budget::check_size;
-use crate::files::template::jinja::extent::{Extent, measure, walk};
+use crate::files::template::jinja::extent::{Extent, measure, measure_again, walk};
 
 /// Ansible's templates are translated into MiniJinja's, with a filter call for each operation. That takes
 /// about four steps for one of the original, so users are told of a limit of 1,000,000.
@@ -138,7 +138,9 @@ impl Builtin {
 
         // Recorded sizes may be too large, so only a walk can refuse the call.
         let given = || std::iter::once(input).chain(args.values());
-        check_together(given(), measure).or_else(|_| check_together(given(), walk))?;
+        check_together(given(), measure)
+            .or_else(|_| check_together(given(), measure_again))
+            .or_else(|_| check_together(given(), walk))?;
 
         let parameters = || signature.split_whitespace();
         let mut positional = args.positional.into_iter();
