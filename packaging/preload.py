@@ -9,6 +9,7 @@ installed libraries and forks for each run. The loader is replaced when a file t
 """
 
 import _ast
+import _ctypes
 import _io
 import _weakref
 import atexit
@@ -19,8 +20,13 @@ import sys
 import time
 
 STDLIB = os.path.dirname(os.__file__)
-PRELOADS = sys.argv[0] == "-c" and sys.argv[2] != ""
-if not PRELOADS:  # The helper only finds built-in modules loaded, so the site's own may have any other name.
+# A loader's arguments are this file and the helper's command line. If it can't preload, they are this file, an
+# empty argument, and the command that each fork executes.
+IS_LOADER = sys.argv[0] == "-c"
+PRELOADS = IS_LOADER and sys.argv[2] != ""
+
+# A helper must not find these loaded: the site may have modules with the same names.
+if not PRELOADS:
     sys.path.sort(key=lambda folder: not folder.startswith(STDLIB))
     import contextlib
     import ctypes
@@ -34,8 +40,13 @@ if not PRELOADS:  # The helper only finds built-in modules loaded, so the site's
 ALWAYS_SENT = ["identity", "csr", "ed25519_pubkey", "inventory", "jwt"]
 TYPES = {"identity": "string", "inventory": "string", "dry_run": "bool"}
 ATTRS = {name: {"type": TYPES.get(name, "any")} for name in [*ALWAYS_SENT, "machine", "dry_run"]}
-SCHEMA = {"name": "preloaded-helper", "version": "1", "protocol": "1", "x_extensions": {"cancel": True},
-          "actions": {"provision": {"attrs": ATTRS, "outputs": {"type": "any"}}}}
+SCHEMA = {
+    "name": "preloaded-helper",
+    "version": "1",
+    "protocol": "1",
+    "actions": {"provision": {"attrs": ATTRS, "outputs": {"type": "any"}}},
+    "x_extensions": {"cancel": True},
+}
 MAX_REPLY = (16 << 20) - 100  # The host's limit for a line, less the rest of an answer.
 MAX_LINE = 500  # Bytes of the last line on standard error that a failure quotes.
 GRACE = 1.0  # Seconds between SIGTERM and SIGKILL.
@@ -44,19 +55,15 @@ CHUNK = 16 * os.sysconf("SC_PAGESIZE")  # What a pipe holds.
 PR_SET_CHILD_SUBREAPER = 36
 # As a script, this file would leave its syntax tree for each fork to free.
 LOADER = "import sys\nwith open(sys.argv[1], 'rb') as file: code = compile(file.read(), file.name, 'exec')\nexec(code)"
+
 # The collector leaves frozen objects alone, so that a fork doesn't copy them. Python 3.6 can't freeze.
-freeze, unfreeze = getattr(gc, "freeze", gc.collect), getattr(gc, "unfreeze", gc.collect)
+freeze = getattr(gc, "freeze", gc.collect)
+unfreeze = getattr(gc, "unfreeze", gc.collect)
 
 
 def read(path: str) -> bytes:
     with open(path, "rb") as file:
         return file.read()
-
-
-def environment() -> "dict[bytes, bytes]":
-    """The variables from before Python has changed its locale, without those that are meant for a provider."""
-    pairs = [variable.partition(b"=") for variable in read("/proc/self/environ").split(b"\0")]
-    return {name: value for name, _, value in pairs if name and not name.startswith(b"X_PROVIDER_")}
 
 
 def stamp(path: str) -> object:
@@ -70,57 +77,99 @@ def stamp(path: str) -> object:
     return status.st_ino, status.st_size, status.st_ctime_ns
 
 
+def children() -> "list[int] | None":
+    """The children of this process, if the kernel lists them."""
+    try:
+        return [int(pid) for pid in read(f"/proc/self/task/{os.getpid()}/children").split()]
+    except FileNotFoundError:
+        return None
+
+
 def is_installed(path: str) -> bool:
     return path.startswith((STDLIB, "<frozen ")) or "/site-packages" in path or "/dist-packages" in path
+
+
+def may_preload(package: str) -> bool:
+    specs = (finder.find_spec(package, None) for finder in sys.meta_path)
+    spec = next(filter(None, specs), None)
+    if not spec:
+        return True  # The import fails, and says why.
+
+    files = [str(spec.origin)] if spec.has_location else list(spec.submodule_search_locations or [])
+    is_standard = not any("-packages" in file for file in files)
+    tells_what_it_reads = hasattr(sys, "addaudithook")
+    return all(map(is_installed, files)) and (is_standard or tells_what_it_reads)
+
+
+def is_constant(statement: "_ast.stmt") -> bool:
+    """Whether it is a docstring, or gives a name to a constant."""
+    if not isinstance(statement, (_ast.Expr, _ast.Assign)):
+        return False
+
+    sets_only_names = all(type(target) is _ast.Name for target in vars(statement).get("targets", []))
+    return sets_only_names and type(statement.value).__name__ in ("Constant", "Str", "Num")
 
 
 def import_libraries(path: str) -> None:
     """Runs the helper's imports, up to one of the site's own modules or a statement that does something else."""
     tree: Any = compile(read(path), path, "exec", _ast.PyCF_ONLY_AST)
     for statement in tree.body:
-        value = statement.value if isinstance(statement, (_ast.Expr, _ast.Assign)) else None
-        sets_only_names = all(type(target) is _ast.Name for target in vars(statement).get("targets", []))
-        if sets_only_names and type(value).__name__ in ("Constant", "Str", "Num"):
+        if is_constant(statement):
             continue
-        if not isinstance(statement, (_ast.Import, _ast.ImportFrom)) or vars(statement).get("level"):
+        is_relative = vars(statement).get("level")
+        if is_relative or not isinstance(statement, (_ast.Import, _ast.ImportFrom)):
             return
 
         for alias in statement.names:
-            package = getattr(statement, "module", alias.name).partition(".")[0]
-            spec = next(filter(None, (finder.find_spec(package, None) for finder in sys.meta_path)), None)
-            files = [spec.origin] if spec and spec.has_location else spec and spec.submodule_search_locations
-            # Before 3.8, Python doesn't tell which files a library reads, so only its own are loaded.
-            if not all(is_installed(it) and (sys.version_info >= (3, 8) or "-packages" not in it) for it in map(str, files or [])):
+            module = getattr(statement, "module", alias.name)
+            if not may_preload(module.partition(".")[0]):
                 return
-            statement.names, tree.body = [alias], [statement]
+
+            statement.names = [alias]
+            tree.body = [statement]
             exec(compile(tree, path, "exec"), {"__name__": "__main__"})  # noqa: S102
 
 
+def check_forkable(sources: "set[str]", descriptors: "list[str]") -> None:
+    """Fails if a fork would not be like a new process."""
+    if not all(map(is_installed, sources)):
+        raise ImportError("a library imports one of the site's own modules")
+    if len(os.listdir("/proc/self/task")) > 1 or children():
+        raise ImportError("a library starts a thread or process")
+    if os.listdir("/proc/self/fd") != descriptors:
+        raise ImportError("a library keeps a file or connection open")
+    if not os.read(0, 1):
+        raise ImportError("a library reads standard input")
+
+
 def load(path: str) -> "dict[str, object]":
-    """Returns the stamps of all that was read. Fails if a fork would not be like a new process."""
-    started, descriptors, is_loading = time.time(), os.listdir("/proc/self/fd"), True
-    stamps = {it: stamp(it) for it in (folder if is_installed(folder) else f"{folder}/" for folder in sys.path)}
+    """Imports the libraries, and returns the stamps of all that was read."""
+    started = time.time()
+    descriptors = os.listdir("/proc/self/fd")
+    folders = [folder if is_installed(folder) else f"{folder}/" for folder in sys.path]
+    stamps = {folder: stamp(folder) for folder in folders}
 
     def note(event: str, arguments: "tuple[Any, ...]") -> None:
-        file = os.fsdecode(arguments[0]) if is_loading and event in ("open", "os.mkdir") and type(arguments[0]) is not int else ""
-        if file and "/__pycache__" not in file and not file.startswith(("/proc/", "/dev/")):
-            stamps.setdefault(file, stamp(file))
+        if is_loading and event in ("open", "os.mkdir") and not isinstance(arguments[0], int):
+            file = os.fsdecode(arguments[0])
+            if "/__pycache__" not in file and not file.startswith(("/proc/", "/dev/")):
+                stamps.setdefault(file, stamp(file))
 
-    getattr(sys, "addaudithook", id)(note)
+    is_loading = True
+    if hasattr(sys, "addaudithook"):
+        sys.addaudithook(note)
     import_libraries(path)
     is_loading = False
 
     modules = [vars(module) for module in sys.modules.values() if type(module) is type(sys)]
     sources = {module["__file__"] for module in modules if module.get("__file__")} - {path}
-    children = f"/proc/self/task/{os.getpid()}/children"
-    is_alone = len(os.listdir("/proc/self/task")) == 1 and not (os.path.exists(children) and read(children))
-    if not (is_alone and os.listdir("/proc/self/fd") == descriptors and os.read(0, 1) and all(map(is_installed, sources))):
-        raise ImportError("a library keeps a thread, process or file open, reads the input, or imports one of your modules")
+    check_forkable(sources, descriptors)
 
-    mapped = {os.fsdecode(line[line.index(b"/") :]) for line in read("/proc/self/maps").splitlines() if b" /" in line}
-    for file in filter(os.path.exists, sources | mapped | {sys.executable}):
-        stamps[file] = os.stat(file).st_ctime < started and stamp(file)
-    # What has changed meanwhile matches no later stamp.
+    # What has changed during the load gets `False`, which matches no later stamp.
+    mappings = os.fsdecode(read("/proc/self/maps")).splitlines()
+    programs = {line[line.index("/") :] for line in mappings if " /" in line}
+    for file in filter(os.path.exists, {*sources, *programs, sys.executable}):
+        stamps[file] = stamp(file) if os.stat(file).st_ctime < started else False
     return {file: old if stamp(file) == old else False for file, old in stamps.items()}
 
 
@@ -129,40 +178,54 @@ def fork_runs(orders: int, stamps: str) -> None:
     print("ready", stamps, file=sys.__stdout__, flush=True)
     freeze()
     while True:
-        pipes = os.read(orders, CHUNK // 16).split()
-        pid = os.fork() if pipes else os._exit(0)
-        if not pid:
+        pipes = os.read(orders, 4096).split()
+        if not pipes:
+            os._exit(0)
+
+        pid = os.fork()
+        if pid == 0:
             break
-        status = os.waitpid(pid, 0)[1]
+        _, status = os.waitpid(pid, 0)
         os.write(1, b"%10d" % (os.WEXITSTATUS(status) or -os.WTERMSIG(status)))
 
     os.setpgid(0, 0)
     os.write(1, b"%10d" % os.getpid())
+    os.close(orders)
     for number, pipe in enumerate(pipes):
-        os.dup2(os.open(pipe, os.O_WRONLY if number else os.O_RDONLY), number)
-    os.closerange(3, orders + 1 + len(pipes))
+        descriptor = os.open(pipe, os.O_WRONLY if number else os.O_RDONLY)
+        os.dup2(descriptor, number)
+        os.close(descriptor)
 
 
 def has_finalizers() -> bool:
     """Whether an object that is not frozen would run code when Python frees it."""
     objects = gc.get_objects()
-    kinds = {kind for kind in set(map(type, objects)) if hasattr(kind, "__del__") and kind is not Ending}
     callbacks = [getattr(it.__callback__, "__code__", None) for it in objects if type(it) is _weakref.ref]
-    has_callbacks = any(code and not is_installed(code.co_filename) for code in callbacks)
-    return has_callbacks or any(not (isinstance(it, _io._IOBase) and it.closed) for it in objects if type(it) in kinds)
+    if any(code and not is_installed(code.co_filename) for code in callbacks):
+        return True
+
+    kinds = {kind for kind in set(map(type, objects)) if hasattr(kind, "__del__") and kind is not Ending}
+    finalized = [it for it in objects if type(it) in kinds]
+    return not all(isinstance(it, _io._IOBase) and it.closed for it in finalized)
 
 
 class Ending:
     """Python drops this after the threads and exit handlers of a successful run, and goes on to free all objects.
-    That takes twice as long as the rest of the run, so it is left out if there is nothing to close or finalize."""
+
+    That takes twice as long as the rest of the run, so it is left out if there is nothing to close or finalize.
+    """
+
+    # Unlike `os._exit`, it flushes the streams of C, and calls its exit handlers.
+    C_EXIT = _ctypes.dlsym(_ctypes.dlopen(None), "exit")  # type: ignore[arg-type]
 
     def __del__(self) -> None:
         try:
             has_own_streams = sys.stdout is not sys.__stdout__ or sys.stderr is not sys.__stderr__
-            if not has_own_streams and max(map(int, os.listdir("/proc/self/fd"))) <= 3 and not has_finalizers():
+            has_open_files = max(map(int, os.listdir("/proc/self/fd"))) > 3  # The listing has 3.
+            if not (has_own_streams or has_open_files or has_finalizers()):
                 sys.stdout.flush()
                 sys.stderr.flush()
-                os._exit(0)
+                _ctypes.call_function(self.C_EXIT, (0,))
         except (OSError, ValueError, AttributeError):
             pass  # Python decides whether this is an error.
         unfreeze()
@@ -175,76 +238,112 @@ def new_main(path: str) -> "dict[str, Any]":
     return vars(main)
 
 
-def run_helper() -> None:
+def run_main(code: "Any", path: str, may_end_early: bool) -> None:
+    """Runs the helper, and leaves its exception or exit to the interpreter."""
+    if "random" in sys.modules and not hasattr(os, "register_at_fork"):
+        sys.modules["random"].seed()
+
+    is_success = True
+    try:
+        exec(code, new_main(path))  # noqa: S102
+        vars(sys.modules["__main__"]).pop("__file__", None)
+    except SystemExit as ended:
+        is_success = ended.code is None or (type(ended.code) is int and ended.code == 0)
+        raise
+    except BaseException as error:
+        is_success = False
+        hook = sys.excepthook
+        its_frames = error.__traceback__ and error.__traceback__.tb_next
+        sys.excepthook = lambda kind, value, _: hook(kind, value.with_traceback(its_frames), its_frames)
+        raise
+    finally:
+        if is_success and may_end_early:
+            atexit.register(id, Ending())
+        else:
+            unfreeze()
+
+
+def preload() -> None:
     """Is the loader, and in each fork the helper."""
-    orders, (stdin, probe) = os.dup(0), os.pipe()
-    os.write(probe, b"\n")  # A library that reads the input takes this away.
+    orders = os.dup(0)
+    stdin, probe = os.pipe()
+    os.write(probe, b"\n")  # A library that reads standard input takes this away.
     os.dup2(stdin, 0)
-    os.closerange(stdin, probe + 1)
+    os.close(stdin)
+    os.close(probe)
 
     del sys.argv[:2]
     path = os.path.join(os.getcwd(), sys.argv[0]) if sys.version_info >= (3, 9) else sys.argv[0]
-    sys.path[0] = sys.path[0] or os.path.dirname(os.path.realpath(path))
+    if sys.path[0] == "":
+        sys.path[0] = os.path.dirname(os.path.realpath(path))
+
     new_main(path)
     freeze()
     try:
-        code, stamps = compile(read(path), path, "exec"), marshal.dumps(load(path), 2).hex()
+        code = compile(read(path), path, "exec")
+        stamps = marshal.dumps(load(path), 2).hex()
     except BaseException as error:  # noqa: BLE001
         os.write(1, f"failed {error}\n".encode(errors="replace"))
         os._exit(1)
 
     may_end_early = not has_finalizers()
     fork_runs(orders, stamps)
-    if "random" in sys.modules and not hasattr(os, "register_at_fork"):
-        sys.modules["random"].seed()
-    try:
-        exec(code, new_main(path))  # noqa: S102
-        vars(sys.modules["__main__"]).pop("__file__", None)
-    except BaseException as error:
-        may_end_early &= isinstance(error, SystemExit) and repr(error.code) in ("None", "0")
-        # The hook gets the traceback without the loader's frames.
-        hook, frames = sys.excepthook, error.__traceback__ and error.__traceback__.tb_next
-        sys.excepthook = lambda kind, it, _: hook(kind, it.with_traceback(frames), frames)
-        raise
-    finally:
-        atexit.register(id, Ending()) if may_end_early else unfreeze()
+    run_main(code, path, may_end_early)
 
 
-def failure(message: str, code: str = "execute_failed") -> "dict[str, Any]":
-    return {"error": {"code": code, "message": message}}
+def environment() -> "dict[bytes, bytes]":
+    """The variables from before Python has changed its locale, without those that are meant for a provider."""
+    pairs = [variable.partition(b"=") for variable in read("/proc/self/environ").split(b"\0")]
+    return {name: value for name, _, value in pairs if name and not name.startswith(b"X_PROVIDER_")}
 
 
 def interpreter(helper: str) -> "tuple[list[str], bool]":
     """The command that runs the helper, and whether it is Python."""
-    ours = [sys.executable, *os.fsdecode(read("/proc/self/cmdline")).split("\0")[1 : -len(sys.argv) - 1]]
-    first = os.fsdecode(read(helper).partition(b"\n")[0])
-    line = first[2:].strip() if first.startswith("#!") and os.access(helper, os.X_OK) else ""
-    words = line.split()
-    place = next((place for place, word in enumerate(words) if os.path.basename(word).startswith("python")), None)
-    if words and ours == [shutil.which("python3")] and shutil.which(words[place or 0]):
-        return line.split(None, 1), place is not None
-    return ours + ([] if place is None else words[place + 1 :]), True
+    command_line = os.fsdecode(read("/proc/self/cmdline")).split("\0")[:-1]
+    ours = [sys.executable, *command_line[1 : -len(sys.argv)]]
+    is_chosen = ours != [shutil.which("python3")]
+
+    line = os.fsdecode(read(helper).partition(b"\n")[0])
+    words = line[2:].split()
+    if not (line.startswith("#!") and words and os.access(helper, os.X_OK)):
+        return ours, True
+
+    names = [os.path.basename(word) for word in words]
+    place = next((place for place, name in enumerate(names) if name.startswith("python")), None)
+    if is_chosen or not shutil.which(words[place or 0]):
+        options = [] if place is None else words[place + 1 :]
+        return ours + options, True
+
+    # The kernel passes the rest of the line as one argument.
+    return line[2:].strip().split(None, 1), place is not None
 
 
 def kill_children(spared: int = 0) -> None:
     """As the subreaper, this process inherits what a run leaves behind, one generation at a time."""
-    listing, has_more = f"/proc/self/task/{os.getpid()}/children", True
-    while has_more:
-        names, has_more = read(listing).decode().split() if os.path.exists(listing) else os.listdir("/proc"), False
-        for pid in {int(name) for name in names if name.isdigit()} - {spared}:
-            with contextlib.suppress(OSError):  # It is no child, or belongs to another user.
-                if os.waitpid(pid, os.WNOHANG) == (0, 0):
-                    os.kill(pid, signal.SIGKILL)
-                    os.waitpid(pid, 0)
-                has_more = True
+    candidates = children()
+    if candidates is None:
+        candidates = [int(name) for name in os.listdir("/proc") if name.isdigit()]
+
+    has_found_any = False
+    for pid in set(candidates) - {spared}:
+        with contextlib.suppress(OSError):  # It is no child, or belongs to another user.
+            if os.waitpid(pid, os.WNOHANG) == (0, 0):
+                os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, 0)
+            has_found_any = True
+    if has_found_any:
+        kill_children(spared)
 
 
 class Loader:
     """The process that forks the runs. If it can't preload, each fork starts the interpreter."""
 
+    process: "Any"
+
     def __init__(self, helper: str) -> None:
-        self.place, self.stamps = os.path.realpath(helper), {helper: stamp(helper)}
-        self.process: Any = None
+        self.place = os.path.realpath(helper)
+        self.stamps = {helper: stamp(helper)}
+
         command, is_python = interpreter(helper)
         self.obstacle = self.start(command, sys.argv[1:]) if is_python else "its first line names no Python"
         if self.obstacle:
@@ -254,19 +353,35 @@ class Loader:
     def start(self, command: "list[str]", arguments: "list[str]") -> "str | None":
         """Returns what has kept it from loading."""
         kill_children()
-        line, pipe = [*command, "-c", LOADER, __file__, *arguments], subprocess.PIPE
-        self.process = subprocess.Popen(line, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, env=environment())
-        word, _, rest = self.process.stdout.readline().strip().partition(b" ")
-        if word != b"ready":
-            return os.fsdecode(rest) if word == b"failed" and rest else "something prints or warns while it loads"
-        self.stamps = {**marshal.loads(bytes.fromhex(rest.decode())), **self.stamps}
+        self.process = subprocess.Popen(
+            [*command, "-c", LOADER, __file__, *arguments],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            env=environment(),
+        )
+
+        word, _, rest = os.fsdecode(self.process.stdout.readline()).strip().partition(" ")
+        if word == "failed" and rest:
+            return rest
+        if word != "ready":
+            return "something prints or warns while it loads"
+
+        self.stamps = {**marshal.loads(bytes.fromhex(rest)), **self.stamps}
         return None
 
     def is_current(self, helper: str) -> bool:
-        is_same = os.path.realpath(helper) == self.place and all(stamp(it) == old for it, old in self.stamps.items())
-        return is_same and self.process.poll() is None
+        has_same_files = all(stamp(path) == old for path, old in self.stamps.items())
+        return has_same_files and os.path.realpath(helper) == self.place and self.process.poll() is None
+
+    def fork(self, pipes: "list[int]") -> int:
+        """Starts a run with these descriptors of this process, and returns its ID."""
+        folder = f"/proc/{os.readlink('/proc/self')}/fd"
+        self.process.stdin.raw.write(" ".join(f"{folder}/{pipe}" for pipe in pipes).encode())
+        return self.report()
 
     def report(self) -> int:
+        """If the loader is gone, its run counts as killed."""
         return int(self.process.stdout.raw.read(10) or -signal.SIGKILL)
 
 
@@ -274,34 +389,50 @@ class Run:
     """One fork, with its input and output."""
 
     def __init__(self, loader: Loader, text: bytes) -> None:
-        (its_stdin, stdin), (self.stdout, its_stdout), (self.stderr, its_stderr) = os.pipe(), os.pipe(), os.pipe()
-        os.set_blocking(stdin, False)
-        self.loader, self.its_pipes, self.stdin = loader, [its_stdin, its_stdout, its_stderr], [stdin]
-        self.text, self.output, self.log = text, bytearray(), b""
-        self.status: int | None = None
+        self.loader = loader
+        self.unsent = text
+        self.output = bytearray()
+        self.log = b""
+        self.status: int | None = None  # Negative for a signal.
         self.reply: Any = None
-        loader.process.stdin.raw.write(b" ".join(b"/proc/%s/fd/%d" % (os.readlink(b"/proc/self"), it) for it in self.its_pipes))
-        self.pid = loader.report()
+
+        its_stdin, self.stdin = os.pipe()
+        self.stdout, its_stdout = os.pipe()
+        self.stderr, its_stderr = os.pipe()
+        os.set_blocking(self.stdin, False)
+        self.its_pipes = [its_stdin, its_stdout, its_stderr]
+        self.pid = loader.fork(self.its_pipes)
+
+    def is_active(self) -> bool:
+        return self.status is None and len(self.output) <= MAX_REPLY
 
     def exchange(self, others: "list[int]", seconds: "float | None") -> "list[Any]":
         """Waits until a pipe or one of the others is ready, serves the pipes, and returns what was readable."""
         reports = [self.loader.process.stdout] if self.status is None else []
-        readable, writable, _ = select.select([self.stdout, self.stderr, *reports, *others], self.stdin, [], seconds)
+        sinks = [self.stdin] if self.unsent else []
+        readable, writable, _ = select.select([self.stdout, self.stderr, *reports, *others], sinks, [], seconds)
+
         if writable:
-            self.text = self.text[os.write(writable[0], self.text) :]
-            if not self.text:
-                os.close(self.stdin.pop())
+            written = os.write(self.stdin, self.unsent)
+            self.unsent = self.unsent[written:]
+            if not self.unsent:
+                os.close(self.stdin)
+
         if self.stderr in readable:
             chunk = os.read(self.stderr, CHUNK)
             os.write(2, chunk)
             self.log = (self.log + chunk)[-CHUNK:]
         if self.stdout in readable:
-            self.output += os.read(self.stdout, CHUNK)[: MAX_REPLY + 1 - len(self.output)]
+            self.output += os.read(self.stdout, CHUNK)
+            del self.output[MAX_REPLY + 1 :]
         if self.loader.process.stdout in readable:
             self.status = self.loader.report()
         return readable
 
-    def has_reply(self) -> bool:
+    def is_complete(self) -> bool:
+        if self.status != 0:
+            return self.status is not None
+
         with contextlib.suppress(ValueError, RecursionError):
             self.reply = json.loads(self.output.decode())
         return isinstance(self.reply, dict)
@@ -312,34 +443,52 @@ class Run:
         if self.status is None:
             with contextlib.suppress(OSError):
                 os.killpg(self.pid, signal.SIGTERM)
+
         self.exchange([], 0)
-        while time.monotonic() < deadline and not self.status and not (self.status == 0 and self.has_reply()):
+        while not self.is_complete() and time.monotonic() < deadline:
             self.exchange([], PIPE_GRACE)
 
         kill_children(spared=0 if self.status is None else self.loader.process.pid)
         self.exchange([], 0)
-        if self.log[-1:] not in b"\n":
+        if self.log and not self.log.endswith(b"\n"):
             os.write(2, b"\n")  # The next line is about another server.
-        for descriptor in [*self.stdin, self.stdout, self.stderr, *self.its_pipes]:
+
+        if self.unsent:
+            os.close(self.stdin)
+        for descriptor in [self.stdout, self.stderr, *self.its_pipes]:
             os.close(descriptor)
 
     def fault(self) -> "str | None":
         if len(self.output) > MAX_REPLY:
             return f"the helper wrote more than {MAX_REPLY} bytes to standard output"
+        if self.status and self.status < 0:
+            return f"the helper was killed by signal {-self.status}"
         if self.status:
-            return f"the helper {'exited with status' if self.status > 0 else 'was killed by signal'} {abs(self.status)}"
+            return f"the helper exited with status {self.status}"
         if not self.output.strip():
             return "zero bytes received from the helper"
-        return None if isinstance(self.reply, dict) else "the reply is not one JSON object: write only the reply to stdout, and logs to stderr"
+        if not isinstance(self.reply, dict):
+            return "the reply is not one JSON object: write only the reply to stdout, and logs to stderr"
+        return None
+
+    def quote(self) -> str:
+        line = self.log.rstrip().rpartition(b"\n")[2][:MAX_LINE].decode(errors="replace")
+        return f"; last line on standard error: {line}" if line else ""
+
+
+def failure(message: str, code: str = "execute_failed") -> "dict[str, Any]":
+    return {"error": {"code": code, "message": message}}
 
 
 class Provider:
     """Answers one call at a time. Its errors never quote the helper's standard output, which may have keys."""
 
     def __init__(self, helper: str) -> None:
-        self.helper, self.unread, self.is_open = helper, b"", True
-        self.requests: list[dict[str, Any]] = []
+        self.helper = helper
         self.loader: Loader | None = None
+        self.unread = b""
+        self.requests: list[dict[str, Any]] = []
+        self.is_open = True
         ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
 
     def receive(self) -> None:
@@ -352,7 +501,9 @@ class Provider:
         while self.is_open or self.requests:
             if not self.requests:
                 self.receive()
-            request = self.requests.pop(0) if self.requests else {}
+                continue
+
+            request = self.requests.pop(0)
             if "id" in request:
                 sys.stdout.buffer.write(self.answer(request) + b"\n")
                 sys.stdout.buffer.flush()
@@ -371,8 +522,10 @@ class Provider:
         return json.dumps({"id": request["id"], **outcome}).encode()
 
     def outcome(self, method: object, call: int, params: "Any") -> "dict[str, Any]":
-        if method in ("describe", "configure", "shutdown"):
-            return {"result": {"schema": SCHEMA} if method == "describe" else {}}
+        if method == "describe":
+            return {"result": {"schema": SCHEMA}}
+        if method in ("configure", "shutdown"):
+            return {"result": {}}
         if method != "execute":
             return failure("no such method", "unknown_method")
         if not isinstance(params, dict) or not isinstance(params.get("attrs"), dict):
@@ -381,33 +534,38 @@ class Provider:
             return failure("the only action is `provision`", "unknown_action")
 
         server = {**dict.fromkeys(ALWAYS_SENT), **params["attrs"]}
-        return self.run_once(call, json.dumps(server, ensure_ascii=False, separators=(",", ":")).encode())
+        text = json.dumps(server, ensure_ascii=False, separators=(",", ":")).encode()
+        return self.run_once(call, text)
 
     def is_cancelled(self, call: int) -> bool:
-        return not self.is_open or any(it.get("method") == "x/cancel" and it["params"]["id"] == call for it in self.requests)
+        cancelled = [request["params"]["id"] for request in self.requests if request.get("method") == "x/cancel"]
+        return call in cancelled or not self.is_open
 
     def run_once(self, call: int, text: bytes) -> "dict[str, Any]":
-        loader = self.loader if self.loader and self.loader.is_current(self.helper) else Loader(self.helper)
-        run = Run(loader, text)
-        while run.status is None and len(run.output) <= MAX_REPLY and not self.is_cancelled(call):
+        if not self.loader or not self.loader.is_current(self.helper):
+            self.loader = Loader(self.helper)
+
+        run = Run(self.loader, text)
+        while run.is_active() and not self.is_cancelled(call):
             if 0 in run.exchange([0], None):
                 self.receive()
-        is_cancelled = run.status is None and self.is_cancelled(call)
-        run.finish()
-        # What has kept a failing helper from loading may be repaired by the next call.
-        self.loader = None if run.status and loader.obstacle else loader
 
-        fault = "the helper was stopped" if is_cancelled else run.fault()
+        is_cancelled = run.is_active()
+        run.finish()
+        if is_cancelled:
+            return failure(f"the helper was stopped{run.quote()}", "cancelled")
+
+        fault = run.fault()
         if not fault:
             return {"result": {"outputs": run.reply}}
-        line = run.log.rstrip().rpartition(b"\n")[2][:MAX_LINE].decode(errors="replace")
-        quote = f"; last line on standard error: {line}" if line else ""
-        return failure(fault + quote, "cancelled" if is_cancelled else "execute_failed")
+        if self.loader.obstacle:
+            self.loader = None  # What has kept a failing helper from loading may be repaired by the next call.
+        return failure(fault + run.quote())
 
 
 if PRELOADS:
-    run_helper()
-elif sys.argv[0] == "-c":  # A loader without libraries. After an empty argument, it has the command for each fork.
+    preload()
+elif IS_LOADER:
     fork_runs(os.dup(0), marshal.dumps({}).hex())
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
     os.execvpe(sys.argv[3], sys.argv[3:], environment())

@@ -40,31 +40,39 @@ module QuartermasterPreload
     FILE_METHODS = %i[new open read binread readlines foreach write mkdir].freeze
 
     def initialize
-      IO.pipe { |probe, writer| DESCRIPTOR[0].reopen(probe) && (writer << "\n") } # A library that reads it is noticed.
-      GC.start # This closes the files that Bundler has dropped.
+      IO.pipe do |stdin, probe|
+        probe << "\n" # A library that reads standard input takes this away.
+        DESCRIPTOR[0].reopen(stdin)
+      end
+
       @started = Time.now
-      @descriptors = Dir.children("/proc/self/fd").size
+      @descriptors = count_descriptors
       @stamps = {}
-      $LOAD_PATH.each { |folder| note(INSTALLED_FILE[folder] ? folder : "#{folder}/") }
-      Gem.path.each { |folder| note("#{folder}/specifications") } if defined?(Gem)
-      ["", ".lock"].each { |suffix| note("#{ENV['BUNDLE_GEMFILE']}#{suffix}") }
+      note_search_path
     end
 
     # Returns the stamps of all that was read. Exits if a fork would not be like a new process.
     def load
       observer = observe_files
-      ENV.fetch("RUBYOPT", "").scan(/(?:\A|\s)-r\s*(\S+)/) { |(name)| require name } # Ruby would do that later.
-      File.binread($PROGRAM_NAME).lines.grep_v(/\A\s*(#|\z)/).all? { |line| require_installed(line[REQUIRE, 1]) }
+      require_libraries
       observer.remove_method(*FILE_METHODS)
-      loaded_files.each { |file| @stamps[file] = File.ctime(file) < @started && QuartermasterPreload.stamp(file) }
-      # What has changed meanwhile matches no later stamp.
-      @stamps.map { |file, old| [file, QuartermasterPreload.stamp(file) == old && old] }.to_h
+
+      check_forkable
+      final_stamps
     rescue Exception => e # rubocop:disable Lint/RescueException
       $stdout.syswrite("failed #{e.message}\n")
       exit!
     end
 
     private
+
+    def note_search_path
+      $LOAD_PATH.each { |folder| note(INSTALLED_FILE[folder] ? folder : "#{folder}/") }
+      Gem.path.each { |folder| note("#{folder}/specifications") } if defined?(Gem)
+
+      gemfile = ENV["BUNDLE_GEMFILE"]
+      [gemfile, "#{gemfile}.lock"].each { |file| note(file) } if gemfile
+    end
 
     def note(file)
       path = file.is_a?(Integer) ? "/dev/fd" : File.path(file)
@@ -80,61 +88,106 @@ module QuartermasterPreload
       end
     end
 
-    def require_installed(name)
+    def require_libraries
+      # Ruby would require these only after this file.
+      ENV.fetch("RUBYOPT", "").scan(/(?:\A|\s)-r\s*(\S+)/) { |(name)| require name }
+
+      File.binread($PROGRAM_NAME).lines.grep_v(/\A\s*(#|\z)/).each do |statement|
+        name = statement[REQUIRE, 1]
+        break if !name || own?(name)
+
+        require name
+      end
+    end
+
+    def own?(name)
       own_folders = $LOAD_PATH.reject(&INSTALLED_FILE)
-      return false if !name || own_folders.any? { |folder| File.exist?("#{folder}/#{name.delete_suffix('.rb')}.rb") }
-
-      require name
-      true
+      own_folders.any? { |folder| File.exist?("#{folder}/#{name.delete_suffix('.rb')}.rb") }
     end
 
-    def loaded_files
-      GC.start
-      sources = $LOADED_FEATURES.grep(%r{\A/}) - [__FILE__]
-      is_reusable = alone? && !DESCRIPTOR[0].eof? && sources.all?(&INSTALLED_FILE)
-      raise "a library keeps a thread, process or file open, reads the input, or requires your files" unless is_reusable
-
-      (sources | File.binread("/proc/self/maps").scan(%r{ (/.*)}).flatten).select { |file| File.exist?(file) }
+    def sources
+      $LOADED_FEATURES.grep(%r{\A/}) - [__FILE__]
     end
 
-    def alone?
-      has_children = Dir.glob("/proc/self/task/*/children").any? { |listing| !File.read(listing).empty? }
-      !has_children && Thread.list.one? && Dir.children("/proc/self/fd").size == @descriptors
+    def count_descriptors
+      GC.start # This closes the files that were only dropped.
+      Dir.children("/proc/self/fd").size
+    end
+
+    def children?
+      Dir.glob("/proc/self/task/*/children").any? { |listing| !File.read(listing).empty? }
+    end
+
+    def check_forkable
+      raise "a library starts a thread or process" if children? || Thread.list.size > 1
+      raise "a library requires one of the site's own files" unless sources.all?(&INSTALLED_FILE)
+      raise "a library keeps a file or connection open" if count_descriptors > @descriptors
+      raise "a library reads standard input" if DESCRIPTOR[0].eof?
+    end
+
+    # What has changed during the load gets `false`, which matches no later stamp.
+    def final_stamps
+      programs = File.binread("/proc/self/maps").scan(%r{ (/.*)}).flatten
+      (sources | programs).select { |file| File.exist?(file) }.each do |file|
+        @stamps[file] = File.ctime(file) < @started ? QuartermasterPreload.stamp(file) : false
+      end
+      @stamps.map { |file, old| [file, QuartermasterPreload.stamp(file) == old ? old : false] }.to_h
     end
   end
 
   # Is the loader. It reports the stamps, and then the ID and status of each run. Returns in each fork.
   def self.fork_runs
     orders = DESCRIPTOR[0].dup
-    ($stdout << "ready #{[Marshal.dump($PROGRAM_NAME == '-e' ? {} : Libraries.new.load)].pack('m0')}\n").flush
-    # Ruby has begun to read the helper, and all forks share the position in it.
-    script = ObjectSpace.each_object(File).reject(&:closed?).map { |it| [it.fileno, DESCRIPTOR[it.fileno].pos] }
-    script.each { |number, position| DESCRIPTOR[number].sysseek(position) } while follow_order(orders)
+    stamps = $PROGRAM_NAME == "-e" ? {} : Libraries.new.load
+    $stdout.write("ready #{[Marshal.dump(stamps)].pack('m0')}\n")
+    $stdout.flush
+
+    positions = file_positions
+    while (pid = fork_on_order(orders))
+      status = Process.wait2(pid).last
+      positions.each { |number, position| DESCRIPTOR[number].sysseek(position) }
+      $stdout.syswrite(format("%10d", status.exitstatus || -status.termsig))
+    end
   end
 
-  def self.follow_order(orders)
-    pipes = orders.eof? ? exit! : orders.readpartial(4096).split
-    pid = fork or return become_run(orders, pipes)
-    status = Process.wait2(pid).last
-    $stdout.syswrite(format("%10d", status.exitstatus || -status.termsig))
+  # Ruby has begun to read the helper, and all forks share the position in it.
+  def self.file_positions
+    numbers = ObjectSpace.each_object(File).reject(&:closed?).select { |file| file.stat.file? }.map(&:fileno)
+    numbers.map { |number| [number, DESCRIPTOR[number].pos] }
+  end
+
+  # Like `fork`, it returns nil in the new process.
+  def self.fork_on_order(orders)
+    exit! if orders.eof?
+    pipes = orders.readpartial(4096).split
+    pid = fork
+    become_run(orders, pipes) unless pid
+    pid
   end
 
   def self.become_run(orders, pipes)
     Process.setpgid(0, 0)
     $stdout.syswrite(format("%10d", Process.pid))
-    %w[r w w].each_with_index { |mode, fd| File.open(pipes[fd], mode) { |it| DESCRIPTOR[fd].reopen(it) } }
     orders.close
+
+    %w[r w w].each_with_index do |mode, number|
+      File.open(pipes[number], mode) { |pipe| DESCRIPTOR[number].reopen(pipe) }
+    end
   end
 
   # As the subreaper, this process inherits what a run leaves behind, one generation at a time.
   def self.kill_children(spared = 0)
     listing = "/proc/self/task/#{Process.pid}/children"
-    pids = (File.exist?(listing) ? File.read(listing).split : Dir.children("/proc")).map(&:to_i) - [0, spared]
-    kill_children(spared) if pids.count { |pid| kill_child(pid) }.positive?
+    names = File.exist?(listing) ? File.read(listing).split : Dir.children("/proc")
+    found = (names.map(&:to_i) - [0, spared]).select { |pid| kill_child(pid) }
+    kill_children(spared) if found.any?
   end
 
   def self.kill_child(pid)
-    Process.wait(pid, Process::WNOHANG) || (Process.kill("KILL", pid) && Process.wait(pid))
+    return true if Process.wait(pid, Process::WNOHANG)
+
+    Process.kill("KILL", pid)
+    Process.wait(pid)
   rescue Errno::ECHILD, Errno::EPERM
     # It is no child, or belongs to another user.
   end
@@ -145,17 +198,29 @@ module QuartermasterPreload
 
     def initialize(helper)
       @place = [File.realpath(helper), QuartermasterPreload.stamp(helper)]
-      command, is_ruby = interpreter(File.executable?(helper) ? File.binread(helper)[/\A#!(.*)/, 1].to_s.strip : "")
+      line = File.executable?(helper) ? File.binread(helper)[/\A#!(.*)/, 1] : ""
+      command, is_ruby = interpreter(line.to_s.strip)
       @obstacle = is_ruby ? start(command, ARGV) : "its first line names no Ruby"
-      warn "[WARN] #{helper} is started anew for each server: #{@obstacle}" if @obstacle
-      start([RbConfig.ruby], ["-e", "exec(*ARGV)", "--", *command, *ARGV]) if @obstacle
+      return unless @obstacle
+
+      warn "[WARN] #{helper} is started anew for each server: #{@obstacle}"
+      start([RbConfig.ruby], ["-e", "exec(*ARGV)", "--", *command, *ARGV])
     end
 
     def current?(helper)
       is_same = @place == [File.realpath(helper), QuartermasterPreload.stamp(helper)]
-      is_same && @stamps.all? { |path, old| QuartermasterPreload.stamp(path) == old } && !IO.select([@pipe], [], [], 0)
+      has_ended = IO.select([@pipe], [], [], 0)
+      is_same && !has_ended && @stamps.all? { |path, old| QuartermasterPreload.stamp(path) == old }
     end
 
+    # Starts a run with these pipes of this process, and returns its ID.
+    def fork(pipes)
+      folder = "/proc/#{File.readlink('/proc/self')}/fd"
+      @pipe.write(pipes.map { |pipe| "#{folder}/#{pipe.fileno}" }.join(" "))
+      report
+    end
+
+    # If the loader is gone, its run counts as killed.
     def report
       Integer(@pipe.read(10) || -9)
     end
@@ -166,7 +231,9 @@ module QuartermasterPreload
     def interpreter(line)
       words = line.split
       place = words.index { |word| File.basename(word).start_with?("ruby") }
-      return [line.split(" ", 2), place] if ours == [which("ruby")] && which(words[place || 0].to_s)
+      is_chosen = ours != [which("ruby")]
+      # The kernel passes the rest of the line as one argument.
+      return [line.split(" ", 2), place] if !is_chosen && which(words[place || 0].to_s)
 
       [ours + (place ? words.drop(place + 1) : []), true]
     end
@@ -186,7 +253,8 @@ module QuartermasterPreload
       QuartermasterPreload.kill_children
       @pipe = IO.popen([*command, "-r", File.realpath(__FILE__), *arguments], "r+b", err: %i[child out])
       word, rest = @pipe.gets.to_s.strip.split(" ", 2)
-      return (word == "failed" && rest) || "something prints or warns while it loads" if word != "ready"
+      return rest if word == "failed" && rest
+      return "something prints or warns while it loads" if word != "ready"
 
       @stamps = Marshal.load(rest.unpack1("m0")) # rubocop:disable Security/MarshalLoad
       nil
@@ -198,13 +266,16 @@ module QuartermasterPreload
     attr_reader :reply
 
     def initialize(loader, input)
-      (its_stdin, @stdin), (@stdout, its_stdout), (@stderr, its_stderr) = Array.new(3) { IO.pipe }
-      @its_pipes = [its_stdin, its_stdout, its_stderr]
-      loader.pipe.write(@its_pipes.map { |pipe| "/proc/#{File.readlink('/proc/self')}/fd/#{pipe.fileno}" }.join(" "))
       @loader = loader
       @input = input
-      @output, @log = Array.new(2) { "".b }
-      @pid = loader.report
+      @output = "".b
+      @log = "".b
+
+      its_stdin, @stdin = IO.pipe
+      @stdout, its_stdout = IO.pipe
+      @stderr, its_stderr = IO.pipe
+      @its_pipes = [its_stdin, its_stdout, its_stderr]
+      @pid = loader.fork(@its_pipes)
     end
 
     # Waits until a pipe or one of the others is ready, serves the pipes, and returns what was readable.
@@ -229,7 +300,6 @@ module QuartermasterPreload
       exchange([], 0)
       $stderr.write("\n") unless @log.empty? || @log.end_with?("\n") # The next line is about another server.
       [@stdin, @stdout, @stderr, *@its_pipes].each(&:close)
-      self
     end
 
     def fault
@@ -256,9 +326,17 @@ module QuartermasterPreload
     end
 
     def take(pipe)
-      @status = @loader.report if pipe == @loader.pipe
-      @output << pipe.readpartial(CHUNK)[0, MAX_REPLY + 1 - @output.size] if pipe == @stdout
-      @log = (@log[-CHUNK, CHUNK] || @log) + pipe.readpartial(CHUNK).tap { |it| $stderr.write(it) } if pipe == @stderr
+      case pipe
+      when @loader.pipe then @status = @loader.report
+      when @stdout then @output << pipe.readpartial(CHUNK)[0, MAX_REPLY + 1 - @output.size]
+      when @stderr then pass_on(pipe.readpartial(CHUNK))
+      end
+    end
+
+    def pass_on(chunk)
+      $stderr.write(chunk)
+      @log << chunk
+      @log = @log[-CHUNK, CHUNK] if @log.size > CHUNK
     end
 
     # Ruby's parser would also take comments and unknown escapes.
@@ -294,8 +372,11 @@ module QuartermasterPreload
 
     def serve
       until @is_closed && @requests.empty?
-        request = @requests.shift or next receive
-        ($stdout << answer(request) << "\n").flush if request.key?("id")
+        next receive if @requests.empty?
+
+        request = @requests.shift
+        $stdout.puts(answer(request)) if request.key?("id")
+        $stdout.flush
         break if request["method"] == "shutdown"
       end
       QuartermasterPreload.kill_children
@@ -337,11 +418,17 @@ module QuartermasterPreload
     def run_once(call, input)
       @loader = Loader.new(@helper) unless @loader&.current?(@helper)
       run = Run.new(@loader, input)
-      run.exchange([$stdin], nil).include?($stdin) && receive while run.active? && !cancelled?(call)
-      run.active? ? error("the helper was stopped#{run.finish.quote}", "cancelled") : conclude(run.finish)
+      while run.active? && !cancelled?(call)
+        readable = run.exchange([$stdin], nil)
+        receive if readable.include?($stdin)
+      end
+      conclude(run)
     end
 
     def conclude(run)
+      is_cancelled = run.active?
+      run.finish
+      return error("the helper was stopped#{run.quote}", "cancelled") if is_cancelled
       return { result: { outputs: run.reply } } unless run.fault
 
       @loader = nil if @loader.obstacle # What has kept a failing helper from loading may be repaired by now.
