@@ -215,8 +215,10 @@ class Ending:
     That takes twice as long as the rest of the run, so it is left out if there is nothing to close or finalize.
     """
 
-    # Unlike `os._exit`, it flushes the streams of C, and calls its exit handlers.
+    # Unlike `os._exit`, it flushes the streams of C and calls its exit handlers, which is slower.
     C_EXIT = _ctypes.dlsym(_ctypes.dlopen(None), "exit")  # type: ignore[arg-type]
+    # The number of loaded modules, if none of them has other code in C than that of the standard library.
+    plain_modules = 0
 
     def __del__(self) -> None:
         try:
@@ -225,6 +227,8 @@ class Ending:
             if not (has_own_streams or has_open_files or has_finalizers()):
                 sys.stdout.flush()
                 sys.stderr.flush()
+                if len(sys.modules) == self.plain_modules:
+                    os._exit(0)
                 _ctypes.call_function(self.C_EXIT, (0,))
         except (OSError, ValueError, AttributeError):
             pass  # Python decides whether this is an error.
@@ -285,6 +289,11 @@ def preload() -> None:
     except BaseException as error:  # noqa: BLE001
         os.write(1, f"failed {error}\n".encode(errors="replace"))
         os._exit(1)
+
+    files = [str(vars(module).get("__file__")) for module in sys.modules.values() if type(module) is type(sys)]
+    has_extensions = any(file.endswith(".so") and "-packages" in file for file in files)
+    if not has_extensions and "ctypes" not in sys.modules:
+        Ending.plain_modules = len(sys.modules)
 
     may_end_early = not has_finalizers()
     fork_runs(orders, stamps)
