@@ -75,7 +75,7 @@ impl ServiceMesh {
         self.0.sh(&format!("echo {state} > web1/set; mv web1/set web1/state"));
     }
 
-    /// Waits until the check has run a few more times, which only a rollout causes.
+    /// Waits until the check has run a few more times, or the rollout is over.
     async fn watched(&self) {
         let before = self.read("checks").len();
         let is_over = async || self.0.json("rollout status app").await["state"] != "running";

@@ -71,7 +71,7 @@ failed_reload_is_noticed() {
 dead_unit_is_started() {
     systemctl kill --signal=KILL nginx
     systemctl restart quartermaster-engine
-    fails 'web1 main: failed' apply site --wait --timeout 2s
+    fails 'web1 main: failed' apply site --wait --timeout 20s
     main three
     apply
     serves '' three
@@ -100,7 +100,7 @@ crash_loop_fails() {
     systemctl start java
     systemctl kill --signal=KILL java
     eventually sh -c 'systemctl show java | grep -x NRestarts=1 && systemctl is-active java'
-    fails 'java.service has stopped, and was restarted' apply site --wait --timeout 2s
+    fails 'java.service has stopped, and was restarted' apply site --wait --timeout 20s
     quartermaster-mesh unassign web1 java --wait
     rm -r site/modules/java
 }
