@@ -4,5 +4,6 @@
 
 mod commands;
 mod growth;
+mod inventories;
 mod readers;
 mod seeds;

@@ -167,3 +167,26 @@ fn ansible_recipe() {
     site.decides("web07", "london false");
     site.check_says(0, "the rules do not see its variables");
 }
+
+#[test]
+fn shared_variables_are_audited_for_the_first_host_that_gets_them() {
+    let site = InventoryFolder::new();
+    let rules = "[{when: '${row.site == \"ams\"}', defer: ams}, {defer: 'in ${row.site}'}]";
+    let warning = "`row.site` is not equal to \"ams\"";
+
+    // A replaced value is never read, and `site` hides `Site`.
+    let hidden = "[web]\nweb[1:2].example.net site=ams\n[web:vars]\nsite={{ zone }}\n[all:vars]\nSite=AMS\n";
+    site.table("hosts.ini", hidden, rules);
+    site.check_says(0, "No problems found");
+    site.decides("web2", "ams");
+
+    site.table("hosts.ini", format!("{hidden}[db]\ndb1.example.net\ndb2.example.net\n"), rules);
+    site.check_says(0, warning);
+    site.check_says(0, "hosts.ini:8");
+    site.decides("db2", "in AMS");
+
+    // Each host that gets a template fails, and not only the first.
+    site.table("hosts.ini", format!("{hidden}[web]\nweb3.example.net\nweb4.example.net\n"), rules);
+    site.check_says(0, "hosts.ini:9");
+    site.fails("web4", "a template or encrypted");
+}
