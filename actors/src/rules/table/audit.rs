@@ -11,8 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use quartermaster_kit::provider::{Members, ValidationError, Value};
 use quartermaster_providers::steps::{BinaryOperator, Scope, StepFunction, StepTemplate};
 
-use super::TableError;
+use super::decoded::DecodedCells;
 use super::index::Span;
+use super::{TableError, TableLayout};
 use crate::rules::cells::column_of;
 use crate::rules::inserted;
 use crate::rules::reply::scalar_text;
@@ -98,6 +99,15 @@ impl CellAudit {
                 self.columns.entry(name.to_owned()).or_default().add_probe(in_text);
             }
             self.collect(part);
+        }
+    }
+
+    /// Runs the probes on the cells of a row, except on those that it shares with an earlier one.
+    pub(super) fn see_row(&mut self, cells: &DecodedCells, row: Span, layout: &TableLayout) {
+        for (name, cell) in cells {
+            if cell.begin_audit(name, layout) {
+                self.see(name, &cell.value, row);
+            }
         }
     }
 

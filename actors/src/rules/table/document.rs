@@ -7,9 +7,11 @@
 //! with a defect is indexed too, so that its server gets an error and doesn't count as unknown.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
-use quartermaster_kit::provider::{Members, Value};
+use quartermaster_kit::provider::Value;
 
+use super::decoded::{DecodedCell, DecodedCells, RecentCells, into_members};
 use super::index::{EntryKind, RowDefect, Span};
 use super::json::{self, Member, Repeats};
 use super::page::{self, Page};
@@ -117,12 +119,10 @@ impl<'t> Reading<'t> {
             return self.add(key.or(own_key.as_deref()).unwrap_or_default(), row, kind);
         };
 
-        let kind = match wanted_cells(&object, self.layout) {
+        let kind = match wanted_cells(&object, self.layout, &mut self.recent) {
             Ok(cells) => {
-                for (name, value) in &cells {
-                    // Collect warnings about values that the rules may misread.
-                    self.audit.see(name, value, self.last_row);
-                }
+                // Collect warnings about values that the rules may misread.
+                self.audit.see_row(&cells, self.last_row, self.layout);
                 EntryKind::Row
             }
             Err(defect) => EntryKind::Defect(defect),
@@ -178,14 +178,20 @@ impl<'t> Reading<'t> {
 }
 
 /// The cells that rules refer to. As in CSV, they also have their names in lower case.
-fn wanted_cells(row: &[Member<'_>], layout: &TableLayout) -> Result<Members, RowDefect> {
-    let mut cells = Members::new();
-    for (name, json) in row.iter().filter(|(name, _)| layout.wants(name)) {
-        let value = json::value(json, Repeats::Refuse)?;
-        if cells.get(&**name).is_some_and(|earlier| *earlier != value) {
+fn wanted_cells<'t>(
+    row: &[Member<'t>],
+    layout: &TableLayout,
+    recent: &mut RecentCells<'t>,
+) -> Result<DecodedCells, RowDefect> {
+    let mut cells = DecodedCells::new();
+    for member in row.iter().filter(|(name, _)| layout.wants(name)) {
+        let (name, _) = member;
+        let cell = recent
+            .get_or_decode(member, |text| json::value(text, Repeats::Refuse).map(DecodedCell::plain))?;
+        if cells.get(&**name).is_some_and(|earlier| earlier.value != cell.value) {
             return Err(RowDefect::RepeatedMember);
         }
-        cells.insert(name.to_string(), value);
+        cells.insert(name.to_string(), cell);
     }
 
     add_lower_case(&mut cells, layout);
@@ -193,7 +199,7 @@ fn wanted_cells(row: &[Member<'_>], layout: &TableLayout) -> Result<Members, Row
 }
 
 /// Copies the cells that rules refer to under their names in lower case, so that `row.site` finds `Site`.
-pub(super) fn add_lower_case(cells: &mut Members, layout: &TableLayout) {
+pub(super) fn add_lower_case<T: Clone>(cells: &mut BTreeMap<String, T>, layout: &TableLayout) {
     for wanted in &layout.wanted {
         if !cells.contains_key(wanted)
             && let Some((_, value)) = cells.iter().find(|(name, _)| name.trim().to_lowercase() == *wanted)
@@ -207,7 +213,9 @@ pub(super) fn add_lower_case(cells: &mut Members, layout: &TableLayout) {
 pub(super) fn row(text: &str, layout: &TableLayout) -> Result<Value, RowDefect> {
     // Aliases of YAML can make a row huge, and cells that nobody reads must not fail their server.
     if text.len() > json::MAX_VALUE && !layout.wants_all {
-        return wanted_cells(&json::members(text).unwrap_or_default(), layout).map(Value::from);
+        let members = json::members(text).unwrap_or_default();
+        let cells = wanted_cells(&members, layout, &mut RecentCells::default())?;
+        return Ok(into_members(cells).into());
     }
 
     // `wanted_cells` has already refused conflicting repetitions in the cells that rules read.

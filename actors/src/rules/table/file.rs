@@ -12,6 +12,7 @@ use quartermaster_kit::provider::Value;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::config::{Faults, Severity};
 
+use super::ansible::HostRows;
 use super::index::{EntryKind, RowDefect, normal};
 use super::{CellAudit, NO_NAME, RowDecoder, Table, TableError, TableFormat, TableLayout};
 use super::{ansible, invalid_json, json, yaml};
@@ -159,7 +160,11 @@ impl Table {
         // A key is doubtful unless the index has exactly one plain row for it.
         let keys = self.index.doubtful_keys().filter(may_be_asked);
 
-        let defects = keys.filter_map(|key| self.examine(key, audit).err());
+        let mut hosts = match &self.decoder {
+            RowDecoder::Ansible(inventory) => Some(HostRows::for_audit(inventory, self)),
+            RowDecoder::Csv(_) | RowDecoder::Json => None,
+        };
+        let defects = keys.filter_map(|key| self.examine(key, hosts.as_mut(), audit).err());
         let mut defects: Vec<_> = defects.take(MAX_DEFECTS + 1).collect();
         if let Some(last) = defects.get_mut(MAX_DEFECTS) {
             *last = TableError::new(
@@ -174,15 +179,18 @@ impl Table {
     }
 
     /// Fails as a look-up of this key would.
-    fn examine(&self, key: &str, audit: &mut CellAudit) -> Result<(), TableError> {
+    fn examine(
+        &self,
+        key: &str,
+        hosts: Option<&mut HostRows<'_>>,
+        audit: &mut CellAudit,
+    ) -> Result<(), TableError> {
         let entries = self.entries(&[key])?;
 
         // The variables of a host are only known when all of its groups have been read.
-        if let (RowDecoder::Ansible(inventory), Some(first)) = (&self.decoder, entries.first()) {
-            let row = inventory.row(self, first, &entries, |name| self.layout.wants(name))?;
-            for (name, value) in row.as_object().into_iter().flatten() {
-                audit.see(name, value, first.row);
-            }
+        if let (Some(hosts), Some(first)) = (hosts, entries.first()) {
+            let cells = hosts.cells(first, &entries)?;
+            audit.see_row(&cells, first.row, &self.layout);
         }
         Ok(())
     }

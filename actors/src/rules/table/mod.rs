@@ -9,6 +9,7 @@
 
 mod ansible;
 mod audit;
+mod decoded;
 mod document;
 mod file;
 mod fuzzing;
@@ -27,8 +28,9 @@ use quartermaster_kit::text::escape_bounded;
 use quartermaster_runtime::choices;
 use zeroize::Zeroizing;
 
-use self::ansible::AnsibleInventory;
+use self::ansible::{AnsibleInventory, HostRows};
 pub(super) use self::audit::CellAudit;
+use self::decoded::RecentCells;
 pub(super) use self::file::TableFile;
 pub use self::fuzzing::fuzz_inventory;
 pub(super) use self::index::normal;
@@ -113,6 +115,7 @@ struct Reading<'t> {
     requested: Option<&'t str>,
     /// Collects warnings about values that the rules may misread.
     audit: &'t mut CellAudit,
+    recent: RecentCells<'t>,
     index: RowIndex,
     remarks: BTreeMap<Remark, RemarkedRows>,
     unread: UnreadParts,
@@ -205,6 +208,7 @@ impl Table {
             layout,
             requested,
             audit,
+            recent: RecentCells::default(),
             index: RowIndex::default(),
             remarks: BTreeMap::new(),
             unread: UnreadParts::default(),
@@ -225,7 +229,8 @@ impl Table {
             }
         };
 
-        let Reading { mut index, remarks, unread, page, count, last_row, .. } = reading;
+        let Reading { mut index, recent, remarks, unread, page, count, last_row, .. } = reading;
+        drop(recent);
         index.finish();
         Ok(Self { text, layout: layout.clone(), decoder, index, remarks, unread, last_row, page, count })
     }
@@ -266,9 +271,7 @@ impl Table {
             RowDecoder::Json => {
                 document::row(text, &self.layout).map_err(|defect| self.defect(first, defect))?
             }
-            RowDecoder::Ansible(inventory) => {
-                inventory.row(self, first, &entries, |name| self.layout.keeps(name))?
-            }
+            RowDecoder::Ansible(inventory) => HostRows::look_up(inventory, self, first, &entries)?,
         };
         Ok(Some(row))
     }

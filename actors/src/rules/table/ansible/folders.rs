@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use quartermaster_kit::provider::Members;
 use quartermaster_runtime::config::{Fault, Faults, Severity};
 
-use super::{AnsibleInventory, is_encrypted, tree};
+use super::variables::{Variables, is_encrypted};
+use super::{AnsibleInventory, tree};
 use crate::rules::SeenFiles;
+use crate::rules::table::decoded::{DecodedCells, RecentCells};
 use crate::rules::table::file::MAX_FILE;
 use crate::rules::table::index::{RowDefect, RowIndex};
 use crate::rules::table::{TableError, TableLayout};
@@ -39,7 +40,7 @@ impl AnsibleInventory {
         let files = list(&inventory.with_file_name("group_vars"), faults, seen);
         for group in self.groups.values_mut() {
             if let Some(path) = find(&files, &group.name) {
-                group.from_folder = read(path, 0, layout, faults, seen);
+                group.from_folder = Variables::of(read(path, 0, layout, faults, seen), layout);
             }
         }
 
@@ -54,7 +55,7 @@ impl AnsibleInventory {
             // An error in these files only fails their host, so it becomes a warning, and `None` marks the
             // host.
             let mut host_faults = Faults::default();
-            let variables = read(path, 0, layout, &mut host_faults, seen);
+            let variables = Variables::of(read(path, 0, layout, &mut host_faults, seen), layout);
             let is_valid = host_faults.may_start();
             self.from_folder.insert(host.to_owned(), is_valid.then_some(variables));
 
@@ -91,13 +92,13 @@ fn read(
     layout: &TableLayout,
     faults: &mut Faults,
     seen: &mut SeenFiles,
-) -> Members {
+) -> DecodedCells {
     if !path.is_dir() || depth == MAX_DEPTH {
         seen.add(path);
         return read_file(path, layout, faults).unwrap_or_default();
     }
 
-    let mut variables = Members::new();
+    let mut variables = DecodedCells::new();
     for (name, path) in list(path, faults, seen) {
         let ending = name.rfind('.').and_then(|dot| name.get(dot..)).unwrap_or_default();
         let is_hidden = name.starts_with('.') || name.ends_with('~');
@@ -109,7 +110,7 @@ fn read(
     variables
 }
 
-fn read_file(path: &Path, layout: &TableLayout, faults: &mut Faults) -> Option<Members> {
+fn read_file(path: &Path, layout: &TableLayout, faults: &mut Faults) -> Option<DecodedCells> {
     let text = read_text(path, MAX_FILE, faults)?;
     if is_encrypted(&text) {
         let what = "it is encrypted, so the rules do not see its variables";
@@ -124,7 +125,9 @@ fn read_file(path: &Path, layout: &TableLayout, faults: &mut Faults) -> Option<M
             if is_map { defect.texts() } else { ("it is not a map of variables", "write `name: value`") };
         TableError::new(1, what, help)
     };
-    let decode = |json: &str| tree::variables(json.trim(), |name| layout.keeps(name)).map_err(invalid);
+    let keeps = |name: &str| layout.keeps(name);
+    let decode =
+        |json: &str| tree::variables(json.trim(), keeps, &mut RecentCells::default()).map_err(invalid);
     let variables = tree::to_json(text).and_then(|json| decode(&json));
     match variables {
         Ok(variables) => Some(variables),

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use quartermaster_kit::provider::Members;
 
+use super::variables::variable;
 use super::{ALL, AnsibleInventory, UNGROUPED, literal};
 use crate::rules::table::index::EntryKind;
 use crate::rules::table::{Reading, Remark, TableError};
@@ -133,7 +134,7 @@ impl AnsibleInventory {
             reading.remark(line, COMMENT_IN_VALUE);
         }
 
-        self.set_variable(group, name.trim(), parsed);
+        self.set_variable(group, name.trim(), variable(parsed), reading.layout);
         Ok(())
     }
 }
@@ -148,9 +149,9 @@ fn begins_with_range(line: &str) -> bool {
 
 /// Parses the `name=value` words after the host. `None` if a word has no `=` or a quote is not closed.
 pub(super) fn host_variables(line: &str) -> Option<Members> {
-    let variable =
+    let assignment =
         |word: &String| word.split_once('=').map(|(name, value)| (name.to_owned(), literal::python(value)));
-    words(line)?.iter().skip(1).map(variable).collect()
+    words(line)?.iter().skip(1).map(assignment).collect()
 }
 
 /// Splits like Python's `shlex`. Unlike in a shell, `#` also begins a comment in the middle of a word.

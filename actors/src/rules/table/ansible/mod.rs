@@ -2,24 +2,27 @@
 //! `ansible-inventory --host` shows them.
 //!
 //! `ini` and `tree` read groups and hosts, whose names can be `patterns`. `folders` adds `group_vars` and
-//! `host_vars`, and `literal` gives values their types.
+//! `host_vars`, and `literal` gives values their types. `variables` holds what each of these places defines,
+//! and `rows` puts that together for a host.
 
 mod folders;
 mod ini;
 mod literal;
 mod patterns;
+mod rows;
 mod tree;
+mod variables;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-
-use quartermaster_kit::provider::{Members, Value};
-use quartermaster_kit::text::escape_bounded;
+use std::sync::Arc;
 
 pub(super) use self::ini::has_sections;
+pub(super) use self::rows::HostRows;
 pub(super) use self::tree::{is_inventory, is_yaml, to_json};
-use super::document::add_lower_case;
-use super::index::{Entry, EntryKind, RowDefect, Span, narrow};
-use super::{Reading, Remark, Table, TableError};
+use self::variables::{Variables, variable};
+use super::decoded::{DecodedCell, DecodedCells, RecentCells};
+use super::index::{EntryKind, RowDefect, Span, narrow};
+use super::{Reading, Remark, TableError, TableLayout};
 use crate::rules::reply::scalar_text;
 
 // The numbers of the groups that always exist.
@@ -46,12 +49,12 @@ struct Group {
     depth: usize,
     /// Among groups of the same depth, the variables of the higher priority win.
     priority: i64,
-    variables: Members,
+    variables: Variables,
     /// From `group_vars`.
-    from_folder: Members,
+    from_folder: Variables,
 }
 
-/// The groups of an inventory. Its hosts are in the index of the [`Table`], once for each place that lists
+/// The groups of an inventory. Its hosts are in the index of the table, once for each place that lists
 /// them.
 #[derive(Default)]
 pub(super) struct AnsibleInventory {
@@ -61,7 +64,10 @@ pub(super) struct AnsibleInventory {
     /// The ports of hosts that are written as `name:port`.
     ports: HashMap<String, u64>,
     /// From `host_vars`. `None` if a file of the host cannot be read.
-    from_folder: HashMap<String, Option<Members>>,
+    from_folder: HashMap<String, Option<Variables>>,
+    /// The variables of each range of hosts, by their place in the text. Those of a single host are only
+    /// decoded when they are needed.
+    ranges: HashMap<Span, Result<Variables, RowDefect>>,
     /// How many hosts ranges have added so far.
     expanded: usize,
     is_ini: bool,
@@ -102,23 +108,29 @@ impl AnsibleInventory {
         child
     }
 
-    fn set_variable(&mut self, group: u32, name: &str, value: Value) {
+    fn set_variable(&mut self, group: u32, name: &str, cell: Arc<DecodedCell>, layout: &TableLayout) {
         let group = self.groups.entry(group).or_default();
         if name == PRIORITY {
             group.priority =
-                scalar_text(&value).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_PRIORITY);
-        } else {
-            group.variables.insert(name.to_owned(), value);
+                scalar_text(&cell.value).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_PRIORITY);
+        } else if layout.keeps(name) {
+            group.variables.set(name.to_owned(), cell, layout);
         }
     }
 
     /// `row` is the slice of the text that has the variables of these hosts.
-    fn add_hosts(&mut self, pattern: &str, row: &str, kind: EntryKind, reading: &mut Reading<'_>) {
+    fn add_hosts<'t>(&mut self, pattern: &str, row: &'t str, kind: EntryKind, reading: &mut Reading<'t>) {
         let (pattern, port) = patterns::split_port(pattern);
         let Some(hosts) = patterns::expand(pattern, MAX_EXPANDED.saturating_sub(self.expanded)) else {
             reading.unread.add_pattern(pattern, Span::of(row, reading.text));
             return reading.remark(row, INVALID_HOST);
         };
+
+        if hosts.len() > 1 {
+            let layout = reading.layout;
+            let cells = self.host_variables(row, |name| layout.keeps(name), &mut reading.recent);
+            self.ranges.insert(Span::of(row, reading.text), cells.map(|cells| Variables::of(cells, layout)));
+        }
 
         self.expanded += hosts.len().saturating_sub(1);
         for host in hosts {
@@ -127,6 +139,21 @@ impl AnsibleInventory {
                 self.ports.entry(host).or_insert(port);
             }
         }
+    }
+
+    /// Decodes the variables that stand with a host in the inventory. Those that `keeps` rejects may be missing.
+    fn host_variables<'t>(
+        &self,
+        text: &'t str,
+        keeps: impl Fn(&str) -> bool,
+        recent: &mut RecentCells<'t>,
+    ) -> Result<DecodedCells, RowDefect> {
+        if !self.is_ini {
+            return tree::variables(text, keeps, recent);
+        }
+
+        let values = ini::host_variables(text).ok_or(RowDefect::HostVariables)?;
+        Ok(values.into_iter().map(|(name, value)| (name, variable(value))).collect())
     }
 
     /// Puts each group one level below its deepest parent, until nothing changes. With a loop, that never
@@ -152,120 +179,5 @@ impl AnsibleInventory {
             "its groups contain each other, or are nested too deeply",
             "correct their `children`",
         ))
-    }
-
-    /// The groups of a host with their ancestors. Variables of later ones take precedence.
-    fn groups_of(&self, entries: &[&Entry]) -> Vec<&Group> {
-        let listed = entries.iter().filter_map(|entry| match entry.kind {
-            EntryKind::Member(group) if group > UNGROUPED => Some(group),
-            _ => None,
-        });
-        let mut pending: Vec<u32> = listed.collect();
-        if pending.is_empty() {
-            pending.push(UNGROUPED);
-        }
-
-        let mut numbers = BTreeSet::from([ALL]);
-        while let Some(number) = pending.pop() {
-            if numbers.insert(number) {
-                pending.extend(self.groups.get(&number).into_iter().flat_map(|group| &group.parents));
-            }
-        }
-
-        let mut groups: Vec<_> = numbers.iter().filter_map(|number| self.groups.get(number)).collect();
-        groups.sort_by_key(|&group| (group.depth, group.priority, &group.name));
-        groups
-    }
-
-    /// Builds the row of a host. `entries` are all places that list it, and `first` is the first of them. Only the
-    /// variables that `keeps` selects are copied.
-    pub fn row(
-        &self,
-        table: &Table,
-        first: &Entry,
-        entries: &[&Entry],
-        keeps: impl Fn(&str) -> bool,
-    ) -> Result<Value, TableError> {
-        let host = table.index.key(first);
-        let groups = self.groups_of(entries);
-
-        // In Ansible's order of precedence: later variables replace earlier ones.
-        let mut row = Members::new();
-        let of_groups = groups.iter().flat_map(|group| &group.variables);
-        let shared = of_groups.chain(groups.iter().flat_map(|group| &group.from_folder));
-        row.extend(shared.filter(|(name, _)| keeps(name)).map(|(name, value)| (name.clone(), value.clone())));
-        row.extend(self.ports.get(host).map(|port| ("ansible_port".to_owned(), (*port).into())));
-
-        for entry in entries {
-            let text = entry.row.within(&table.text);
-            let own = if self.is_ini {
-                ini::host_variables(text).ok_or(RowDefect::HostVariables)
-            } else {
-                tree::variables(text, &keeps)
-            };
-            row.extend(own.map_err(|defect| table.defect(entry, defect))?);
-        }
-
-        if let Some(from_folder) = self.from_folder.get(host) {
-            let Some(variables) = from_folder else {
-                let help = "`quartermaster check` shows why";
-                return Err(table.error(first, "the `host_vars` of this host cannot be read", help));
-            };
-            row.extend(variables.clone());
-        }
-
-        // We neither render templates nor decrypt, so a rule that reads such a variable would get a wrong
-        // value.
-        let unresolved = row.iter().find(|(name, value)| table.layout.wants(name) && needs_ansible(value));
-        if let Some((name, _)) = unresolved {
-            let what = format!("`{}` of this host is a template or encrypted", escape_bounded(name, 60));
-            return Err(table.error(first, what, "give variables that the rules read a plain value"));
-        }
-        for value in row.values_mut() {
-            unwrap_unsafe(value);
-        }
-
-        let names: BTreeSet<_> =
-            groups.iter().map(|group| group.name.as_str()).filter(|name| *name != "all").collect();
-        row.insert("group_names".to_owned(), names.into_iter().map(Value::from).collect());
-        row.insert("inventory_hostname".to_owned(), host.into());
-        // This lets `row.site` find the variable `Site`.
-        add_lower_case(&mut row, &table.layout);
-        Ok(row.into())
-    }
-}
-
-/// Whether the real value is only known during a play.
-fn needs_ansible(value: &Value) -> bool {
-    match value {
-        Value::String(text) => text.contains("{{") || text.contains("{%") || is_encrypted(text),
-        Value::List(items) => items.iter().any(needs_ansible),
-        Value::Object(members) => members.values().any(needs_ansible),
-        _ => false,
-    }
-}
-
-fn is_encrypted(text: &str) -> bool {
-    text.starts_with("$ANSIBLE_VAULT;")
-}
-
-/// `--list` puts an object around text that comes from inventory plugins.
-fn unwrap_unsafe(value: &mut Value) {
-    if let Some(text) = value.get("__ansible_unsafe") {
-        *value = text.clone();
-    }
-
-    match value {
-        Value::List(items) => {
-            for item in items {
-                unwrap_unsafe(item);
-            }
-        }
-        Value::Object(members) => {
-            for member in members.values_mut() {
-                unwrap_unsafe(member);
-            }
-        }
-        _ => {}
     }
 }

@@ -5,10 +5,11 @@
 
 use std::collections::HashMap;
 
-use quartermaster_kit::provider::Members;
 use zeroize::Zeroizing;
 
+use super::variables::variable;
 use super::{ALL, AnsibleInventory, MAX_DEPTH, PRIORITY, ini, literal};
+use crate::rules::table::decoded::{DecodedCells, RecentCells};
 use crate::rules::table::index::{EntryKind, RowDefect, Span};
 use crate::rules::table::json::{self, Member, Repeats};
 use crate::rules::table::{Reading, Remark, TableError, TableLayout, invalid_json, yaml};
@@ -61,13 +62,23 @@ pub(in crate::rules::table) fn to_json(text: Zeroizing<String>) -> Result<Zeroiz
 }
 
 /// Decodes the variables that `keeps` selects. The others may be large, and cost nothing.
-pub(super) fn variables(text: &str, keeps: impl Fn(&str) -> bool) -> Result<Members, RowDefect> {
+pub(super) fn variables<'t>(
+    text: &'t str,
+    keeps: impl Fn(&str) -> bool,
+    recent: &mut RecentCells<'t>,
+) -> Result<DecodedCells, RowDefect> {
     if text.is_empty() || text == "null" {
-        return Ok(Members::new());
+        return Ok(DecodedCells::new());
     }
 
-    let kept = json::members(text).ok_or(RowDefect::NotAMap)?.into_iter().filter(|(name, _)| keeps(name));
-    kept.map(|(name, value)| Ok((name.into_owned(), json::value(value, Repeats::LastCounts)?))).collect()
+    let members = json::members(text).ok_or(RowDefect::NotAMap)?;
+    let mut cells = DecodedCells::new();
+    for member in members.into_iter().filter(|(name, _)| keeps(name)) {
+        let cell =
+            recent.get_or_decode(&member, |text| json::value(text, Repeats::LastCounts).map(variable))?;
+        cells.insert(member.0.into_owned(), cell);
+    }
+    Ok(cells)
 }
 
 /// The members of a map, or the names in a list, each with an empty slice for its place. As in Ansible, a
@@ -125,12 +136,12 @@ impl AnsibleInventory {
         inventory.with_depths()
     }
 
-    fn add_group(
+    fn add_group<'t>(
         &mut self,
         group: u32,
-        text: &str,
+        text: &'t str,
         depth: usize,
-        reading: &mut Reading<'_>,
+        reading: &mut Reading<'t>,
     ) -> Result<(), TableError> {
         let invalid = |reading: &Reading<'_>| reading.error(text, "this is not a valid group", GROUP_HELP);
         let keys = match text.chars().next() {
@@ -155,9 +166,11 @@ impl AnsibleInventory {
                     }
                 }
                 "vars" => {
-                    let keeps = |name: &str| name == PRIORITY || reading.layout.keeps(name);
-                    for (name, value) in variables(value, keeps).map_err(|_| invalid(reading))? {
-                        self.set_variable(group, &name, value);
+                    let layout = reading.layout;
+                    let keeps = |name: &str| name == PRIORITY || layout.keeps(name);
+                    let cells = variables(value, keeps, &mut reading.recent).map_err(|_| invalid(reading))?;
+                    for (name, cell) in cells {
+                        self.set_variable(group, &name, cell, layout);
                     }
                 }
                 _ => {

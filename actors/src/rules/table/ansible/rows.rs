@@ -1,0 +1,172 @@
+//! Puts the row of a host together, in Ansible's order of precedence: later variables replace earlier ones.
+//!
+//! A row shares its cells with the places that define them, so a large variable adds nothing to the work for
+//! each host of its group. It is only copied when a server is looked up.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use quartermaster_kit::provider::Value;
+use quartermaster_kit::text::escape_bounded;
+
+use super::variables::Variables;
+use super::{ALL, AnsibleInventory, Group, UNGROUPED};
+use crate::rules::table::decoded::{DecodedCell, DecodedCells, RecentCells, into_members};
+use crate::rules::table::document::add_lower_case;
+use crate::rules::table::index::{Entry, EntryKind};
+use crate::rules::table::{Table, TableError};
+
+const GROUP_NAMES: &str = "group_names";
+
+/// What a host gets from its groups.
+#[derive(Clone)]
+struct Inheritance {
+    cells: DecodedCells,
+    group_names: Option<Arc<DecodedCell>>,
+}
+
+/// Builds the rows of one table.
+pub(in crate::rules::table) struct HostRows<'t> {
+    inventory: &'t AnsibleInventory,
+    table: &'t Table,
+    /// Whether the rows also have the variables that no rule refers to.
+    are_whole: bool,
+    /// By the groups that list a host.
+    inherited: HashMap<BTreeSet<u32>, Inheritance>,
+    recent: RecentCells<'t>,
+}
+
+impl<'t> HostRows<'t> {
+    /// For many hosts. The rows have the variables that the rules refer to.
+    pub fn for_audit(inventory: &'t AnsibleInventory, table: &'t Table) -> Self {
+        Self { inventory, table, are_whole: false, inherited: HashMap::new(), recent: RecentCells::default() }
+    }
+
+    /// The row of a server. `entries` are all places that list it, and `first` is the first of them.
+    pub fn look_up(
+        inventory: &'t AnsibleInventory,
+        table: &'t Table,
+        first: &Entry,
+        entries: &[&Entry],
+    ) -> Result<Value, TableError> {
+        let cells = Self { are_whole: true, ..Self::for_audit(inventory, table) }.cells(first, entries)?;
+        Ok(into_members(cells).into())
+    }
+
+    pub fn cells(&mut self, first: &Entry, entries: &[&Entry]) -> Result<DecodedCells, TableError> {
+        let table = self.table;
+        let host = table.index.key(first);
+
+        let Inheritance { mut cells, group_names } = self.inheritance(listed_groups(entries));
+        self.add_own_variables(&mut cells, first, entries)?;
+
+        // We neither render templates nor decrypt, so a rule that reads such a variable would get a wrong
+        // value.
+        let unresolved = cells.iter().find(|(name, cell)| cell.needs_ansible && table.layout.wants(name));
+        if let Some((name, _)) = unresolved {
+            let what = format!("`{}` of this host is a template or encrypted", escape_bounded(name, 60));
+            return Err(table.error(first, what, "give variables that the rules read a plain value"));
+        }
+
+        cells.extend(group_names.map(|names| (GROUP_NAMES.to_owned(), names)));
+        cells.insert("inventory_hostname".to_owned(), DecodedCell::plain(host.into()));
+        // This lets `row.site` find the variable `Site`.
+        add_lower_case(&mut cells, &table.layout);
+        Ok(cells)
+    }
+
+    fn inheritance(&mut self, listed: BTreeSet<u32>) -> Inheritance {
+        if let Some(known) = self.inherited.get(&listed) {
+            return known.clone();
+        }
+
+        let groups = self.inventory.with_ancestors(&listed);
+        let mut cells = DecodedCells::new();
+        let in_file = groups.iter().map(|group| &group.variables);
+        for variables in in_file.chain(groups.iter().map(|group| &group.from_folder)) {
+            self.add(&mut cells, variables);
+        }
+
+        let needs_names = self.are_whole || self.table.layout.wants(GROUP_NAMES);
+        let inheritance = Inheritance { cells, group_names: needs_names.then(|| names_of(&groups)) };
+        self.inherited.insert(listed, inheritance.clone());
+        inheritance
+    }
+
+    fn add_own_variables(
+        &mut self,
+        cells: &mut DecodedCells,
+        first: &Entry,
+        entries: &[&Entry],
+    ) -> Result<(), TableError> {
+        let Self { inventory, table, are_whole, .. } = *self;
+        let host = table.index.key(first);
+
+        if let Some(port) = inventory.ports.get(host) {
+            cells.insert("ansible_port".to_owned(), DecodedCell::plain((*port).into()));
+        }
+
+        let keeps = |name: &str| if are_whole { table.layout.keeps(name) } else { table.layout.wants(name) };
+        for entry in entries {
+            let failed = |defect| table.defect(entry, defect);
+            if let Some(of_range) = inventory.ranges.get(&entry.row) {
+                self.add(cells, of_range.as_ref().map_err(|defect| failed(*defect))?);
+            } else {
+                let text = entry.row.within(&table.text);
+                cells.extend(inventory.host_variables(text, keeps, &mut self.recent).map_err(failed)?);
+            }
+        }
+
+        match inventory.from_folder.get(host) {
+            Some(Some(variables)) => self.add(cells, variables),
+            Some(None) => {
+                let help = "`quartermaster check` shows why";
+                return Err(table.error(first, "the `host_vars` of this host cannot be read", help));
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    fn add(&self, cells: &mut DecodedCells, variables: &Variables) {
+        cells.extend(variables.wanted.clone());
+        if self.are_whole {
+            cells.extend(variables.others.clone());
+        }
+    }
+}
+
+fn listed_groups(entries: &[&Entry]) -> BTreeSet<u32> {
+    let listed = entries.iter().filter_map(|entry| match entry.kind {
+        EntryKind::Member(group) if group > UNGROUPED => Some(group),
+        _ => None,
+    });
+    listed.collect()
+}
+
+fn names_of(groups: &[&Group]) -> Arc<DecodedCell> {
+    let names: BTreeSet<_> =
+        groups.iter().map(|group| group.name.as_str()).filter(|name| *name != "all").collect();
+    DecodedCell::plain(names.into_iter().map(Value::from).collect())
+}
+
+impl AnsibleInventory {
+    /// All groups of a host that is listed in these. Variables of later ones take precedence.
+    fn with_ancestors(&self, listed: &BTreeSet<u32>) -> Vec<&Group> {
+        let mut pending: Vec<u32> = listed.iter().copied().collect();
+        if pending.is_empty() {
+            pending.push(UNGROUPED);
+        }
+
+        let mut numbers = BTreeSet::from([ALL]);
+        while let Some(number) = pending.pop() {
+            if numbers.insert(number) {
+                pending.extend(self.groups.get(&number).into_iter().flat_map(|group| &group.parents));
+            }
+        }
+
+        let mut groups: Vec<_> = numbers.iter().filter_map(|number| self.groups.get(number)).collect();
+        groups.sort_by_key(|&group| (group.depth, group.priority, &group.name));
+        groups
+    }
+}

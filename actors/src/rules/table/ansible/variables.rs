@@ -1,0 +1,71 @@
+//! The variables of one place in an inventory, such as a group or a file in `host_vars`. Each is examined
+//! when it is read, and all hosts that get it share the result.
+
+use std::sync::Arc;
+
+use quartermaster_kit::provider::Value;
+
+use crate::rules::table::TableLayout;
+use crate::rules::table::decoded::{DecodedCell, DecodedCells};
+
+#[derive(Default)]
+pub(super) struct Variables {
+    /// Those that the rules refer to.
+    pub wanted: DecodedCells,
+    /// Those that only matter to rules that use the row as a whole.
+    pub others: DecodedCells,
+}
+
+impl Variables {
+    pub fn of(cells: DecodedCells, layout: &TableLayout) -> Self {
+        let (wanted, others) = cells.into_iter().partition(|(name, _)| layout.wants(name));
+        Self { wanted, others }
+    }
+
+    pub fn set(&mut self, name: String, cell: Arc<DecodedCell>, layout: &TableLayout) {
+        let cells = if layout.wants(&name) { &mut self.wanted } else { &mut self.others };
+        cells.insert(name, cell);
+    }
+}
+
+/// The cell for the value of a variable.
+pub(super) fn variable(mut value: Value) -> Arc<DecodedCell> {
+    let needs_ansible = needs_ansible(&value);
+    unwrap_unsafe(&mut value);
+    DecodedCell::new(value, needs_ansible)
+}
+
+/// Whether the real value is only known during a play.
+fn needs_ansible(value: &Value) -> bool {
+    match value {
+        Value::String(text) => text.contains("{{") || text.contains("{%") || is_encrypted(text),
+        Value::List(items) => items.iter().any(needs_ansible),
+        Value::Object(members) => members.values().any(needs_ansible),
+        _ => false,
+    }
+}
+
+pub(super) fn is_encrypted(text: &str) -> bool {
+    text.starts_with("$ANSIBLE_VAULT;")
+}
+
+/// `--list` puts an object around text that comes from inventory plugins.
+fn unwrap_unsafe(value: &mut Value) {
+    if let Some(text) = value.get("__ansible_unsafe") {
+        *value = text.clone();
+    }
+
+    match value {
+        Value::List(items) => {
+            for item in items {
+                unwrap_unsafe(item);
+            }
+        }
+        Value::Object(members) => {
+            for member in members.values_mut() {
+                unwrap_unsafe(member);
+            }
+        }
+        _ => {}
+    }
+}

@@ -1,0 +1,96 @@
+//! Cells that are decoded and audited once, however many rows have them.
+//!
+//! Rows share a [`DecodedCell`] if they inherit it from a group of Ansible, or if they repeat its text, as
+//! aliases of YAML and the output of `ansible-inventory --list` do.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use quartermaster_kit::provider::{Members, Value};
+
+use super::TableLayout;
+use super::index::RowDefect;
+use super::json::Member;
+
+/// Shorter texts are decoded each time, which costs no more than remembering them. In bytes.
+const MIN_REMEMBERED: usize = 256;
+/// Maximum length of all remembered texts but the latest, in bytes. Their values take many times that in memory.
+const MAX_REMEMBERED: usize = 1 << 20;
+
+/// The cells of a row, by their names.
+pub(super) type DecodedCells = BTreeMap<String, Arc<DecodedCell>>;
+
+pub(super) struct DecodedCell {
+    pub value: Value,
+    /// It is a template or encrypted, so its real value is only known during a play of Ansible.
+    pub needs_ansible: bool,
+    /// Rules can read a cell under two names, and each name has its own probes.
+    is_audited_as_written: AtomicBool,
+    is_audited_in_lower_case: AtomicBool,
+}
+
+impl DecodedCell {
+    pub fn plain(value: Value) -> Arc<Self> {
+        Self::new(value, false)
+    }
+
+    pub fn new(value: Value, needs_ansible: bool) -> Arc<Self> {
+        Arc::new(Self {
+            value,
+            needs_ansible,
+            is_audited_as_written: AtomicBool::new(false),
+            is_audited_in_lower_case: AtomicBool::new(false),
+        })
+    }
+
+    /// Notes that the cell is audited under this name. Returns false if it has been before.
+    pub fn begin_audit(&self, name: &str, layout: &TableLayout) -> bool {
+        let is_lower_case = layout.wanted.contains(name);
+        let mark = if is_lower_case { &self.is_audited_in_lower_case } else { &self.is_audited_as_written };
+        !mark.swap(true, Ordering::Relaxed)
+    }
+}
+
+/// Only the values that are shared with other rows are copied.
+pub(super) fn into_members(cells: DecodedCells) -> Members {
+    let value = |cell| match Arc::<DecodedCell>::try_unwrap(cell) {
+        Ok(own) => own.value,
+        Err(shared) => shared.value.clone(),
+    };
+    cells.into_iter().map(|(name, cell)| (name, value(cell))).collect()
+}
+
+/// The large cells of recent rows, by their names and texts.
+#[derive(Default)]
+pub(super) struct RecentCells<'t> {
+    cells: BTreeMap<Member<'t>, Arc<DecodedCell>>,
+    /// The length of their texts, in bytes.
+    length: usize,
+}
+
+impl<'t> RecentCells<'t> {
+    /// Calls `decode` with the text of the member, unless an earlier row had the same member.
+    pub fn get_or_decode(
+        &mut self,
+        member: &Member<'t>,
+        decode: impl FnOnce(&str) -> Result<Arc<DecodedCell>, RowDefect>,
+    ) -> Result<Arc<DecodedCell>, RowDefect> {
+        let (_, text) = member;
+        if text.len() < MIN_REMEMBERED {
+            return decode(text);
+        }
+        if let Some(cell) = self.cells.get(member) {
+            return Ok(Arc::clone(cell));
+        }
+
+        if self.length > MAX_REMEMBERED {
+            *self = Self::default();
+        }
+
+        let cell = decode(text)?;
+        self.length += text.len();
+        self.cells.insert(member.clone(), Arc::clone(&cell));
+        Ok(cell)
+    }
+}
