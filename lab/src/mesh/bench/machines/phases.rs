@@ -27,8 +27,16 @@ const PROGRAMS: [&str; 4] = ["broker", "vault", "serve", "machines"];
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// The machines have finished their work when they have stored nothing in the broker for this long.
 const SETTLED: Duration = Duration::from_secs(1);
+/// After a write, `serve` reads the entries of the module again to compare them with the state. It may put that off
+/// for a minute, and for a millisecond more for each entry. These times have a margin.
+const COMPARED_WITHIN: Duration = Duration::from_secs(70);
+const COMPARED_WITHIN_PER_ENTRY: Duration = Duration::from_millis(2);
 /// `status` is repeated, because the kernel counts processor time in steps of 10 ms.
 const STATUS_RUNS: u32 = 3;
+/// A broker's page about its streams, and two counters of each stream on it.
+const STREAMS: &str = "/jsz?accounts=true&streams=true";
+const LAST_SEQUENCE: &str = "/state/last_seq";
+const CONSUMERS: &str = "/state/consumer_count";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum MeshPhase {
@@ -38,7 +46,7 @@ pub(super) enum MeshPhase {
     Change,
     /// A value changes for one machine
     One,
-    /// Nothing changes
+    /// Nothing changes, after the mesh has settled for more than a minute
     Idle,
     /// An operator runs `status`
     Status,
@@ -190,6 +198,11 @@ impl<'a> Measurement<'a> {
 
     async fn idle(&mut self, seconds: u32) {
         let sent = self.traffic().await;
+        self.wait_for_comparisons().await;
+        let sent = self.traffic().await - sent;
+        self.add("traffic until the mesh has settled, MB", sent / 1e6);
+
+        let sent = self.traffic().await;
         let before = self.processor_times();
         sleep(Duration::from_secs(seconds.into())).await;
 
@@ -280,9 +293,30 @@ impl<'a> Measurement<'a> {
     async fn settle(&self) {
         let mut last = None;
         loop {
-            let stored = stored_messages(&self.mesh.broker_page("/jsz?accounts=true&streams=true").await);
+            let stored = bucket_sum(&self.mesh.broker_page(STREAMS).await, LAST_SEQUENCE);
             if last.replace(stored) == Some(stored) {
                 return;
+            }
+            sleep(SETTLED).await;
+        }
+    }
+
+    /// Waits until the buckets have been neither written nor read for longer than `serve` puts off a
+    /// comparison. Each of its reads has a consumer of its own.
+    async fn wait_for_comparisons(&self) {
+        let entries = u32::try_from(self.size.machines * self.size.values).unwrap_or(u32::MAX);
+        let needed = COMPARED_WITHIN + COMPARED_WITHIN_PER_ENTRY * entries;
+        self.log
+            .say(&format!("waiting until nothing has been stored or compared for {} s", needed.as_secs()));
+
+        let mut last = None;
+        let mut quiet_since = Instant::now();
+        while quiet_since.elapsed() < needed {
+            let page = self.mesh.broker_page(STREAMS).await;
+            let counters = [LAST_SEQUENCE, CONSUMERS].map(|counter| bucket_sum(&page, counter));
+            let has_changed = last.replace(counters) != Some(counters);
+            if has_changed || page.is_null() {
+                quiet_since = Instant::now();
             }
             sleep(SETTLED).await;
         }
@@ -334,15 +368,15 @@ impl<'a> Measurement<'a> {
     }
 }
 
-/// How many messages from and for machines were ever stored, according to a broker's page `/jsz`.
-fn stored_messages(page: &Value) -> u64 {
+/// The sum of a counter for the buckets with messages from and for machines, from a broker's page [`STREAMS`].
+fn bucket_sum(page: &Value, counter: &str) -> u64 {
     let accounts = page.get("account_details").and_then(Value::as_array).into_iter().flatten();
     let streams = accounts.filter_map(|account| account.get("stream_detail")?.as_array()).flatten();
     let is_for_machines = |stream: &&Value| {
         let name = stream.get("name").and_then(Value::as_str).unwrap_or_default();
         name.starts_with("KV_mesh-provisioner_") || name.starts_with("KV_mesh-config_")
     };
-    streams.filter(is_for_machines).filter_map(|stream| stream.pointer("/state/last_seq")?.as_u64()).sum()
+    streams.filter(is_for_machines).filter_map(|stream| stream.pointer(counter)?.as_u64()).sum()
 }
 
 /// Waits five times as long as each look takes, to leave the cores to the mesh.
