@@ -40,7 +40,7 @@ bench: build
 figures: build
 	@QM_NATS_SERVER="$$(tools/get-nats-server)" && export QM_NATS_SERVER && \
 	  "$(TARGET)/release/quartermaster-lab" figures $(if $(AGAINST),--against '$(AGAINST) --config {config} --choria-config {choria_config}') \
-	    $(if $(OLDER),--older '$(OLDER)') $(if $(TABLES),--tables '$(TABLES)')
+	    $(if $(OLDER),--older '$(OLDER)') $(if $(TABLES),--tables '$(TABLES)') $(if $(RUNS),--runs '$(RUNS)')
 
 # What people install, into target/packages: a .deb, an .rpm, a tarball with static programs, and the Helm chart.
 # It ends with a short run of the packaged programs, because they are linked differently from those of the tests.

@@ -18,7 +18,7 @@ pub enum Command {
     Emulate(Box<emulate::EmulateArgs>),
     /// Measure the provisioner on this machine
     Bench(Box<bench::BenchArgs>),
-    /// Measure all figures of the manual, which takes about half an hour
+    /// Measure all figures of the manual, which takes about an hour
     Figures(bench::table::FiguresArgs),
     /// Show two machines of a mesh on this one, live
     DemoNode(mesh::demo::NodeDemoArgs),

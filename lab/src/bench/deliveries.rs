@@ -1,4 +1,4 @@
-//! Counts the messages that the brokers have delivered to their clients, by the brokers' own counters.
+//! Counts the messages and bytes that the brokers have delivered to their clients, by the brokers' own counters.
 //! Messages between brokers don't count.
 
 use std::collections::HashMap;
@@ -23,21 +23,32 @@ struct ConnectionPage {
 struct ConnectionCounters {
     cid: u64,
     out_msgs: u64,
+    out_bytes: u64,
     /// When it was closed.
     stop: Option<String>,
 }
 
-/// The sum for the brokers with these monitoring ports, since their start. `None` unless all of them can
-/// tell.
-pub(super) async fn count_deliveries(ports: &[u16]) -> Option<u64> {
-    let mut sum = None;
-    for port in ports {
-        *sum.get_or_insert(0) += tokio::time::timeout(TIMEOUT, deliveries_of(*port)).await.ok()??;
-    }
-    sum
+#[derive(Clone, Copy, Default)]
+pub(super) struct Delivered {
+    pub messages: u64,
+    /// Of the messages, without the protocol's overhead.
+    pub bytes: u64,
 }
 
-async fn deliveries_of(port: u16) -> Option<u64> {
+/// The sum for the brokers with these monitoring ports, since their start. `None` unless all of them can
+/// tell.
+pub(super) async fn count_deliveries(ports: &[u16]) -> Option<Delivered> {
+    let mut sum = Delivered::default();
+    for port in ports {
+        for connection in tokio::time::timeout(TIMEOUT, connections_of(*port)).await.ok()?? {
+            sum.messages += connection.out_msgs;
+            sum.bytes += connection.out_bytes;
+        }
+    }
+    (!ports.is_empty()).then_some(sum)
+}
+
+async fn connections_of(port: u16) -> Option<Vec<ConnectionCounters>> {
     let mut connections = HashMap::new();
 
     for offset in (0..).step_by(PAGE) {
@@ -52,5 +63,5 @@ async fn deliveries_of(port: u16) -> Option<u64> {
     }
 
     let closed = connections.values().filter(|connection| connection.stop.is_some()).count();
-    (closed < MAX_CLOSED).then(|| connections.values().map(|connection| connection.out_msgs).sum())
+    (closed < MAX_CLOSED).then(|| connections.into_values().collect())
 }

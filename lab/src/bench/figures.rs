@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::probe::Latency;
+use super::renewal::RenewalFigures;
 use crate::stage::Usage;
 
 /// Resource usage of one process.
@@ -84,6 +85,9 @@ pub(crate) struct RunFigures {
     /// Messages that the brokers have delivered to any client, divided by `servers`. `None` with `--broker`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) deliveries_per_server: Option<f64>,
+    /// The size of these messages, in kB.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) delivered_kb_per_server: Option<f64>,
     /// Latencies by step.
     pub(crate) steps: BTreeMap<String, Latency>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -104,11 +108,19 @@ pub(crate) struct RunFigures {
     /// Seconds that `quartermaster diff` took for all servers (`--diff`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) diff_s: Option<f64>,
+    /// With `--renew`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) renewal: Option<RenewalFigures>,
 }
 
 impl RunFigures {
     pub(crate) const fn complete(&self) -> bool {
         self.provisioned == self.servers
+    }
+
+    /// The processor time of the provisioner and its helpers, in seconds.
+    pub(crate) fn cpu_s(&self) -> f64 {
+        self.provisioner.cpu_s + self.helpers_cpu_s
     }
 }
 
@@ -147,7 +159,7 @@ impl Spread {
 type ReadFigure = fn(&RunFigures) -> Option<f64>;
 
 /// The compared figures: name, whether a higher or a lower value is better, and the value.
-const COMPARED: [(&str, Better, ReadFigure); 14] = [
+const COMPARED: [(&str, Better, ReadFigure); 20] = [
     ("servers a minute", Better::More, |run| Some(run.per_minute)),
     ("elapsed, s", Better::Less, |run| Some(run.elapsed_s)),
     ("provisioner's CPU time, s", Better::Less, |run| Some(run.provisioner.cpu_s)),
@@ -160,8 +172,14 @@ const COMPARED: [(&str, Better, ReadFigure); 14] = [
     ("journal, MiB", Better::Less, |run| run.journal_mib),
     ("cycles that failed", Better::Less, |run| Some(run.failures as f64)),
     ("deliveries per server", Better::Less, |run| run.deliveries_per_server),
+    ("delivered per server, kB", Better::Less, |run| run.delivered_kb_per_server),
     ("wait of the additional server, s", Better::Less, |run| run.lone_s),
     ("diff, s", Better::Less, |run| run.diff_s),
+    ("renewal of one, s", Better::Less, |run| Some(run.renewal?.one_s)),
+    ("of that, the server's own delays, s", Better::Less, |run| Some(run.renewal?.own_delay_s)),
+    ("renewal of all, s", Better::Less, |run| Some(run.renewal?.all_s)),
+    ("CPU time for the renewal of all, s", Better::Less, |run| Some(run.renewal?.cpu_s)),
+    ("median time out of service, s", Better::Less, |run| Some(run.renewal?.median_outage_s)),
 ];
 
 /// Each compared figure over several runs. Leaves out those that no run has.

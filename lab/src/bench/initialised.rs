@@ -11,7 +11,7 @@ use tokio::process::Command;
 
 use super::StagingMode;
 use super::files::{set_key, write_script};
-use super::measure::{BenchNetwork, BenchRun, CONFIRMED, Children, wait_for_earlier};
+use super::measure::{BenchNetwork, BenchRun, CONFIRMED, Children, HELPER_MARGIN, wait_for_earlier};
 use super::probe::Probe;
 use super::rules::NAMES;
 use crate::emulate::{NetworkFiles, ProgressLine};
@@ -120,7 +120,13 @@ impl BenchRun<'_> {
         let mut changes = Vec::new();
         if setting.helper != "rules" || self.other.is_some() {
             let (helper, reply) = (self.dir.join("helper"), reply(setup)?);
-            write_script(&helper, &SHELL.replace("REPLY", &reply.replace('@', "$folder")))?;
+            let mut script = SHELL.replace("REPLY", &reply.replace('@', "$folder"));
+            if !setting.helper_delay.is_zero() {
+                script = format!("sleep {}\n{script}", setting.helper_delay.as_secs_f64());
+                let limit = format!("{}s", (setting.helper_delay + HELPER_MARGIN).as_secs());
+                changes.extend(self.other.is_none().then(|| ("helper_timeout", json!(limit))));
+            }
+            write_script(&helper, &script)?;
             // The file stays executable when its text is replaced.
             if ["python", "preload"].contains(&setting.helper.as_str()) {
                 std::fs::write(&helper, PYTHON.replace("REPLY", &reply))

@@ -14,7 +14,7 @@ use quartermaster_kit::time::whole_ms;
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use super::deliveries::count_deliveries;
+use super::deliveries::{Delivered, count_deliveries};
 use super::figures::{Consumption, RunFigures};
 use super::files::{filled, set_key, write_script};
 use super::probe::{Probe, latency, step_latencies};
@@ -33,7 +33,7 @@ const SAMPLE_EVERY: Duration = Duration::from_millis(500);
 /// How long the provisioner may take to notice that the last servers have restarted.
 const CONFIRM_LIMIT: Duration = Duration::from_secs(5);
 /// Added to the helper's own delay.
-const HELPER_MARGIN: Duration = Duration::from_secs(30);
+pub(super) const HELPER_MARGIN: Duration = Duration::from_secs(30);
 
 /// The programs of a measurement.
 #[derive(Debug, Clone)]
@@ -91,6 +91,12 @@ impl Children {
         Err(StageError::Ended { how, log: log.unwrap_or_default() })
     }
 
+    /// The processor time of all instances and their helpers so far.
+    pub(super) fn processor_time(&self) -> Duration {
+        let [instances, _] = self.usage();
+        instances.cpu + instances.children_cpu
+    }
+
     /// The usage of all instances together, and that of the broker.
     fn usage(&self) -> [Usage; 2] {
         let mut all = usage(self.provisioner.as_ref());
@@ -140,7 +146,8 @@ impl BenchRun<'_> {
                 read(&mut fleet, children).await?;
             }
             let probe = self.start_provisioner(setup, children).await?;
-            self.follow(fleet, probe, [Usage::default(); 2], Some(0), network, children).await
+            self.follow(fleet, probe, [Usage::default(); 2], Some(Delivered::default()), network, children)
+                .await
         } else {
             let mut probe = self.start_provisioner(setup, children).await?;
             self.invite(network).await?;
@@ -170,6 +177,7 @@ impl BenchRun<'_> {
         if self.setting.network == "init" {
             let setup = self.initialise(children).await?;
             self.configure_admission(&setup.network)?;
+            self.configure_renewal(&setup.network)?;
             self.adapt_initialised(&setup)?;
             return Ok(setup);
         }
@@ -294,8 +302,8 @@ impl BenchRun<'_> {
         Samples::wait(provisioner, *monitor).await?;
         let peers = self.start_peers(setup, children).await?;
         // The probe also times `status` requests, which only Quartermaster answers. It has no login, which
-        // other brokers require.
-        let has_control = self.other.is_none() && self.programs.broker.is_none();
+        // other brokers require. The requests would make a first provisioning look more costly than a renewal.
+        let has_control = self.other.is_none() && self.programs.broker.is_none() && !self.renews();
         Ok(Probe::new(*monitor, peers, has_control.then(|| format!("nats://127.0.0.1:{port}"))).await)
     }
 
@@ -382,7 +390,7 @@ impl BenchRun<'_> {
         mut fleet: FleetOutput,
         mut probe: Probe,
         before: [Usage; 2],
-        delivered_before: Option<u64>,
+        delivered_before: Option<Delivered>,
         network: &NetworkFiles,
         children: &mut Children,
     ) -> Result<RunFigures, StageError> {
@@ -447,7 +455,8 @@ impl BenchRun<'_> {
         let elapsed_s = Duration::from_millis(elapsed.unwrap_or(0)).as_secs_f64();
         let configured = fleet.latest.totals.configures.min(servers) as f64;
         let delivered = count_deliveries(&children.monitors).await.zip(delivered_before);
-        Ok(RunFigures {
+        let for_one = |now: u64, before: u64| now.saturating_sub(before) as f64 / servers as f64;
+        let figures = RunFigures {
             servers,
             provisioned: fleet.latest.totals.provisioned,
             duplicate_configures: fleet.latest.totals.repeated_configures,
@@ -463,8 +472,8 @@ impl BenchRun<'_> {
             journal_mib: self.journal_mib(network),
             broker: Consumption::between(before[1], broker),
             fleet: Consumption::between(Usage::default(), of_fleet),
-            deliveries_per_server: delivered
-                .map(|(now, before)| now.saturating_sub(before) as f64 / servers as f64),
+            deliveries_per_server: delivered.map(|(now, before)| for_one(now.messages, before.messages)),
+            delivered_kb_per_server: delivered.map(|(now, before)| for_one(now.bytes, before.bytes) / 1e3),
             steps: step_latencies(&baseline, probe.latest()),
             helper_wait: latency(&baseline, probe.latest(), "quartermaster_helper_wait_seconds"),
             queue_wait: latency(&baseline, probe.latest(), "quartermaster_queue_wait_seconds"),
@@ -475,7 +484,12 @@ impl BenchRun<'_> {
             lone_s: lone
                 .and_then(|lone| lone.latest.times.worked_ms)
                 .map(|ms| Duration::from_millis(ms).as_secs_f64()),
-        })
+            renewal: None,
+        };
+
+        let renewal = self.measure_renewal(network, &mut fleet, children).await?;
+        let duplicate_configures = fleet.latest.totals.repeated_configures;
+        Ok(RunFigures { duplicate_configures, renewal, ..figures })
     }
 }
 

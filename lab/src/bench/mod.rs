@@ -13,6 +13,7 @@ mod initialised;
 mod measure;
 mod probe;
 mod progress;
+mod renewal;
 mod report;
 mod rules;
 mod soak;
@@ -47,7 +48,8 @@ pub struct BenchArgs {
     /// full [default: on,off,fleet; with --sweep or --broker: on]
     #[arg(long, value_name = "MODE,...", value_delimiter = ',', conflicts_with = "soak")]
     staging: Vec<StagingMode>,
-    /// Then measure this provisioner in the same way; {config} and {choria_config} are replaced by its files
+    /// Measure this provisioner in the same way, in turns with ours; {config} and {choria_config} are
+    /// replaced by its files
     #[arg(long, value_name = "CMD")]
     against: Option<String>,
     /// Measure fleets of these sizes instead of --servers, and draw a chart of CPU, memory and response times
@@ -110,11 +112,11 @@ fn commands(args: &BenchArgs) -> Result<[Option<Vec<String>>; 2], String> {
     match network.as_str() {
         "init"
             if !["rules", "exec", "python", "preload"].contains(&helper.as_str())
-                || !helper_delay.is_zero()
+                || (helper != "exec" && !helper_delay.is_zero())
                 || args.broker.is_some() =>
         {
             return Err(
-                "--network init takes the helpers rules, exec, python and preload, and no --helper-delay or --broker"
+                "--network init takes the helpers rules, exec, python and preload, --helper-delay only with exec, and no --broker"
                     .to_owned(),
             );
         }
@@ -126,6 +128,9 @@ fn commands(args: &BenchArgs) -> Result<[Option<Vec<String>>; 2], String> {
         }
         kind if args.setting.diff && (kind != "init" || helper != "rules") => {
             return Err("--diff needs --network init and --helper rules".to_owned());
+        }
+        kind if args.setting.renew && (kind != "init" || args.staging != [StagingMode::Fleet]) => {
+            return Err("--renew needs --network init and --staging fleet".to_owned());
         }
         _ => {}
     }
@@ -246,25 +251,33 @@ impl BenchRunner<'_> {
             None => (StagingMode::On, &[]),
         };
         let (setting, machine) = (self.setting(servers, first), MachineInfo::here());
-        let ours = self.runs(&setting, None).await?;
-        let mut staging = Vec::new();
-        for &mode in others {
-            staging.push(StagingRuns { mode, runs: self.runs(&self.setting(servers, mode), None).await? });
+        let against = self.against.clone();
+
+        // In turns, so that a change in the machine's speed affects all alike.
+        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        let mut staging: Vec<_> = others.iter().map(|&mode| StagingRuns { mode, runs: Vec::new() }).collect();
+        for number in 1..=args.runs {
+            ours.push(self.run(&setting, None, number).await?);
+            if against.is_some() {
+                theirs.push(self.run(&setting, against.as_deref(), number).await?);
+            }
+            for StagingRuns { mode, runs } in &mut staging {
+                let setting = self.setting(servers, *mode);
+                runs.push(self.run(&setting, None, number).await?);
+            }
         }
-        let theirs = match self.against.clone() {
-            Some(against) => self.runs(&setting, Some(&against)).await?,
-            None => Vec::new(),
-        };
+
         let versions = Versions::of(&self.programs, self.args.against.clone());
         Ok(BenchReport::new(machine, versions, setting, ours, staging, theirs))
     }
 
-    /// All runs of one provisioner. Each starts and stops its own processes.
-    async fn runs(
+    /// One run of one provisioner, which starts and stops its own processes.
+    async fn run(
         &mut self,
         setting: &BenchSetting,
         other: Option<&[String]>,
-    ) -> Result<Vec<RunFigures>, StageError> {
+        number: u32,
+    ) -> Result<RunFigures, StageError> {
         let (name, title) = if other.is_none() {
             let mode = setting.staging;
             (format!("ours-{mode:?}").to_lowercase(), format!("quartermaster {}", mode.label()))
@@ -272,21 +285,17 @@ impl BenchRunner<'_> {
             ("theirs".to_owned(), "the other".to_owned())
         };
         let (servers, runs) = (setting.servers, self.args.runs);
-        let mut all = Vec::new();
-        for number in 1..=runs {
-            let keep = self.args.keep.as_ref().map(|keep| keep.join(format!("{name}-{servers}-{number}")));
-            let (dir, _temporary) = work_dir(keep.as_deref())?;
-            let mut view = ProgressView::new(servers as u64);
-            view.say(&format!("{title}, run {number} of {runs}: {servers} servers"));
-            let mut run = BenchRun { programs: &self.programs, setting, other, dir: &dir, view: &mut view };
-            let setup = run.stage(&mut self.children).await?;
-            let figures = run.measure(&setup, &mut self.children).await;
-            view.clear();
-            self.children.stop().await;
-            self.children = Children::default();
-            all.push(figures?);
-        }
-        Ok(all)
+        let keep = self.args.keep.as_ref().map(|keep| keep.join(format!("{name}-{servers}-{number}")));
+        let (dir, _temporary) = work_dir(keep.as_deref())?;
+        let mut view = ProgressView::new(servers as u64);
+        view.say(&format!("{title}, run {number} of {runs}: {servers} servers"));
+        let mut run = BenchRun { programs: &self.programs, setting, other, dir: &dir, view: &mut view };
+        let setup = run.stage(&mut self.children).await?;
+        let figures = run.measure(&setup, &mut self.children).await;
+        view.clear();
+        self.children.stop().await;
+        self.children = Children::default();
+        figures
     }
 }
 
@@ -311,6 +320,13 @@ pub struct BenchSetting {
     /// With --network init --helper rules: afterwards change the rules, and time `quartermaster diff`
     #[arg(long, conflicts_with = "soak")]
     pub(crate) diff: bool,
+    /// With --network init --staging fleet: afterwards renew one server and then all, and measure that too
+    #[arg(long, conflicts_with_all = ["soak", "proven", "diff", "lone", "fault"])]
+    pub(crate) renew: bool,
+    /// With `renew`: turns `renewal.ask_servers` off.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(crate) skips_questions: bool,
     /// The provisioner's workers
     #[arg(long, value_name = "W", default_value_t = 4)]
     pub(crate) workers: usize,
@@ -402,7 +418,7 @@ fn as_millis<T: Copy + Into<Option<Duration>>, S: Serializer>(
 impl BenchSetting {
     /// The highest possible number of servers per minute with this helper delay; `None` without a delay.
     fn helper_limit(&self) -> Option<f64> {
-        let workers = self.workers as f64;
+        let workers = self.workers as f64 * f64::from(self.instances);
         (!self.helper_delay.is_zero()).then(|| workers * 60.0 / self.helper_delay.as_secs_f64())
     }
 

@@ -33,7 +33,7 @@ use super::fault::ServerFault;
 use super::fleet::EmulatorSettings;
 use super::network::{CsrSubject, decode_claims};
 use super::record::{FleetEvent, ServerPhase};
-use super::server::{AGENTS, COLLECTIVE, EmulatedServer, ServerAction};
+use super::server::{AGENTS, COLLECTIVE, EmulatedServer, ServerAction, between};
 
 /// The reported directory of the server's configuration.
 pub(super) const CONFIG_DIR: &str = "/etc/choria";
@@ -272,8 +272,7 @@ fn restart(server: &mut EmulatedServer, splay: i64, now: WallClock) -> Outputs {
     let delay = RESTART + Duration::from_secs(server.random.random_range(0..splay));
     restart_after(server, delay, now);
     if let Some(first) = server.record.first_request {
-        let nanos = u64::try_from(now.nanos().saturating_sub(first.nanos())).unwrap_or(0);
-        let cycle = Duration::from_nanos(nanos);
+        let cycle = between(first, now);
         server.record.cycle_ms = Some(whole_ms(cycle));
         server.note(FleetEvent::Cycle(cycle));
     }
@@ -292,7 +291,10 @@ fn reprovision(server: &mut EmulatedServer, now: WallClock) -> String {
 fn restart_after(server: &mut EmulatedServer, delay: Duration, now: WallClock) {
     server.announce(EventKind::Shutdown, None, now);
     server.enter(ServerPhase::Restarting);
-    server.act(ServerAction::Wake(server.settings.restart_delay.unwrap_or(delay)));
+
+    let delay = server.settings.restart_delay.unwrap_or(delay);
+    server.note(FleetEvent::RestartDelay(delay));
+    server.act(ServerAction::Wake(delay));
 }
 
 fn release_update(server: &mut EmulatedServer, version: &str, now: WallClock) -> Outputs {

@@ -18,7 +18,7 @@ use quartermaster_proto::helper::{HelperReply, NetworkTrust, ReplyTarget, Server
 use super::agents::{Arguments, CONFIG_DIR};
 use super::fault::ServerFault;
 use super::record::{FleetEvent, ServerPhase};
-use super::server::{EmulatedServer, ServerAction, ServerMemory, Serving, after};
+use super::server::{EmulatedServer, ServerAction, ServerMemory, Serving, after, between};
 
 impl EmulatedServer {
     /// Starts the machine, which sends its startup event after it has subscribed. Has no effect if it was
@@ -121,6 +121,9 @@ impl EmulatedServer {
     }
 
     fn restart(&mut self, now: WallClock) {
+        if self.memory.serving.is_some() {
+            self.out_since = Some(now);
+        }
         self.memory = ServerMemory::default();
         self.record.restarts += 1;
         self.note(FleetEvent::Restarted);
@@ -144,6 +147,9 @@ impl EmulatedServer {
                 return self.vanish(None, now);
             }
             self.memory.serving = Some(serving.clone());
+            if let Some(since) = self.out_since.take() {
+                self.note(FleetEvent::Outage(between(since, now)));
+            }
             self.enter(ServerPhase::Provisioned);
             self.act(ServerAction::Serve(serving));
             self.announce(EventKind::Startup, None, now);

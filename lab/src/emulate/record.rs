@@ -156,6 +156,12 @@ pub enum FleetEvent {
     Complaint,
     /// The time from the first provisioning request to the restart request.
     Cycle(Duration),
+    /// The server waits this long before it restarts.
+    RestartDelay(Duration),
+    /// The server serves again, this long after a restart has taken it out of service.
+    Outage(Duration),
+    /// The running server was asked whether it would obey a call, for the first time since its start.
+    Asked,
     /// A fault withheld the reply to an executed request or made it unreadable.
     ReplyLost,
     PowerCut,
@@ -207,9 +213,9 @@ pub struct FleetStats {
     pub connects: u64,
 }
 
-/// How long a fleet has been worked on.
+/// How long a fleet has been worked on, and what renewals have meant for it.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
-#[expect(clippy::struct_field_names, reason = "they are members of the JSON output")]
+#[serde(default)]
 pub struct FleetTimes {
     /// Median time from a server's first provisioning request to its restart request.
     pub median_cycle_ms: Option<u64>,
@@ -218,8 +224,14 @@ pub struct FleetTimes {
     /// Time from the first request to any server to the latest `configure`.
     pub served_ms: Option<u64>,
     /// Time from the start of the first server until the latest one was back from its restart.
-    #[serde(default)]
     pub back_ms: Option<u64>,
+    /// The sum of the delays that servers have chosen for their restarts.
+    pub restart_delays_ms: u64,
+    /// Median time from the end of a serving process until its server served again.
+    pub median_outage_ms: Option<u64>,
+    pub longest_outage_ms: Option<u64>,
+    /// How many starts in normal mode were followed by the question whether the server would obey a call.
+    pub asked: u64,
 }
 
 impl FleetStats {
@@ -253,7 +265,10 @@ impl FleetStats {
                 self.connected = self.connected.saturating_sub(1);
                 return;
             }
-            FleetEvent::Cycle(_) => return,
+            FleetEvent::Cycle(_)
+            | FleetEvent::RestartDelay(_)
+            | FleetEvent::Outage(_)
+            | FleetEvent::Asked => return,
             FleetEvent::Request => &mut self.requests,
             FleetEvent::Dropped => &mut self.dropped,
             FleetEvent::Restarted => &mut self.restarts,
@@ -285,6 +300,10 @@ pub(super) struct FleetFigures {
     pub(super) stats: FleetStats,
     /// Milliseconds from each server's first provisioning request to its restart request.
     cycles: Vec<u64>,
+    /// Milliseconds for which servers were out of service.
+    outages: Vec<u64>,
+    restart_delays: Duration,
+    questioned: u64,
     started: Option<Instant>,
     /// When the first request arrived.
     asked: Option<Instant>,
@@ -322,6 +341,9 @@ impl Totals {
             }
             FleetEvent::Configured(_) => figures.configured = Some(Instant::now()),
             FleetEvent::Cycle(took) => figures.cycles.push(whole_ms(took)),
+            FleetEvent::RestartDelay(delay) => figures.restart_delays += delay,
+            FleetEvent::Outage(took) => figures.outages.push(whole_ms(took)),
+            FleetEvent::Asked => figures.questioned += 1,
             _ => {}
         }
         drop(figures);
@@ -333,14 +355,22 @@ impl Totals {
 
 impl FleetFigures {
     pub(super) fn times(&self) -> FleetTimes {
-        let mut cycles = self.cycles.clone();
-        cycles.sort_unstable();
         let until_configured = |start: Option<Instant>| Some(whole_ms(self.configured? - start?));
         FleetTimes {
-            median_cycle_ms: cycles.get(cycles.len() / 2).copied(),
+            median_cycle_ms: median(&self.cycles),
             worked_ms: until_configured(self.started),
             served_ms: until_configured(self.asked),
             back_ms: self.back.zip(self.started).map(|(back, started)| whole_ms(back - started)),
+            restart_delays_ms: whole_ms(self.restart_delays),
+            median_outage_ms: median(&self.outages),
+            longest_outage_ms: self.outages.iter().copied().max(),
+            asked: self.questioned,
         }
     }
+}
+
+fn median(values: &[u64]) -> Option<u64> {
+    let mut sorted = values.to_vec();
+    sorted.sort_unstable();
+    sorted.get(sorted.len() / 2).copied()
 }

@@ -84,6 +84,8 @@ pub struct EmulatedServer {
     pub(super) faults: Box<[DrawnFault]>,
     /// During a power cut: when the power returns.
     pub(super) powered_at: Option<WallClock>,
+    /// When a restart has taken it out of service, until it serves again.
+    pub(super) out_since: Option<WallClock>,
     /// What the caller has to do next.
     pub(super) actions: Vec<ServerAction>,
 }
@@ -96,6 +98,8 @@ pub(super) struct ServerMemory {
     pub(super) ecdh: Option<ecdh::KeyPair>,
     /// `None` in provisioning mode.
     pub(super) serving: Option<Serving>,
+    /// Whether a provisioner has asked if it would obey a call.
+    was_asked: bool,
 }
 
 /// Survives a restart.
@@ -139,6 +143,7 @@ impl EmulatedServer {
             memory: ServerMemory::default(),
             disk: ServerDisk::default(),
             powered_at: None,
+            out_since: None,
             actions: Vec::new(),
         }
     }
@@ -250,6 +255,9 @@ impl EmulatedServer {
                 expires: self.record.expires,
                 is_obeyed: result.is_ok(),
             });
+        } else if is_call_back && !self.memory.was_asked {
+            self.memory.was_asked = true;
+            self.note(FleetEvent::Asked);
         }
         if let Err(Refusal::Error(_, text)) = &result {
             self.record.last_error = Some(text.clone());
@@ -429,6 +437,11 @@ impl EmulatedServer {
             );
         now.plus_seconds(offset.unwrap_or(0))
     }
+}
+
+/// Zero if the clock was set back.
+pub(super) fn between(earlier: WallClock, now: WallClock) -> Duration {
+    Duration::from_nanos(u64::try_from(now.nanos().saturating_sub(earlier.nanos())).unwrap_or(0))
 }
 
 /// `now` plus `delay`, saturating.

@@ -111,6 +111,8 @@ fn instances_are_measured_together() {
             check_run(&report["runs"][0], 30);
             // At least five requests with their replies, and four writes that are acknowledged and watched by three.
             assert!(report["runs"][0]["deliveries_per_server"].as_f64() >= Some(26.0), "{report}");
+            // The facts alone have about 9 kB.
+            assert!(report["runs"][0]["delivered_kb_per_server"].as_f64() >= Some(8.0), "{report}");
             assert_eq!(
                 [&report["setting"]["instances"], &report["runs"][0]["helper_runs"]],
                 [3, 30],
@@ -225,6 +227,40 @@ fn the_settings_of_init_are_measured_with_a_proven_revision() {
         assert_eq!([&run["provisioned"], &run["duplicate_configures"]], [6, 0], "{report}");
         assert!(run["serving_s"].as_f64().unwrap() > run["elapsed_s"].as_f64().unwrap(), "{report}");
     });
+}
+
+#[test]
+fn renewals_are_measured_slow() {
+    let line =
+        "--network init --helper exec --helper-delay 200ms --staging fleet --renew --servers 3 --runs 1";
+    measured(&line.split(' ').collect::<Vec<_>>(), |_, report| {
+        let run = &report["runs"][0];
+        assert_eq!(
+            [&run["provisioned"], &run["duplicate_configures"], &run["helper_runs"]],
+            [3, 0, 3],
+            "{report}"
+        );
+
+        // A renewal has two restarts of 100 ms. The server is out of service for the helper and the second.
+        let seconds = |name: &str| run["renewal"][name].as_f64().unwrap();
+        assert_eq!(run["renewal"]["own_delay_s"], 0.2, "{report}");
+        assert!(seconds("median_outage_s") >= 0.3, "{report}");
+        assert!(seconds("one_s") >= 0.4 && seconds("all_s") >= 0.4, "{report}");
+    });
+}
+
+#[test]
+fn provisioners_take_turns() {
+    let other = concat!("'", env!("CARGO_BIN_EXE_quartermaster"), "'");
+    let other = other.to_owned() + " run --config {config} --choria-config={choria_config}";
+    let dir = tempfile::tempdir().unwrap();
+
+    let arguments = ["--servers", "1", "--runs", "2", "--against", &other];
+    let output = started(dir.path(), &arguments).wait_with_output().unwrap();
+
+    let told = String::from_utf8(output.stderr).unwrap();
+    let turns: Vec<_> = told.lines().filter_map(|line| Some(line.split_once(", run ")?.0)).collect();
+    assert_eq!(turns, ["quartermaster with staging", "the other"].repeat(2), "{told}");
 }
 
 #[test]

@@ -1,46 +1,103 @@
-//! The columns of the tables. Each shows the median of a row's runs.
+//! The columns of the tables. Each shows the median of a row's runs, and a ratio also its range.
 
 use crate::bench::RunFigures;
 use crate::bench::figures::Spread;
 
+type ReadFigure = fn(&RunFigures) -> Option<f64>;
+
 pub(super) struct FigureColumn {
     pub head: &'static str,
-    decimals: usize,
-    value: fn(&RunFigures) -> Option<f64>,
+    /// `None` for a ratio.
+    decimals: Option<usize>,
+    value: ReadFigure,
 }
 
 impl FigureColumn {
+    const fn new(head: &'static str, decimals: usize, value: ReadFigure) -> Self {
+        Self { head, decimals: Some(decimals), value }
+    }
+
     /// Empty if no run has this figure.
     pub fn cell(&self, runs: &[RunFigures]) -> String {
         let values: Vec<_> = runs.iter().filter_map(self.value).collect();
-        if values.is_empty() {
-            return String::new();
+        match self.decimals {
+            None => with_range(values),
+            Some(_) if values.is_empty() => String::new(),
+            Some(decimals) => format!("{:.decimals$}", Spread::of(values).median),
         }
-        format!("{:.*}", self.decimals, Spread::of(values).median)
+    }
+
+    /// Divides each run by the run of `base` in the same round. Empty unless all rounds have a ratio.
+    pub fn ratio(&self, runs: &[RunFigures], base: &[RunFigures]) -> String {
+        let rounds = runs.iter().zip(base);
+        let ratios = rounds.map(|(run, base)| quotient((self.value)(run)?, (self.value)(base)?));
+        with_range(ratios.collect::<Option<_>>().unwrap_or_default())
     }
 }
 
-pub(super) const RATE: FigureColumn =
-    FigureColumn { head: "servers a minute", decimals: 0, value: |run| Some(run.per_minute) };
+fn quotient(value: f64, base: f64) -> Option<f64> {
+    (base > 0.0).then(|| value / base)
+}
+
+fn with_range(ratios: Vec<f64>) -> String {
+    if ratios.is_empty() {
+        return String::new();
+    }
+
+    let Spread { min, median, max } = Spread::of(ratios);
+    format!("{median:.2} ({min:.2} to {max:.2})")
+}
+
+fn ms_for_one(seconds: f64, run: &RunFigures) -> f64 {
+    seconds * 1_000.0 / run.servers as f64
+}
+
+pub(super) const RATE: FigureColumn = FigureColumn::new("servers a minute", 0, |run| Some(run.per_minute));
 
 pub(super) const SERVING: FigureColumn =
-    FigureColumn { head: "seconds until all serve", decimals: 0, value: |run| Some(run.serving_s) };
+    FigureColumn::new("seconds until all serve", 0, |run| Some(run.serving_s));
 
 /// With that of the helpers.
-pub(super) const PROCESSOR: FigureColumn = FigureColumn {
-    head: "processor time for one, ms",
-    decimals: 2,
-    value: |run| Some((run.provisioner.cpu_s + run.helpers_cpu_s) * 1_000.0 / run.servers as f64),
-};
+pub(super) const PROCESSOR: FigureColumn =
+    FigureColumn::new("processor time for one, ms", 2, |run| Some(ms_for_one(run.cpu_s(), run)));
 
 pub(super) const MEMORY: FigureColumn =
-    FigureColumn { head: "peak memory, MiB", decimals: 0, value: |run| Some(run.provisioner.peak_rss_mib) };
+    FigureColumn::new("peak memory, MiB", 0, |run| Some(run.provisioner.peak_rss_mib));
 
-pub(super) const JOURNAL: FigureColumn =
-    FigureColumn { head: "journal, MiB", decimals: 1, value: |run| run.journal_mib };
+pub(super) const JOURNAL: FigureColumn = FigureColumn::new("journal, MiB", 1, |run| run.journal_mib);
 
 pub(super) const FAILURES: FigureColumn =
-    FigureColumn { head: "failed attempts", decimals: 0, value: |run| Some(run.failures as f64) };
+    FigureColumn::new("failed attempts", 0, |run| Some(run.failures as f64));
 
 pub(super) const DELIVERIES: FigureColumn =
-    FigureColumn { head: "deliveries for one", decimals: 0, value: |run| run.deliveries_per_server };
+    FigureColumn::new("deliveries for one", 0, |run| run.deliveries_per_server);
+
+pub(super) const DELIVERED: FigureColumn =
+    FigureColumn::new("delivered for one, kB", 1, |run| run.delivered_kb_per_server);
+
+pub(super) const RENEWAL: [FigureColumn; 8] = [
+    FigureColumn { head: "first provisioning, ms of processor time", ..PROCESSOR },
+    FigureColumn::new("renewal, ms", 2, |run| Some(ms_for_one(run.renewal?.cpu_s, run))),
+    FigureColumn { head: "ratio", decimals: None, value: |run| quotient(run.renewal?.cpu_s, run.cpu_s()) },
+    FigureColumn::new("out of service, s", 1, |run| Some(run.renewal?.median_outage_s)),
+    FigureColumn::new("at most, s", 1, |run| Some(run.renewal?.longest_outage_s)),
+    FigureColumn::new("`--wait` for all, s", 0, |run| Some(run.renewal?.all_s)),
+    FigureColumn::new("`--wait` for one, s", 1, |run| Some(run.renewal?.one_s)),
+    FigureColumn::new("of that, Choria's delays, s", 1, |run| Some(run.renewal?.own_delay_s)),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ratios_compare_runs_of_the_same_round() {
+        let runs =
+            |rates: [f64; 3]| rates.map(|per_minute| RunFigures { per_minute, ..RunFigures::default() });
+        let ours = runs([100.0, 60.0, 90.0]);
+
+        // The ratio of the medians would be 9.
+        assert_eq!(RATE.ratio(&ours, &runs([10.0, 5.0, 15.0])), "10.00 (6.00 to 12.00)");
+        assert_eq!(RATE.ratio(&ours, &runs([10.0, 0.0, 15.0])), "");
+    }
+}

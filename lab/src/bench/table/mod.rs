@@ -1,6 +1,7 @@
 //! `quartermaster-lab figures`: the figures of docs/performance.md, in one run.
 //!
 //! Each row provisions emulated servers. `rows.rs` has their settings, and `columns.rs` what is shown of them.
+//! A table whose rows are compared is followed by one with their ratios.
 
 mod columns;
 mod rows;
@@ -10,6 +11,7 @@ use std::path::PathBuf;
 
 use quartermaster_runtime::exit::Exit;
 
+use self::columns::FigureColumn;
 use self::rows::{FigureRow, FigureTable, Measured};
 use super::report::{MachineInfo, Versions};
 use super::{BenchPrograms, BenchRun, BenchSetting, Children, RunFigures, words};
@@ -22,7 +24,7 @@ pub struct FiguresArgs {
     /// Also measure the Choria Provisioner; {config} and {choria_config} are replaced by its files
     #[arg(long, value_name = "CMD")]
     against: Option<String>,
-    /// Also measure this older `quartermaster`, in all tables but fleets
+    /// Also measure this older `quartermaster`, in the tables init, certificates, instances and memory
     #[arg(long, value_name = "PROGRAM", value_parser = existing_program)]
     older: Option<PathBuf>,
     /// The tables to measure
@@ -30,10 +32,10 @@ pub struct FiguresArgs {
         long,
         value_name = "TABLE,...",
         value_delimiter = ',',
-        default_value = "init,fleets,certificates,instances,memory"
+        default_value = "init,fleets,certificates,instances,memory,renewal,slow-helper"
     )]
     tables: Vec<FigureTable>,
-    /// The smallest fleet. The others have 2, 10 and 50 times as many servers
+    /// The smallest fleet. The others have 2, 3, 10 and 50 times as many servers
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=1000))]
     servers: u16,
     /// Number of runs for each row, of which the median is shown
@@ -78,6 +80,46 @@ fn print(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
+/// A row with what it has measured, one run for each round.
+struct MeasuredRow<'a> {
+    row: FigureRow,
+    programs: BenchPrograms,
+    other: Option<&'a [String]>,
+    runs: Vec<RunFigures>,
+}
+
+/// `first` is the text of the first two heads.
+fn print_heads(first: &str, columns: &[FigureColumn]) {
+    let heads: Vec<_> = columns.iter().map(|column| column.head).collect();
+    print(&format!("| {first} | {} |\n|---|---|{}", heads.join(" | "), "---|".repeat(heads.len())));
+}
+
+fn print_medians(rows: &[MeasuredRow<'_>], columns: &[FigureColumn]) {
+    print_heads("| servers", columns);
+    for MeasuredRow { row, runs, .. } in rows {
+        let cells: Vec<_> = columns.iter().map(|column| column.cell(runs)).collect();
+        print(&format!("| {} | {} | {} |", row.title(), row.setting.servers, cells.join(" | ")));
+    }
+}
+
+/// Prints nothing unless a row and its base were both measured.
+fn print_ratios(rows: &[MeasuredRow<'_>], columns: &[FigureColumn]) {
+    let base_of =
+        |row: &FigureRow| rows.iter().find(|base| row.base == Some((base.row.program, base.row.name)));
+    let pairs: Vec<_> =
+        rows.iter().filter_map(|measured| Some((measured, base_of(&measured.row)?))).collect();
+    if pairs.is_empty() {
+        return;
+    }
+
+    print("");
+    print_heads("median ratio (range) | divided by", columns);
+    for (measured, base) in pairs {
+        let cells: Vec<_> = columns.iter().map(|column| column.ratio(&measured.runs, &base.runs)).collect();
+        print(&format!("| {} | {} | {} |", measured.row.title(), base.row.title(), cells.join(" | ")));
+    }
+}
+
 struct Tables {
     programs: BenchPrograms,
     children: Children,
@@ -102,33 +144,28 @@ impl Tables {
         against: Option<&[String]>,
     ) -> Result<(), StageError> {
         let mut rows = Vec::new();
-        for FigureRow { program, name, setting } in table.rows(args.servers.into()) {
+        for row in table.rows(args.servers.into()) {
             let current = self.programs.clone();
-            let (title, programs, other) = match (program, args.older.clone(), against) {
-                (Measured::Current, ..) => ("Quartermaster", current, None),
+            let (programs, other) = match (row.program, args.older.clone(), against) {
+                (Measured::Current, ..) => (current, None),
                 (Measured::Older, Some(provisioner), _) => {
-                    ("older build", BenchPrograms { has_init: true, provisioner, ..current }, None)
+                    (BenchPrograms { has_init: true, provisioner, ..current }, None)
                 }
-                (Measured::Choria, _, Some(command)) => ("Choria Provisioner", current, Some(command)),
+                (Measured::Choria, _, Some(command)) => (current, Some(command)),
                 _ => continue,
             };
-            rows.push((format!("{title}, {name}"), setting, programs, other));
+            rows.push(MeasuredRow { row, programs, other, runs: Vec::new() });
         }
 
         // In turns, so that a change in the machine's speed affects all rows alike.
-        let mut runs = vec![Vec::new(); rows.len()];
         for _ in 0..args.runs {
-            for ((_, setting, programs, other), runs) in rows.iter().zip(&mut runs) {
-                runs.push(self.measure(programs, setting, *other).await?);
+            for MeasuredRow { row, programs, other, runs } in &mut rows {
+                runs.push(self.measure(programs, &row.setting, *other).await?);
             }
         }
 
-        let heads: Vec<_> = table.columns().iter().map(|column| column.head).collect();
-        print(&format!("| | servers | {} |\n|---|---|{}", heads.join(" | "), "---|".repeat(heads.len())));
-        for ((title, setting, ..), runs) in rows.iter().zip(&runs) {
-            let cells: Vec<_> = table.columns().iter().map(|column| column.cell(runs)).collect();
-            print(&format!("| {title} | {} | {} |", setting.servers, cells.join(" | ")));
-        }
+        print_medians(&rows, table.columns());
+        print_ratios(&rows, table.columns());
         Ok(())
     }
 

@@ -2,11 +2,18 @@
 
 use std::time::Duration;
 
-use super::columns::{DELIVERIES, FAILURES, FigureColumn, JOURNAL, MEMORY, PROCESSOR, RATE, SERVING};
+use super::columns::{
+    DELIVERED, DELIVERIES, FAILURES, FigureColumn, JOURNAL, MEMORY, PROCESSOR, RATE, RENEWAL, SERVING,
+};
 use crate::bench::{BenchSetting, StagingMode};
 
 /// Servers that are provisioned before a measurement without the login `fleet`, as many as in `bench`.
 const WARM_UP: usize = 50;
+/// How long the helper of the table `slow-helper` waits, as if for another service.
+const HELPER_DELAY: Duration = Duration::from_millis(200);
+const ONE_INSTANCE: &str = "one instance";
+const PYTHON: &str = "Python helper";
+const SHELL: &str = "shell helper";
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub(super) enum FigureTable {
@@ -15,10 +22,12 @@ pub(super) enum FigureTable {
     Certificates,
     Instances,
     Memory,
+    Renewal,
+    SlowHelper,
 }
 
 /// The provisioner of a row. Rows of one that wasn't named are left out.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Measured {
     Current,
     Older,
@@ -29,6 +38,23 @@ pub(super) struct FigureRow {
     pub program: Measured,
     pub name: &'static str,
     pub setting: BenchSetting,
+    /// The row by which this one is divided in the table of ratios.
+    pub base: Option<(Measured, &'static str)>,
+}
+
+impl FigureRow {
+    fn against(self, program: Measured, name: &'static str) -> Self {
+        Self { base: Some((program, name)), ..self }
+    }
+
+    pub fn title(&self) -> String {
+        let program = match self.program {
+            Measured::Current => "Quartermaster",
+            Measured::Older => "older build",
+            Measured::Choria => "Choria Provisioner",
+        };
+        format!("{program}, {}", self.name)
+    }
 }
 
 impl FigureTable {
@@ -36,7 +62,9 @@ impl FigureTable {
         match self {
             Self::Init | Self::Certificates => &[RATE, FAILURES, PROCESSOR, MEMORY],
             Self::Fleets => &[RATE, PROCESSOR, MEMORY],
-            Self::Instances => &[RATE, DELIVERIES, PROCESSOR],
+            Self::Instances => &[RATE, PROCESSOR, MEMORY, DELIVERIES, DELIVERED],
+            Self::SlowHelper => &[RATE, PROCESSOR],
+            Self::Renewal => &RENEWAL,
             Self::Memory => &[SERVING, PROCESSOR, MEMORY, JOURNAL],
         }
     }
@@ -62,7 +90,7 @@ impl FigureTable {
         let row = |program, name, change: &dyn Fn(&mut BenchSetting)| {
             let mut setting = init.clone();
             change(&mut setting);
-            FigureRow { program, name, setting }
+            FigureRow { program, name, setting, base: None }
         };
         let with_helper =
             |program, name, helper: &str| row(program, name, &|it| helper.clone_into(&mut it.helper));
@@ -85,30 +113,39 @@ impl FigureTable {
         // Servers that prove the revision would stay in memory too.
         let new_instance = |program, name, few_facts| {
             let setting = BenchSetting { servers: 2 * servers, proven: false, few_facts, ..init.clone() };
-            FigureRow { program, name, setting }
+            FigureRow { program, name, setting, base: None }
+        };
+        let renewal = |name, skips_questions| {
+            let setting = BenchSetting { renew: true, skips_questions, proven: false, ..init.clone() };
+            FigureRow { program: Current, name, setting, base: None }
         };
 
         match self {
+            // Rows that are compared run one after the other.
             Self::Init => vec![
                 with_helper(Current, "rules", "rules"),
                 with_helper(Older, "rules", "rules"),
-                with_helper(Current, "Python helper, preloaded", "preload"),
-                with_helper(Current, "Python helper", "python"),
-                with_helper(Choria, "Python helper", "python"),
-                with_helper(Current, "shell helper", "exec"),
-                with_helper(Choria, "shell helper", "exec"),
+                with_helper(Current, "Python helper, preloaded", "preload").against(Choria, PYTHON),
+                with_helper(Choria, PYTHON, "python"),
+                with_helper(Current, PYTHON, "python").against(Choria, PYTHON),
+                with_helper(Current, SHELL, "exec").against(Choria, SHELL),
+                with_helper(Choria, SHELL, "exec"),
             ],
             Self::Certificates => vec![
-                row(Current, "rules and the local CA", &certificates),
+                row(Current, "rules and the local CA", &certificates).against(Choria, "`x509.py`"),
                 row(Older, "rules and the local CA", &certificates),
                 row(Choria, "`x509.py`", &certificates),
             ],
-            Self::Instances => vec![
-                row(Current, "one instance", &|_| {}),
-                row(Current, "three instances on three brokers", &cluster),
-                row(Older, "one instance", &|_| {}),
-                row(Older, "three instances on three brokers", &cluster),
-            ],
+            Self::Instances => {
+                let setting = BenchSetting { servers: 3 * servers, ..init.clone() };
+                [Current, Older].into_iter().flat_map(|program| instances(program, &setting)).collect()
+            }
+            Self::SlowHelper => {
+                let setting =
+                    BenchSetting { helper: "exec".to_owned(), helper_delay: HELPER_DELAY, ..init.clone() };
+                instances(Current, &setting).into()
+            }
+            Self::Renewal => vec![renewal("rules", false), renewal("rules, `ask_servers: false`", true)],
             Self::Memory => vec![
                 new_instance(Current, "two facts", true),
                 new_instance(Current, "9 kB of facts", false),
@@ -124,4 +161,17 @@ impl FigureTable {
             ],
         }
     }
+}
+
+/// One instance with this setting, and clusters of two and three that are compared with it.
+fn instances(program: Measured, one: &BenchSetting) -> [FigureRow; 3] {
+    let cluster = |name, instances| {
+        let setting = BenchSetting { instances, brokers: 3, ..one.clone() };
+        FigureRow { program, name, setting, base: Some((program, ONE_INSTANCE)) }
+    };
+    [
+        FigureRow { program, name: ONE_INSTANCE, setting: one.clone(), base: None },
+        cluster("two instances on three brokers", 2),
+        cluster("three instances on three brokers", 3),
+    ]
 }

@@ -27,8 +27,8 @@ const PROGRAMS: [&str; 4] = ["broker", "vault", "serve", "machines"];
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// The machines have finished their work when they have stored nothing in the broker for this long.
 const SETTLED: Duration = Duration::from_secs(1);
-/// After a write, `serve` reads the entries of the module again to compare them with the state. It may put that off
-/// for a minute, and for a millisecond more for each entry. These times have a margin.
+/// After a write, `serve` reads the entries of the module again to compare them with the state. It may
+/// defer that for a minute, and for a millisecond more for each entry. These times have a margin.
 const COMPARED_WITHIN: Duration = Duration::from_secs(70);
 const COMPARED_WITHIN_PER_ENTRY: Duration = Duration::from_millis(2);
 /// `status` is repeated, because the kernel counts processor time in steps of 10 ms.
@@ -301,7 +301,7 @@ impl<'a> Measurement<'a> {
         }
     }
 
-    /// Waits until the buckets have been neither written nor read for longer than `serve` puts off a
+    /// Waits until the buckets have been neither written nor read for longer than `serve` defers a
     /// comparison. Each of its reads has a consumer of its own.
     async fn wait_for_comparisons(&self) {
         let entries = u32::try_from(self.size.machines * self.size.values).unwrap_or(u32::MAX);

@@ -1,0 +1,149 @@
+//! `--renew`: calls the servers of a run back after they are provisioned, first one and then all.
+//!
+//! A provisioner with `renewal.ask_servers` asks each server that has come into service whether it would obey
+//! a call. Each part of the measurement waits for these questions, so that none counts for the next.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use tokio::process::Command;
+use tokio::time::{Instant, timeout};
+
+use super::measure::{BenchRun, Children};
+use super::progress::FleetOutput;
+use crate::emulate::{NetworkFiles, ProgressLine};
+use crate::stage::StageError;
+
+/// The highest `renewal.rate`, in servers a minute.
+const RATE: u32 = 6000;
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
+#[expect(clippy::struct_field_names, reason = "they are members of the JSON output")]
+pub(crate) struct RenewalFigures {
+    /// How long `reprovision --wait` took for one server.
+    pub(crate) one_s: f64,
+    /// The part of `one_s` in which the server waited before its two restarts.
+    pub(crate) own_delay_s: f64,
+    /// How long `reprovision --wait` took for all servers.
+    pub(crate) all_s: f64,
+    /// The processor time of the instances and their helpers for all servers.
+    pub(crate) cpu_s: f64,
+    /// From the end of a server's process until it serves again.
+    pub(crate) median_outage_s: f64,
+    pub(crate) longest_outage_s: f64,
+}
+
+impl BenchRun<'_> {
+    /// Adds to the section `renewal` that `init` has written.
+    pub(super) fn configure_renewal(&self, network: &NetworkFiles) -> Result<(), StageError> {
+        if !self.renews() {
+            return Ok(());
+        }
+
+        let start = format!("\nrenewal: {{rate: {RATE}, ask_servers: {}, ", !self.setting.skips_questions);
+        let text =
+            std::fs::read_to_string(&network.config).map_err(StageError::setup("the configuration"))?;
+        let changed = text.replace("\nrenewal: {", &start);
+        std::fs::write(&network.config, changed).map_err(StageError::setup("the configuration"))
+    }
+
+    /// Other provisioners can't renew.
+    pub(super) const fn renews(&self) -> bool {
+        self.setting.renew && self.other.is_none()
+    }
+
+    /// With `--renew`: it is an error unless all servers are renewed.
+    pub(super) async fn measure_renewal(
+        &self,
+        network: &NetworkFiles,
+        fleet: &mut FleetOutput,
+        children: &Children,
+    ) -> Result<Option<RenewalFigures>, StageError> {
+        let servers = self.setting.servers as u64;
+        if !self.renews() || fleet.latest.totals.provisioned < servers {
+            return Ok(None);
+        }
+
+        let measurement = async {
+            self.wait_for_configures(servers, fleet).await?;
+
+            let delayed_before = fleet.latest.times.restart_delays_ms;
+            let one = self.reprovision("node1.example.net", network, fleet).await?;
+            self.wait_for_configures(servers + 1, fleet).await?;
+            let own_delay = fleet.latest.times.restart_delays_ms.saturating_sub(delayed_before);
+
+            let used_before = children.processor_time();
+            let all = self.reprovision("node*", network, fleet).await?;
+            self.wait_for_configures(2 * servers + 1, fleet).await?;
+
+            let seconds = |millis: u64| Duration::from_millis(millis).as_secs_f64();
+            Ok(Some(RenewalFigures {
+                one_s: one.as_secs_f64(),
+                own_delay_s: seconds(own_delay),
+                all_s: all.as_secs_f64(),
+                cpu_s: children.processor_time().saturating_sub(used_before).as_secs_f64(),
+                median_outage_s: fleet.latest.times.median_outage_ms.map_or(f64::NAN, seconds),
+                longest_outage_s: fleet.latest.times.longest_outage_ms.map_or(f64::NAN, seconds),
+            }))
+        };
+
+        let limit = self.setting.timeout;
+        timeout(limit, measurement).await.unwrap_or_else(|_| {
+            let log = children.provisioner.as_ref().map(|provisioner| provisioner.tail(20));
+            Err(StageError::TooLate {
+                what: "the servers were not renewed",
+                limit,
+                log: log.unwrap_or_default(),
+            })
+        })
+    }
+
+    /// Waits until the servers have been configured this often, serve again, and have been asked.
+    async fn wait_for_configures(&self, count: u64, fleet: &mut FleetOutput) -> Result<(), StageError> {
+        let is_done = |ProgressLine { totals, times, .. }: &ProgressLine| {
+            let are_asked = self.setting.skips_questions || times.asked >= count;
+            totals.configures >= count && totals.provisioned == totals.servers && are_asked
+        };
+
+        while !is_done(&fleet.latest) {
+            if !fleet.next().await {
+                return Err(fleet_has_ended());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the time from the start of `reprovision --wait` to its end.
+    async fn reprovision(
+        &self,
+        names: &str,
+        network: &NetworkFiles,
+        fleet: &mut FleetOutput,
+    ) -> Result<Duration, StageError> {
+        self.view.say(&format!("$ quartermaster reprovision '{names}' --wait"));
+        let mut command = Command::new(&self.programs.provisioner);
+        command.args(["reprovision", names, "--wait", "--why", "benchmark", "--config"]).arg(&network.config);
+        command.kill_on_drop(true);
+
+        // The fleet stands still if nobody reads its output.
+        let read_all = async { while fleet.next().await {} };
+        let began = Instant::now();
+        let output = tokio::select! {
+            output = command.output() => output,
+            () = read_all => return Err(fleet_has_ended()),
+        };
+        let took = began.elapsed();
+
+        let output = output.map_err(|source| StageError::Start { name: "reprovision".to_owned(), source })?;
+        if !output.status.success() {
+            let log = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
+            let how = format!("reprovision ended with {}", output.status);
+            return Err(StageError::Ended { how, log: log.into() });
+        }
+        Ok(took)
+    }
+}
+
+fn fleet_has_ended() -> StageError {
+    StageError::Ended { how: "the fleet ended during the renewals".to_owned(), log: Vec::new() }
+}
