@@ -21,6 +21,8 @@ use tokio::sync::Notify;
 use crate::bus::StreamEntry;
 use crate::format::{self, NewerFormat};
 use crate::wire::nkey::PublicNkey;
+use crate::wire::plan::Digest;
+use crate::wire::rollout::TextId;
 use crate::wire::signature::{HEADER, SignatureError, verify};
 
 /// Why a signed entry is refused.
@@ -50,6 +52,12 @@ struct SeenState {
     removed: BTreeSet<String>,
     /// The last version of each secret.
     secrets: BTreeMap<String, u64>,
+    /// The last revision from which the files of each module were filled.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    revisions: BTreeMap<String, FilledRevision>,
+    /// The keys whose present entries are refused for their age, with the digests of these entries.
+    #[serde(skip)]
+    replayed: BTreeMap<String, Digest>,
     /// Unknown members, which a newer version of the client may have written.
     #[serde(flatten)]
     other: SeenMembers,
@@ -57,6 +65,16 @@ struct SeenState {
     is_changed: bool,
     #[serde(skip)]
     changes: Arc<Notify>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FilledRevision {
+    /// The serial number of the module's last change at that time.
+    pub change: u64,
+    /// Identifies the plan and the values.
+    pub inputs: TextId,
+    /// Identifies the secrets. It is derived with the machine's key for digests.
+    pub secrets: TextId,
 }
 
 type SeenMembers = serde_json::Map<String, serde_json::Value>;
@@ -90,6 +108,8 @@ impl SeenState {
             buckets: entries(&mut members, "buckets", &mut unreadable),
             serials: entries(&mut members, "serials", &mut unreadable),
             secrets: entries(&mut members, "secrets", &mut unreadable),
+            revisions: entries(&mut members, "revisions", &mut unreadable),
+            replayed: BTreeMap::new(),
             removed,
             other: members,
             is_changed: !has_version,
@@ -274,8 +294,10 @@ impl Seen {
 
         // The same number is accepted, because entries are read again after each start and reconnect.
         if serial < last {
+            state.replayed.insert(key.to_owned(), Digest::of(body));
             return Err(EntryError::Replayed { serial, last });
         }
+        state.replayed.remove(key);
 
         let is_new = state.serials.insert(key.to_owned(), serial) != Some(serial);
         state.note_change(is_new);
@@ -314,6 +336,24 @@ impl Seen {
         let keys = state.serials.range(prefix.to_owned()..).map(|(key, _)| key);
         let keys = keys.take_while(|key| key.starts_with(prefix));
         keys.filter(|key| !state.removed.contains(*key)).cloned().collect()
+    }
+
+    /// The keys with this prefix whose present entries are refused for their age, with their digests.
+    pub(crate) fn replayed(&self, prefix: &str) -> Vec<(String, Digest)> {
+        let state = self.state.lock();
+        let entries =
+            state.replayed.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
+        entries.map(|(key, digest)| (key.clone(), *digest)).collect()
+    }
+
+    pub(crate) fn revision(&self, module: &str) -> Option<FilledRevision> {
+        self.state.lock().revisions.get(module).copied()
+    }
+
+    pub(crate) fn note_revision(&self, module: &str, revision: FilledRevision) {
+        let mut state = self.state.lock();
+        let is_new = state.revisions.insert(module.to_owned(), revision) != Some(revision);
+        state.note_change(is_new);
     }
 
     /// Returns the last version of a secret that was in use.

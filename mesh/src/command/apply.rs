@@ -400,7 +400,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     }
 
     // The vault keeps the secrets of a changed module aside, as a batch, until the declaration names it.
-    let SentSecrets { names: new_secrets, staged: secrets, batches } =
+    let SentSecrets { names: new_secrets, staged: secrets, batches, secret_batches } =
         SentSecrets::send(&operator, values, &planned, folder.now).await?;
     // The second part of a secret's name is its module.
     let with_new_secrets: BTreeSet<_> =
@@ -412,6 +412,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
         let change = Change {
             secrets: secrets.clone(),
             batches: batches.clone(),
+            secret_batches: secret_batches.clone(),
             group_secrets: group_secrets.clone(),
             ..folder.change(&desired, current.clone())
         };

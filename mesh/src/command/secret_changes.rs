@@ -25,6 +25,8 @@ pub(super) struct SentSecrets {
     pub staged: Vec<StagedSecret>,
     /// The batches that the declaration must name, by module.
     pub batches: BTreeMap<String, BatchId>,
+    /// The same by the names of their secrets.
+    pub secret_batches: BTreeMap<String, BatchId>,
 }
 
 impl SentSecrets {
@@ -64,8 +66,9 @@ impl SentSecrets {
             let request = RevisionRequest::Prepare { module: module.clone(), values, batch, pace };
             let versions = sent.ask(operator, request.into()).await?;
             // A new value has the batch's ID as its version. If none is new, there is no batch to name.
-            if versions.contains(&batch.0) {
+            for (name, _) in versions.into_iter().filter(|(_, version)| *version == batch.0) {
                 sent.batches.insert(module.clone(), batch);
+                sent.secret_batches.insert(name, batch);
             }
         }
 
@@ -76,16 +79,20 @@ impl SentSecrets {
         Ok(sent)
     }
 
-    /// Sends a request, records the secrets that it has changed, and returns their versions.
-    async fn ask(&mut self, operator: &Operator, request: OperatorRequest) -> Result<Vec<u64>, MeshError> {
+    /// Sends a request, records the secrets that it has changed, and returns them with their versions.
+    async fn ask(
+        &mut self,
+        operator: &Operator,
+        request: OperatorRequest,
+    ) -> Result<Vec<(String, u64)>, MeshError> {
         let (stored, staged) = match ask_remote(operator, &request).await? {
             AdminReply::Changed { stored, staged } => (stored, staged),
             AdminReply::Error(reason) => return Err(MeshError::refused(reason)),
             _ => return Err(MeshError::NoVault),
         };
 
-        let (names, versions): (Vec<_>, _) = stored.into_iter().chain(staged.clone()).unzip();
-        self.names.extend(names);
+        let versions: Vec<_> = stored.into_iter().chain(staged.clone()).collect();
+        self.names.extend(versions.iter().map(|(name, _)| name.clone()));
         self.staged.extend(staged.into_iter().map(|(name, version)| StagedSecret { name, version }));
         Ok(versions)
     }

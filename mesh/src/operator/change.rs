@@ -59,6 +59,8 @@ pub(crate) struct Change {
     pub secrets: Vec<StagedSecret>,
     /// By module, the IDs of sets of secrets that the vault only puts into effect once this change is stored.
     pub batches: BTreeMap<String, BatchId>,
+    /// The same IDs by the names of their secrets.
+    pub secret_batches: BTreeMap<String, BatchId>,
     /// The modules that get a secret for a group.
     pub group_secrets: BTreeSet<String>,
 }
@@ -363,6 +365,7 @@ impl Planner<'_> {
         }
         if let Some(batch) = batch {
             next.add_batch(batch, is_started);
+            next.add_secrets(&change.secret_batches);
         }
 
         let staged = match rollouts.active() {

@@ -13,6 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::change::{Change, ModuleChange};
 use super::preview::{Archives, guard, machine_names};
@@ -33,6 +34,8 @@ use crate::wire::rollout::TextId;
 const TRIES: usize = 50;
 /// Longest value or plan, in bytes. The broker takes messages of 4 MB.
 const MAX_TEXT: usize = 3 * 1024 * 1024;
+/// How long a command waits for the vault to take note of a change without secrets.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The modules that are to be stored, by name.
 type SignedModules = BTreeMap<String, (ModuleRevisions, ModuleRollouts)>;
@@ -110,6 +113,10 @@ impl Operator {
                 self.sign_other_modules(&before, serial, &mut stored);
             }
 
+            for (name, (module, _)) in &mut stored {
+                module.add_change(before.changes_of(name), serial);
+            }
+
             // Transitions tell machines why a plan changes, and which files move between modules.
             let asked = |name: &str, node: &str| change.removal_cause(modules.get(name)?, node);
             let signer = &self.broker.controller;
@@ -128,7 +135,16 @@ impl Operator {
         self.activate(&change.batches).await?;
 
         let done = self.deliver_change(change, modules, warnings).await?;
+        self.notify_vault().await;
         Ok(Declared { before, ..done })
+    }
+
+    /// Tells the vault of the change, so that it notices if a restore undoes it. If there is no answer,
+    /// `serve` does that later.
+    async fn notify_vault(&self) {
+        let activation = activate_batches(&self.connections, &self.store);
+        let result = tokio::time::timeout(NOTICE_TIMEOUT, activation).await.or_log("wait for the vault");
+        result.and_then(|result| result.or_log("tell the vault of the change"));
     }
 
     /// Adds the modules that the change leaves as they are, with new signatures for all their machines.
@@ -205,7 +221,7 @@ impl Operator {
         })?;
 
         for (module, batch) in batches {
-            let is_applied = vault.get(module).is_some_and(|stored| stored.applied.contains(batch));
+            let is_applied = vault.get(module).is_some_and(|stored| stored.batches.applied.contains(batch));
             if !is_applied {
                 return Err(MeshError::refused(format!(
                     "the vault has lost the new secrets of {module}, but the rest is declared: run the command again"

@@ -20,6 +20,7 @@ mod record;
 mod restore;
 mod staging;
 mod store;
+mod withheld;
 
 pub mod kv;
 pub mod service;
@@ -39,7 +40,7 @@ pub(crate) use policy::{AssignmentIndex, ReadAccess, Rules, RulesError, may_get,
 pub use store::SecretValue;
 pub(crate) use store::{Announcement, SecretStore, StorageError};
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::sync::Arc;
 
@@ -131,6 +132,13 @@ pub struct Vault {
     records: HashMap<String, Arc<ModuleChanges>>,
     /// The last change of each secret that the store was found to lack.
     lost: BTreeMap<String, u64>,
+    /// The store's last change when it was opened.
+    opened_at: u64,
+    /// The rows whose marks the broker has lost, with their changes.
+    newer_than_broker: BTreeMap<String, u64>,
+    /// The modules of those rows. The broker may have lost a change of their values too, so no machine gets
+    /// their secrets until the vault is given their history.
+    unconfirmed: BTreeSet<String>,
 }
 
 impl Vault {
@@ -140,6 +148,7 @@ impl Vault {
 
         Ok(Self {
             box_key: box_key(&mut store)?,
+            opened_at: store.last_change(),
             store,
             audit,
             rules,
@@ -149,6 +158,8 @@ impl Vault {
             deposits: HashMap::new(),
             records: HashMap::new(),
             lost: BTreeMap::new(),
+            newer_than_broker: BTreeMap::new(),
+            unconfirmed: BTreeSet::new(),
         })
     }
 

@@ -17,6 +17,8 @@ use quartermaster_kit::time::WallClock;
 use serde::{Deserialize, Serialize};
 
 use super::SecretValue;
+use super::withheld::{Withheld, WithheldSecrets};
+use crate::wire::restore::ModuleHistory;
 use crate::wire::revision::{ActiveBatches, BatchId, MAX_BATCHES, ModuleBatches};
 
 /// How long `serve` leaves a held value to the operator's command, in seconds. That may have been killed.
@@ -33,6 +35,12 @@ pub(super) struct ModuleChanges {
     pub writing: Option<WriteIntent>,
     /// By name. The values are in rows of their own, because a rollout can have thousands.
     pub staged: BTreeMap<String, StagedChange>,
+    /// What the declaration has last said about the module.
+    #[serde(default)]
+    pub history: ModuleHistory,
+    /// The secrets that no machine gets, because of a restore.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub withheld: BTreeMap<String, Withheld>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,6 +115,10 @@ pub(super) enum ChangeEvent {
     Discard(BTreeSet<String>),
     /// These secrets have changed in a way that the record doesn't know, so all that it has of them is old.
     Outdated(BTreeSet<String>),
+    /// The store lacks the last values of these secrets.
+    Lost(BTreeSet<String>),
+    /// The declaration has this history, which these secrets don't fit.
+    Declared(ModuleHistory, WithheldSecrets),
 }
 
 impl BatchId {
@@ -139,6 +151,12 @@ impl ModuleChanges {
     pub fn batches(&self) -> ModuleBatches {
         let prepared = self.prepared.iter().map(|(id, _)| *id).collect();
         ModuleBatches { active: self.active, prepared, applied: self.applied.clone() }
+    }
+
+    /// The staged change of a secret, unless a restore has left it behind.
+    pub fn usable_staged(&self, name: &str) -> Option<&StagedChange> {
+        let left_behind = self.withheld.get(name).and_then(|withheld| withheld.staged);
+        self.staged.get(name).filter(|staged| Some(staged.version) != left_behind)
     }
 
     #[must_use]
@@ -181,6 +199,18 @@ impl ModuleChanges {
                     intent.values.retain(|new| !names.contains(&new.name));
                 }
             }
+            ChangeEvent::Lost(names) => {
+                for name in names {
+                    self.withheld.entry(name).or_default();
+                }
+            }
+            ChangeEvent::Declared(history, misfits) => {
+                self.withheld.retain(|_, withheld| !withheld.fits(&history));
+                for (name, withheld) in misfits {
+                    self.withheld.entry(name).or_insert(withheld);
+                }
+                self.history = history;
+            }
         }
         self
     }
@@ -217,6 +247,8 @@ impl ModuleChanges {
             self.staged.remove(&name);
             if let Some(BatchId(version)) = staged_in {
                 self.staged.insert(name, StagedChange { version, is_deletion: value.is_none(), standing });
+            } else {
+                self.withheld.remove(&name);
             }
         }
 

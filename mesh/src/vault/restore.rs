@@ -11,10 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::staging::{STAGED, record_row};
-use super::{Announcement, LAST_CHANGE, StorageError, Vault, readers};
+use super::staging::{STAGED, SecretSource, record_row};
+use super::{Announcement, LAST_CHANGE, StorageError, Vault, may_get, readers};
+use crate::wire::accounts::Account;
 use crate::wire::key::{SECRET_CHANGED, secret_changed_subject};
 use crate::wire::message::encode;
+use crate::wire::restore::UsedSecret;
 use crate::wire::revision::module_of;
 use crate::wire::rollout::TextId;
 use crate::wire::vault::SecretName;
@@ -96,23 +98,85 @@ impl Vault {
         let lacks_mark =
             |row: &&String| marks.get(row).is_none_or(|mark| mark.version < self.last_known_change(row));
         let rows = self.store.rows_below("").filter(|row| secret_of(row).is_some()).chain(self.lost.keys());
-        Ok(MarkComparison { outdated, unmarked: rows.filter(lacks_mark).cloned().collect() })
+        let unmarked: Vec<_> = rows.filter(lacks_mark).cloned().collect();
+
+        self.note_lost_marks(&unmarked)?;
+        Ok(MarkComparison { outdated, unmarked })
+    }
+
+    /// Records which of the rows without a mark the broker has lost. The others are still to be sent.
+    fn note_lost_marks(&mut self, unmarked: &[String]) -> Result<(), StorageError> {
+        if unmarked.is_empty() || !self.has_own_values() {
+            return Ok(());
+        }
+
+        self.newer_than_broker.clear();
+        for row in unmarked {
+            let subject = subject_of(row);
+            if self.store.unsent(&subject, 1)?.iter().any(|(_, mark)| mark.subject == subject) {
+                continue;
+            }
+
+            self.newer_than_broker.insert(row.clone(), self.change_of(row));
+            let module = module_of(secret_of(row).unwrap_or_default());
+            if !self.changes_of(module)?.history.changes.is_empty() {
+                self.unconfirmed.insert(module.to_owned());
+            }
+        }
+        Ok(())
     }
 
     /// Whether machines must not get what the store has for this name. A credential that it lacks is simply
     /// made or deposited again, but in place of a module's secret, they would get a less specific one.
     pub(super) fn is_lost(&self, name: &str) -> bool {
+        let record = self.records.get(module_of(name));
+        self.is_older_than_mark(name) || record.is_some_and(|record| record.withheld.contains_key(name))
+    }
+
+    pub(super) fn is_older_than_mark(&self, name: &str) -> bool {
         let is_old = self.lost.get(name).is_some_and(|version| *version > self.change_of(name));
         is_old && (self.store.has(name) || matches!(name.parse(), Ok(SecretName::Own { .. })))
     }
 
+    /// The secrets that are older than their marks.
     pub(super) fn lost_secrets(&self) -> impl Iterator<Item = &String> {
-        self.lost.keys().filter(|name| self.is_lost(name))
+        self.lost.keys().filter(|name| self.is_older_than_mark(name))
     }
 
-    /// Whether a machine needs one of the lost secrets.
-    pub(super) fn withholds_secret(&self) -> bool {
-        self.lost_secrets().any(|name| !readers(&self.rules, &self.assignments, name).is_empty())
+    /// The secrets that a machine needs and doesn't get.
+    pub(super) fn withheld_secrets(&self) -> impl Iterator<Item = &String> {
+        let withheld = self.records.values().flat_map(|record| record.withheld.keys());
+        let names: BTreeSet<_> = self.lost_secrets().chain(withheld).collect();
+        names.into_iter().filter(|name| !readers(&self.rules, &self.assignments, name).is_empty())
+    }
+
+    /// Whether the marks have shown a loss, and all of it was set or deleted again.
+    pub(super) fn has_replaced_losses(&self) -> bool {
+        !self.lost.is_empty() && self.lost.iter().all(|(name, version)| self.change_of(name) >= *version)
+    }
+
+    /// The name to set again, if a machine can't get what it has used or something newer.
+    pub(super) fn find_lost(&mut self, used: &UsedSecret) -> Result<Option<String>, StorageError> {
+        let UsedSecret { node, name, versions } = used;
+        let Ok(secret) = name.parse::<SecretName>() else { return Ok(None) };
+        let account = Account::Provisioner { node: node.clone() };
+        let Ok(access) = may_get(&self.rules, &self.assignments, &account, &secret) else { return Ok(None) };
+
+        let record = self.changes_of(module_of(name))?;
+        let names = self.deciding_names(&access.names);
+        if matches!(self.source(&record, &access.names, node)?, SecretSource::Lost) {
+            return Ok(names.iter().find(|name| self.is_lost(name)).cloned());
+        }
+
+        let answer_version = self.answer_version(name, node).max(self.store.version_among(&access.names));
+        let source_version = self.source_version(&access.names, node);
+        let is_older =
+            answer_version < versions.answer || source_version.is_some_and(|own| own < versions.source);
+
+        // A credential that the store lacks is made or deposited again.
+        let needs_operator =
+            |name: &&String| self.store.has(name) || matches!(secret, SecretName::Own { .. });
+        Ok(names.last().filter(needs_operator).filter(|_| is_older).cloned())
     }
 }
 

@@ -58,7 +58,7 @@ pub(super) enum SecretSource {
     /// The first of these names that has a value.
     Stored(Vec<String>),
     Staged(SecretValue),
-    /// Nothing, because the store has an older state of its secret than it once had.
+    /// Nothing, because the store or the declaration is from a backup.
     Lost,
 }
 
@@ -130,6 +130,14 @@ impl Vault {
             announcements.extend(self.announcements(name, now));
             announcements.extend(self.mark(&staged_row(name), version, false));
             entries.push(AuditEntry::new(now, Operation::Stage, by, name, AuditOutcome::Deleted));
+        }
+
+        // Machines that have such a secret in memory must ask for it again.
+        let withheld = record.withheld.keys().filter(|name| !before.withheld.contains_key(*name));
+        let released = before.withheld.keys().filter(|name| !record.withheld.contains_key(*name));
+        let fitting = released.filter(|_| before.history != record.history);
+        for name in withheld.chain(fitting) {
+            announcements.extend(self.announcements(name, now));
         }
 
         self.store.change_all(&rows, now, &announcements)?;
@@ -258,6 +266,19 @@ impl Vault {
         self.store.version_among(&rows).max(self.change_of(TAKEN_OVER))
     }
 
+    /// Those of these names that decide what a machine gets: up to the first that has a value.
+    pub(super) fn deciding_names<'a>(&self, names: &'a [String]) -> &'a [String] {
+        let first_stored = names.iter().position(|name| self.store.has(name));
+        first_stored.and_then(|last| names.get(..=last)).unwrap_or(names)
+    }
+
+    /// See [`SecretContext::source_version`].
+    pub(super) fn source_version(&self, names: &[String], node: &str) -> Option<u64> {
+        let names = self.deciding_names(names).iter();
+        let rows: Vec<_> = names.flat_map(|name| [name.clone(), machine_row(name, node)]).collect();
+        self.has_own_values().then(|| self.store.version_among(&rows))
+    }
+
     fn is_switched(&self, name: &str, version: u64, node: &str) -> Result<bool, StorageError> {
         Ok(self.store.get(&machine_row(name, node))? == Some(marker(version, true)))
     }
@@ -272,7 +293,7 @@ impl Vault {
         let mut remaining = names.to_vec();
 
         for name in names {
-            match record.staged.get(name) {
+            match record.usable_staged(name) {
                 Some(staged) if self.is_switched(name, staged.version, node)? => {
                     if !staged.is_deletion
                         && let Some(value) = self.staged_value(name)?
@@ -339,6 +360,13 @@ impl Vault {
             (secret.name.clone(), self.version_for(&names, node))
         });
         let groups = self.assignments.groups(node, module).map(<[String]>::to_vec);
-        Ok(Some(SecretContext { batches, groups, versions: versions.collect(), is_lost: false }))
+        let source_version = self.source_version(&names, node);
+        Ok(Some(SecretContext {
+            batches,
+            groups,
+            versions: versions.collect(),
+            source_version,
+            is_lost: false,
+        }))
     }
 }

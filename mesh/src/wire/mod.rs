@@ -23,6 +23,7 @@ pub mod records;
 pub mod registry;
 pub(crate) mod relay;
 pub mod report;
+pub(crate) mod restore;
 pub(crate) mod revision;
 pub mod rollout;
 pub(crate) mod scalar;

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::message::{decode, encode};
 use super::plan::{FilePlan, Plan};
+use super::restore::ModuleHistory;
 use super::rollout::TextId;
 use super::vault::GetReply;
 
@@ -44,6 +45,10 @@ pub(crate) struct Manifest {
     /// show that, because a `config unset` can lead to the same ones.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rollback: bool,
+    /// The serial numbers of the module's latest changes when this was written, the oldest first. They show a
+    /// machine that the declaration is from a backup. No manifest is written again because of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub changes: Vec<u64>,
 }
 
 impl Manifest {
@@ -145,7 +150,11 @@ pub(crate) struct SecretContext {
     /// The versions that all secrets of the plan had at that moment, by their names in the plan. They show
     /// whether the machine's other secrets belong with this one.
     pub versions: BTreeMap<String, u64>,
-    /// The answer has no value, because the vault's store is from a backup that lacks the last one.
+    /// The last change of the value that was chosen, and of those that would take precedence over it. For the
+    /// same groups, it only falls if the vault's store is from a backup. `None` with an external store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source_version: Option<u64>,
+    /// The answer has no value, because the vault's store or the declaration is from a backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_lost: bool,
 }
@@ -188,8 +197,18 @@ pub(crate) struct ModuleBatches {
     pub applied: Vec<BatchId>,
 }
 
-/// A request on the subject of [`super::rollout::ServiceRequest`]. The reply has the [`ModuleBatches`] of
-/// all modules afterwards.
+/// A module in the reply to a [`BatchRequest`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ListedModule {
+    #[serde(flatten)]
+    pub batches: ModuleBatches,
+    /// Identifies the last [`ModuleHistory`] that the vault was given. `None` from version 0.4.0.
+    #[serde(default)]
+    pub history: Option<TextId>,
+}
+
+/// A request on the subject of [`super::rollout::ServiceRequest`]. The reply has a [`ListedModule`] for each
+/// module afterwards.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum BatchRequest {
@@ -201,6 +220,11 @@ pub(crate) enum BatchRequest {
         expected: ModuleBatches,
         active: ActiveBatches,
         declared: Vec<BatchId>,
+        #[serde(default)]
+        expected_history: Option<TextId>,
+        /// `None` from version 0.4.0.
+        #[serde(default)]
+        history: Option<Box<ModuleHistory>>,
     },
 }
 

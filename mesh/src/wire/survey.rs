@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::nkey::PublicNkey;
+use super::restore::NewerInputs;
 use super::rollout::{HealthRequest, ModuleAnswer, ModuleHealth, TextId};
 
 /// What the vault gives as the current version of a secret that it denies to a machine. No real version is
@@ -77,6 +78,9 @@ pub(crate) struct SurveyReply {
     /// They are not in `modules`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub confirmed: BTreeMap<String, BTreeMap<String, u64>>,
+    /// The modules whose files it keeps, because they are newer than a backup that was restored.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub newer: BTreeMap<String, NewerInputs>,
     /// The client has yet to load its assignments and ask its engine, so the machine may have more modules.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starting: bool,

@@ -2,6 +2,8 @@
 //!
 //! web1 runs all the time, web2 restarts after the restore, and web3 is off from the backup until then.
 
+use std::collections::BTreeSet;
+
 use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use serde_json::{Value, json};
 
@@ -126,7 +128,8 @@ impl Restore {
             let findings = status["findings"].as_array().into_iter().flatten();
             let (named, others): (Vec<_>, Vec<_>) =
                 findings.partition(|found| found["reason"].as_str().unwrap().contains(remedy));
-            let machines = named.first().map_or(Value::Null, |found| found["machines"].clone());
+            let named = named.iter().flat_map(|found| found["machines"].as_array().unwrap());
+            let machines = json!(named.filter_map(Value::as_str).collect::<BTreeSet<_>>());
             let others = others.iter().map(ToString::to_string).collect();
             ((machines, status["modules"]["applied"].clone()), others)
         })
@@ -196,6 +199,8 @@ async fn broker_and_vault() {
     site.restore(&[BROKER, VAULT]).await;
 
     site.keeps([NEW, NEW, OLD], &["web1", "web2", "web3"], SET_AGAIN).await;
+    site.team.fails("config set @web app title staged --wait", SET_AGAIN).await;
+    assert_eq!(site.files(), [NEW, NEW, OLD]);
     site.recovers(SET_AGAIN, NEW).await;
 }
 
@@ -268,4 +273,23 @@ async fn secret_of_one_machine_is_not_replaced_by_the_shared_one() {
     site.keeps(["old newer cert", OLD, OLD], &["web1"], remedy).await;
     site.team.fails("vault set own/app/key --wait < shared", remedy).await;
     site.keeps(["old newer cert", "old shared cert", "old shared cert"], &["web1"], remedy).await;
+}
+
+#[tokio::test]
+async fn module_that_the_backup_lacks_can_be_removed() {
+    let mut site = Restore::backed_up(Value::Null).await;
+    let file = json!({"path": "/etc/late", "template": "late", "owner-at-runtime": "owned"});
+    site.team.write("late/module.json", json!({"files": [file]}).to_string());
+    site.team.write("late/templates/late", "late");
+    site.team.ok("assign @web late --module late/module.json --templates late/templates --wait").await;
+    site.restore(&[BROKER, SERVE, VAULT]).await;
+    site.shows(&["applied 3", "unassign NODE late --now"]).await;
+
+    for node in ["web1", "web2"] {
+        let file = site.team.at(&format!("machines/{node}/root/etc/late"));
+        assert!(file.exists());
+        site.team.ok(&format!("unassign {node} late --now --wait")).await;
+        assert!(!file.exists());
+    }
+    site.team.wait_for(Ready::Everything).await;
 }

@@ -174,8 +174,40 @@ pub(super) async fn follow_active<'a>(
         return Ok(exit);
     }
 
+    let exit = refuse_kept_files(operator, done).await?;
+    if exit != Exit::Success {
+        return Ok(exit);
+    }
+
     let affected_modules = done.affected.keys().cloned().collect();
     wait_until_settled(operator, &done.updated, &affected_modules, done).await
+}
+
+/// Fails if a machine has kept its files in one of the rollouts, because of a restore. A rollout passes it
+/// like one that lacks a value.
+async fn refuse_kept_files(operator: &Operator, done: &Declared) -> CommandResult {
+    let Operator { connections, store, .. } = operator;
+    let snapshot = store.latest();
+    let modules: BTreeSet<_> = done.rollouts.iter().map(|started| &started.module).collect();
+    let revisions = modules.iter().filter_map(|module| snapshot.modules.get(*module));
+    let nodes: BTreeSet<_> = revisions.flat_map(|module| module.target.machines.keys()).cloned().collect();
+    if nodes.is_empty() {
+        return Ok(Exit::Success);
+    }
+
+    let views =
+        patiently(true, async || survey(connections, store, &nodes, &mut MachineReplies::default()).await)
+            .await?;
+
+    let mut lacking = Vec::new();
+    for (node, view) in &views {
+        for (module, found) in &view.modules {
+            if modules.contains(module) && found.restore_command().is_some() {
+                lacking.push(Lack::of_module(node, module, found));
+            }
+        }
+    }
+    Ok(if lacking.is_empty() { Exit::Success } else { not_arrived(&lacking, done) })
 }
 
 /// Waits for the machines that get these secrets of modules without a rollout.
@@ -328,11 +360,12 @@ fn has(nodes_by_module: &BTreeMap<String, BTreeSet<String>>, node: &str, module:
     nodes_by_module.get(module).is_some_and(|nodes| nodes.contains(node))
 }
 
-const fn is_fault(found: &Finding) -> bool {
-    found.is_leftover || matches!(found.state, Condition::Failed | Condition::Behind | Condition::Unchecked)
+fn is_fault(found: &Finding) -> bool {
+    let is_bad = matches!(found.state, Condition::Failed | Condition::Behind | Condition::Unchecked);
+    is_bad || found.is_leftover || found.restore_command().is_some()
 }
 
-const fn timeout_for(found: &Finding) -> Duration {
+fn timeout_for(found: &Finding) -> Duration {
     match found.state {
         Condition::Offline | Condition::Unknown => Duration::ZERO,
         _ if found.is_settled => SECRET_TIME,

@@ -162,9 +162,12 @@ impl Service {
                 // The rollout's worker decides what its machines get.
                 _ if snapshot.rollouts(module).active().is_some() => {}
                 Repair::Entries(value) => {
-                    entries.entry(module).or_default().insert(node, value);
+                    entries.entry(module).or_default().insert(node, value.clone());
                 }
-                Repair::Secrets(versions) => {
+                Repair::Restored { secrets, .. } if secrets.is_empty() => {
+                    entries.entry(module).or_default().insert(node, None);
+                }
+                Repair::Secrets(versions) | Repair::Restored { secrets: versions, .. } => {
                     // A machine fetches a secret again when it is asked about a version that it lacks.
                     let secret = |(name, version)| ExpectedInput::Secret { name, version };
                     let expected = versions.iter().cloned().map(secret).collect();
@@ -182,7 +185,7 @@ impl Service {
             // The scope only has the declared values. The one that differs may no longer be among them, if
             // the machine has missed its deletion, so it is added to have that repeated.
             for (node, names) in scope.only.iter_mut().flatten() {
-                names.extend(values.get(node).copied().cloned().flatten());
+                names.extend(values.get(node).cloned().flatten());
             }
 
             deliver(&self.connections, &self.store, name, &scope).await?;

@@ -3,8 +3,9 @@
 //! The vault first only prepares a batch, and is told here to activate it once the state names it. A machine
 //! writes no files until the vault's answers are valid for the batch of its revision.
 //!
-//! This finishes a command that was killed, and ends that wait after the vault or the brokers were restored:
-//! the vault takes the declared batch as its own even if it has lost that batch's values.
+//! This finishes a command that was killed. It also gives the vault each module's history, which shows it
+//! that its store or the declaration is from a backup. The vault then takes the declared batch as its own, and
+//! withholds only the secrets that don't belong to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,13 +14,14 @@ use crate::bus::login::Connections;
 use crate::bus::request::request;
 use crate::error::MeshError;
 use crate::wire::key::VAULT_SERVICE;
-use crate::wire::revision::{ActiveBatches, BatchRequest, ModuleBatches};
+use crate::wire::restore::ModuleHistory;
+use crate::wire::revision::{ActiveBatches, BatchRequest, ListedModule};
 
 /// Attempts for each module while others change the vault or the state.
 const TRIES: usize = 10;
 
 /// By module.
-pub(crate) type VaultBatches = BTreeMap<String, ModuleBatches>;
+pub(crate) type VaultBatches = BTreeMap<String, ListedModule>;
 
 impl Snapshot {
     /// The batches that the vault should answer for: `before` for machines that a rollout has not reached,
@@ -45,6 +47,19 @@ impl Snapshot {
         }
     }
 
+    fn history(&self, module: &str) -> ModuleHistory {
+        let Some(revisions) = self.modules.get(module) else { return ModuleHistory::default() };
+        let side = self.rollouts(module).side();
+        let active = self.active_batches(module);
+
+        ModuleHistory {
+            changes: self.changes_of(module),
+            secrets: revisions.secret_batches.clone(),
+            batch: revisions.revision(side).batch,
+            is_rolling_out: side == Side::Target && active.before != active.target,
+        }
+    }
+
     /// Whether the active rollout of a module may have secrets that the vault has only prepared so far.
     pub fn rolls_out_batch(&self, module: &str) -> bool {
         let has_batches = self.modules.get(module).is_some_and(|revisions| !revisions.batches.is_empty());
@@ -60,19 +75,24 @@ impl Snapshot {
 
         let activation = |module: &String| {
             // The vault ignores the request if it no longer has what we expect.
-            let expected = vault.get(module).cloned().unwrap_or_default();
+            let ListedModule { batches: expected, history: expected_history } =
+                vault.get(module).cloned().unwrap_or_default();
+            let history = self.history(module);
             let active = self.active_batches(module);
             let declared = self.modules.get(module).map(|part| part.batches.clone()).unwrap_or_default();
 
             // Each batch only holds the secrets of one change, so the vault must apply all that were
             // declared, in order, and not only the active one.
-            let is_due =
-                expected.active != active || expected.prepared.iter().any(|id| declared.contains(id));
+            let has_prepared = expected.prepared.iter().any(|id| declared.contains(id));
+            let has_other_history = expected_history.is_some_and(|known| known != history.id());
+            let is_due = expected.active != active || has_prepared || has_other_history;
             is_due.then(|| BatchRequest::ActivateBatches {
                 module: module.clone(),
                 expected,
                 active,
                 declared,
+                expected_history,
+                history: Some(Box::new(history)),
             })
         };
         let modules: BTreeSet<_> = self.modules.keys().chain(vault.keys()).collect();

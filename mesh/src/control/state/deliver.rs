@@ -209,6 +209,7 @@ pub(crate) async fn write_differences(
     // again.
     let mark = Some(snapshot.restored());
     let undoes_secrets = snapshot.rollouts(module).undoes_secrets();
+    let changes = &snapshot.changes_of(module);
     let mut written = BTreeSet::new();
     let mut conflict = Ok(());
     for chunk in Vec::from_iter(nodes).chunks(MACHINES_AT_ONCE) {
@@ -222,9 +223,19 @@ pub(crate) async fn write_differences(
                 MachineDelivery::KeepReplacedTarget => None,
                 MachineDelivery::Give(side) => Some(side),
             };
-            let own =
-                MachineEntries { node, module, revisions, found, scope, side, undoes_secrets, mark, pin }
-                    .writes()?;
+            let own = MachineEntries {
+                node,
+                module,
+                revisions,
+                changes,
+                found,
+                scope,
+                side,
+                undoes_secrets,
+                mark,
+                pin,
+            }
+            .writes()?;
 
             if own.iter().any(|write| write.setting != MANIFEST) {
                 written.insert((*node).clone());

@@ -32,6 +32,8 @@ pub(crate) const ANY_NODE: &str = "_";
 /// How long the signature of a removal is kept, in milliseconds, the unit of serial numbers. With it, the
 /// removal can be written again if a restored backup brings the assignment back.
 const KEEP_REMOVALS: u64 = 90 * 86_400_000;
+/// Number of a module's latest changes that are remembered. Each manifest lists them.
+const MAX_CHANGES: usize = 8;
 
 /// The declared texts, by setting and then by the group or machine that they are for.
 pub(crate) type Values = BTreeMap<String, BTreeMap<String, TextId>>;
@@ -111,6 +113,12 @@ pub(crate) struct ModuleRevisions {
     /// A secret was set for a group, so a change of groups waits for a rollout.
     #[serde(default)]
     pub has_group_secrets: bool,
+    /// The serial numbers of the latest declarations that have changed the module, the oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub changes: Vec<u64>,
+    /// The last of the `batches` that has set each secret.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub secret_batches: BTreeMap<String, BatchId>,
 }
 
 impl ModuleRevisions {
@@ -130,6 +138,20 @@ impl ModuleRevisions {
 
         self.batches.push(batch);
         self.batches.drain(..self.batches.len().saturating_sub(MAX_BATCHES));
+    }
+
+    /// Records which secrets the latest batches have set. `secrets` may have those of other modules.
+    pub fn add_secrets(&mut self, secrets: &BTreeMap<String, BatchId>) {
+        let own = secrets.iter().filter(|(_, batch)| self.batches.contains(batch));
+        self.secret_batches.extend(own.map(|(name, batch)| (name.clone(), *batch)));
+        self.secret_batches.retain(|_, batch| self.batches.contains(batch));
+    }
+
+    /// Records a change with this serial number after the `earlier` ones.
+    pub fn add_change(&mut self, earlier: Vec<u64>, serial: u64) {
+        self.changes = earlier;
+        self.changes.push(serial);
+        self.changes.drain(..self.changes.len().saturating_sub(MAX_CHANGES));
     }
 
     pub fn text(&self, id: TextId) -> &str {

@@ -93,6 +93,16 @@ impl Snapshot {
         serial_after(self.declaration.serial)
     }
 
+    /// The serial numbers of a module's latest changes, the oldest first. If an earlier release has stored the
+    /// module, that of the whole declaration stands for them.
+    pub fn changes_of(&self, module: &str) -> Vec<u64> {
+        match self.modules.get(module) {
+            None => Vec::new(),
+            Some(part) if part.changes.is_empty() => vec![self.declaration.serial],
+            Some(part) => part.changes.clone(),
+        }
+    }
+
     /// Changes whenever the entries of a module's machines may have to.
     pub fn version_of(&self, module: &str) -> ModuleVersion {
         let rollout = self.rollouts(module).last.map(|last| (last.id, last.state));

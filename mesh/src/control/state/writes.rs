@@ -45,6 +45,8 @@ pub(super) struct MachineEntries<'a> {
     pub node: &'a str,
     pub module: &'a str,
     pub revisions: &'a ModuleRevisions,
+    /// See [`Manifest::changes`].
+    pub changes: &'a [u64],
     /// The module's entries on the broker.
     pub found: &'a Entries,
     /// The settings that the caller wants looked at. With `is_forced` they are written even if they look
@@ -78,12 +80,26 @@ impl MachineEntries<'_> {
             Some(side) => self.revisions.manifest(side, self.node, self.undoes_secrets),
             None => self.carried_manifest(&writes),
         };
-        let text = manifest.map(|manifest| String::from_utf8_lossy(&encode(&manifest)).into_owned());
-        let is_renewed = text.is_some() && (self.scope.is_forced || self.is_stale(MANIFEST));
-        if is_renewed || !self.has(MANIFEST, text.as_deref()) {
+        let is_renewed = manifest.is_some() && (self.scope.is_forced || self.is_stale(MANIFEST));
+        if is_renewed || !self.has_manifest(manifest.as_ref()) {
+            let manifest = manifest.map(|manifest| Manifest { changes: self.changes.to_vec(), ..manifest });
+            let text = manifest.map(|manifest| String::from_utf8_lossy(&encode(&manifest)).into_owned());
             writes.push(self.pending(MANIFEST, text)?);
         }
         Ok(writes)
+    }
+
+    /// The stored manifest without its changes.
+    fn stored_manifest(&self) -> Option<Manifest> {
+        let stored: Manifest = decode(self.row(MANIFEST)?.value.as_deref()?).ok()?;
+        Some(Manifest { changes: Vec::new(), ..stored })
+    }
+
+    fn has_manifest(&self, wanted: Option<&Manifest>) -> bool {
+        match wanted {
+            Some(wanted) => self.stored_manifest().as_ref() == Some(wanted),
+            None => self.has(MANIFEST, None),
+        }
     }
 
     /// The settings of this machine that the scope names.
@@ -175,7 +191,7 @@ impl MachineEntries<'_> {
     /// The state no longer has a replaced target, so its stored manifest gets the same changes as its
     /// entries.
     fn carried_manifest(&self, writes: &[PendingWrite]) -> Option<Manifest> {
-        let stored: Manifest = decode(self.row(MANIFEST)?.value.as_deref()?).ok()?;
+        let stored = self.stored_manifest()?;
         let mut inputs: Inputs = stored.values;
         inputs.insert(PLAN.to_owned(), stored.plan);
 
@@ -191,7 +207,8 @@ impl MachineEntries<'_> {
         let before = self.revisions.revision(Side::Before).batch;
         let keeps_batch = before != self.revisions.target.batch && !self.is_stale(MANIFEST);
         let batch = if keeps_batch { stored.batch } else { before };
-        Some(Manifest { plan: inputs.remove(PLAN)?, values: inputs, batch, is_rollback: stored.is_rollback })
+        let plan = inputs.remove(PLAN)?;
+        Some(Manifest { plan, values: inputs, batch, is_rollback: stored.is_rollback, changes: Vec::new() })
     }
 }
 
@@ -209,7 +226,7 @@ impl ModuleRevisions {
 
         let mut values = Inputs::clone(inputs);
         values.remove(PLAN);
-        Some(Manifest { plan, values, batch: revision.batch, is_rollback })
+        Some(Manifest { plan, values, batch: revision.batch, is_rollback, changes: Vec::new() })
     }
 
     /// Whether a machine's setting was changed without waiting for its turn, and is the same in both

@@ -10,6 +10,7 @@
 mod ask;
 mod judge;
 mod question;
+mod restored;
 mod services;
 mod status;
 
@@ -88,6 +89,9 @@ pub(crate) enum Repair {
     Entries(Option<String>),
     /// The vault's announcements that these secrets have these versions.
     Secrets(Vec<(String, u64)>),
+    /// The machine has something newer than the services, until an operator runs this command. It is told of
+    /// the `secrets` as above, or else gets its entries.
+    Restored { command: String, secrets: Vec<(String, u64)> },
 }
 
 #[derive(Debug, Clone, Default)]
@@ -138,13 +142,18 @@ pub(crate) async fn survey(
     let usable: Vec<_> = usable.collect();
 
     let versions = current_versions(connections, &usable).await;
+    let lost = restored::lost_secrets(connections, &usable, versions.as_ref()).await;
     let modules = expected_modules(&connections.mesh, store, &snapshot, &usable).await?;
     let expected = Expected { modules, versions };
 
     let mut views = BTreeMap::new();
     for node in nodes {
         let own = replies.get(node).map_or(&[][..], Vec::as_slice);
-        views.insert(node.clone(), expected.view(node, own, seen.get(node).copied()));
+        let mut view = expected.view(node, own, seen.get(node).copied());
+        if let [Some(reply)] = own {
+            expected.explain_restore(&mut view, node, reply, &lost);
+        }
+        views.insert(node.clone(), view);
 
         // The other tasks of `serve` run on the same thread.
         tokio::task::consume_budget().await;

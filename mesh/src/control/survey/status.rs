@@ -46,6 +46,10 @@ pub(crate) struct FindingGroup {
 }
 
 fn remedy(found: &Finding, node: &str, module: &str) -> String {
+    if let Some(command) = found.restore_command() {
+        return command.replace(" NODE ", &format!(" {node} "));
+    }
+
     match found.state {
         // The module is no longer assigned, so `show` wouldn't list it.
         _ if found.is_leftover => format!("quartermaster-mesh report {node} {module}"),

@@ -275,6 +275,8 @@ impl NodeState {
             Kind::Config => {
                 let Some(ConfigKey { module, name, .. }) = ConfigKey::read(key) else { return };
                 if name == MANIFEST {
+                    self.check_history(&module);
+
                     // The manifest says which values belong together, so it affects all of them.
                     self.wake_reader(&module, |_| true);
                     return;

@@ -17,6 +17,7 @@ mod mirrors;
 mod module;
 mod records;
 mod removals;
+mod restore;
 mod revision;
 mod secret_requests;
 mod secrets;

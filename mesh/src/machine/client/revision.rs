@@ -73,6 +73,8 @@ pub(super) struct SecretContexts {
     /// When each unanswered request was sent.
     open: BTreeMap<SecretName, u64>,
     answers: BTreeMap<SecretName, AnsweredSecret>,
+    /// By module: the last request that was sent before a restore was noticed.
+    doubted: BTreeMap<String, u64>,
 }
 
 impl SecretContexts {
@@ -89,6 +91,11 @@ impl SecretContexts {
             let answer = AnsweredSecret { context, asked_at, answered_at: self.requests };
             self.answers.insert(name.clone(), answer);
         }
+    }
+
+    /// Makes a module ask for its secrets again before it uses them.
+    pub fn doubt(&mut self, module: &str) {
+        self.doubted.insert(module.to_owned(), self.requests);
     }
 
     /// The version that the vault had of a secret when it last answered, even without a value.
@@ -109,11 +116,12 @@ impl SecretContexts {
 
         let is_outdated = |name: &SecretName, own: &AnsweredSecret| {
             // The other names are credentials between two modules, which are part of no revision.
-            let SecretName::Own { name, .. } = name else { return false };
+            let SecretName::Own { module, name, .. } = name else { return false };
 
+            let is_doubted = self.doubted.get(module).is_some_and(|last| own.asked_at <= *last);
             let is_overtaken = answers.iter().any(|(_, other)| own.is_overtaken_by(other, name));
             let has_other_batch = batch.is_some_and(|batch| !own.context.batches.contains(&batch));
-            is_overtaken || has_other_batch || own.context.groups.as_ref() != groups
+            is_doubted || is_overtaken || has_other_batch || own.context.groups.as_ref() != groups
         };
 
         answers.iter().filter(|(name, own)| is_outdated(name, own)).map(|(name, _)| (*name).clone()).collect()

@@ -30,7 +30,7 @@ pub(super) enum SecretEvent {
     Unwant(BTreeSet<SecretName>),
     /// The result of a request.
     Answered(SecretName, VaultReply),
-    /// The vault withholds the value, because its store is from a backup that lacks the latest one.
+    /// The result of a request can't be used, because the vault's store or the declaration is from a backup.
     Lost(SecretName),
     /// The vault announced this version of a value.
     Changed(SecretName, u64),

@@ -4,7 +4,8 @@
 //! [`Secrets`] has the values and knows which modules use them, [`SecretRequests`] decides when to ask, and
 //! the task [`ask_vault`] sends the requests. The registry says where the vault is, and can change.
 //!
-//! Secrets are only kept in memory, and the old value stays in use until the new one arrives. A request has
+//! Secrets are only kept in memory, and the old value stays in use until the new one arrives. After a restore,
+//! a module's secret is *outdated* instead, because it may not belong to the declared values. A request has
 //! the revision of the assignment that names the secret, so that the vault doesn't answer before it has seen
 //! that too.
 
@@ -27,13 +28,14 @@ use crate::files::check::Want;
 use crate::signer::SigningNkey;
 use crate::wire::registry::VaultSource;
 use crate::wire::report::MissingReason;
+use crate::wire::restore::UsedVersions;
 use crate::wire::revision::SecretContext;
 use crate::wire::vault::SecretName;
 
 /// Capacity of the channel for the vault's change notifications.
 const QUEUE: usize = 64;
-const OUTDATED: &str = "ignoring a value from the vault that is older than the one in use, because its store was \
-     restored from a backup: set the value again";
+const OUTDATED: &str = "ignoring a value from the vault that is older than the one in use, or that it withholds, \
+     because the mesh was restored from a backup: set the value again";
 
 /// The known secrets. What a module reads and what it wants change together, so a module never gets a value
 /// that was requested before it last started to want it.
@@ -42,8 +44,11 @@ pub(super) struct Secrets {
     /// Decides what to request. It starts over with the task that sends the requests; `values` stay.
     requests: SecretRequests,
     /// Remembers the versions in use across restarts, so that an older one is recognized.
-    seen: Seen,
+    pub(super) seen: Seen,
     values: BTreeMap<SecretName, ValueState>,
+    /// The secrets of modules for which the vault's last answer was older than one that was used, or was
+    /// withheld.
+    outdated: BTreeSet<SecretName>,
     /// For each answer, which other secrets and config values it may be used with.
     pub(super) contexts: SecretContexts,
     /// The modules that use each secret, with the revisions of their assignments.
@@ -59,12 +64,18 @@ fn names(wants: &BTreeSet<Want>) -> impl Iterator<Item = &SecretName> {
     wants.iter().filter_map(|want| if let Want::Vault(name) = want { Some(name) } else { None })
 }
 
+/// The name under which [`Seen`] has the [`SecretContext::source_version`] of a secret for these groups.
+fn source_name(name: &SecretName, groups: Option<&[String]>) -> String {
+    format!("{name} for [{}]", groups.unwrap_or_default().join(" "))
+}
+
 impl Secrets {
     pub(super) fn new(seen: Seen) -> Self {
         Self {
             requests: SecretRequests::default(),
             seen,
             values: BTreeMap::new(),
+            outdated: BTreeSet::new(),
             contexts: SecretContexts::default(),
             users: BTreeMap::new(),
             is_ready: false,
@@ -73,7 +84,55 @@ impl Secrets {
     }
 
     pub(super) fn get(&self, name: &SecretName) -> ValueState {
+        if self.outdated.contains(name) {
+            return ValueState::Missing(MissingReason::Outdated);
+        }
         self.values.get(name).cloned().unwrap_or(ValueState::Missing(MissingReason::NotLoaded))
+    }
+
+    pub(super) fn is_outdated(&self, name: &SecretName) -> bool {
+        self.outdated.contains(name)
+            || self.values.get(name) == Some(&ValueState::Missing(MissingReason::Outdated))
+    }
+
+    pub(super) fn used_versions(&self, name: &SecretName, groups: Option<&[String]>) -> UsedVersions {
+        UsedVersions {
+            answer: self.seen.secret(&name.to_string()).unwrap_or_default(),
+            source: self.seen.secret(&source_name(name, groups)).unwrap_or_default(),
+        }
+    }
+
+    /// Compares an answer about a module's secret with what this machine has used, and records the result.
+    /// Returns true if the secret is outdated.
+    fn check_age(&mut self, name: &SecretName, answer: &VaultReply, context: Option<&SecretContext>) -> bool {
+        let version = match answer {
+            VaultReply::Value(_, version) => Some(*version),
+            VaultReply::Absent => None,
+            VaultReply::Refused(_) => {
+                self.outdated.remove(name);
+                return false;
+            }
+            VaultReply::Unproven(_) | VaultReply::NoReply => return false,
+        };
+
+        let groups = context.and_then(|context| context.groups.as_deref());
+        let source = context.and_then(|context| context.source_version);
+        let used = self.used_versions(name, groups);
+
+        let is_withheld = context.is_some_and(|context| context.is_lost);
+        let is_older = version.is_some_and(|version| version < used.answer);
+        let has_older_source = source.is_some_and(|source| source < used.source);
+        if is_withheld || is_older || has_older_source {
+            self.outdated.insert(name.clone());
+            return true;
+        }
+
+        self.outdated.remove(name);
+        if let Some((source, version)) = source.zip(version) {
+            // Only the version is sealed with the value, and is known not to lie far in the future.
+            self.seen.note_secret(&source_name(name, groups), source.min(version));
+        }
+        false
     }
 
     pub(super) fn has(&self, name: &SecretName) -> bool {
@@ -206,6 +265,10 @@ impl NodeState {
     /// Processes an event and wakes the modules that use the changed secrets.
     fn vault_event(&mut self, now: Moment, event: SecretEvent) {
         let changed = self.secrets.handle(now, event);
+        self.wake_users(&changed);
+    }
+
+    fn wake_users(&self, changed: &BTreeSet<SecretName>) {
         let users = changed.iter().filter_map(|name| self.secrets.users.get(name)).flat_map(BTreeMap::keys);
         for module in users {
             self.wake_reader(module, |want| matches!(want, Want::Vault(name) if changed.contains(name)));
@@ -229,7 +292,12 @@ impl Node {
         let now = self.timers.now();
         let mut state = self.state();
 
-        let is_lost = context.as_ref().is_some_and(|context| context.is_lost);
+        let was_outdated = state.secrets.outdated.contains(&name);
+        let is_own = matches!(name, SecretName::Own { .. });
+        let is_lost = is_own && state.secrets.check_age(&name, &answer, context.as_ref());
+        if state.secrets.outdated.contains(&name) != was_outdated {
+            state.wake_users(&[name.clone()].into());
+        }
 
         // Modules that wait for secrets that fit together must look again, even if only the context is new.
         if matches!(answer, VaultReply::Value(..) | VaultReply::Absent) {
@@ -240,10 +308,7 @@ impl Node {
             }
         }
 
-        let event = match answer {
-            VaultReply::Absent if is_lost => SecretEvent::Lost(name),
-            answer => SecretEvent::Answered(name, answer),
-        };
+        let event = if is_lost { SecretEvent::Lost(name) } else { SecretEvent::Answered(name, answer) };
         state.vault_event(now, event);
     }
 

@@ -3,16 +3,20 @@
 //! A batch takes effect at once (`set_all`), or is prepared and waits until the mesh's signed declaration
 //! names it. Each value is then either stored for all machines, or staged for a rollout.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::AdminReply;
 use super::editor::ModuleEditor;
 use super::operations::VaultService;
+use super::restore::MAX_NAMED;
 use crate::vault::record::{ChangeEvent, NewValue, StagedState, WriteIntent};
-use crate::vault::{SecretError, SecretValue, secret_name};
+use crate::vault::withheld::misfits;
+use crate::vault::{SecretError, SecretValue, StorageError, Vault, secret_name};
 use crate::wire::is_bucket_name;
-use crate::wire::revision::{BatchId, BatchRequest, ModuleBatches, group_of, module_of, split_target};
+use crate::wire::restore::ModuleHistory;
+use crate::wire::revision::{BatchId, BatchRequest, ListedModule, group_of, module_of, split_target};
+use crate::wire::rollout::TextId;
 use crate::wire::vault::MAX_VALUE;
 
 /// When machines get new values.
@@ -111,19 +115,78 @@ impl VaultService {
     pub(super) async fn answer_batches(
         self: &Arc<Self>,
         request: BatchRequest,
-    ) -> Result<BTreeMap<String, ModuleBatches>, SecretError> {
-        if let BatchRequest::ActivateBatches { module, expected, active, declared } = request {
+    ) -> Result<BTreeMap<String, ListedModule>, SecretError> {
+        self.wait_for_comparison().await;
+
+        if let BatchRequest::ActivateBatches {
+            module,
+            expected,
+            active,
+            declared,
+            expected_history,
+            history,
+        } = request
+        {
             self.require_comparison().await?;
-            self.edit(&module).await?.carry_out(ChangeEvent::Activate { expected, active, declared }).await?;
-            self.changed.notify_one();
+            let mut editor = self.edit(&module).await?;
+
+            let known_history = self.vault().history_id(&module, &editor.record().history);
+            let is_expected = expected == editor.record().batches()
+                && expected_history.is_none_or(|id| id == known_history);
+            if is_expected {
+                // This comes first, so that no machine gets a secret with a batch that it doesn't fit.
+                if let Some(history) = history {
+                    editor.take_history(&module, *history).await?;
+                }
+                editor.carry_out(ChangeEvent::Activate { expected, active, declared }).await?;
+                self.changed.notify_one();
+            }
         }
 
-        let records = self.on_vault(|vault| Ok(vault.all_changes()?)).await?;
-        Ok(records.into_iter().map(|(module, record)| (module, record.batches())).collect())
+        self.on_vault(|vault| Ok(vault.list_modules()?)).await
+    }
+}
+
+impl Vault {
+    /// The modules that have a record or a secret.
+    fn list_modules(&mut self) -> Result<BTreeMap<String, ListedModule>, StorageError> {
+        let mut records = self.all_changes()?;
+        let with_secrets: BTreeSet<_> = self.store.rows_below("own/").map(|name| module_of(name)).collect();
+        for module in with_secrets {
+            records.entry(module.to_owned()).or_default();
+        }
+
+        let listed = records.into_iter().map(|(module, record)| {
+            let history = Some(self.history_id(&module, &record.history));
+            (module, ListedModule { batches: record.batches(), history })
+        });
+        Ok(listed.collect())
+    }
+
+    /// No history has the ID of an unconfirmed module, so the vault is given the present one.
+    fn history_id(&self, module: &str, history: &ModuleHistory) -> TextId {
+        if self.unconfirmed.contains(module) { TextId(0) } else { history.id() }
     }
 }
 
 impl ModuleEditor<'_> {
+    /// Records what the declaration says about the module, and withholds the secrets that don't fit it.
+    async fn take_history(&mut self, module: &str, history: ModuleHistory) -> Result<(), SecretError> {
+        let ages = self.service.vault().secret_ages(module, &history);
+        let withheld = misfits(self.record(), &history, &ages);
+        for name in withheld.keys().take(MAX_NAMED) {
+            tracing::error!(
+                name,
+                lost = withheld.len(),
+                "the store or the declaration was restored from a backup, so no machine gets this secret: set or delete it again"
+            );
+        }
+
+        self.apply(ChangeEvent::Declared(history, withheld)).await?;
+        self.service.vault().unconfirmed.remove(module);
+        Ok(())
+    }
+
     /// Works out which values are new, and which of them are staged. If one needs a rollout, so do all that
     /// replace another, because a machine must switch to them together.
     async fn plan_values(
@@ -167,7 +230,7 @@ impl ModuleEditor<'_> {
 
     /// Whether machines get this value without a further change.
     async fn already_has(&self, name: &str, value: &SecretValue) -> Result<bool, SecretError> {
-        let is_in_effect = match self.record().staged.get(name) {
+        let is_in_effect = match self.record().usable_staged(name) {
             Some(staged) => staged.standing != StagedState::Abandoned,
             None => !self.service.vault().is_lost(name),
         };

@@ -52,6 +52,8 @@ pub(in crate::vault) struct VaultService {
     pub(super) has_rollouts: bool,
     /// The store was compared with the changes that the broker knows, as far as the broker allows it.
     pub(super) is_compared: watch::Sender<bool>,
+    /// A comparison is under way, also after a new connection.
+    pub(super) is_comparing: watch::Sender<bool>,
     pub(super) locks: ModuleLocks,
     pub(super) role: watch::Sender<VaultRole>,
     /// Dropped last. Signals that the store is closed.
@@ -93,6 +95,7 @@ impl VaultService {
             is_restored: AtomicBool::new(false),
             has_rollouts: false,
             is_compared: watch::Sender::new(false),
+            is_comparing: watch::Sender::new(false),
             locks: ModuleLocks::default(),
             role: watch::Sender::new(VaultRole::Active),
             _closing: closing,
@@ -111,8 +114,12 @@ impl VaultService {
             Some("waiting for the assignments")
         } else if self.is_unavailable.load(Ordering::Relaxed) {
             Some("the key-value store is not available")
-        } else if self.is_restored.load(Ordering::Relaxed) || self.vault().withholds_secret() {
-            Some("running, but its store was restored from a backup: see the log")
+        } else if self.vault().withheld_secrets().next().is_some() {
+            Some("running, but the mesh was restored from a backup: set the secrets again that the log names")
+        } else if self.is_restored.load(Ordering::Relaxed) && !self.vault().has_replaced_losses() {
+            Some(
+                "running, but its store was restored from a backup: repeat the later changes, and restart it",
+            )
         } else {
             None
         }
@@ -145,7 +152,7 @@ impl VaultService {
     }
 
     /// Answers a request for a value. Returns `None` while only some of its module's new values are stored,
-    /// so that the machine gets no mixture of old and new ones.
+    /// or the declaration may be older than they are, so that the machine gets no mixture of old and new ones.
     ///
     /// # Errors
     /// [`SecretError`]. No reply may be sent then.
@@ -163,7 +170,7 @@ impl VaultService {
         // This comes before the value is read, so that an old value never gets a newer version or context.
         let checked = self.on_vault(move |vault| {
             let record = vault.changes_of(&module)?;
-            if record.writing.is_some() {
+            if record.writing.is_some() || vault.unconfirmed.contains(&module) {
                 return Ok(None);
             }
 

@@ -206,6 +206,7 @@ impl VaultService {
         if !self.has_assignments(request.revision).await || self.require_comparison().await.is_err() {
             return Ok(None);
         }
+        self.wait_for_comparison().await;
 
         let Some(answer) = self.get(requester, request, now).await? else { return Ok(None) };
         let outcome = match &answer.reply {

@@ -25,6 +25,7 @@ use crate::vault::restore::{ChangeMark, MarkComparison};
 use crate::vault::{Announcement, LAST_CHANGE, SecretError};
 use crate::wire::key::{CHANGED_STREAM, SECRET_CHANGED, secret_changed_subject};
 use crate::wire::message::decode;
+use crate::wire::restore::{RestoreRequest, set_again_command};
 use crate::wire::revision::module_of;
 use crate::wire::stamp;
 use crate::wire::vault::SecretChanged;
@@ -41,7 +42,7 @@ const REQUEST_WAIT: Duration = Duration::from_secs(2);
 /// without them.
 const MAX_FAILURES: usize = 5;
 /// Number of lost secrets that the log names.
-const MAX_NAMED: usize = 100;
+pub(super) const MAX_NAMED: usize = 100;
 
 impl VaultService {
     pub(super) async fn require_comparison(&self) -> Result<(), SecretError> {
@@ -50,17 +51,53 @@ impl VaultService {
         waited.map(drop).map_err(|_| SecretError::NotLoaded)
     }
 
+    /// Lets a comparison end that is under way. A slow broker doesn't stop the vault after the first one.
+    pub(super) async fn wait_for_comparison(&self) {
+        let mut is_comparing = self.is_comparing.subscribe();
+        let ended = is_comparing.wait_for(|is_comparing| !*is_comparing);
+        timeout(REQUEST_WAIT, ended).await.or_log("wait for the comparison with the broker");
+    }
+
     /// Drops what the records have for these secrets.
     async fn forget_changes(self: &Arc<Self>, names: BTreeSet<String>) -> Result<(), SecretError> {
-        let mut modules = BTreeMap::<String, BTreeSet<String>>::new();
-        for name in names {
-            modules.entry(module_of(&name).to_owned()).or_default().insert(name);
-        }
-
-        for (module, names) in modules {
+        for (module, names) in by_module(names) {
             self.edit_unfinished(&module).await?.apply(ChangeEvent::Outdated(names)).await?;
         }
         Ok(())
+    }
+
+    /// Withholds these secrets of modules, which also tells the machines that have them. Credentials are part
+    /// of no revision, so machines go on using those.
+    async fn withhold(self: &Arc<Self>, names: Vec<String>) -> Result<(), SecretError> {
+        for (module, mut names) in by_module(names).into_iter().filter(|(module, _)| !module.is_empty()) {
+            let mut editor = self.edit_unfinished(&module).await?;
+            // An operator may have set one again in the meantime.
+            names.retain(|name| self.vault().is_older_than_mark(name));
+            editor.apply(ChangeEvent::Lost(names)).await?;
+        }
+        Ok(())
+    }
+
+    /// See [`RestoreRequest::FindLost`].
+    pub(super) async fn answer_restore(
+        self: &Arc<Self>,
+        RestoreRequest::FindLost(used): RestoreRequest,
+    ) -> Result<Vec<Option<String>>, SecretError> {
+        self.require_comparison().await?;
+        self.on_vault(move |vault| used.iter().map(|used| Ok(vault.find_lost(used)?)).collect()).await
+    }
+
+    /// Like [`Self::problem`], with the command that ends the effects of a restore.
+    pub(super) fn problem_with_remedy(&self) -> Option<String> {
+        let names: Vec<_> = self.vault().withheld_secrets().take(MAX_NAMED).cloned().collect();
+        if names.is_empty() {
+            return self.problem().map(str::to_owned);
+        }
+
+        let command = set_again_command(&names);
+        Some(format!(
+            "it withholds secrets, because its store or the declaration was restored from a backup: run `{command}`"
+        ))
     }
 
     /// Drops the staged secrets whose rollout has ended, according to a store that vaults share.
@@ -104,9 +141,18 @@ impl VaultService {
         }
 
         self.forget_changes(outdated).await?;
+        self.withhold(lost).await?;
         self.forget_unshared().await?;
         Ok(unmarked)
     }
+}
+
+fn by_module(names: impl IntoIterator<Item = String>) -> BTreeMap<String, BTreeSet<String>> {
+    let mut modules = BTreeMap::<String, BTreeSet<String>>::new();
+    for name in names {
+        modules.entry(module_of(&name).to_owned()).or_default().insert(name);
+    }
+    modules
 }
 
 /// The mark of each secret, and the announcement of the last change.
@@ -119,6 +165,7 @@ async fn read_marks(bus: &Bus) -> Result<Vec<StreamEntry>, ConsumerError> {
 /// Retries until the store is compared. Returns the rows for which the broker lacks a mark.
 pub(super) async fn compare_with_broker(service: &Arc<VaultService>, bus: &Bus) -> Vec<String> {
     let mut failures = 0;
+    service.is_comparing.send_replace(true);
 
     loop {
         match read_marks(bus).await {
@@ -127,6 +174,7 @@ pub(super) async fn compare_with_broker(service: &Arc<VaultService>, bus: &Bus) 
                 match service.compare(&entries).await {
                     Ok(unmarked) => {
                         service.is_compared.send_replace(true);
+                        service.is_comparing.send_replace(false);
                         return unmarked;
                     }
                     Err(error) => tracing::debug!(error = causes(&error), "could not compare the store"),
@@ -143,6 +191,7 @@ pub(super) async fn compare_with_broker(service: &Arc<VaultService>, bus: &Bus) 
 
         if failures >= MAX_FAILURES {
             service.is_compared.send_replace(true);
+            service.is_comparing.send_replace(false);
         }
         sleep(RETRY_DELAY).await;
     }

@@ -65,7 +65,10 @@ impl VaultService {
         let now = self.now();
         let mut secrets = Vec::new();
         let mut held = Vec::new();
-        for (name, staged) in records.values().flat_map(|record| &record.staged) {
+        let usable = records
+            .values()
+            .flat_map(|record| record.staged.iter().filter(|(name, _)| record.usable_staged(name).is_some()));
+        for (name, staged) in usable {
             secrets.push(StagedSecret { name: name.clone(), version: staged.version });
             if staged.is_held(now) {
                 held.push(name.clone());

@@ -104,7 +104,12 @@ impl Responder<'_> {
     /// Decodes a request and returns the encoded reply, or `None` if the request is invalid.
     async fn respond(&self, payload: &[u8]) -> Option<Result<Vec<u8>, SecretError>> {
         let Ok(request) = decode::<ServiceRequest>(payload) else {
-            // Requests about batches of secrets use the same subject.
+            // Requests about restores and about batches of secrets use the same subject.
+            if let Ok(request) = decode(payload) {
+                let lost = self.service.answer_restore(request).await;
+                return Some(lost.map(|lost| encode(&lost)));
+            }
+
             let request = decode(payload).or_log("read a request")?;
             let batches = self.service.answer_batches(request).await;
             return Some(batches.map(|batches| encode(&batches)));
@@ -237,7 +242,7 @@ impl Responder<'_> {
         let signer = self.side.login.derive(purpose::VAULT_KEY);
         let key = SignedText::new(&signer, purpose::VAULT_KEY, &STANDARD.encode(self.key.public()));
 
-        VaultStatus { key, problem: self.service.problem().map(str::to_owned) }
+        VaultStatus { key, problem: self.service.problem_with_remedy() }
     }
 
     /// Verifies and decrypts an operator's request. `now` is in Unix seconds.

@@ -6,14 +6,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::Module;
+use super::{Blocked, Module};
 use crate::bus::backoff::RetryDelays;
-use crate::files::check::Want;
+use crate::bus::seen::FilledRevision;
+use crate::files::check::{Prepared, Want};
+use crate::files::fill::Values;
 use crate::machine::client::OwnAssignment;
 use crate::machine::client::lookup::{RegistryView, ValueState};
 use crate::machine::client::revision::{MissingPart, Requested, is_input};
 use crate::machine::client::service::ModuleState;
 use crate::wire::report::MissingReason;
+use crate::wire::restore::DECLARATION;
 use crate::wire::revision::{Manifest, REVISION};
 
 /// A shorter wait is part of any change, and not worth a report from every machine.
@@ -68,6 +71,36 @@ impl Module {
                 () = self.node.timers.sleep_until(Some(wake_at)) => {}
             }
         }
+    }
+
+    /// Records that the files are filled from these values. Fails if they would undo a newer revision, because
+    /// the declaration was restored from a backup.
+    pub(super) fn accept_revision(&self, prepared: &Prepared, values: &Values<'_>) -> Result<(), Blocked> {
+        let seen = &self.node.seen;
+        let manifest = self.notices.manifest.as_ref();
+        let next =
+            manifest.and_then(|manifest| FilledRevision::of(manifest, &values.found, &self.node.digest_key));
+        let Some(next) = next else { return Ok(()) };
+        let last = seen.revision(&self.name);
+
+        if let Err(incomplete) = values.complete(prepared) {
+            // The items of an older revision must not reach other modules either.
+            let is_older = last.is_some_and(|last| last.change > next.change);
+            return if is_older { Err(incomplete.into()) } else { Ok(()) };
+        }
+
+        let Some(accepted) = last.map_or(Some(next), |last| last.followed_by(next)) else {
+            return Err(Blocked::Missing(
+                [(DECLARATION.to_owned(), String::new(), MissingReason::Outdated)].into(),
+            ));
+        };
+
+        seen.note_revision(&self.name, accepted);
+        if last.is_some() {
+            // After a crash, the files must not be newer than what the client remembers.
+            seen.save();
+        }
+        Ok(())
     }
 
     /// The manifest, if the module reads a config value or a secret of its own. Other values are not part of

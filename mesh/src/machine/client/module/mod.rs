@@ -261,6 +261,7 @@ impl Module {
         let groups = assigned.scope.as_ref().and_then(|scope| scope.groups.as_deref());
         let plan = &plan.for_machine(&self.node.name, groups.unwrap_or_default());
         let mut values = Values { plan, registry, found };
+        self.accept_revision(&prepared, &values)?;
 
         let items = self.fill_items(&prepared, &mut values);
         let complete = values.complete(&prepared);

@@ -26,11 +26,12 @@ use crate::wire::health::{ChangeHealth, ModuleFacts, Relation};
 use crate::wire::message::{decode, encode};
 use crate::wire::plan::Digest;
 use crate::wire::report::{MissingReason, MissingValue, Outcome};
+use crate::wire::restore::DECLARATION;
 use crate::wire::revision::REVISION;
 use crate::wire::rollout::{ExpectedInput, HealthRequest, ModuleHealth, ProgramHealth};
 use crate::wire::survey::{Cause, SurveyRequest};
 use crate::wire::vault::SecretName;
-use crate::wire::{esc, key};
+use crate::wire::{Kind, esc, key};
 
 /// How long a module waits for the rest of a change, after the rollout's last request, before it uses what
 /// it has.
@@ -291,6 +292,10 @@ fn judge_waiting(waiting: &[MissingValue]) -> (ModuleHealth, Option<Cause>) {
     let is_unset = waiting
         .iter()
         .any(|one| one.kind != "bound" && matches!(one.why, MissingReason::NoEntry | MissingReason::Absent));
-    let health = if is_unset { ModuleHealth::Incomplete(why) } else { ModuleHealth::Pending(why) };
+    // After a restore, these need an operator too. `serve` repairs an outdated config value.
+    let is_lost = waiting.iter().any(|one| {
+        one.why == MissingReason::Outdated && (one.kind == Kind::Secret.name() || one.kind == DECLARATION)
+    });
+    let health = if is_unset || is_lost { ModuleHealth::Incomplete(why) } else { ModuleHealth::Pending(why) };
     (health, Some(Cause::Missing))
 }

@@ -207,7 +207,7 @@ impl Statuses {
         });
     }
 
-    pub(super) fn report(&self, module: &str) -> Option<Arc<Report>> {
+    pub(in crate::machine::client) fn report(&self, module: &str) -> Option<Arc<Report>> {
         self.modules.lock().get(module)?.report.clone()
     }
 

@@ -74,6 +74,7 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Surv
         modules,
         causes: Some(causes),
         confirmed: BTreeMap::new(),
+        newer: node.newer_inputs(state),
         starting: !node.statuses.knows_leftovers(),
         state: None,
     };

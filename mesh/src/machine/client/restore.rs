@@ -1,0 +1,144 @@
+//! Notices that this machine has something newer than the services, because they were restored from a backup.
+//!
+//! The module then keeps its files:
+//!
+//! - With a newer secret, until that is set again.
+//! - With newer values, until an operator changes the module, or gives it other secrets.
+//!
+//! A newer plan needs nothing here, because the older one is refused for its signature.
+
+use std::collections::BTreeMap;
+
+use zeroize::Zeroizing;
+
+use super::lookup::{StoredValue, ValueState};
+use super::service::DigestKey;
+use super::{Node, NodeState};
+use crate::bus::seen::FilledRevision;
+use crate::files::check::Want;
+use crate::logged::OrLog as _;
+use crate::wire::message::{decode, encode};
+use crate::wire::plan::Digest;
+use crate::wire::report::{MissingReason, Outcome};
+use crate::wire::restore::{DECLARATION, NewerInputs, lacks_change};
+use crate::wire::revision::{MANIFEST, Manifest};
+use crate::wire::rollout::TextId;
+use crate::wire::vault::SecretName;
+use crate::wire::{esc, key};
+
+impl FilledRevision {
+    /// Returns `None` for the manifest of an earlier release, which doesn't tell its age.
+    pub(super) fn of(
+        manifest: &Manifest,
+        found: &BTreeMap<Want, ValueState>,
+        key: &DigestKey,
+    ) -> Option<Self> {
+        let mut digests = Zeroizing::new(String::new());
+        for (want, state) in found {
+            if let (Want::Vault(SecretName::Own { .. }), ValueState::Here(StoredValue::Secret(value))) =
+                (want, state)
+            {
+                digests.push_str(&key.digest(value.as_bytes(), true));
+            }
+        }
+
+        Some(Self {
+            change: *manifest.changes.last()?,
+            inputs: TextId::of(encode(&(manifest.plan, &manifest.values))),
+            secrets: TextId::of(digests.as_bytes()),
+        })
+    }
+
+    /// What to remember once the `next` revision is filled, or `None` if that would undo this one. Older
+    /// secrets never get here, so other secrets show that an operator has set them since the restore.
+    pub(super) fn followed_by(self, next: Self) -> Option<Self> {
+        if next.change >= self.change {
+            return Some(next);
+        }
+        if next.inputs == self.inputs {
+            return Some(Self { change: self.change, ..next });
+        }
+        (next.secrets != self.secrets).then_some(next)
+    }
+}
+
+impl NodeState {
+    /// Call this when a module's manifest changes. If the declaration has lost the revision that the module
+    /// has, the vault may have lost its secrets too, so those in memory can't be used without asking again.
+    pub(super) fn check_history(&mut self, module: &str) {
+        let stored = self.config(module, MANIFEST).ok();
+        let Some(manifest) = stored.and_then(|text| decode::<Manifest>(text).or_log("read a manifest"))
+        else {
+            return;
+        };
+        let Some(filled) = self.secrets.seen.revision(module) else { return };
+
+        if lacks_change(&manifest.changes, filled.change) {
+            self.secrets.contexts.doubt(module);
+        }
+    }
+}
+
+impl Node {
+    /// For surveys: the modules that keep their files, by name.
+    pub(super) fn newer_inputs(&self, state: &NodeState) -> BTreeMap<String, NewerInputs> {
+        let mut newer = BTreeMap::<String, NewerInputs>::new();
+
+        for (key, refused) in self.seen.replayed(&format!("{}.", esc(&self.name))) {
+            let Some([_, module]) = key::parts(&key) else { continue };
+            // The digest of nothing stands for a removal.
+            let assigned =
+                state.assigned.get(&module).map_or_else(|| Digest::of(b""), |assigned| assigned.digest);
+            if assigned != refused {
+                newer.entry(module).or_default().has_declaration = true;
+            }
+        }
+
+        for (module, assigned) in &state.assigned {
+            if self.waits_for_declaration(module) {
+                newer.entry(module.clone()).or_default().has_declaration = true;
+            }
+
+            let groups = assigned.scope.as_ref().and_then(|scope| scope.groups.as_deref());
+            for want in state.readers.get(module).into_iter().flat_map(|reader| &reader.wants) {
+                if let Want::Vault(name) = want
+                    && state.secrets.is_outdated(name)
+                {
+                    let versions = state.secrets.used_versions(name, groups);
+                    newer.entry(module.clone()).or_default().secrets.insert(name.to_string(), versions);
+                }
+            }
+        }
+        newer
+    }
+
+    fn waits_for_declaration(&self, module: &str) -> bool {
+        let Some(report) = self.statuses.report(module) else { return false };
+        let Outcome::Waiting { waiting } = &report.outcome else { return false };
+        waiting.iter().any(|one| one.kind == DECLARATION && one.why == MissingReason::Outdated)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn older_declaration_does_not_replace_the_values() {
+        let revision = |change, inputs, secrets| FilledRevision {
+            change,
+            inputs: TextId(inputs),
+            secrets: TextId(secrets),
+        };
+
+        for (why, next, expected) in [
+            ("a later change", revision(30, 1, 2), Some(30)),
+            ("a rollback", revision(20, 1, 2), Some(20)),
+            ("a backup with the same values", revision(10, 2, 2), Some(20)),
+            ("a backup with other values", revision(10, 1, 2), None),
+            ("that backup with secrets that were set for it", revision(10, 1, 3), Some(10)),
+        ] {
+            assert_eq!(revision(20, 2, 2).followed_by(next).map(|kept| kept.change), expected, "{why}");
+        }
+    }
+}
