@@ -92,7 +92,8 @@ fn unreadable_rows_are_neither_removed_nor_done() {
 
 #[test]
 fn unfinished_change_is_undone_at_the_start() {
-    let sample = Sample::unpack(SECOND);
+    let mut sample = Sample::unpack(SECOND);
+    sample.start_broker();
     let row = fs::read_to_string(repository().join("tests/upgrades/stored/next/change.json")).unwrap();
     sample.edit("web1/engine/ledger", |transaction| {
         let mut table = transaction.open_table(TableDefinition::<&str, &str>::new("changes")).unwrap();

@@ -92,12 +92,6 @@ mod pairs {
 }
 
 impl FileClaims {
-    /// Adds earlier claims, for the time in which either version may be in the file.
-    pub fn include(&mut self, earlier: &Self) {
-        self.keys.extend(earlier.keys.iter().cloned());
-        self.taken.texts.extend(earlier.taken.texts.clone());
-    }
-
     /// Forgets the old texts when a file that the engine wrote as a whole becomes managed, because they were
     /// the engine's own. The root's stays, because it only says how the empty file was written.
     pub fn own_all(&mut self) {

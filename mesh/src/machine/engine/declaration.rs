@@ -302,15 +302,6 @@ impl DeclaredAttributes {
         }
     }
 
-    /// Fills the gaps with the values of `other`.
-    pub(crate) fn or(self, other: Self) -> Self {
-        Self {
-            user: self.user.or(other.user),
-            group: self.group.or(other.group),
-            mode: self.mode.or(other.mode),
-        }
-    }
-
     /// Gives a file these attributes back.
     pub(crate) fn restore(self, current: FileAttributes) -> FileAttributes {
         FileAttributes {

@@ -28,12 +28,10 @@ pub(super) enum QueueName {
 
 impl QueueName {
     fn of_action(action: &OnChange) -> Option<Self> {
-        let Some(unit) = action.unit().or_else(|| stopped_unit(action)) else {
-            return planned_command(action).map(|words| Self::Command(words.to_vec()));
-        };
-
-        // For systemd, a name without a suffix is that of a service.
-        Some(Self::Unit(unit.strip_suffix(".service").unwrap_or(unit).to_owned()))
+        match action.unit().or_else(|| stopped_unit(action)) {
+            Some(unit) => Some(Self::Unit(unit.to_owned())),
+            None => planned_command(action).map(|words| Self::Command(words.to_vec())),
+        }
     }
 
     /// A plan gives the command's name, or its path in the folder of commands.
@@ -182,7 +180,7 @@ mod tests {
     fn turns_come_in_order() {
         let queues = Queues::default();
         let first = enter(&queues, &["web"]).now_or_never().unwrap();
-        let mut waiting = [(); 3].map(|()| enter(&queues, &["web.service"]));
+        let mut waiting = [(); 3].map(|()| enter(&queues, &["web"]));
         assert!(waiting.iter_mut().all(|turn| turn.now_or_never().is_none()));
 
         let [cancelled, second, mut third] = waiting;
