@@ -53,6 +53,41 @@ async fn rollback_cannot_be_refused_slow() {
 }
 
 #[tokio::test]
+async fn rollback_of_a_secret_that_breaks_the_reload_cannot_be_refused_slow() {
+    let site = OneMachineMesh::new().await;
+    site.command("valid", STUBBORN);
+    site.command("reload", "echo $(cat *) >> ../../reloads; ! grep -q bad a");
+    let mut plan = staged();
+    plan["secrets"] = json!([{"name": "pw"}]);
+    site.module("web", &[("a", "${secret:pw}")], plan);
+    site.assign("web");
+    site.0.ok("vault set own/web/pw < good").await;
+    site.0.ok(APPLY).await;
+
+    site.0.fails("vault set own/web/pw --wait < bad", "rolled").await;
+    site.has_files("good packaged").await;
+    site.report_with("changed although validation with valid failed").await;
+}
+
+/// The second bad secret is refused, so the module has failed when the rollback comes.
+#[tokio::test]
+async fn rollback_of_two_secrets_cannot_be_refused_slow() {
+    let site = OneMachineMesh::new().await;
+    site.command("valid", STUBBORN);
+    site.command("healthy", "true");
+    let plan = json!({"secrets": [{"name": "pw"}], "rollout": {"min_healthy_time": "60s", "check": ["healthy"]}});
+    site.module("web", &[("a", "${secret:pw}")], plan);
+    site.assign("web");
+    site.0.ok("vault set own/web/pw < good").await;
+    site.0.ok(APPLY).await;
+
+    site.0.ok("vault set own/web/pw < bad").await;
+    site.reloaded(&["good packaged", "bad packaged"]).await;
+    site.0.fails("vault set own/web/pw --wait < worse", "rolled").await;
+    site.has_files("good packaged").await;
+}
+
+#[tokio::test]
 async fn item_follows_its_files_both_ways_slow() {
     let site = OneMachineMesh::new().await;
     site.write_collection();
