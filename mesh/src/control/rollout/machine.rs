@@ -61,17 +61,20 @@ impl RolloutPhase {
         let mut expected = self.expected_entries(&node, side);
         expected.extend(self.switch_secrets(&node, plan.as_ref(), side).await?);
 
-        // The machine must learn from its manifest that this is a rollback before it uses the old secrets.
-        if side == Side::Undo && snapshot.rollouts(&self.module).undoes_secrets() {
-            let manifest = snapshot.modules.get(&self.module).and_then(|all| all.manifest(side, &node, true));
-            expected.extend(manifest.map(|manifest| ExpectedInput::Entry {
-                config: Some(MANIFEST.to_owned()),
-                sha256: Some(Digest::of(&encode(&manifest)).hex()),
-            }));
-        }
-
         let delivery = |_: &str| MachineDelivery::Give(side);
         write_differences(mesh, &snapshot, self.store.pin, &self.module, &scope, &found, delivery).await?;
+
+        // The machine must learn from its manifest that this is a rollback before it uses the old secrets.
+        // The manifest is read back, because its list of changes depends on when it was written.
+        if side == Side::Undo && snapshot.rollouts(&self.module).undoes_secrets() {
+            let stored = read_module(mesh, &self.module, &scope).await?;
+            let row = stored.get(&(node.clone(), MANIFEST.to_owned()));
+            let manifest = row.and_then(|row| row.value.as_deref());
+            expected.extend(manifest.map(|manifest| ExpectedInput::Entry {
+                config: Some(MANIFEST.to_owned()),
+                sha256: Some(Digest::of(manifest).hex()),
+            }));
+        }
         Ok(expected)
     }
 

@@ -214,7 +214,7 @@ impl MachineEntries<'_> {
 
 impl ModuleRevisions {
     /// Returns `None` if the machine doesn't have the module.
-    pub fn manifest(&self, side: Side, node: &str, undoes_secrets: bool) -> Option<Manifest> {
+    fn manifest(&self, side: Side, node: &str, undoes_secrets: bool) -> Option<Manifest> {
         let plan = TextId::of(self.entry(side, node, PLAN)?);
         let revision = self.revision(side);
 
