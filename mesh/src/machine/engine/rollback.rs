@@ -13,19 +13,19 @@ use crate::wire::fill::RevisionId;
 
 impl FileWriter {
     /// Notes what the client says of the files that follow. `rolled_back_to` is their revision, if a rollback
-    /// has brought it back. With `undoes_items`, they follow the rollback of another module's items.
+    /// has brought it back. With `is_undone`, they follow a rollback of secrets or of another module's items.
     pub(super) fn expect_files(
         &mut self,
         module: &str,
         rolled_back_to: Option<RevisionId>,
-        undoes_items: bool,
+        is_undone: bool,
     ) -> Result<(), LedgerError> {
         let has_checkpoint = self.ledger().checkpoints(module).iter().any(Checkpoint::is_current);
 
         self.store.edit_change(module, |record| {
             let is_known = record.rolled_back_to == rolled_back_to;
             let is_due = if is_known { record.is_rollback_due } else { !has_checkpoint };
-            record.is_rollback_due = undoes_items || (rolled_back_to.is_some() && is_due);
+            record.is_rollback_due = is_undone || (rolled_back_to.is_some() && is_due);
             record.rolled_back_to = rolled_back_to;
         })
     }

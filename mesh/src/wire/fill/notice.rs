@@ -31,10 +31,10 @@ pub(crate) struct RevisionNotice {
     pub is_rollback: bool,
     /// The module waits or has failed. Otherwise its files follow.
     pub is_blocked: bool,
-    /// Set if the files only change because the items of other modules were rolled back: the digest of all
-    /// items that they have then.
+    /// Set if the files only change because secrets or the items of other modules were rolled back: their
+    /// digest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub undone_items: Option<TextId>,
+    pub undone_files: Option<TextId>,
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -75,7 +75,8 @@ async fn rollback_of_two_secrets_cannot_be_refused_slow() {
     let site = OneMachineMesh::new().await;
     site.command("valid", STUBBORN);
     site.command("healthy", "true");
-    let plan = json!({"secrets": [{"name": "pw"}], "rollout": {"min_healthy_time": "60s", "check": ["healthy"]}});
+    let plan =
+        json!({"secrets": [{"name": "pw"}], "rollout": {"min_healthy_time": "60s", "check": ["healthy"]}});
     site.module("web", &[("a", "${secret:pw}")], plan);
     site.assign("web");
     site.0.ok("vault set own/web/pw < good").await;

@@ -1,4 +1,4 @@
-//! Gives a module's items to the other modules, and notices when theirs are rolled back.
+//! Gives a module's items to the other modules.
 //!
 //! Items are part of a change, so they follow when the engine has accepted its files. A rollout is also judged
 //! by the modules that collect the items that have changed.
@@ -10,10 +10,8 @@ use crate::files::check::{Prepared, Want};
 use crate::files::fill::{Incomplete, Values};
 use crate::machine::client::OwnAssignment;
 use crate::machine::client::lookup::{StoredValue, ValueState};
-use crate::wire::message::encode;
 use crate::wire::records::CollectionItem;
 use crate::wire::report::MissingReason;
-use crate::wire::revision::Manifest;
 use crate::wire::rollout::TextId;
 
 /// What a module contributes to collections.
@@ -22,15 +20,6 @@ pub(super) struct OwnItems {
     /// The collections in which it has items. One that can't be filled at the moment keeps its published text.
     keep: BTreeSet<String>,
     filled: Vec<CollectionItem>,
-}
-
-/// The items of other modules in a module's files, and the revision of its other inputs.
-#[derive(Clone)]
-pub(super) struct ReadItems {
-    assignment: u64,
-    manifest: Option<Manifest>,
-    /// The digests, by contributor and collection.
-    digests: BTreeMap<(String, String), TextId>,
 }
 
 /// The digest of each item, by collection.
@@ -105,33 +94,5 @@ impl Module {
     pub(super) fn publish_items(&mut self, items: OwnItems) {
         self.signals.changed_items.lock().extend(self.items.update(&items));
         self.node.record(|records| records.set_items(&self.name, items.keep, items.filled));
-    }
-
-    pub(super) fn read_items(&self, values: &Values<'_>) -> ReadItems {
-        let mut digests = BTreeMap::new();
-        for (want, value) in &values.found {
-            if let (Want::Collection(name), ValueState::Here(StoredValue::Items(texts))) = (want, value) {
-                let others = texts.iter().filter(|(module, _)| **module != self.name);
-                digests
-                    .extend(others.map(|(module, text)| ((module.clone(), name.clone()), TextId::of(text))));
-            }
-        }
-        ReadItems { assignment: self.revision, manifest: self.notices.manifest.clone(), digests }
-    }
-
-    /// The digest of these items, if only the rollbacks of other modules make them differ from those in the
-    /// files. The module's `validate` commands must not keep such a rollback from happening.
-    pub(super) fn undone_items(&self, read: &ReadItems) -> Option<TextId> {
-        let placed = self.placed_items.as_ref()?;
-        if placed.assignment != read.assignment || placed.manifest != read.manifest {
-            return None;
-        }
-
-        let all = placed.digests.keys().chain(read.digests.keys());
-        let changed = all.filter(|item| placed.digests.get(*item) != read.digests.get(*item));
-        let modules: BTreeSet<_> = changed.map(|(module, _)| module).collect();
-
-        let is_undone = !modules.is_empty() && modules.iter().all(|module| self.is_rolled_back(module));
-        is_undone.then(|| TextId::of(encode(&Vec::from_iter(&read.digests))))
     }
 }

@@ -12,6 +12,7 @@ mod debounce;
 mod inputs;
 mod items;
 mod notices;
+mod undone;
 mod writing;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,8 +24,9 @@ use std::time::{Duration, Instant};
 use quartermaster_kit::time::WallClock;
 
 use self::debounce::Debounce;
-use self::items::{ItemDigests, OwnItems, ReadItems};
+use self::items::{ItemDigests, OwnItems};
 use self::notices::Notices;
+use self::undone::{FilesVersion, PlacedFiles};
 use self::writing::{Applied, Filled, Touched, Writing};
 use crate::bus::backoff::RetryDelays;
 use crate::bus::fetch::Unavailable;
@@ -93,7 +95,7 @@ struct FilledFiles {
     manifest: Option<Manifest>,
     files: Arc<[Filled]>,
     items: OwnItems,
-    read_items: ReadItems,
+    version: FilesVersion,
 }
 
 /// A module of this node. It outlives its assignments.
@@ -109,8 +111,7 @@ pub(super) struct Module {
     writing: Writing,
     notices: Notices,
     items: ItemDigests,
-    /// The items of other modules in its files, unless the engine has refused those.
-    placed_items: Option<ReadItems>,
+    placed: PlacedFiles,
     /// Number of consecutive requests that the engine didn't answer or couldn't process yet.
     engine_failed: u32,
     /// The users of this module's services that the last fill left out for lack of a usable credential, so
@@ -137,7 +138,7 @@ impl Module {
             writing: Writing::with_phase(phase),
             notices: Notices::default(),
             items: ItemDigests::default(),
-            placed_items: None,
+            placed: PlacedFiles::default(),
             engine_failed: 0,
             skipped: Skipped::new(),
         }
@@ -222,21 +223,21 @@ impl Module {
         };
 
         self.notices.manifest.clone_from(&filled.manifest);
-        self.notices.undone_items = self.undone_items(&filled.read_items);
+        self.notices.undone_files = self.undone_files(&filled.version);
         let files = Arc::clone(&filled.files);
         let items = filled.items.clone();
-        let read_items = filled.read_items.clone();
+        let version = filled.version.clone();
         self.filled = Some(filled);
 
         let written = self.write(assigned, &files).await;
         match &written {
             // The files are in place, even if their program has failed.
             Ok(_) | Err(Blocked::NotWritten { touched: Touched { is_placed: true, .. }, .. }) => {
-                self.placed_items = Some(read_items);
+                self.placed.record(version);
                 self.publish_items(items);
             }
             Err(Blocked::Engine(_)) => {}
-            Err(_) => self.placed_items = None,
+            Err(_) => self.placed.has_refusal = true,
         }
         self.check_items(written?)
     }
@@ -272,12 +273,14 @@ impl Module {
         }
         complete?;
 
+        let files = self.fill(&prepared, &values)?;
+        let version = self.version_of(&files, &values);
         Ok(FilledFiles {
             changes,
             manifest: self.notices.manifest.clone(),
-            files: self.fill(&prepared, &values)?.into(),
+            files: files.into(),
             items,
-            read_items: self.read_items(&values),
+            version,
         })
     }
 

@@ -23,8 +23,8 @@ const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 pub(super) struct Notices {
     /// The manifest, which lists the digests of a revision's inputs, for the values that were just read.
     pub manifest: Option<Manifest>,
-    /// See [`Module::undone_items`].
-    pub undone_items: Option<TextId>,
+    /// See [`Module::undone_files`].
+    pub undone_files: Option<TextId>,
     /// When to repeat a notice that has failed.
     pub retry_at: Option<Duration>,
     /// The last notice that the engine has processed. It isn't sent again.
@@ -46,6 +46,8 @@ impl Module {
         let may_last = match &blocked {
             Blocked::Unplanned | Blocked::Engine(_) => false,
             Blocked::Missing(missing) => missing.iter().any(|(_, _, why)| *why != MissingReason::NotLoaded),
+            // Only the program has failed. The files can be filled again, so they need no checkpoint.
+            Blocked::NotWritten { touched, .. } if touched.is_placed => false,
             Blocked::Failed { .. } | Blocked::NotWritten { .. } => assigned.plan().is_some(),
         };
         if !may_last {
@@ -77,7 +79,7 @@ impl Module {
             values: manifest.map(Manifest::values_id),
             is_rollback: manifest.is_some_and(|manifest| manifest.is_rollback),
             is_blocked,
-            undone_items: self.notices.undone_items.filter(|_| !is_blocked),
+            undone_files: self.notices.undone_files.filter(|_| !is_blocked),
         };
         if !has_revisions || self.notices.accepted.as_ref() == Some(&notice) {
             return Ok(());

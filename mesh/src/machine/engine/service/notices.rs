@@ -23,7 +23,7 @@ impl Engine {
         self: &Arc<Self>,
         notice: RevisionNotice,
     ) -> Result<Written, Failure<RequestCode>> {
-        let RevisionNotice { module, plan, revision, values, is_rollback, is_blocked, undone_items } = notice;
+        let RevisionNotice { module, plan, revision, values, is_rollback, is_blocked, undone_files } = notice;
         let plan =
             plan.parse().map_err(|_| Failure::new(RequestCode::BadRequest, "the plan is not a digest"))?;
 
@@ -52,7 +52,7 @@ impl Engine {
             writer.enter(module, revision)?;
             // A module that is blocked before it has read its values doesn't know their revision.
             if !is_blocked || values.is_some() {
-                writer.expect_files(module, is_rollback.then_some(revision), undone_items.is_some())?;
+                writer.expect_files(module, is_rollback.then_some(revision), undone_files.is_some())?;
             }
             Ok(Some(request))
         });
