@@ -104,3 +104,26 @@ async fn format_4_keeps_layers_of_progress() {
     team.wait_for(Ready::Brokers).await;
     assert_eq!(team.json("rollout status app").await, on_broker);
 }
+
+#[tokio::test]
+async fn restore_is_remembered() {
+    let mut team = unpack("next/restored");
+    team.start_brokers();
+    team.start("serve", "serve");
+    team.start("vault", "vault");
+    team.logged("serve", "machines can join").await;
+    let machine = team.machines_in("machines", "web1", "").await;
+    let shows =
+        async |text: &str| Fleet::until(true, async || team.run("status").await.out.contains(text)).await;
+
+    shows("it withholds secrets").await;
+    shows("a restore has lost newer secrets").await;
+
+    // The newer secret alone would be written with the value of the backup.
+    team.ok("vault set own/app/key < new").await;
+    shows("a restore has lost a newer plan or newer values").await;
+    assert_eq!(machine.files(), ["new new"]);
+
+    team.ok("apply site --wait").await;
+    assert_eq!(machine.files(), ["new new"]);
+}
