@@ -236,7 +236,7 @@ fn compare_all(language: Language) {
 }
 
 #[test]
-fn python_helpers_behave_as_they_do_alone() {
+fn python_helpers_behave_as_they_do_alone_slow() {
     compare_all(Language::Python);
 }
 

@@ -21,14 +21,14 @@ plans! {
     server_that_two_instances_try_counts_once_slow: "89 shared 1 admission DieInCycle:3+16@181 \
         CaEndsSoon:6+1@374 SignerEndsSoon:6+1@375 Burst:13+1@564 Scale:8+135@577 Drain:6+26@599",
     end_of_a_pause_leaves_the_brake_on: "0 off 1 BadHelper:0+200@0 Pause:0+5@150",
-    corrected_data_releases_the_brake: "0 off 1 rules PolicyChange:0+1@0 BadData:0+200@2",
-    dead_machines_keep_no_brake_on: "0 off 1 rules PolicyChange:0+1@0 BadBatch:0+150@2",
+    corrected_data_releases_the_brake_slow: "0 off 1 rules PolicyChange:0+1@0 BadData:0+200@2",
+    dead_machines_keep_no_brake_on_slow: "0 off 1 rules PolicyChange:0+1@0 BadBatch:0+150@2",
     dead_machines_stop_no_renewal: "0 off 1 DieInRenewal:0+20@0 Reprovision:0+1@600",
     unrestarted_machines_keep_no_brake_on_slow: "111 off 3 rules admission put_back Maintenance:4+181 \
         BrokerCutOff:2+139@88 LoseDisk:12+33@183 DieInCycle:5+9@246 BrokerDown:10+108@248",
     dying_batch_holds_no_other_renewal_up_slow: "135 off 3 admission put_back FillDisk:18+84 HelperFails:5+27 \
         BrokerDown:11+12@31 RepliesLost:15+27@78 DieInRenewal:18+20@80 Kill:5+38@389 Scale:1+21@516",
-    dead_machines_hold_no_slots: "0 off 1 rules PolicyChange:0+1@0 DieInCycle:0+400@2 Kill:0+1@200",
+    dead_machines_hold_no_slots_slow: "0 off 1 rules PolicyChange:0+1@0 DieInCycle:0+400@2 Kill:0+1@200",
     renamed_server_is_not_sighted_twice_slow: "101 shared 1 certificates rules admission put_back Retire:5+207 \
         LoginExpires:3+156 DieInCycle:5+54@23 Pause:11+9@43 Kill:8+122@60 BucketsLost:6+14@183",
     edited_policy_ends_the_promise: "0 off 1 rules PolicyEdited:3+1",
@@ -36,7 +36,7 @@ plans! {
     ending_jwt_ends_the_promise_slow: "0 shared 1 rules admission JwtEndsSoon:15+1",
     old_record_is_not_believed: "0 off 1 Restore:0+200@0",
     failing_helper_takes_no_server_down: "0 off 1 put_back HelperFails:0+200",
-    large_facts_take_no_server_down: "0 off 1 certificates rules put_back FactsGrow:0+5",
+    large_facts_take_no_server_down_slow: "0 off 1 certificates rules put_back FactsGrow:0+5",
     large_facts_skip_no_helper_slow: "0 off 1 certificates put_back FactsGrow:0+5",
     policy_locks_no_instance_out: "0 off 1 rules admission PolicyLocksOut:0+5",
     broken_helper_is_foreseen: "0 off 1 dry_runs HelperBroken:0+5",

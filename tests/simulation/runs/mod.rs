@@ -83,7 +83,7 @@ fn month_with_election() {
 }
 
 #[test]
-fn month_with_shared_work() {
+fn month_with_shared_work_slow() {
     assert_passes(&Plan::of(2));
 }
 
