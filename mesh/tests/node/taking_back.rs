@@ -136,18 +136,20 @@ async fn killed_background_process_is_reported() {
     site.0.write("site/mesh.yaml", "assignments: {web1: [web]}\nvalues: {web1: {web: {word: one}}}\n");
     site.0.ok(APPLY).await;
 
-    for (command, named) in [("reload", "commands/reload: it left"), ("valid", "with valid failed: it left")]
-    {
-        site.command(command, "sleep 60 >/dev/null 2>&1 &");
+    // The validator's verdict holds, so only the log has the warning.
+    let leave_process = "sleep 60 >/dev/null 2>&1 & until grep -qx sleep /proc/$!/comm; do :; done";
+    site.command("valid", leave_process);
+    site.0.ok("config set web1 web word two --wait").await;
+    let log = site.0.programs["web1"].log();
+    assert!(log.lines().any(|line| line.contains("commands/valid") && line.contains(KILLED)), "{log}");
 
-        for line in [&format!("config set web1 web word {command} --wait"), "status --fail-on failed"] {
-            let output = site.0.command(line).output().unwrap();
-            let shown = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-            let is_reported = shown.contains(KILLED) && shown.contains("systemd unit");
-            assert!(is_reported && shown.contains(named), "{line}: {shown}");
-            assert_eq!(output.status.code(), Some(1), "{line}: {shown}");
-        }
-        site.command(command, "true");
+    site.command("reload", leave_process);
+    for line in ["config set web1 web word three --wait", "status --fail-on failed"] {
+        let output = site.0.command(line).output().unwrap();
+        let shown = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert!(shown.contains(&format!("commands/reload: {KILLED}")), "{line}: {shown}");
+        assert!(shown.contains("systemd unit"), "{line}: {shown}");
+        assert_eq!(output.status.code(), Some(1), "{line}: {shown}");
     }
 }
 

@@ -64,8 +64,33 @@ pub struct SystemRunner {
     pub(super) units: UnitManager,
 }
 
-/// Timeout of a check command.
-pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
+/// What a command is run for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CommandKind {
+    OnChange,
+    Validate,
+    Check,
+}
+
+impl CommandKind {
+    /// After this time, the command's whole process group is killed.
+    const fn timeout(self) -> Duration {
+        match self {
+            Self::OnChange => Duration::from_mins(1),
+            Self::Validate => Duration::from_secs(30),
+            Self::Check => Duration::from_secs(10),
+        }
+    }
+
+    /// How long its other processes get to end or to leave its group. After a change, a daemon may be about to
+    /// detach. A verdict needn't wait for that.
+    const fn grace_period(self) -> Duration {
+        match self {
+            Self::OnChange => Duration::from_secs(2),
+            Self::Validate | Self::Check => Duration::ZERO,
+        }
+    }
+}
 
 impl SystemRunner {
     /// With `is_user`, it uses the user's instance of systemd instead of the system's.
@@ -99,7 +124,7 @@ impl SystemRunner {
         }
 
         if !check.is_empty() {
-            let result = self.command(check, Stdio::null(), CHECK_TIMEOUT).await;
+            let result = self.command(check, Stdio::null(), CommandKind::Check).await;
             health.check_error = result.err().map(|failure| failure.reason);
         }
         health
@@ -110,7 +135,7 @@ impl SystemRunner {
         &self,
         words: &[String],
         input: Stdio,
-        limit: Duration,
+        kind: CommandKind,
     ) -> Result<(), CommandFailure> {
         let mut words = words.to_vec();
         if let Some(folder) = &self.commands
@@ -121,7 +146,7 @@ impl SystemRunner {
         }
 
         let command = allowed_command(self.commands.as_deref(), &words)?;
-        run(command, input, limit).await
+        run(command, input, kind).await
     }
 }
 
@@ -214,8 +239,6 @@ pub(super) fn system_command(name: &str) -> Command {
     quartermaster_runtime::child::system_tool(name).into()
 }
 
-/// Timeout of a command. After that, its whole process group is killed.
-pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_mins(1);
 /// How much of a command's standard error is kept, in bytes, and how long to wait for its rest.
 const MAX_OUTPUT: usize = 16 * 1024;
 const OUTPUT_WAIT: Duration = Duration::from_secs(1);
@@ -244,7 +267,7 @@ fn refusal(allowed: Option<&Path>, program: &str) -> Option<&'static str> {
 async fn run_allowed(allowed: Option<&Path>, words: &[String]) -> Result<(), ActionError> {
     let failed = |failure: CommandFailure| ActionError::Failed(failure.reason);
     let command = allowed_command(allowed, words).map_err(failed)?;
-    run(command, Stdio::null(), COMMAND_TIMEOUT).await.map_err(failed)
+    run(command, Stdio::null(), CommandKind::OnChange).await.map_err(failed)
 }
 
 fn allowed_command(allowed: Option<&Path>, words: &[String]) -> Result<Command, CommandFailure> {
@@ -260,8 +283,8 @@ fn allowed_command(allowed: Option<&Path>, words: &[String]) -> Result<Command, 
 }
 
 /// Runs a program in its own process group and waits until it exits. The group is killed when this future
-/// ends or is dropped. A program that loses a process in this way has failed, whatever its exit status.
-async fn run(mut command: Command, input: Stdio, limit: Duration) -> Result<(), CommandFailure> {
+/// ends or is dropped.
+async fn run(mut command: Command, input: Stdio, kind: CommandKind) -> Result<(), CommandFailure> {
     command.stdin(input).stdout(Stdio::null()).stderr(Stdio::piped());
     command.process_group(0).kill_on_drop(true);
     let child = spawn(&mut command).await;
@@ -271,7 +294,8 @@ async fn run(mut command: Command, input: Stdio, limit: Duration) -> Result<(), 
 
     let output = Arc::default();
     let reader = tokio::spawn(keep_end(child.stderr.take(), Arc::downgrade(&output)));
-    let Some(reason) = wait_for_end(&mut child, group, limit).await else { return Ok(()) };
+    let program = Path::new(command.as_std().get_program());
+    let Some(reason) = wait_for_end(program, &mut child, group, kind).await else { return Ok(()) };
 
     // A daemon that the command has started may keep the pipe open.
     let _ = timeout(OUTPUT_WAIT, reader).await;
@@ -280,7 +304,16 @@ async fn run(mut command: Command, input: Stdio, limit: Duration) -> Result<(), 
 }
 
 /// Waits for a command and ends its group. Returns the reason if it has failed.
-async fn wait_for_end(child: &mut Child, group: ProcessGroup, limit: Duration) -> Option<String> {
+///
+/// A killed process may be the service that an `on-change` command has started, so that command fails. The
+/// others only give a verdict, which is still right if they leave a helper such as `gpg-agent` behind.
+async fn wait_for_end(
+    program: &Path,
+    child: &mut Child,
+    group: ProcessGroup,
+    kind: CommandKind,
+) -> Option<String> {
+    let limit = kind.timeout();
     let status = match timeout(limit, child.wait()).await {
         Ok(Ok(status)) => status,
         Ok(Err(error)) => {
@@ -294,13 +327,17 @@ async fn wait_for_end(child: &mut Child, group: ProcessGroup, limit: Duration) -
         }
     };
 
-    let killed = group.end().await.map(|programs| {
+    let killed = group.end(kind.grace_period()).await.map(|programs| {
         format!(
             "it left {programs} running in the background, which the engine killed. Run a service as a \
              systemd unit, and let the command wait for anything else that it starts"
         )
     });
     match killed {
+        Some(reason) if status.success() && kind != CommandKind::OnChange => {
+            tracing::warn!(command = %program.display(), reason, "a command has succeeded, but left a process behind");
+            None
+        }
         _ if status.success() => killed,
         Some(killed) => Some(format!("it ended with {status}, and {killed}")),
         None => Some(format!("it ended with {status}")),

@@ -12,9 +12,6 @@ use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 use tokio::process::Child;
 use tokio::time::{Instant, sleep};
 
-/// How long processes get to end or to leave the group after their command. The end of a pipe, or a daemon
-/// that is about to detach, needs a moment.
-const GRACE_PERIOD: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of programs in a message, and of characters in a name.
 const MAX_NAMED: usize = 3;
@@ -29,9 +26,9 @@ impl ProcessGroup {
     }
 
     /// Kills what still runs after the grace period, and returns its names for a message.
-    pub async fn end(mut self) -> Option<String> {
+    pub async fn end(mut self, grace_period: Duration) -> Option<String> {
         let group = self.0?;
-        let deadline = Instant::now() + GRACE_PERIOD;
+        let deadline = Instant::now() + grace_period;
 
         let mut running = running_programs(group).await;
         while running.is_some() && Instant::now() < deadline {

@@ -108,8 +108,9 @@ async fn a_command_that_does_not_end_is_killed_with_what_it_started() {
     let pid_file = folder.path().join("pid");
     let body = format!("sleep 600 &\necho $! > {}\nwait", pid_file.display());
     let path = script(folder.path(), "hangs", &body);
-    let limit = Duration::from_mins(5);
-    let mut running = std::pin::pin!(super::run(tokio::process::Command::new(path), Stdio::null(), limit));
+    let limit = Duration::from_mins(1);
+    let mut running =
+        std::pin::pin!(super::run(tokio::process::Command::new(path), Stdio::null(), CommandKind::OnChange));
     let started = eventually("the script has started its child", || {
         Some(fs::read_to_string(&pid_file).ok()?.strip_suffix('\n')?.to_owned())
     });
@@ -124,7 +125,7 @@ async fn a_command_that_does_not_end_is_killed_with_what_it_started() {
 
     assert_eq!(
         running.await.unwrap_err().reason,
-        "it was still running after 300 s, so the engine killed it with its child processes"
+        "it was still running after 60 s, so the engine killed it with its child processes"
     );
     ended(&pid).await;
 }
@@ -138,7 +139,7 @@ async fn ended(pid: &str) {
 }
 
 #[tokio::test]
-async fn killed_background_process_fails_its_command() {
+async fn killed_background_process_fails_only_on_change() {
     const KILLED: &str = "it left `sleep` running in the background, which the engine killed. Run a service";
 
     let folder = tempfile::tempdir().unwrap();
@@ -155,7 +156,7 @@ async fn killed_background_process_fails_its_command() {
     );
 
     assert!(matches!(&reloaded, Err(ActionError::Failed(why)) if why.starts_with(KILLED)), "{reloaded:?}");
-    assert!(checked.check_error.unwrap().starts_with(KILLED));
+    assert_eq!(checked.check_error, None);
     let both = format!("it ended with exit status: 3, and {KILLED}");
     assert!(failed.unwrap_err().to_string().starts_with(&both));
     for name in ["reload", "check", "failing"] {

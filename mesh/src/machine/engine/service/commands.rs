@@ -7,19 +7,15 @@
 use std::io::{self, Seek as _, Write as _};
 use std::process::Stdio;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::Engine;
 use crate::machine::engine::disk::{ExistingFile, FilePath, OpenFolder};
 use crate::machine::engine::ledger::EngineLedger;
 use crate::machine::engine::masking::{PrivateText, masked};
-use crate::machine::engine::program::CommandFailure;
+use crate::machine::engine::program::{CommandFailure, CommandKind};
 use crate::machine::engine::validation::{Candidate, CandidateSet, Validation};
 use crate::machine::engine::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::{FileCode, FileFailure};
-
-/// Timeout of a `validate` command.
-const VALIDATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A `validate` command that has failed, with all that is needed to ask it again after the change.
 pub(super) struct Objection {
@@ -88,7 +84,7 @@ impl Engine {
         let input = self.list_changes(changes).map_err(|error| {
             FileFailure::new(FileCode::Io, format!("listing the changes for its validation: {error}"))
         })?;
-        Ok(self.runner.command(&validation.command(), input, VALIDATE_TIMEOUT).await.err())
+        Ok(self.runner.command(&validation.command(), input, CommandKind::Validate).await.err())
     }
 
     async fn judge(
@@ -149,13 +145,13 @@ impl Engine {
         self: &Arc<Self>,
         module: &str,
         words: &[String],
-        limit: Duration,
+        kind: CommandKind,
     ) -> Result<(), String> {
         // The files are read first, because they may change while the command runs.
         let name = module.to_owned();
         let private = self.on_disk(move |_, writer| Ok(own_private_texts(writer.ledger(), &name))).await?;
 
-        match self.runner.command(words, Stdio::null(), limit).await {
+        match self.runner.command(words, Stdio::null(), kind).await {
             Ok(()) => Ok(()),
             Err(failure) => Err(self.describe(module, failure, private).await),
         }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::Engine;
-use crate::machine::engine::program::{CHECK_TIMEOUT, completes, in_order};
+use crate::machine::engine::program::{CommandKind, completes, in_order};
 use crate::wire::fill::{Failure, RequestCode};
 use crate::wire::health::{Observation, is_same_program};
 use crate::wire::plan::OnChange;
@@ -23,7 +23,8 @@ impl Engine {
 
         // The check comes first, because it may start a unit through its socket, or outlast one that dies.
         if !declaration.check.is_empty() {
-            observed.check_error = self.run_command(module, &declaration.check, CHECK_TIMEOUT).await.err();
+            observed.check_error =
+                self.run_command(module, &declaration.check, CommandKind::Check).await.err();
         }
         for action in &actions {
             let Some(unit) = action.unit() else { continue };
