@@ -88,6 +88,8 @@ struct Engine {
     queues: Queues,
     /// The modules for which a task of `Engine::catch_up` waits for its turn.
     catching_up: Mutex<BTreeSet<String>>,
+    /// By module: when the notice of its next write began to wait.
+    announced_at: Mutex<BTreeMap<String, Instant>>,
     objections: Mutex<Objections>,
     /// By module and action.
     failed_actions: Mutex<BTreeMap<(String, OnChange), FailedAction>>,
@@ -155,7 +157,11 @@ impl Engine {
         let Write { module, files, .. } = request;
         let actions: Vec<_> = declaration.actions().cloned().collect();
 
-        let turn = self.module_turn(&module).await;
+        // The client only sends a write when its notice is answered, so the write has waited since that came.
+        let announced_at = self.announced_at.lock().remove(&module);
+        let mut turn = self.module_turn(&module).await;
+        turn.since = announced_at.unwrap_or(turn.since);
+
         let result = self.carry_out(&turn, ModuleRequest::new(declarations, declaration, files)).await;
         let result = result.map_err(|error| {
             tracing::error!(module, error, "could not write the files of a module");

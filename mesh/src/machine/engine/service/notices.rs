@@ -58,6 +58,10 @@ impl Engine {
         });
         let request = entered.await.map_err(internal)?.ok_or_else(outdated)?;
 
+        if !is_blocked {
+            self.announced_at.lock().insert(module.clone(), turn.since);
+        }
+
         let mut written = Written::default();
         if is_blocked && is_rollback {
             written = self.carry_out(&turn, request).await.map_err(internal)?.ok_or_else(outdated)?;

@@ -225,6 +225,7 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         writes: Semaphore::new(MAX_WRITES),
         queues: Queues::default(),
         catching_up: Mutex::default(),
+        announced_at: Mutex::default(),
         objections: Mutex::default(),
         failed_actions: Mutex::default(),
         activity: Activity::default(),
