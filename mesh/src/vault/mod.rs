@@ -354,6 +354,8 @@ const LAST_CHANGE: &str = "last";
 /// Prefix of the entries for changes whose readers aren't known yet, followed by the value's name. No NATS
 /// subject of the vault starts with it.
 const UNADDRESSED: char = '?';
+/// The content of such an entry if the value itself has not changed.
+const REMINDER: &[u8] = b"reminder";
 /// Number of changes processed at a time.
 const UNADDRESSED_AT_ONCE: usize = 64;
 
@@ -389,7 +391,11 @@ impl Vault {
 
             for (change, entry) in waiting {
                 let name = entry.subject.trim_start_matches(UNADDRESSED);
-                let announcements = self.announcements_of(name, change, now);
+                let announcements = if entry.payload == REMINDER {
+                    self.to_readers(name, change, now)
+                } else {
+                    self.announcements_of(name, change, now)
+                };
                 self.store.replace_unsent(&entry.subject, change, &announcements)?;
             }
         }
@@ -404,14 +410,31 @@ impl Vault {
         self.announcements_of(name, self.store.next_change(now), now)
     }
 
+    /// Makes the readers of a value ask for it again. It doesn't count as the last change, because another
+    /// vault with the same secrets would then take its store for a backup.
+    fn reminders(&self, name: &str, now: WallClock) -> Vec<Announcement> {
+        if !self.assignments_loaded {
+            return vec![Announcement {
+                subject: format!("{UNADDRESSED}{name}"),
+                payload: REMINDER.to_vec(),
+            }];
+        }
+
+        self.to_readers(name, self.store.next_change(now), now)
+    }
+
     /// The announcements for a change with this number.
     fn announcements_of(&self, name: &str, version: u64, now: WallClock) -> Vec<Announcement> {
+        let mut announcements = self.to_readers(name, version, now);
+        announcements.push(Announcement::secret_changed(LAST_CHANGE, LAST_CHANGE.to_owned(), version, now));
+        announcements
+    }
+
+    fn to_readers(&self, name: &str, version: u64, now: WallClock) -> Vec<Announcement> {
         let mut announcements = Vec::new();
         for (account, requested_as) in readers(&self.rules, &self.assignments, name) {
             announcements.push(Announcement::secret_changed(&account.name(), requested_as, version, now));
         }
-
-        announcements.push(Announcement::secret_changed(LAST_CHANGE, LAST_CHANGE.to_owned(), version, now));
         announcements
     }
 }

@@ -137,7 +137,7 @@ impl Vault {
         let released = before.withheld.keys().filter(|name| !record.withheld.contains_key(*name));
         let fitting = released.filter(|_| before.history != record.history);
         for name in withheld.chain(fitting) {
-            announcements.extend(self.announcements(name, now));
+            announcements.extend(self.reminders(name, now));
         }
 
         self.store.change_all(&rows, now, &announcements)?;
