@@ -175,6 +175,8 @@ impl BenchRun<'_> {
         let servers = self.setting.servers.min(HIGHEST_LIMIT);
         let mut command = self.fleet(network, servers, "proof{}.example.net");
         command.args(["--restart-delay", "100ms"]);
+        // A single connection has a wildcard, and would also get the requests for the measured servers.
+        command.args(["--connections", "2"]);
         children.earlier = Some(self.start("proof", command, false)?);
 
         let is_done = |_: &ProgressLine, probe: &Probe| probe.latest().sum(CONFIRMED) >= servers as f64;
