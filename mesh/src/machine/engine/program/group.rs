@@ -94,11 +94,11 @@ fn describe(members: &[GroupMember]) -> Option<String> {
 
     let running = members.iter().filter(|member| !member.is_zombie);
     let names: BTreeSet<_> = running.map(|member| escape_bounded(&member.name, MAX_NAME)).collect();
-    let named: Vec<_> = names.iter().take(MAX_NAMED).map(|name| format!("`{name}`")).collect();
+    let quoted: Vec<_> = names.iter().take(MAX_NAMED).map(|name| format!("`{name}`")).collect();
     match names.len() {
         0 => None,
-        1..=MAX_NAMED => Some(named.join(", ")),
-        _ => Some(format!("{} and others", named.join(", "))),
+        1..=MAX_NAMED => Some(quoted.join(", ")),
+        _ => Some(format!("{} and others", quoted.join(", "))),
     }
 }
 
