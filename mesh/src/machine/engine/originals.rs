@@ -54,7 +54,7 @@ impl FileWriter {
 
         let file = self.store.load(saved)?;
         job.notifications = on_change.iter().cloned().chain(reload_for(job.path.as_str())).collect();
-        job.validate = validate.clone();
+        job.validate.clone_from(validate);
         job.action = Action::Seeded;
         job.removal = RemovalOutcome::Restored;
         job.sha256 = file.sha256();
