@@ -30,7 +30,7 @@ async fn rollback_cannot_be_refused_slow() {
     let mut plan = staged();
     plan["secrets"] = json!([{"name": "pw"}]);
     let write = |word: &str| {
-        site.module("web", &[("a", &format!("{word} ${{config:v}} ${{secret:pw}}"))], plan.clone())
+        site.module("web", &[("a", &format!("{word} ${{config:v}} ${{secret:pw}}"))], plan.clone());
     };
 
     write("one");
