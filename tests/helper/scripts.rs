@@ -293,7 +293,7 @@ fn package_names_an_old_systemd() {
     machine.shell("mkdir old");
     let old =
         "[ $1 != --version ] || exec echo 'systemd 239 (239-82.el8)'; echo 'Invalid argument' >&2; exit 1";
-    write_script(&machine.0.path().join("old/systemd-run"), old);
+    write_script(machine.0.path().join("old/systemd-run"), old);
     assert!(!machine.says_only("true </dev/null", "needs systemd 240 or later"));
 }
 

@@ -148,7 +148,7 @@ impl Site {
         for step in case.steps.iter().chain([&Step::Run]) {
             match step {
                 Step::Write { extension, file, text } if *extension == self.extension() => {
-                    self.write(file, text)
+                    self.write(file, text);
                 }
                 Step::Write { .. } => {}
                 Step::Shell(line) => self.shell(line),
@@ -215,7 +215,7 @@ fn compare_all(language: Language) {
         assert_eq!(fails_alone, case.name.contains("[fails]"), "{}: {alone:?}", case.name);
 
         let mut whole_log = String::new();
-        let wrapped = site.play(case, |input| {
+        let preloaded = site.play(case, |input| {
             wrapper.begin(input);
             let answer = wrapper.answer();
             let start = whole_log.len();
@@ -225,9 +225,9 @@ fn compare_all(language: Language) {
 
         let starts_anew = whole_log.contains("is started anew for each server");
         let names_wrapper = whole_log.contains(language.pick("preload.py", "preload.rb"));
-        if wrapped != alone || starts_anew != case.name.contains("[anew]") || names_wrapper {
+        if preloaded != alone || starts_anew != case.name.contains("[anew]") || names_wrapper {
             differences.push(format!(
-                "{}\n  alone: {alone:?}\n  wrapped: {wrapped:?}\n  log: {whole_log}",
+                "{}\n  alone: {alone:?}\n  wrapped: {preloaded:?}\n  log: {whole_log}",
                 case.name
             ));
         }

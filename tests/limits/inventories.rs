@@ -34,13 +34,14 @@ fn allocations(rules: &str, files: &Files) -> u64 {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, text).unwrap();
     }
+    let (inventory, _) = files.first().unwrap();
     let path = dir.path().join("rules.yaml");
-    fs::write(&path, format!("lookup: {{file: {}}}\nrules: {rules}\n", files[0].0)).unwrap();
+    fs::write(&path, format!("lookup: {{file: {inventory}}}\nrules: {rules}\n")).unwrap();
 
     let read = || {
         let (rules, faults) = Rules::open(&path, RulesSite::default());
         // A row with a defect, or a column that no row has, would be a warning about the inventory.
-        let about_rows = faults.list().iter().map(ToString::to_string).find(|text| text.contains(files[0].0));
+        let about_rows = faults.list().iter().map(ToString::to_string).find(|text| text.contains(inventory));
         assert_eq!((rules.is_some(), about_rows), (true, None), "{:?}", faults.list());
     };
     allocation_counter::measure(read).count_total

@@ -122,7 +122,7 @@ mod tests {
     fn finds_the_helper_of_the_site() {
         let folder = tempfile::tempdir().unwrap();
         let prefix = format!("{}/", folder.path().display());
-        write_script(&folder.path().join("site"), "");
+        write_script(folder.path().join("site"), "");
         for file in ["site.py", "site.jar", "log"] {
             std::fs::write(folder.path().join(file), "").unwrap();
         }

@@ -244,7 +244,7 @@ pub(crate) async fn write_differences(
         }
 
         match write_in_rounds(mesh, &writes).await {
-            Err(changed @ BrokerError::Changed(_)) => conflict = Err(changed),
+            Err(error @ BrokerError::Changed(_)) => conflict = Err(error),
             result => result?,
         }
     }
@@ -267,7 +267,7 @@ async fn write_in_rounds(mesh: &Bus, writes: &[PendingWrite]) -> Result<(), Brok
         let mut conflict = Ok(());
         while let Some(result) = results.next().await {
             match result {
-                Err(changed @ BrokerError::Changed(_)) => conflict = Err(changed),
+                Err(error @ BrokerError::Changed(_)) => conflict = Err(error),
                 Err(error) => return Err(error),
                 Ok(_) => {}
             }
