@@ -108,6 +108,8 @@ async fn format_4_keeps_layers_of_progress() {
 #[tokio::test]
 async fn restore_is_remembered() {
     let mut team = unpack("next/restored");
+    // The ledger names the folder in which the sample was made, where this engine may not write.
+    std::fs::remove_file(team.at("machines/web1/engine/ledger")).unwrap();
     team.start_brokers();
     team.start("serve", "serve");
     team.start("vault", "vault");
