@@ -48,7 +48,7 @@ fn first_example_of_the_manual() {
 #[test]
 fn records() {
     let steps =
-        sample("records.yaml").replace("exec:..", &format!("exec:{EXAMPLES}")).replace("/tmp", "HOME");
+        sample("records.yaml").replace("/tmp", "HOME").replace("exec:..", &format!("exec:{EXAMPLES}"));
     let steps = steps
         .replace("server.facts.hostname", "server.identity")
         .replace("server.facts.role", "server.version");
