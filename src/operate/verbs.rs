@@ -23,7 +23,7 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
-use super::diff::REHEARSE_FOR;
+use super::diff::{REHEARSE_FOR, Selection};
 use super::forget::forget;
 use super::pause::{flip, pause, resume};
 use super::report::run_state_view;
@@ -35,6 +35,9 @@ use super::{FleetVerdict, OperateError, Operator, StatusReport};
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(500);
 /// Causes of earlier releases, which are still accepted as filters.
 const OLD_CAUSES: [&str; 2] = ["take_back", "other"];
+/// The fleet's actor compares each of them with every server, and does nothing else meanwhile.
+// limit: a request for `hosts`: {} names and patterns
+const MAX_NAMES: usize = 100;
 
 // A row has the verb's name, its description, its HTTP routes and its function. Unless `is_command` or
 // `is_endpoint` is turned off, it is also on the command line and on NATS. Of the options in `one_of`, a
@@ -308,6 +311,14 @@ pub(super) fn check_cause(cause: Option<&str>) -> Result<(), OperateError> {
     bad("/cause", format!("there is no such cause; {advice}"))
 }
 
+/// Refuses names and patterns that no server can match, as `diff` does.
+fn check_names(names: &[String]) -> Result<(), OperateError> {
+    if names.len() > MAX_NAMES {
+        return bad("/names", format!("it has more than {MAX_NAMES} names: use a pattern such as `web*`"));
+    }
+    Selection::among(&BTreeSet::new(), names).map(drop)
+}
+
 async fn ping(operator: Arc<Operator>, _: NoFields) -> Result<PingReply, OperateError> {
     Ok(PingReply {
         instance: operator.instance.clone(),
@@ -347,6 +358,7 @@ async fn config(operator: Arc<Operator>, _: NoFields) -> Result<ConfigReply, Ope
 }
 
 async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport, OperateError> {
+    check_names(&query.names)?;
     check_cause(query.cause.as_deref())?;
 
     let mut among = query.expires_within.as_ref().map(|time| expiring(&operator, time)).transpose()?;

@@ -31,6 +31,9 @@ pub const CANNOT_CONFIRM: &str = "its restart cannot be confirmed, because no se
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(remote = "Self", default, deny_unknown_fields)]
 pub struct HostQuery {
+    /// Only these servers. `*` stands for any text.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
     /// Only servers in this state.
     pub state: Option<HostState>,
     /// Only servers in one of these states.
@@ -84,6 +87,7 @@ impl<'de> Deserialize<'de> for HostQuery {
 impl Default for HostQuery {
     fn default() -> Self {
         Self {
+            names: Vec::new(),
             state: None,
             any_of: None,
             pattern: None,
@@ -164,6 +168,7 @@ impl HostQuery {
                 .is_none_or(|wanted| causes.contains(&wanted) || Some(wanted) == of_state)
             && self.text.as_ref().is_none_or(|text| identity.as_str().contains(text.as_str()))
             && self.pattern.as_ref().is_none_or(|pattern| identity.matches(pattern))
+            && (self.names.is_empty() || self.names.iter().any(|name| identity.matches(name)))
     }
 }
 

@@ -132,6 +132,20 @@ fn a_page_by_name_holds_what_has_the_text() {
 }
 
 #[test]
+fn names_and_patterns_select_hosts() {
+    let named = |names: &[&str]| HostQuery {
+        names: names.iter().map(|name| (*name).to_owned()).collect(),
+        ..HostQuery::default()
+    };
+
+    check_page(&named(&["web*"]), &["web1", "web2", "web3"], 3);
+    check_page(&named(&["*1", "web1", "web3"]), &["db1", "web1", "web3"], 3);
+    check_page(&named(&["web"]), &[], 0);
+    check_page(&HostQuery { most: 1, ..named(&["web*"]) }, &["web1"], 3);
+    check_page(&HostQuery { text: Some("1".into()), ..named(&["web*"]) }, &["web1"], 1);
+}
+
+#[test]
 fn an_operators_retry_puts_a_retrying_host_and_one_given_up_into_the_queue() {
     for ended_at in [Duration::ZERO, 2 * MINUTE] {
         let (mut roster, start) = waiting(&["a"]);
