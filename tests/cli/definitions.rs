@@ -149,11 +149,9 @@ fn contents_list_every_page() {
     );
     let contents = std::fs::read_to_string("docs/contents.md").unwrap();
 
-    for page in pages.lines() {
-        let has_moved = std::fs::read_to_string(page).unwrap().starts_with("# Moved\n");
-        let is_listed = contents.contains(&format!("]({})", page.strip_prefix("docs/").unwrap()));
-        assert_ne!(is_listed, has_moved, "{page}");
-    }
+    let is_listed = |page: &str| contents.contains(&format!("]({})", page.strip_prefix("docs/").unwrap()));
+    let missing: Vec<_> = pages.lines().filter(|page| !is_listed(page)).collect();
+    assert!(missing.is_empty(), "add these to docs/contents.md: {missing:?}");
 }
 
 #[test]

@@ -23,14 +23,60 @@ fn every_link_of_the_documentation_leads_somewhere() {
     assert_links_work(pages.lines().map(PathBuf::from));
 }
 
+/// The web site is built from the same copy as the packages.
 #[test]
 fn links_of_releases_keep_working() {
-    let links = include_str!("../../upgrades/links.txt").lines().skip(1);
+    let copy = tempfile::tempdir().unwrap();
+    text_of(&run(format!("{REPOSITORY}/tools/copy-docs"), &[copy.path().to_str().unwrap()]));
 
-    for link in links {
-        let (file, place) = link.split_once('#').unwrap_or((link, ""));
-        assert!(exists(&Path::new(REPOSITORY).join("docs").join(file), place), "{link}");
+    let released = read("tests/upgrades/links.txt");
+    let redirects = redirects();
+    let moved = redirects.iter().filter_map(|(old, _)| old.strip_prefix("docs/"));
+    let broken: Vec<_> =
+        released.lines().skip(1).chain(moved).filter(|link| !leads_somewhere(copy.path(), link)).collect();
+    assert!(broken.is_empty(), "add these to docs/redirects.txt: {broken:#?}");
+
+    let pages = text_of(&run("find", &[copy.path().to_str().unwrap(), "-name", "*.md"]));
+    assert_links_work(pages.lines().map(PathBuf::from));
+}
+
+#[test]
+fn redirects_lead_from_what_is_gone_to_what_exists() {
+    let (repository, redirects) = (Path::new(REPOSITORY), redirects());
+    assert!(redirects.len() > 40, "{redirects:?}");
+
+    let mut faults = Vec::new();
+    for (index, (old, new)) in redirects.iter().enumerate() {
+        // A README may stay for developers after its part for operators has moved.
+        let may_stay = old.ends_with("/README.md");
+        if leads_somewhere(repository, old) && !may_stay {
+            faults.push(format!("{old} still exists"));
+        }
+        if !leads_somewhere(repository, new) {
+            faults.push(format!("{old} leads to {new}, which doesn't exist"));
+        }
+        if redirects[..index].iter().any(|(earlier, _)| earlier == old) {
+            faults.push(format!("{old} is listed twice"));
+        }
     }
+    assert!(faults.is_empty(), "{faults:#?}");
+}
+
+/// All that an operator needs is in docs/, where the contents and the search find it.
+#[test]
+fn pages_for_operators_link_to_no_source_folder() {
+    let listing =
+        ["-C", REPOSITORY, "ls-files", "README.md", "SECURITY.md", "docs/*.md", ":!docs/development"];
+    let pages = text_of(&run("git", &listing));
+    assert!(pages.lines().count() > 30, "{pages}");
+
+    let in_a_folder = regex::Regex::new(r"[\w-]+/README\.md").unwrap();
+    let mut found = Vec::new();
+    for page in pages.lines() {
+        let text = read(page);
+        found.extend(in_a_folder.find_iter(&text).map(|readme| format!("{page}: {}", readme.as_str())));
+    }
+    assert!(found.is_empty(), "{found:#?}");
 }
 
 /// Messages, help texts and comments name pages too.
@@ -42,24 +88,41 @@ fn pages_named_in_the_source_exist() {
         &["-C", REPOSITORY, "grep", "-ohE", pattern, "--", "*src/*", "examples", ":!*.md"],
     ));
 
-    let mut broken = Vec::new();
-    for link in named.lines() {
-        let (file, place) = link.split_once('#').unwrap_or((link, ""));
-        if !exists(&Path::new(REPOSITORY).join(file), place) {
-            broken.push(link);
-        }
-    }
+    // Files that `init` writes name this page. Another text in them would have to be delivered to every server.
+    let is_redirected = |link: &str| link == "docs/rescue.md";
+    let broken: Vec<_> = named
+        .lines()
+        .filter(|link| !leads_somewhere(Path::new(REPOSITORY), link) && !is_redirected(link))
+        .collect();
     assert!(broken.is_empty(), "{broken:#?}");
 }
 
-/// Whether the file exists and, unless `place` is empty, has a heading with this anchor.
+fn read(file: &str) -> String {
+    std::fs::read_to_string(Path::new(REPOSITORY).join(file)).unwrap()
+}
+
+/// The old and the new place of each line in docs/redirects.txt.
+fn redirects() -> Vec<(String, String)> {
+    let table = read("docs/redirects.txt");
+    let places = table.lines().map(|line| line.split_once(' ').unwrap());
+    places.map(|(old, new)| (old.to_owned(), new.to_owned())).collect()
+}
+
+/// Whether `link`, which is `FILE` or `FILE#ANCHOR`, exists below `folder`.
+fn leads_somewhere(folder: &Path, link: &str) -> bool {
+    let (file, place) = link.split_once('#').unwrap_or((link, ""));
+    exists(&folder.join(file), place)
+}
+
+/// Whether the file exists and, unless `place` is empty, has a heading or a pointer with this anchor.
 fn exists(file: &Path, place: &str) -> bool {
     if place.is_empty() {
         return file.exists();
     }
 
     let text = std::fs::read_to_string(file).unwrap_or_default();
-    text.lines().any(|line| line.starts_with('#') && anchor(line) == place)
+    let has_heading = text.lines().any(|line| line.starts_with('#') && anchor(line) == place);
+    has_heading || text.contains(&format!("<a id=\"{place}\""))
 }
 
 fn assert_links_work(pages: impl Iterator<Item = PathBuf>) {
