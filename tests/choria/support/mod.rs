@@ -9,6 +9,7 @@ pub mod process;
 pub mod provisioner;
 pub mod repository;
 pub mod server;
+pub mod shown;
 pub mod site;
 pub mod tap;
 
