@@ -85,7 +85,7 @@ section! {
         allow_reserved_names: Vec<String> = Vec::new(), example "[broker1.example.net]";
 
         /// Password of the broker user `provisioner`: the broker's `plugin.choria.network.provisioning.client_password`. Broker
-        /// addresses, identity and keys are in choria.cfg, see src/config/README.md#choriacfg.
+        /// addresses, identity and keys are in choria.cfg, see docs/reference/configuration-files.md#choriacfg.
         broker_provisioning_password: SecretString = SecretString::default();
         /// (+) The choria.cfg of this instance, relative to this file. `--choria-config` takes precedence.
         choria_cfg: Option<PathBuf> = None, example "choria.cfg";
@@ -124,8 +124,9 @@ section! {
         /// 1024 characters, in a file with mode 0640 or 0600.
         web: WebConfig = WebConfig::default();
 
-        /// (+) Folder for data that must survive a restart, one for each instance, see src/config/README.md#the-state-folder.
-        /// Default: systemd's `STATE_DIRECTORY`. Without either, this data is in memory only.
+        /// (+) Folder for data that must survive a restart, one for each instance, see
+        /// docs/reference/configuration-files.md#the-state-folder. Default: systemd's `STATE_DIRECTORY`. Without
+        /// either, this data is in memory only.
         state_dir: Option<PathBuf> = None, example "/var/lib/quartermaster";
         /// (+) File with a secret of at least 16 characters, the same on all instances. It encrypts the facts of servers that
         /// they share, see docs/diff.md#stored-facts. Default: `admission.key_file` or `broker_provisioning_password`.

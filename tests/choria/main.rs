@@ -26,6 +26,7 @@ mod slow {
     pub mod elected;
     pub mod emulated;
     pub mod endings;
+    pub mod guides;
     pub mod hardened;
     pub mod inserted;
     pub mod instances;

@@ -42,11 +42,10 @@ fn a_network_is_checked_and_controlled() {
     let checks = lines("production", "# also log in");
     until(&folder, &checks[..2].join("\n"), "No problems found");
     has(&folder.run(&format!("cd provisioner && {}", checks[2])), "No problems found");
-    let tests = lines("helpers", "helper test");
-    let shown = folder.run(&format!("{} --show-secrets", tests[0]));
+    let shown = folder.run(&format!("{} --show-secrets", lines("helpers", "helper test --identity")[0]));
     let input = shown.split_once("\ninput\n").unwrap().1.split_once("\n\n").unwrap().0;
     fs::write(folder.file("recorded-input.json"), input).unwrap();
-    has(&folder.run(&tests[1]), "good: the server would be configured");
+    has(&folder.run(&block("helpers", "helper test --server")), "good: the server would be configured");
 
     folder.start(&format!("cd provisioner && {}", checks[2].replace("check", "run")));
     folder.follow(&first[3]);
@@ -111,35 +110,22 @@ fn steps_and_scenarios_are_applied_and_undone() {
     require::programs(&["python3"]);
     let mut folder = Folder::new();
     let own = folder.file("").display().to_string();
-    folder.run(&format!(
-        "cp -r '{}/examples' . && cp examples/providers/python/*.py .",
-        env!("CARGO_MANIFEST_DIR")
-    ));
+    folder.run(&format!("cp -r '{}/examples' .", env!("CARGO_MANIFEST_DIR")));
     folder.change("examples/steps/records.yaml", "/tmp/", &own);
-    folder.replacements =
-        vec![(" /tmp", " .".into()), ("=/tmp/", format!("={own}")), ("\"/tmp/", format!("\"{own}"))];
+    folder.replacements = vec![(" /tmp", " .".into()), ("=/tmp/", format!("={own}"))];
     folder.replacements.push(("20261130T034154Z_a1a641dc", "*".into()));
-    for (page, words) in
-        [("providers/steps", "steps plan"), ("../examples/scenarios/README", "quartermaster plan")]
-    {
+    for (page, words) in [("providers/steps", "steps plan"), ("reference/scenarios", "quartermaster plan")] {
         let commands = lines(page, words);
-        has(&folder.run(&commands[0]), "record_create");
+        let plan = folder.run(&commands[0]);
+        has(&plan, "record_create");
+        if page == "providers/steps" {
+            super::support::shown::assert_shown(page, words, &plan);
+        }
         folder.run(&commands[1]);
         has(&folder.text("records.json"), "alias-of-");
         folder.run(&commands[2]);
         assert_eq!(folder.text("records.json").trim(), "{}");
     }
-    has(&folder.run(&block("providers/writing", "./dns.py")), "record_create");
-}
-
-#[test]
-fn first_provider_passes_its_check() {
-    require::programs(&["python3"]);
-    let folder = Folder::new();
-    folder.run(&format!("cp '{}/examples/providers/python/provider_kit.py' .", env!("CARGO_MANIFEST_DIR")));
-    fs::write(folder.file("hello.py"), block("providers/writing", "import provider_kit")).unwrap();
-
-    has(&folder.run(&block("providers/writing", "./hello.py")), " 0 odd, 0 bad");
 }
 
 /// The other examples are checked in `tests/provider`.

@@ -210,4 +210,9 @@ fn helpers_for_issuer_networks_bring_servers_back() {
     ];
     start(&mut network, &site, &commands);
     serve_and_renew(&network, |yaml| yaml, &[RUBY, GO, DOCUMENTED]).stop();
+
+    // A server only reads this policy if its `rpcauthprovider` says so.
+    let rego = network.server(RUBY).text("policies/rego/rpcutil.rego");
+    let parsed = crate::dropin::ask_go("inserted", &serde_json::json!([{"kind": "rego", "text": rego}]));
+    assert!(parsed[0]["value"].is_array(), "{parsed:?}");
 }

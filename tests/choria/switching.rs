@@ -7,6 +7,7 @@ use super::support::folder::{Folder, code, unchained};
 use super::support::lab::lab;
 use super::support::network::{Kind, Network};
 use super::support::provisioner::Provisioner;
+use super::support::shown::assert_shown;
 use super::support::site::Site;
 use super::support::{PATIENCE, choria, eventually_blocking_within};
 
@@ -137,6 +138,7 @@ fn ends_with_a_renewed_server(kind: Kind, language: &str, caller: &str, credenti
     {
         assert!(checked.contains(lacking), "{checked}");
     }
+    assert_shown("switching", "grep -vE", &checked);
     machine.follow(exchange);
     machine.follow(login);
 
@@ -151,6 +153,7 @@ fn ends_with_a_renewed_server(kind: Kind, language: &str, caller: &str, credenti
     machine.act("quartermaster hosts");
     let renewed = machine.follow(renew);
     assert!(renewed.contains("up to date"), "{renewed}");
+    assert_shown("switching", "first renewal", &renewed);
     machine.network.tap().startup(WEB, "server", 2);
     assert_ne!(machine.network.server(WEB).text(credential), first);
     machine.follow(all);

@@ -10,7 +10,7 @@ use super::check_page;
 
 const INTRODUCTION: &str = "# Configuration keys
 
-Every key of the [two configuration files](../../src/config/README.md), with its type, default and meaning. \
+Every key of the [two configuration files](configuration-files.md), with its type, default and meaning. \
 `quartermaster check --print-default` prints the YAML file with all keys and defaults.
 
 (+) marks a key or a section that the Choria Provisioner doesn't have.

@@ -55,7 +55,7 @@ fn shapes(source: &str) -> String {
     shapes
 }
 
-/// The fingerprints by module; `none` for modules without a wire format.
+/// The fingerprints of the modules that have a wire format.
 fn modules() -> BTreeMap<String, String> {
     let folders = [
         ("choria", "proto/src/choria"),
@@ -69,17 +69,13 @@ fn modules() -> BTreeMap<String, String> {
         found.into_iter().map(move |path| (Path::new(subject).join(path.strip_prefix(&root).unwrap()), path))
     });
     files
-        .map(|(name, path)| {
+        .filter_map(|(name, path)| {
             let name = name.with_extension("");
             let name = name.iter().map(|part| part.to_str().unwrap()).collect::<Vec<_>>().join("::");
             let shapes = shapes(&fs::read_to_string(&path).unwrap());
-            let fingerprint = match shapes.as_str() {
-                "" => "none".to_owned(),
-                text => hex::encode(&Sha256::digest(text)[..4]),
-            };
-            (name, fingerprint)
+            let fingerprint = hex::encode(&Sha256::digest(shapes.as_str())[..4]);
+            (!shapes.is_empty()).then_some((name, fingerprint))
         })
-        .filter(|(name, fingerprint)| !name.ends_with("::mod") || fingerprint != "none")
         .collect()
 }
 

@@ -92,7 +92,7 @@ fn replies(config: &Config, rules: &Rules, faults: &mut Faults) {
         }
         for finding in policy_findings(&reply).into_iter().filter(|finding| reported.insert(finding.clone()))
         {
-            faults.warning("rules", format!("{rule}: {finding}"), "see docs/helpers.md#policies");
+            faults.warning("rules", format!("{rule}: {finding}"), "see docs/policies.md");
         }
     }
 }

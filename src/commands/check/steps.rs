@@ -150,7 +150,7 @@ pub(super) fn examine_helper(config: &Config, faults: &mut Faults) {
                 faults.warning(KEY, format!("warning in its schema: {warning}"), "");
             }
             for problem in schema_problems(&schema, *config.cycle.features) {
-                let help = "see docs/helpers.md for the schema of a helper that is a provider";
+                let help = "see docs/providers/writing.md#a-provider-as-the-helper for the schema of a helper that is a provider";
                 faults.error(KEY, format!("it cannot be used as a provider: {problem}"), help);
             }
             if config.helper_dry_run

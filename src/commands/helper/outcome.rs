@@ -214,7 +214,7 @@ pub(crate) fn missing_policy(reply: &HelperReply, logins: &[PolicyCaller]) -> Op
     let whom = if names.is_empty() { String::new() } else { format!(" for {}", names.join(" and ")) };
     let unless = if has_own_files { " unless its own policies allow that" } else { "" };
     Some(format!(
-        "`action_policies` has no `choria_provision.policy` that allows `reprovision`{whom}, with tabs between its fields, so the server cannot be renewed{unless}; see docs/renewal.md"
+        "`action_policies` has no `choria_provision.policy` that allows `reprovision`{whom}, with tabs between its fields, so the server cannot be renewed{unless}; see docs/policies.md"
     ))
 }
 

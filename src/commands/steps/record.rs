@@ -68,7 +68,7 @@ pub enum RecordError {
     )]
     Newer { path: PathBuf, format: u64 },
     #[error(
-        "the record {} is damaged in {}, so no step is undone: restore it from a copy or repair it (docs/providers/index.md)",
+        "the record {} is damaged in {}, so no step is undone: restore it from a copy or repair it (docs/providers/steps.md)",
         path.display(),
         listed(lines)
     )]

@@ -1,5 +1,5 @@
 //! Differential tests: go-choria, Go's resolver and the Choria Provisioner's libraries get the same set-ups and files as
-//! Quartermaster. Each difference is listed in the test and in the README beside it.
+//! Quartermaster. Each difference is listed in the test and in docs/reference/differences.md.
 
 mod names;
 mod patterns;

@@ -58,7 +58,7 @@ const INSERTIONS: &[&str] = &[
     "---\n",
 ];
 
-/// Where the libraries differ, as tests/choria/dropin/README.md lists: inside of brackets, a colon directly before `,`, `]` or `}` and
+/// Where the libraries differ, as docs/reference/differences.md lists: inside of brackets, a colon directly before `,`, `]` or `}` and
 /// punctuation directly after a tag or anchor; and a key that looks like a number or a boolean.
 const DIFFERENCES: &str = r"(?m):[,\]}]|[!&*][\w!]*[^\w\s!,\]]|![\w!]*[,\]]|(^|[\s,\[{])([-+.\d][\w.+-]*|(?i:y|n|no|on))\s*:(\s|$)|,no\s*\}";
 

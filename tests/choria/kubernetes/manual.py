@@ -31,8 +31,8 @@ servers = []
 
 def manual(words):
     """The first code block of the manual that has these words."""
-    pages = "".join((REPOSITORY / page).read_text() for page in ["docs/kubernetes.md", "packaging/README.md"])
-    blocks = re.findall(r"```\w*\n(.*?)```", pages, re.DOTALL)
+    page = (REPOSITORY / "docs/kubernetes.md").read_text()
+    blocks = re.findall(r"```\w*\n(.*?)```", page, re.DOTALL)
     return next(block for block in blocks if words in block).replace("choria.example.net", "192.0.2.1")
 
 

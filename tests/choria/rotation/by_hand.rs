@@ -133,10 +133,7 @@ fn signer_in_vault() {
     network.restart_instance();
     network.serve(&["web1"]);
 
-    network.folder.run(&format!(
-        "export VAULT_ADDR=http://{address}\n{}",
-        block("../src/commands/site/README", "set-signed")
-    ));
+    network.folder.run(&format!("export VAULT_ADDR=http://{address}\n{}", block("rotation", "set-signed")));
     network.folder.run("cat offline/ca.pem >> signer.pem");
     assert!(network.is_signed_by("web1", "."));
 }

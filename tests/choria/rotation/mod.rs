@@ -12,8 +12,9 @@ fn signer(kind: &str) {
     let mut network = Network::start(kind, &["web1", "web2"]);
     network.switch_off("web2");
 
-    network.rotate("signer");
+    network.folder.prints("rotation", "rotate signer");
     network.is_held_by(&["web2"]);
+    network.folder.comes_to_print("rotation", "rotate status");
     assert!(network.is_signed_by("web1", "provisioner") && !network.is_signed_by("web1", "old/provisioner"));
 
     network.rotate("rollback");

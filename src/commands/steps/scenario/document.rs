@@ -1,7 +1,7 @@
 //! A scenario as it is written, before anything is evaluated. Lines are counted from 1.
 //!
 //! It is a block of an HCL file with providers, variables, actions and outputs
-//! (examples/scenarios/README.md). `read.rs` builds these types, which keep their lines
+//! (docs/reference/scenarios.md). `read.rs` builds these types, which keep their lines
 //! for error messages. A `sensitive` value is masked wherever it is shown.
 
 use std::collections::BTreeMap;

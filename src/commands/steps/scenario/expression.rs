@@ -133,7 +133,7 @@ struct Translator<'a> {
 impl Translator<'_> {
     fn unsupported<T>(&mut self, what: &str) -> Option<T> {
         self.faults
-            .reject(self.line, format!("{what} is not supported; examples/scenarios/README.md lists what is"))
+            .reject(self.line, format!("{what} is not supported; docs/reference/scenarios.md lists what is"))
     }
 
     /// Translates a nested expression, and keeps track of its line and depth.

@@ -1,5 +1,5 @@
 //! `quartermaster plan`, `apply` and `undo`, for scenarios in HCL files
-//! (examples/scenarios/README.md).
+//! (docs/reference/scenarios.md).
 //!
 //! `read.rs` turns a file into a `Scenario`, `load.rs` adds its variables and providers, and `check.rs`
 //! checks and orders its actions. `apply.rs` translates each action to a step when its turn comes. The steps
