@@ -9,7 +9,7 @@ use super::check_page;
 
 const INTRODUCTION: &str = "# Faults of emulated servers
 
-Every kind of fault for `--fault KIND[:ARGUMENT][/ACTION]=WHO` of `quartermaster-lab` [emulate](../development/testing.md#faults), demo and bench.
+Every kind of fault for `--fault KIND[:ARGUMENT][/ACTION]=WHO` of `quartermaster-lab` [emulate](../emulator.md#faults), demo and bench.
 
 | kind | argument | the server | per action |
 |---|---|---|---|
