@@ -18,7 +18,10 @@ use crate::wire::key;
 pub(crate) const CURRENT: u64 = 2;
 /// The version of the engine's ledger, its record of the files that it has written on a machine. It has the
 /// old values of managed keys since 3, replaced files since 4, and those of removed modules since 5.
-pub(crate) const LEDGER: u64 = 5;
+/// It has 6 only while a change is unfinished, which an earlier release would neither undo nor clean up.
+pub(crate) const LEDGER: u64 = 6;
+/// The version of a ledger without an unfinished change, so that earlier releases can still use it.
+pub(crate) const PLAIN_LEDGER: u64 = 5;
 /// The version of the state of a mesh with its own broker, and of its operator's folder. Since 3, the broker
 /// has the revocations, and the declaration and the rollouts are one record with its parts.
 pub(crate) const STATE: u64 = 3;

@@ -26,7 +26,7 @@ use redb::{
 };
 use serde::{Deserialize, Serialize};
 
-use self::changes::{CHANGES, write_change};
+use self::changes::{write_change, write_format};
 use self::checkpoints::CHECKPOINTS;
 use self::history::HISTORIES;
 use self::taken::{TAKEN, TakenKey};
@@ -307,7 +307,7 @@ impl LedgerStore {
         transaction.open_table(TAKEN)?;
         transaction.open_table(HISTORIES)?;
         transaction.open_table(CHECKPOINTS)?;
-        transaction.open_table(CHANGES)?;
+        write_format(&transaction)?;
         transaction.commit()?;
 
         let ledger = read(&database, path)?;

@@ -5,6 +5,7 @@
 //! ledger may have rows of both. Format 3 only adds to format 2: a row without the additions has nothing to
 //! give back. Format 4 adds the table of histories. For a file without one, `EngineLedger::entry` says what
 //! is known. Format 5 keeps the history of a deleted file if it has an original, which format 4 would drop.
+//! Format 6 adds unfinished changes. A ledger of format 5 may have them too, and needs no conversion.
 //!
 //! The engine writes the files of modules, and has a row for each. It says whether the engine `created` the
 //! file and which keys in it are the engine's, so that only those are taken away when the module is removed.
@@ -88,7 +89,7 @@ pub(super) fn upgrade(database: &Database, path: &Path) -> Result<(), LedgerErro
 
     // The copy is a backup of the database, for as long as the conversion runs.
     let copy = MigrationCopy::of(path);
-    if found != Some(format::LEDGER) {
+    if found.is_none_or(|found| found < format::PLAIN_LEDGER) {
         let records = convert(&transaction)?;
         if !records.is_empty() {
             let failed = |source| LedgerError::File { path: copy.path().display().to_string(), source };
@@ -98,7 +99,7 @@ pub(super) fn upgrade(database: &Database, path: &Path) -> Result<(), LedgerErro
         for (file, record) in &records {
             transaction.open_table(FILES)?.insert(file.as_str(), json(record)?.as_str())?;
         }
-        transaction.open_table(META)?.insert(format::MEMBER, format::LEDGER)?;
+        transaction.open_table(META)?.insert(format::MEMBER, format::PLAIN_LEDGER)?;
         transaction.commit()?;
 
         if !records.is_empty() {
@@ -155,6 +156,7 @@ fn merge(mut record: FileRecord, replaced: FileRecord) -> Option<FileRecord> {
 mod tests {
     use redb::ReadableDatabase as _;
 
+    use super::super::tests::stored_format;
     use super::super::{LedgerStore, Original};
     use super::*;
     use crate::machine::engine::disk::FilePath;
@@ -254,15 +256,32 @@ mod tests {
     }
 
     #[test]
+    fn samples_keep_their_unfinished_change() {
+        let folder = quartermaster_testkit::samples::unpack("next", "unfinished");
+
+        for (name, version) in [("format-5", 5), ("format-6", 6)] {
+            let path = folder.path().join(name);
+            assert_eq!(stored_format(&Database::open(&path).unwrap()), version);
+
+            let store = LedgerStore::open(&path).unwrap();
+            let steps = store.ledger().change_of("tls").steps;
+            let backed_up = steps.iter().filter(|step| step.backup.is_some());
+            assert_eq!(backed_up.map(|step| step.path.name()).collect::<Vec<_>>(), ["crt", "key"], "{name}");
+            assert_eq!((store.ledger().files().count(), store.ledger().unreadable.len()), (2, 0), "{name}");
+            assert_eq!(store.stored_format(), 6, "{name}");
+        }
+    }
+
+    #[test]
     fn newer_ledger_is_refused_unchanged() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("ledger");
-        ledger_with(&path, 6, &old_ini(), None);
+        ledger_with(&path, 7, &old_ini(), None);
         let error = LedgerStore::open(&path).err().unwrap().to_string();
-        assert!(error.contains("ledger has format 6"), "{error}");
+        assert!(error.contains("ledger has format 7"), "{error}");
         let database = Database::open(&path).unwrap();
         let transaction = database.begin_read().unwrap();
         assert_eq!(transaction.list_tables().unwrap().count(), 2);
-        assert_eq!(transaction.open_table(META).unwrap().get("format").unwrap().unwrap().value(), 6);
+        assert_eq!(transaction.open_table(META).unwrap().get("format").unwrap().unwrap().value(), 7);
     }
 }

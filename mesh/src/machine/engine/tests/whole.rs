@@ -111,6 +111,25 @@ fn kill_after_the_record_leaves_the_new_ones() {
 }
 
 #[test]
+fn only_an_unfinished_change_excludes_earlier_releases() {
+    for is_recorded in [false, true] {
+        let (mut machine, request) = before_change();
+        assert_eq!(machine.writer.store.stored_format(), 5);
+
+        let mut change = machine.begin(&request);
+        assert_eq!(machine.writer.store.stored_format(), 6, "before the first backup");
+        machine.writer.place(&mut change).unwrap();
+        if is_recorded {
+            machine.writer.record(&change).unwrap();
+        }
+        assert_eq!(machine.writer.store.stored_format(), 6, "the backups are still there");
+
+        let machine = machine.restart();
+        assert_eq!(machine.writer.store.stored_format(), 5);
+    }
+}
+
+#[test]
 fn edit_after_a_kill_is_kept() {
     let mut machine = Machine::new();
     machine.declare("forge", vec![machine.file("f", block())]);
