@@ -2,7 +2,9 @@
 //! command sees what the program will read, and no program reads half of a change.
 //!
 //! A change first waits for the earlier ones of its module, and then for all its programs at once. It holds
-//! none of them while it waits, so there is no deadlock, and a program that hangs only delays its own modules.
+//! none of them while it waits for earlier changes, so later ones can overtake it, and a program that hangs
+//! doesn't stop the modules of another. When only those later ones are left, nothing more overtakes it. So its
+//! wait ends even if its programs are never free at the same time by themselves.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -128,16 +130,22 @@ impl Tickets {
         self.last_id
     }
 
-    /// Gives a turn to each ticket whose queues are free, oldest first.
+    /// Gives a turn to each ticket whose queues are free, oldest first. A ticket that is the oldest in all its
+    /// queues reserves them.
     fn admit(&mut self) {
         let running = self.open.iter().filter(|ticket| ticket.waiter.is_none());
         let mut taken: BTreeSet<_> = running.flat_map(|ticket| ticket.names.iter().cloned()).collect();
+        let mut of_older = BTreeSet::new();
 
         for ticket in &mut self.open {
-            if ticket.names.is_disjoint(&taken)
-                && let Some(waiter) = ticket.waiter.take()
-            {
+            let is_free = ticket.names.is_disjoint(&taken);
+            let is_oldest = ticket.names.is_disjoint(&of_older);
+            of_older.extend(ticket.names.iter().cloned());
+
+            if is_free || is_oldest {
                 taken.extend(ticket.names.iter().cloned());
+            }
+            if is_free && let Some(waiter) = ticket.waiter.take() {
                 let _ = waiter.send(());
             }
         }
@@ -165,7 +173,9 @@ impl Drop for Turn {
 
 #[cfg(test)]
 mod tests {
-    use futures::FutureExt as _;
+    use std::collections::VecDeque;
+
+    use futures::FutureExt;
     use futures::future::BoxFuture;
 
     use super::*;
@@ -202,5 +212,51 @@ mod tests {
         assert!((&mut both).now_or_never().is_none());
         drop(web);
         assert!(both.now_or_never().is_some());
+    }
+
+    #[test]
+    fn change_of_two_busy_programs_gets_its_turn() {
+        let queues = Queues::default();
+        let db = enter(&queues, &["db"]).now_or_never().unwrap();
+        let mut both = enter(&queues, &["db", "web"]);
+        assert!((&mut both).now_or_never().is_none());
+        let web = enter(&queues, &["web"]).now_or_never().unwrap();
+
+        // Each program has its next change waiting, and they never end at the same time.
+        let mut next = [enter(&queues, &["db"]), enter(&queues, &["web"])];
+        assert!(next.iter_mut().all(|turn| turn.now_or_never().is_none()));
+        drop(db);
+        assert!(next.iter_mut().all(|turn| turn.now_or_never().is_none()));
+        assert!(enter(&queues, &["mail"]).now_or_never().is_some());
+
+        drop(web);
+        drop(both.now_or_never().unwrap());
+        assert!(next.iter_mut().all(|turn| turn.now_or_never().is_some()));
+    }
+
+    /// Each module asks again as soon as its turn has ended, and the turn that has run longest ends first.
+    #[test]
+    fn no_module_starves() {
+        let programs: [&[&str]; 7] =
+            [&["a"], &["b"], &["c"], &["a", "b"], &["b", "c"], &["a", "c"], &["a", "b", "c"]];
+        let queues = Queues::default();
+        let mut waiting = programs.map(|units| Some(enter(&queues, units)));
+        let mut running = VecDeque::new();
+        let mut turns = [0; 7];
+
+        for _ in 0..200 {
+            for (module, slot) in waiting.iter_mut().enumerate() {
+                if let Some(turn) = slot.as_mut().and_then(FutureExt::now_or_never) {
+                    *slot = None;
+                    running.push_back((module, turn));
+                }
+            }
+
+            let (module, turn) = running.pop_front().unwrap();
+            drop(turn);
+            turns[module] += 1;
+            waiting[module] = Some(enter(&queues, programs[module]));
+        }
+        assert!(turns.iter().all(|count| *count >= 10), "{turns:?}");
     }
 }
