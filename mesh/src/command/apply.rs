@@ -29,7 +29,9 @@ use crate::error::MeshError;
 use crate::logged::OrLog as _;
 use crate::operator::folder::{Desired, Difference, MeshFacts, SiteFolder, VaultNames, differences};
 use crate::operator::preview::{Preview, PreviewFindings, SecretPreview, SecretReaders};
-use crate::operator::{Change, Declared, EarlierJinjaFile, Intent, ModuleChange, Operator, Removal};
+use crate::operator::{
+    Change, Declared, EarlierJinjaFile, Intent, ModuleChange, NewInputs, Operator, Removal,
+};
 use crate::vault::service::{AdminReply, AdminRequest};
 use crate::wire::plan::JinjaRules;
 use crate::wire::revision::module_of;
@@ -196,6 +198,10 @@ impl Proposal {
     async fn accept(&self, given: &[SecretFile]) -> Result<(), MeshError> {
         let (_, found) = self.review(given.iter().map(|(name, _)| name.clone()).collect()).await?;
         found.accept()?;
+
+        let names = given.iter().map(|(name, _)| name.as_str()).collect();
+        let inputs = NewInputs::of_folder(&self.snapshot.declared(), &self.after, &self.planned, names);
+        self.operator.check_restored(&inputs).await?;
 
         let kept = self.kept();
         warn(

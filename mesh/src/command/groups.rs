@@ -16,7 +16,9 @@ use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
 use crate::control::state::{ALL, DeclaredState, ModuleRolloutState, ModuleSetting};
 use crate::error::MeshError;
 use crate::operator::preview::doubtful_machines;
-use crate::operator::{Change, Declared, Operator, Removal, StartedRollout, check_names, unused_values};
+use crate::operator::{
+    Change, Declared, NewInputs, Operator, Removal, StartedRollout, check_names, unused_values,
+};
 use crate::wire::is_bucket_name;
 use crate::wire::join::NamePattern;
 
@@ -161,6 +163,12 @@ pub(super) async fn change_value(
 ) -> CommandResult {
     check_names(target, &setting.module)?;
     setting.key(target)?;
+
+    let is_unassigned = setting.config.is_none() && value.is_none();
+    if !is_unassigned {
+        let inputs = NewInputs { modules: [setting.module.as_str()].into(), ..NewInputs::default() };
+        operator.check_restored(&inputs).await?;
+    }
 
     let edit = |mut after: DeclaredState| {
         if value.is_some() {

@@ -4,19 +4,25 @@
 //! vault first prepares the secrets as a batch, which only takes effect when the declaration names it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use quartermaster_runtime::suggest::{hint, near};
+use tokio::time::timeout;
 
 use super::secrets::ask_remote;
-use super::site::warn;
+use super::site::{SiteArgs, warn};
 use crate::control::rollout::start_staged_secrets;
 use crate::control::state::{ALL, PLAN, activate_batches, read_plan};
 use crate::error::MeshError;
-use crate::operator::{Change, ModuleChange, Operator};
+use crate::logged::OrLog as _;
+use crate::operator::{Change, ModuleChange, NewInputs, Operator};
 use crate::vault::SecretValue;
 use crate::vault::service::{AdminReply, AdminRequest, OperatorRequest, RevisionRequest, SecretPace};
 use crate::wire::revision::{BatchId, group_of, module_of};
 use crate::wire::rollout::StagedSecret;
+
+/// How long a command that sets secrets over the vault's socket waits for the broker.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The values that were new to the vault, or are still being rolled out.
 #[derive(Debug, Default)]
@@ -109,6 +115,26 @@ async fn update_vault(operator: &Operator) -> Result<(), MeshError> {
         }
         result => result.map(drop),
     }
+}
+
+/// Refuses secrets that belong to values which a restore has lost. The vault's socket also works without the
+/// broker, so a check that can't be made refuses nothing.
+pub(super) async fn check_restored_secrets(site_args: &SiteArgs, names: &[&str]) -> Result<(), MeshError> {
+    if names.is_empty() {
+        return Ok(());
+    }
+
+    let inputs = NewInputs { secrets: names.iter().copied().collect(), ..NewInputs::default() };
+    let connected = timeout(CONNECT_TIMEOUT, site_args.reader()).await.or_log("wait for the broker");
+    if let Some(operator) = connected.and_then(|result| result.or_log("connect to the broker")) {
+        match operator.check_restored(&inputs).await {
+            result @ (Ok(()) | Err(MeshError::Refused(_))) => return result,
+            Err(error) => tracing::debug!(component = "mesh", %error, "could not ask the machines"),
+        }
+    }
+
+    warn(["the machines could not be asked whether a restore has lost values that belong to this secret"]);
+    Ok(())
 }
 
 /// The modules for which one of these names is that of a group's secret.

@@ -16,7 +16,7 @@ use zeroize::Zeroizing;
 
 use super::arrival::{follow_active, wait_for_secrets};
 use super::groups::describe;
-use super::secret_changes::{declare_group_secrets, modules_with_group_secrets};
+use super::secret_changes::{check_restored_secrets, declare_group_secrets, modules_with_group_secrets};
 use super::site::{CommandResult, SITE, SiteArgs, escaped, fail, warn};
 use crate::control::rollout::start_staged_secrets;
 use crate::control::state::{ModuleRollout, Progress};
@@ -205,9 +205,14 @@ impl SocketArgs {
             ));
         }
 
+        let new_names = request.new_names();
+        let may_go_remote = has_broker && self.socket.is_none();
+        if may_go_remote {
+            check_restored_secrets(&site_args, &new_names).await?;
+        }
+
         // Once a group has its own value of a secret, moving a machine between groups can change its files.
         // The module's declaration must say so before the value is stored.
-        let new_names = request.new_names();
         if !modules_with_group_secrets(new_names.iter().copied()).is_empty() {
             if has_broker {
                 declare_group_secrets(&site_args.operator().await?, &new_names).await?;
@@ -221,7 +226,6 @@ impl SocketArgs {
         // The socket comes first. Unless the operator has named it, the broker is the fallback.
         let path = self.socket_path();
         let shown = path.display();
-        let may_go_remote = has_broker && self.socket.is_none();
         let mut operator = None;
         let reply = match AdminClient::connect(&path).map(|client| client.send(&request)) {
             Ok(Ok(reply)) if !may_go_remote || !is_from_standby(&reply, &path) => reply,

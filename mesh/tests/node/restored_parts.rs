@@ -164,7 +164,18 @@ async fn all_three() {
     site.team.fails("config set @web app title old --now --wait", SET_AGAIN).await;
     assert_eq!(site.files(), [NEW, NEW, OLD]);
 
+    // web3 would take each half of the newer revision.
     site.write("new");
+    for half in [
+        "apply site --now",
+        "apply site --secret own/app/cert=cert",
+        "config set @web app title new --now",
+        "vault set own/app/key --now < new",
+    ] {
+        site.team.fails(half, "refused: a restore has lost").await;
+    }
+    site.keeps([NEW, NEW, OLD], &["web1", "web2"], SET_AGAIN).await;
+
     site.team.ok(APPLY).await;
     assert_eq!(site.files(), [NEW; 3]);
     site.team.wait_for(Ready::Everything).await;
@@ -177,6 +188,7 @@ async fn broker_and_serve() {
     site.restore(&[BROKER, SERVE]).await;
 
     site.keeps([NEW, NEW, OLD], &["web1", "web2", "web3"], SET_AGAIN).await;
+    site.team.fails("vault set own/app/key < new", "with the values of the backup").await;
     site.recovers(SET_AGAIN, NEW).await;
 }
 
@@ -256,6 +268,9 @@ async fn newer_secret_alone_is_kept_and_removals_act() {
 
     site.team.ok("group remove web web1 --wait").await;
     assert_eq!(site.files(), ["", "old new cert", OLD]);
+    site.team.write_site("web2", "old");
+    site.team.ok("apply site --prune").await;
+    site.has(["", "old new cert", ""]).await;
     site.team.ok("remove web2").await;
     assert_eq!(site.team.may_log_in("web2", "machines").await, [false]);
 }

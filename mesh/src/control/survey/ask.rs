@@ -183,6 +183,15 @@ impl MachineReplies {
         Ok(())
     }
 
+    /// Only a single, readable reply says what a machine has.
+    pub(super) fn usable(&self) -> Vec<(&String, &SurveyReply)> {
+        let usable = self.by_machine.iter().filter_map(|(node, replies)| match replies.as_slice() {
+            [Some(reply)] => Some((node, reply)),
+            _ => None,
+        });
+        usable.collect()
+    }
+
     fn insert(&mut self, node: String, bodies: &[Bytes]) {
         let read = |body: &Bytes| decode(body).or_log("read the reply of a machine");
         self.by_machine.insert(node, bodies.iter().map(read).collect());

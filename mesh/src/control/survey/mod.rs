@@ -9,12 +9,14 @@
 
 mod ask;
 mod judge;
+mod losses;
 mod question;
 mod restored;
 mod services;
 mod status;
 
 pub(crate) use ask::{MachineReplies, SILENCE, online};
+pub(crate) use losses::{SecretLoss, SecretLosses, secret_losses};
 pub(crate) use status::{MeshStatus, Standing};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -132,14 +134,8 @@ pub(crate) async fn survey(
     // The state is read again, so that no machine is judged by a revision that was replaced meanwhile.
     let snapshot = store.load().await?;
     replies.carry_over(Arc::clone(&snapshot));
+    let usable = replies.usable();
     let replies = &replies.by_machine;
-
-    // Only a single, readable reply says what a machine has.
-    let usable = replies.iter().filter_map(|(node, replies)| match replies.as_slice() {
-        [Some(reply)] => Some((node, reply)),
-        _ => None,
-    });
-    let usable: Vec<_> = usable.collect();
 
     let versions = current_versions(connections, &usable).await;
     let lost = restored::lost_secrets(connections, &usable, versions.as_ref()).await;

@@ -67,20 +67,30 @@ pub(super) async fn lost_secrets(
         return lost;
     }
 
-    for chunk in doubtful.chunks(VERSIONS_AT_ONCE) {
+    for (place, name) in find_lost(connections, &doubtful).await {
+        match name {
+            Some(name) => lost.insert(place, name),
+            None => lost.remove(&place),
+        };
+    }
+    lost
+}
+
+/// The vault's answers to [`RestoreRequest::FindLost`], as far as it gives any, by machine and requested name.
+pub(super) async fn find_lost(
+    connections: &Connections,
+    used: &[UsedSecret],
+) -> BTreeMap<(String, String), Option<String>> {
+    let mut answers = BTreeMap::new();
+    for chunk in used.chunks(VERSIONS_AT_ONCE) {
         let asked = RestoreRequest::FindLost(chunk.to_vec());
         let reply = request::<Vec<Option<String>>>(&connections.mesh, VAULT_SERVICE, &asked).await;
         let Some(names) = reply.or_log("ask the vault for lost secrets") else { break };
 
-        for (used, name) in chunk.iter().zip(names) {
-            let place = (used.node.clone(), used.name.clone());
-            match name {
-                Some(name) => lost.insert(place, name),
-                None => lost.remove(&place),
-            };
-        }
+        let places = chunk.iter().map(|used| (used.node.clone(), used.name.clone()));
+        answers.extend(places.zip(names));
     }
-    lost
+    answers
 }
 
 impl Finding {

@@ -1,0 +1,70 @@
+//! Asks the machines of some modules which secrets a restore has lost, before an operator changes them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::restored::{find_lost, lost_secrets};
+use super::{MachineReplies, current_versions};
+use crate::bus::login::Connections;
+use crate::control::state::Snapshot;
+use crate::error::MeshError;
+use crate::wire::plan::Plan;
+use crate::wire::restore::{UsedSecret, UsedVersions};
+use crate::wire::revision::module_of;
+
+/// By the name that an operator must set again.
+pub(crate) type SecretLosses = BTreeMap<String, SecretLoss>;
+
+#[derive(Debug, Default)]
+pub(crate) struct SecretLoss {
+    /// The machines that have reported it.
+    pub machines: BTreeSet<String>,
+    /// The vault knows of the loss, so no machine gets the older value.
+    pub is_withheld: bool,
+    /// A machine has used the secret with a plan or values that are lost too.
+    pub has_lost_values: bool,
+}
+
+/// The lost secrets of these modules. No machine is asked for a module that has no secrets.
+pub(crate) async fn secret_losses(
+    connections: &Connections,
+    snapshot: Arc<Snapshot>,
+    modules: &BTreeSet<&str>,
+) -> Result<SecretLosses, MeshError> {
+    let mut nodes = BTreeSet::new();
+    for module in modules.iter().filter_map(|name| snapshot.modules.get(*name)) {
+        if module.plans().values().any(Plan::needs_vault) {
+            nodes.extend(module.machines().into_iter().cloned());
+        }
+    }
+    if nodes.is_empty() {
+        return Ok(SecretLosses::new());
+    }
+
+    let mut replies = MachineReplies::default();
+    replies.renew(&connections.mesh, snapshot, &nodes).await?;
+    let usable = replies.usable();
+    let versions = current_versions(connections, &usable).await;
+    let mut lost = lost_secrets(connections, &usable, versions.as_ref()).await;
+    lost.retain(|_, name| modules.contains(module_of(name)));
+
+    // For a machine that has never used a secret, only one that is withheld counts as lost.
+    let mut unused = Vec::new();
+    for (node, name) in lost.keys().cloned() {
+        unused.push(UsedSecret { node, name, versions: UsedVersions::default() });
+    }
+    let withheld: BTreeSet<String> = find_lost(connections, &unused).await.into_values().flatten().collect();
+
+    let by_machine: BTreeMap<_, _> = usable.into_iter().collect();
+    let mut losses = SecretLosses::new();
+    for ((node, _), name) in lost {
+        let newer = by_machine.get(&node).and_then(|reply| reply.newer.get(module_of(&name)));
+        let is_withheld = withheld.contains(&name);
+
+        let loss = losses.entry(name).or_default();
+        loss.is_withheld = is_withheld;
+        loss.has_lost_values |= newer.is_some_and(|newer| newer.has_values);
+        loss.machines.insert(node);
+    }
+    Ok(losses)
+}
