@@ -1,5 +1,5 @@
 # Alerts for Prometheus. The jobs of the scrapes have to be called `quartermaster` and, for `serve`, `quartermaster-mesh`. `runbook_url` leads to the page
-# that the packages install; docs/control.md#the-web-page shows how to link to a web site instead. Tested by alerts_test.yaml with promtool.
+# that the packages install; docs/control.md#metrics-and-alerts shows how to link to a web site instead. Tested by alerts_test.yaml with promtool.
 # The comment above each alert is its runbook, from which docs/troubleshooting.md is generated. Its links are relative to docs/.
 groups:
   - name: quartermaster
@@ -220,7 +220,7 @@ groups:
           summary: '{{ $value }} members lead the election {{ $labels.election }}'
           description: 'Members are connected to brokers that do not see each other, or one of them hangs.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastertwoleaders'
-      # An instance could not renew its [claim](../actors/src/claim/README.md#shared-work) on a server, so another one took over. Look
+      # An instance could not renew its [claim](reference/clusters.md#shared-work) on a server, so another one took over. Look
       # for the cause:
       #
       # - a frozen or overloaded machine
@@ -281,7 +281,7 @@ groups:
           summary: '{{ $labels.instance }} has {{ $value | humanizePercentage }} of its open files in use'
           description: 'At the limit, no helpers can be started and no connections opened.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterfilesrunout'
-      # Too many servers did not come up, so [staging](renewal.md#staging) has paused provisioning. The other servers
+      # Too many servers did not come up, so [staging](staging.md) has paused provisioning. The other servers
       # wait unharmed.
       #
       # 1. `quartermaster status` names the revision and some of the servers;
@@ -290,7 +290,7 @@ groups:
       #    `quartermaster helper test --identity NAME`. If the
       #    servers do run, check that they are in one of `fleet.collectives` and that their clocks are right.
       # 3. Correct the helper or the configuration, then run `quartermaster resume --why TEXT`.
-      # 4. Affected servers with the [rescue script](renewal.md#rescue-locked-out-servers) return by themselves. Quartermaster can't reach the
+      # 4. Affected servers with the [rescue script](rescue.md) return by themselves. Quartermaster can't reach the
       #    others. Set `plugin.choria.server.provision = true` in their configuration, and restart Choria on them.
       #    Those that return soon count as `came_back` and wait for their next attempt.
       #    `quartermaster retry --cause came_back --why TEXT` starts it now.
@@ -304,7 +304,7 @@ groups:
           description: 'No new server is configured. `quartermaster status` names the servers, and says how the pause ends.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpausedautomatically'
       # Servers are past the end of `renewal.between`. `quartermaster status` shows the next expiry, and
-      # `quartermaster hosts --expires-within 90d` shows [why each is not renewed](renewal.md#renewal). If it shows no
+      # `quartermaster hosts --expires-within 90d` shows [why each is not renewed](renewal.md#why-a-server-is-not-renewed). If it shows no
       # reason, check that `renewal.enabled` is set and provisioning is not paused, and raise `renewal.rate`.
       - alert: QuartermasterRenewalIsLate
         expr: 'quartermaster_credentials_overdue > 0'
@@ -324,7 +324,7 @@ groups:
       # All servers are refused once their signer or CA has expired, so renew them too:
       #
       # 1. If `what` is `signer`, replace the file in `jwt_signing_token`; no restart is needed. If it is `ca`, add
-      #    the new CA to brokers and clients, then [give it to the helper](renewal.md#renewal). In a site of `init`,
+      #    the new CA to brokers and clients, then [give it to the helper](reference/renewal.md#a-signer-or-ca-that-ends). In a site of `init`,
       #    [`rotate signer` and `rotate ca`](rotation.md) take these steps and the next one.
       # 2. `quartermaster reprovision --expires-within 30d --why TEXT --dry-run` shows how long the renewal takes. Run
       #    it without `--dry-run`.
@@ -341,7 +341,7 @@ groups:
       # it reconnects, so **don't restart brokers now**.
       #
       # 1. Renew those that are still connected: `quartermaster reprovision --expires-within 0 --why TEXT`.
-      # 2. Those with the [rescue script](renewal.md#rescue-locked-out-servers) return by themselves.
+      # 2. Those with the [rescue script](rescue.md) return by themselves.
       #    Quartermaster can't reach the others. Give them a valid provisioning.jwt, set
       #    `plugin.choria.server.provision = true` in their configuration, and restart Choria.
       # 3. Remove retired servers: `quartermaster forget NAME --why TEXT`.
@@ -405,7 +405,7 @@ groups:
       # The certificates of these servers expired while they were off, so the broker refuses them when they start.
       # List them with `quartermaster hosts --expires-within 0`.
       #
-      # - A server with the [rescue script](renewal.md#rescue-locked-out-servers) returns about ten minutes after it starts.
+      # - A server with the [rescue script](rescue.md) returns about ten minutes after it starts.
       # - To bring another one back, set `plugin.choria.server.provision = true` in its configuration, and restart
       #   Choria on it. It needs a valid provisioning.jwt.
       # - If it is gone for good, run `quartermaster forget NAME --why gone`.

@@ -157,7 +157,7 @@ async fn log_in(
         rollout::shared_store(config, store_link).check().await.map_err(|what| ConnectError {
             key: "staging.shared",
             what: format!("no server could be configured: {what}"),
-            help: "see docs/renewal.md#several-instances".to_owned(),
+            help: "see docs/clusters.md#what-the-broker-must-allow".to_owned(),
         })?;
     }
     Ok(report)

@@ -32,7 +32,7 @@ section! {
         /// Brokers of running servers, separated by commas. Default: those of choria.cfg.
         server: Option<Brokers> = None, example "tls://broker.example.net:4222";
         /// Caller IDs of all instances, if their logins have different names. The policy that rules write allows each of them to
-        /// call servers back, see docs/site.md#clusters. Default: only that of this instance.
+        /// call servers back, see docs/clusters.md#logins. Default: only that of this instance.
         callers: Vec<String> = Vec::new(), example "[choria=one.mcollective, choria=two.mcollective]";
     }
 }

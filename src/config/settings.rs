@@ -57,7 +57,7 @@ section! {
         /// docs/helpers.md#dry-runs.
         helper_dry_run: bool = false;
 
-        /// (+) A few servers go first after each change, and provisioning pauses if servers don't come up, see docs/renewal.md.
+        /// (+) A few servers go first after each change, and provisioning pauses if servers don't come up, see docs/staging.md.
         staging: StagingSettings = StagingSettings::default();
         /// (+) File with the admins and readers who may send commands through the login `fleet`, relative to this file.
         /// `quartermaster site` writes it, and a change applies at once.
@@ -78,7 +78,7 @@ section! {
         /// list means the default.
         cert_deny_list: DenyList = default_deny_list();
         /// (+) Names and IP addresses that certificate requests may contain besides the server's identity, see
-        /// actors/src/vault/README.md#names-in-certificate-requests.
+        /// docs/certificates.md#names-in-certificate-requests.
         csr_names: Vec<String> = Vec::new(), example "['${identity}.internal', www.example.net]";
         /// (+) Machines that may get a certificate although they have the name of a broker or of this instance. Such a
         /// certificate can be used to pose as that broker or instance.
@@ -93,7 +93,7 @@ section! {
         choria_insecure: bool = false;
         /// Several instances, of which one works while the others stand by.
         leader_election: bool = false;
-        /// (+) Several instances side by side, see docs/site.md#clusters.
+        /// (+) Several instances side by side, see docs/clusters.md.
         cluster: ClusterConfig = ClusterConfig::default();
         /// (+) Requests to a running instance over NATS, such as `quartermaster status` and `quartermaster pause`, see
         /// docs/control.md.

@@ -37,7 +37,7 @@ fn admin_creates_the_stores_of_a_cluster() {
     for line in &commands {
         folder.follow(line);
     }
-    let blocks = code("actors/src/rollout/README.md");
+    let blocks = code("docs/clusters.md");
     let (_, lines) = blocks.iter().find(|(_, text)| text.contains("choria governor add")).unwrap();
 
     for line in lines.lines() {

@@ -100,7 +100,7 @@ fn introduce_second(folder: &mut Folder, callers: [&str; 2]) {
 
     list_callers(folder, &callers);
     hand_over(folder, FIRST);
-    folder.run(&block("../actors/src/claim/README", "--outdated"));
+    folder.run(&block("clusters", "--outdated"));
 }
 
 #[test]
@@ -124,6 +124,8 @@ fn replies_stay_apart(options: &str, broker_variables: &str) {
     for index in [3, 2, 4] {
         folder.follow(&commands[index]);
     }
+
+    folder.comes_to_print("clusters", "quartermaster status");
 
     // Two instances with two logins each. Those of the client library don't end with `>`.
     let subjects = eventually_blocking_within(PATIENCE, "the subscriptions", || {

@@ -35,13 +35,14 @@ fn a_network_is_checked_and_controlled() {
     let (mut folder, first) = (Folder::new(), five_commands());
     folder.replacements.push(("127.0.0.1:8322", "$LISTEN".to_owned()));
     folder.follow(&first[0]);
-    let failing = "\nrules:\n  - {names: ['bad*'], configuration: {a: '${server.facts.missing}'}}\n";
+    let failing = "\nrules:\n  - {names: ['db*'], configuration: {rack: '${server.facts.rack}'}}\n";
     folder.change("provisioner/rules.yaml", "\nrules:\n", failing);
     folder.follow(&first[1]);
 
     let checks = lines("production", "# also log in");
     until(&folder, &checks[..2].join("\n"), "No problems found");
     has(&folder.run(&format!("cd provisioner && {}", checks[2])), "No problems found");
+    folder.prints("troubleshooting", "check --connect");
     let shown = folder.run(&format!("{} --show-secrets", lines("helpers", "helper test --identity")[0]));
     let input = shown.split_once("\ninput\n").unwrap().1.split_once("\n\n").unwrap().0;
     fs::write(folder.file("recorded-input.json"), input).unwrap();
@@ -50,20 +51,49 @@ fn a_network_is_checked_and_controlled() {
     folder.start(&format!("cd provisioner && {}", checks[2].replace("check", "run")));
     folder.follow(&first[3]);
     folder.follow(&first[4]);
-    let renewal = lines("renewal", "--expires-within");
-    for line in &renewal {
-        until(&folder, line, "");
+    for (page, words) in [
+        ("control", "quartermaster status"),
+        ("control", "quartermaster hosts"),
+        ("renewal", "hosts --expires-within"),
+        ("renewal", "quartermaster host web1"),
+        ("renewal", "--dry-run"),
+    ] {
+        folder.comes_to_print(page, words);
     }
-    until(&folder, "quartermaster reprovision web1.example.net --why 'new brokers'", "");
+    folder.prints("renewal", "--wait");
     folder.logs("Renewed web1.example.net");
     until(&folder, "quartermaster reprovision --cancel --why 'wrong servers'", "");
     folder.logs("wrong servers");
 
-    folder.follow(&first[3].replace("web1", "bad1"));
-    let retry = block("../src/operate/README", "xargs");
+    folder.prints("control", "quartermaster pause");
+    folder.prints("control", "quartermaster resume");
+
+    folder.follow(&first[3].replace("web1", "db1"));
+    folder.comes_to_print("troubleshooting", "quartermaster status");
+    folder.comes_to_print("troubleshooting", "quartermaster host db1");
+    let retry = block("reference/control", "xargs");
     until(&folder, &format!("{retry}cat provisioner/state/audit.log"), "the helper is fixed");
     folder.run(&format!("cd provisioner && {}", block("development/interfaces", "curl")));
     until(&folder, "quartermaster status || true", "broker upgrade");
+}
+
+#[test]
+fn wrong_broker_pauses_provisioning() {
+    let (mut folder, first) = (Folder::new(), five_commands());
+    folder.follow(&first[0]);
+    folder.run("echo 'staging: {confirm_within: 10s}' >> provisioner/provisioner.yaml");
+    let wrong =
+        format!("\n    plugin.choria.middleware_hosts: localhost:{}\n  action_policies:", free_port());
+    folder.change("provisioner/rules.yaml", "\n  action_policies:", &wrong);
+
+    for line in [&first[1], &first[2], &first[3], &first[3].replace("web1", "web2")] {
+        folder.follow(line);
+    }
+    folder.comes_to_print("staging", "quartermaster status");
+    folder.comes_to_print("staging", "--state unconfirmed");
+
+    folder.prints("staging", "quartermaster resume");
+    folder.answer("status", |status| status["ready"]["role"] != "paused");
 }
 
 #[test]
@@ -76,12 +106,12 @@ fn machines_are_invited_accepted_and_removed() {
     for line in &first[1..4] {
         folder.follow(line);
     }
-    let commands = lines("admission", "--state pending");
-    until(&folder, &commands[0], "web1.example.net");
+    until(&folder, &block("admission", "--state pending"), "web1.example.net");
     folder.run(&block("admission", "--uses"));
     has(&folder.text("invitation.json"), "quartermaster_invitation");
-    has(&folder.run("quartermaster invitations"), "web*.example.net");
-    folder.run(&commands[1]);
+    folder.prints("admission", "quartermaster invitations");
+    folder.replacements.push(("web2.", "web1.".to_owned()));
+    folder.prints("admission", "quartermaster accept");
     has(&folder.run("quartermaster host web1.example.net"), key.trim());
     folder.run("quartermaster remove web1.example.net --why retired");
     has(&folder.text("provisioner/state/audit.log"), "retired");

@@ -51,6 +51,7 @@ fn is_put_back_and_renewed_later(mut network: Network, margin: i64) {
     assert!(again != old && (old_end - margin..=old_end).contains(&end), "{end} instead of {old_end}");
     assert_eq!(network.folder.text("steps"), "ran\n");
     network.folder.run("! quartermaster status --fail-on bad");
+    network.folder.comes_to_print("renewal", "quartermaster diff");
 
     network.folder.run(&format!("rm broken; {REPROVISION}"));
     network.answers("client", &["web1"]);

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::first_server::five_commands;
 use super::support::folder::{Folder, block, blocks};
 use super::support::process::Process;
+use super::support::shown::assert_shown;
 use super::support::{PATIENCE, choria, eventually_blocking_within};
 
 const CONFIG: &str = "provisioner/provisioner.yaml";
@@ -101,6 +102,8 @@ fn diff_predicts_what_servers_get() {
     assert!(tried.contains("collectives: choria,mcollective,london → choria,mcollective,rome"), "{tried}");
     assert!(tried.contains("plugin.site.key: added") && !tried.contains("hunter2"), "{tried}");
 
+    site.folder.prints("diff", "--table");
+
     let only_web1 = json!([["same", null, ["web2.example.net"]], ["differs", null, ["web1.example.net"]]]);
     assert_eq!(site.diff("--table new/hosts.csv"), only_web1);
     site.exits(0, "diff --exit-code");
@@ -119,7 +122,9 @@ fn diff_predicts_what_servers_get() {
 
     let untouched = site.file("web2", "server.jwt");
     let command = block("diff", "reprovision --outdated");
-    assert!(site.exits(0, command.trim().strip_prefix("quartermaster ").unwrap()).contains("1 of 1 server"));
+    let said = site.exits(0, command.trim().strip_prefix("quartermaster ").unwrap());
+    assert!(said.contains("1 of 1 server"), "{said}");
+    assert_shown("diff", "reprovision --outdated", &said);
     assert!(site.file("web1", "server.conf").contains("collectives=choria,mcollective,rome\n"));
     assert_eq!(site.file("web2", "server.jwt"), untouched);
     site.exits(0, "diff --exit-code");
@@ -138,6 +143,7 @@ fn missing_row_keeps_server_in_service() {
         "{said}"
     );
     assert_eq!(site.file("web1", "server.conf"), before);
+    site.folder.prints("diff", "quartermaster diff 'web*'");
 
     site.folder.run("echo web1.example.net,rome >> provisioner/hosts.csv");
     site.receives("web1", "server.conf", "rome");

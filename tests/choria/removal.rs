@@ -34,7 +34,7 @@ fn theft(option: &str) {
     site.serves(&stolen);
     let credential = site.credential(&stolen);
 
-    site.folder.run(&block("admission", "--revoke"));
+    site.folder.prints("admission", "--revoke");
     assert!(site.folder.text("removed.txt").contains(&format!("{}\trevoked", site.key_of(&stolen))));
     site.restart_with(ADMISSION, ADMISSION);
     site.ignores_web2();
@@ -64,6 +64,7 @@ fn both_in_provisioning_mode(option: &str) {
     let mut site = AdmissionNetwork::start(option, ADMISSION);
     let removed = site.boot("false", "web2", Shows::Evidence, None);
     site.is_pending(&removed, "no invitation");
+    site.folder.comes_to_print("admission", "--state pending");
     site.folder.run(&block("admission", "--revoke"));
     site.is_pending(&removed, "host key is revoked");
 

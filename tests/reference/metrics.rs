@@ -18,7 +18,7 @@ use super::check_page;
 const INTRODUCTION: &str = "# Metrics
 
 Every metric that Quartermaster's programs export for Prometheus, with its type, labels and meaning. \
-See [control.md](../control.md#metrics-and-alerts) for how to collect them, and for alerts.
+[Watch and control](../control.md#metrics-and-alerts) says how to collect them, and has the alerts.
 
 Counters start at 0 when a program starts. No label contains the name of a server, so the number of series doesn't grow with the fleet.
 ";
@@ -28,7 +28,7 @@ const GROUPS: [(&str, &[&str], &str); 9] = [
     (
         "Provisioner",
         &["quartermaster_"],
-        "All except `quartermaster_build_info` have the label `site`. See also [why cycles end](../../src/operate/README.md#why-cycles-end) \
+        "All except `quartermaster_build_info` have the label `site`. See also [why cycles end](control.md#why-cycles-end) \
          and [the states of a server](../troubleshooting.md#the-states-of-a-server).",
     ),
     (

@@ -58,7 +58,7 @@ named_enum! {
         Helper = "helper",
         /// The helper returned no configuration, a reply that is too large for the broker, or one with which
         /// the server would not come into service. `quartermaster helper test --identity NAME` says what is
-        /// wrong. A reply from which the server had to be [rescued twice](../src/commands/init/image/README.md#what-quartermaster-does)
+        /// wrong. A reply from which the server had to be [rescued twice](rescue.md#what-quartermaster-does)
         /// may pass that test; check its brokers and paths.
         UnfitReply = "unfit_reply",
         /// The instance lost its connection to the broker during the attempt. The server is not at fault.
@@ -125,7 +125,7 @@ named_enum! {
         /// The server was told to restart, and has not been seen since. Check that Choria runs on it, that it
         /// reaches the broker in its new configuration, and that its credentials are valid;
         /// [Choria's log](troubleshooting.md#where-is-chorias-log) shows that. If its
-        /// configuration is wrong, correct the rules or the helper: with the [rescue script](renewal.md#rescue-locked-out-servers), it
+        /// configuration is wrong, correct the rules or the helper: with the [rescue script](rescue.md), it
         /// returns after about ten minutes. A server that comes up later becomes `serving` by itself. If it
         /// is gone for good, run `quartermaster forget NAME --why gone`.
         Unconfirmed = "unconfirmed",

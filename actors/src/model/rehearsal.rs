@@ -110,7 +110,7 @@ rehearsal_reasons! {
     OtherToken = "other_token",
     /// The policy that the server was sent does not allow the login `fleet` to call `reprovision`. If
     /// that login has changed, give Quartermaster one with the earlier name. If another instance still
-    /// has that name, it can [introduce the new one](../actors/src/claim/README.md#logins-with-different-names).
+    /// has that name, it can [introduce the new one](clusters.md#logins-with-different-names).
     ///
     /// A server with `rpcauthprovider = aaasvc` reads the login's token instead. Make that again, with
     /// `--agents choria_provision.reprovision`, as [for a switch](switching.md#3-let-it-see-running-servers).
@@ -172,7 +172,7 @@ rehearsal_reasons! {
     /// step, for example with `try` or `once: true`, and restart Quartermaster. `quartermaster diff NAME`
     /// shows whether that has worked.
     StepFails = "step_fails",
-    /// The server [was asked](renewal.md#the-question) whether it would obey a call, and has refused. Most
+    /// The server [was asked](reference/renewal.md#the-question) whether it would obey a call, and has refused. Most
     /// often its policy was changed on the machine, and Choria's log there says which. Let it allow
     /// `reprovision` to the login `fleet`. With `rpcauthprovider = aaasvc`, make that login with
     /// `--agents choria_provision.reprovision`. `quartermaster diff NAME` asks again. Calls are still tried.
@@ -224,7 +224,7 @@ impl RehearsalReason {
                  restart Choria there, then: quartermaster reprovision {host} --force --why replaced"
             }
             Self::CallerDenied => {
-                "give this instance the login that the policy names, or add it to `fleet.callers` as in docs/site.md#clusters; \
+                "give this instance the login that the policy names, or add it to `fleet.callers` as in docs/clusters.md#logins-with-different-names; \
                  with `aaasvc`, make that login with `--agents choria_provision.reprovision`; \
                  or correct the policy on the server, then: quartermaster reprovision {host} --force --why corrected"
             }

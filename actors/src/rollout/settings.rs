@@ -72,10 +72,10 @@ section! {
         /// the old ones did. Read SECURITY.md first if the site has neither rules nor `admission`.
         put_back: bool = false;
         /// Put a server back if the helper, the rules or the steps have not finished this long after its return. At least 10s.
-        /// Needs `put_back`, see docs/renewal.md#the-deadline.
+        /// Needs `put_back`, see docs/reference/renewal.md#the-deadline.
         put_back_within: Option<Duration> = None;
         /// Ask each server about once a day whether it would obey a call. That changes nothing, but shows as `reprovision` in its
-        /// audit log, see docs/renewal.md#the-question.
+        /// audit log, see docs/reference/renewal.md#the-question.
         ask_servers: bool = true;
         /// Call due servers back only at these times. Requests, and servers that would expire first, don't wait.
         window: Option<RenewalWindow> = None;

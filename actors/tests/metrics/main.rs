@@ -14,7 +14,7 @@ use quartermaster_actors::model::{Counts, CycleError, CycleOutcome, LinkEvent, S
 use quartermaster_runtime::supervise::{ChildState, Ending, ExitCause, Force, Overseer, OverseerSettings};
 
 /// The operators' documentation.
-const PAGE: &str = include_str!("../../../src/operate/README.md");
+const PAGE: &str = include_str!("../../../docs/reference/control.md");
 
 /// Metrics exported by a real Choria Provisioner after one host, with site `lab`.
 const PEER: &str = include_str!("../../../proto/tests/vectors/choria-provisioner.metrics.txt");

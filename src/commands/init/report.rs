@@ -65,10 +65,7 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
         ("broker/", broker.as_str()),
         ("provisioner/", &provisioner),
         ("image/", image),
-        (
-            "",
-            "quartermaster-rescue lets a server that is locked out return, see docs/renewal.md#rescue-locked-out-servers",
-        ),
+        ("", "quartermaster-rescue lets a server that is locked out return, see docs/rescue.md"),
         ("client/", "for you: client/choria ping"),
         ("vault/", "setup.sh moves the CA for servers into Vault"),
         ("offline/", "the keys of the whole network: move them off this machine; only new logins need them"),

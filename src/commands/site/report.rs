@@ -365,7 +365,7 @@ impl Steps<'_> {
         }
         if self.changed_in("image").iter().any(|file| *file != "provisioning.jwt") {
             self.add(
-                "The scripts and units in image/ are optional; see docs/admission.md and docs/renewal.md#rescue-locked-out-servers.",
+                "The scripts and units in image/ are optional; see docs/admission.md and docs/rescue.md.",
             );
         }
         if after.upgrades != before.upgrades {

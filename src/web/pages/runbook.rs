@@ -98,7 +98,7 @@ mod tests {
     fn page_has_no_raw_markdown() {
         let page = runbooks().0;
 
-        assert!(page.contains("(see docs/renewal.md#rescue-locked-out-servers)"), "{page}");
+        assert!(page.contains("(see docs/rescue.md)"), "{page}");
         for syntax in ["](", "`", "<p>- ", "<p>|"] {
             assert!(!page.contains(syntax), "{syntax} in {page}");
         }

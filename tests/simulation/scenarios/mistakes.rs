@@ -1,4 +1,4 @@
-//! A mistake hits a part of the fleet while nobody watches. The bounds are those of docs/renewal.md.
+//! A mistake hits a part of the fleet while nobody watches. The bounds are those of docs/reference/renewal.md#held-changes.
 
 use std::time::Duration;
 

@@ -84,8 +84,8 @@ impl Cluster {
 #[tokio::test]
 async fn documented_permissions_suffice() {
     let mut publish = vec!["quartermaster.audit".to_owned()];
-    publish.extend(documented("actors/src/claim/README.md", "| for | subjects |"));
-    publish.extend(documented("src/operate/README.md", "In a cluster,"));
+    publish.extend(documented("docs/clusters.md", "| for | subjects |"));
+    publish.extend(documented("docs/clusters.md", "The web page of an instance"));
     let mut cluster = Cluster::new(&json!(publish), true);
     cluster.share_a_batch().await;
 
@@ -134,8 +134,7 @@ async fn consumer_without_a_suffix_suffices() {
 /// With flow control, the broker would wait for a reply after 2 MB at most.
 #[tokio::test]
 async fn watch_needs_no_replies() {
-    let mut cluster =
-        Cluster::new(&json!(documented("actors/src/claim/README.md", "| for | subjects |")), false);
+    let mut cluster = Cluster::new(&json!(documented("docs/clusters.md", "| for | subjects |")), false);
     cluster.members[0].start();
     let is_ready = || cluster.members[0].readiness().is_some_and(|(ready, _)| ready);
     eventually_within(PATIENCE, "the bucket exists", is_ready).await;

@@ -14,9 +14,9 @@ use crate::support::{BrokerOptions, eventually};
 const NAME: &str = "prov1.example.net";
 const WARNING: &str = "everybody who can reach the broker can control this instance";
 
-/// The broker configuration from src/operate/README.md.
+/// The broker configuration from docs/reference/control.md.
 fn documented() -> String {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/operate/README.md");
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/reference/control.md");
     let page = std::fs::read_to_string(page).unwrap();
     let block = page.split("```").find(|block| block.contains("authorization {")).unwrap();
     block.to_owned()

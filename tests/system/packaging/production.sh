@@ -64,7 +64,7 @@ add_server() {
   rm -f /etc/ssh/ssh_host_*
   ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/ssh_host_ed25519_key
   follow admission quartermaster-evidence.path
-  follow renewal quartermaster-rescue.timer
+  follow rescue quartermaster-rescue.timer
 
   follow production 'quartermaster invite'
   eventually is_good

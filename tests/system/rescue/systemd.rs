@@ -1,11 +1,11 @@
-//! Follows docs/renewal.md#rescue-locked-out-servers under systemd, with a real Choria broker and server and the files of `init`.
+//! Follows docs/rescue.md under systemd, with a real Choria broker and server and the files of `init`.
 
 use quartermaster_testkit::require;
 
 use crate::packaging::machine::Machine;
 use crate::support::free_port;
 
-const PAGE: &str = include_str!("../../../docs/renewal.md");
+const PAGE: &str = include_str!("../../../docs/rescue.md");
 const CONFIG: &str = "/etc/choria/server.conf";
 const STATUS: &str = "/var/log/choria-status.json";
 const INTERVAL: &str = "plugin.choria.status_update_interval";

@@ -74,7 +74,7 @@ impl Outlook {
             _ if snapshot.reply.is_none() => "it cannot be put back, because no reply is stored for it".to_owned(),
             Some(key) => format!("with its host key {key}, it is put back even if it is deferred or its facts change"),
             None => "it has proven no host key, so it is not put back if it is deferred or its facts change; install \
-                     quartermaster-evidence on it and reprovision it, see docs/renewal.md#the-host-key"
+                     quartermaster-evidence on it and reprovision it, see docs/reference/renewal.md#the-host-key"
                 .to_owned(),
         })
     }

@@ -1,5 +1,5 @@
 //! Recognises servers that were locked out and have returned to provisioning mode. See
-//! docs/renewal.md#rescue-locked-out-servers.
+//! docs/rescue.md.
 //!
 //! A script on the server performs this rescue if the server can't connect with its configuration or its
 //! credentials. A server doesn't say why it is in provisioning mode, so the cause is inferred from its

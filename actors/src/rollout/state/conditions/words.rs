@@ -87,9 +87,10 @@ impl Condition<'_> {
 /// Which evidence is missing, and how to get it.
 const fn missing(kind: Kind) -> (&'static str, &'static str) {
     match kind {
-        Kind::Obeys => {
-            ("it cannot be asked, and its policy or its token is unknown", "see docs/renewal.md#the-question")
-        }
+        Kind::Obeys => (
+            "it cannot be asked, and its policy or its token is unknown",
+            "see docs/reference/renewal.md#the-question",
+        ),
         Kind::Returns => (
             "its provisioning.jwt is unknown, or was made without --default",
             "give it one that was, then: quartermaster reprovision {host} --why replaced",
