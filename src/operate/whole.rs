@@ -14,6 +14,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::join_all;
 use quartermaster_actors::internal::{FleetOverview, HostPage, HostQuery, HostView};
+use quartermaster_actors::journal::ServerDetails;
 use quartermaster_actors::model::Counts;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -164,8 +165,7 @@ impl ClusterRequest {
         let mut history: Vec<_> =
             reports.iter_mut().flat_map(|report| std::mem::take(&mut report.history)).collect();
         history.sort_by_key(|attempt| attempt.began_ms);
-        let details =
-            reports.iter_mut().filter_map(|report| report.details.take()).max_by_key(|details| details.at);
+        let details = reports.iter_mut().filter_map(|report| report.details.take()).reduce(latest_details);
 
         // The lowest rank is that of the instance that works on the server, or has done so.
         let best = reports
@@ -209,6 +209,17 @@ impl ClusterRequest {
 /// one.
 fn is_final(error: &OperateError) -> bool {
     !matches!(error, OperateError::UnknownHost { .. })
+}
+
+/// The later report of a server, with what it was last sent by either instance.
+fn latest_details(one: ServerDetails, other: ServerDetails) -> ServerDetails {
+    let (earlier, later) = if one.at <= other.at { (one, other) } else { (other, one) };
+
+    if earlier.sent_at > later.sent_at {
+        ServerDetails { sent: earlier.sent, sent_at: earlier.sent_at, ..later }
+    } else {
+        later
+    }
 }
 
 /// Adds what another instance has changed.

@@ -66,7 +66,7 @@ impl Cycle {
 
         self.server.has_unrecorded_input = false;
         let sealed = rehearser.keys().seal(&self.identity, &mut snapshot)?;
-        let is_for_journal = self.context.rollout.records.is_for_journal(&self.identity, &sealed);
+        let is_for_journal = self.context.rollout.records.prepare_journal(&self.identity, &sealed);
         self.server.has_facts_in_snapshot = is_for_journal && snapshot.has_facts();
         Some(sealed)
     }

@@ -334,6 +334,12 @@ impl JournalHandle {
         self.lock().journal.values.get(key).cloned()
     }
 
+    /// The rest of each key that starts with `prefix`.
+    pub(crate) fn keys(&self, prefix: &str) -> Vec<String> {
+        let values = &self.lock().journal.values;
+        values.keys().filter_map(|key| key.strip_prefix(prefix)).map(str::to_owned).collect()
+    }
+
     /// The changes that wait for the disk.
     #[cfg(test)]
     pub(crate) fn queued(&self) -> Vec<RowChange> {

@@ -1,15 +1,27 @@
-//! Keeps the snapshots of a single instance in its journal.
+//! Keeps snapshots in the journal: all those of a single instance, and in a cluster those of the servers that
+//! this instance has configured.
 //!
 //! A server's facts are stored once. While the journal has a snapshot with them, its details have none, and
 //! are completed when they are read. The facts are copied into the details before the snapshot is deleted.
+//!
+//! A cluster's snapshots are sealed with a site key. The journal keeps that key, encrypted with its own, so
+//! that it can be read without the site's configuration.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
 use quartermaster_proto::choria::Identity;
 
-use super::SealedSnapshot;
-use crate::journal::{JournalHandle, ServerDetails};
+use super::{SealedSnapshot, SnapshotKeys};
+use crate::journal::{JournalHandle, Seal, ServerDetails};
 
 /// A server's name follows. A snapshot is large, and changes less often than the rest of its record.
 pub(crate) const SNAPSHOT: &str = "snapshot.";
+/// The site keys, the latest first, each encrypted and in Base64.
+const SITE_KEYS: &str = "site_keys";
+/// Binds the encrypted keys to their purpose. No server's name has a space.
+const SITE_KEY_LABEL: &str = "site key";
+/// A snapshot gets the latest key soon after a change, so few are in use at once.
+const MAX_SITE_KEYS: usize = 4;
 
 impl JournalHandle {
     pub fn details(&self, host: &Identity) -> Option<ServerDetails> {
@@ -22,17 +34,84 @@ impl JournalHandle {
         let stored = self.stored_details(host).filter(|stored| stored.facts.is_empty())?;
 
         let sealed: SealedSnapshot = serde_json::from_str(&text).ok()?;
-        let snapshot = sealed.open(self.seal()?, host)?;
-        (snapshot.taken >= stored.at).then(|| stored.with_facts(&snapshot.input.inventory))
+        let snapshot = self.try_keys(|key| sealed.open(key, host))?;
+        if snapshot.taken < stored.at {
+            return None;
+        }
+
+        // Another instance may have provisioned the server since.
+        let is_of_later_cycle = stored.sent_at.is_some_and(|sent_at| sent_at < snapshot.taken);
+        let details = if is_of_later_cycle {
+            let report = ServerDetails::reported(&snapshot.version, snapshot.taken);
+            ServerDetails { sent: stored.sent, sent_at: stored.sent_at, ..report }
+        } else {
+            stored
+        };
+        Some(details.with_facts(&snapshot.input.inventory))
     }
 
-    /// Whether [`Self::details`] could read facts from this snapshot.
-    pub(crate) fn can_open(&self, host: &Identity, snapshot: &SealedSnapshot) -> bool {
-        self.seal().is_some_and(|seal| snapshot.has_key(seal, host))
+    /// Makes sure that [`Self::details`] could read facts from this snapshot. Returns false if it could not.
+    pub(crate) fn learn_key(&self, host: &Identity, snapshot: &SealedSnapshot, keys: &SnapshotKeys) -> bool {
+        let Some(own) = self.seal() else { return false };
+        let is_known = self.try_keys(|key| snapshot.has_key(key, host).then_some(())).is_some();
+        if is_known {
+            return true;
+        }
+
+        let site_key = keys.site_key_of(host, snapshot);
+        let Some(encrypted) = site_key.and_then(|key| own.close_bytes(SITE_KEY_LABEL, key)) else {
+            return false;
+        };
+
+        let mut site_keys = self.site_keys();
+        site_keys.insert(0, STANDARD_NO_PAD.encode(encrypted));
+        site_keys.truncate(MAX_SITE_KEYS);
+        self.put(SITE_KEYS.to_owned(), &site_keys);
+        true
     }
 
+    /// The first result of `open`, with the site keys and then the journal's own.
+    fn try_keys<T>(&self, open: impl Fn(&Seal) -> Option<T>) -> Option<T> {
+        let own = self.seal()?;
+        let with_site_key = |text: &String| {
+            let encrypted = STANDARD_NO_PAD.decode(text).ok()?;
+            let key = own.open_bytes(SITE_KEY_LABEL, &encrypted)?;
+            open(&Seal::new(&key)?)
+        };
+        self.site_keys().iter().find_map(with_site_key).or_else(|| open(own))
+    }
+
+    fn site_keys(&self) -> Vec<String> {
+        self.text(SITE_KEYS).and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
+    }
+
+    pub(crate) fn has_snapshot(&self, host: &Identity) -> bool {
+        self.text(&format!("{SNAPSHOT}{host}")).is_some()
+    }
+
+    /// The servers of which the journal has a snapshot.
+    pub(crate) fn snapshot_hosts(&self) -> Vec<Identity> {
+        self.keys(SNAPSHOT).iter().filter_map(|name| Identity::parse(name).ok()).collect()
+    }
+
+    /// Shares the snapshot's memory. The same snapshot is not written again.
     pub(crate) fn put_snapshot(&self, host: &Identity, snapshot: &SealedSnapshot) {
         self.put_json(format!("{SNAPSHOT}{host}"), snapshot.json());
+    }
+
+    /// Like [`Self::put_snapshot`], for one of a cluster. If none of `keys` opens it, the facts stay as they were.
+    pub(crate) fn put_shared_snapshot(
+        &self,
+        host: &Identity,
+        snapshot: &SealedSnapshot,
+        keys: &SnapshotKeys,
+    ) {
+        let is_unchanged = self.text(&format!("{SNAPSHOT}{host}")) == Some(snapshot.json());
+        if is_unchanged || self.learn_key(host, snapshot, keys) {
+            self.put_snapshot(host, snapshot);
+        } else {
+            self.delete_snapshot(host);
+        }
     }
 
     pub(crate) fn delete_snapshot(&self, host: &Identity) {
@@ -47,12 +126,13 @@ impl JournalHandle {
 mod tests {
     use std::collections::BTreeMap;
     use std::path::Path;
+    use std::sync::Arc;
 
     use serde_json::{Value, json};
 
     use super::*;
     use crate::journal::{HistoryLimits, RowChange};
-    use crate::snapshot::{ServerSnapshot, SnapshotKeys};
+    use crate::snapshot::ServerSnapshot;
 
     /// A journal without a writer, in which a server has reported `facts` and has them in its snapshot.
     fn journal_with_snapshot(dir: &Path, host: &Identity, facts: &Value) -> (JournalHandle, SealedSnapshot) {
@@ -92,5 +172,77 @@ mod tests {
         journal.put_snapshot(&host, &sealed);
         journal.save_details(&host, ServerDetails::reported("0.29.4", 101));
         assert_eq!(journal.details(&host).unwrap().facts, BTreeMap::new());
+    }
+
+    fn site(secrets: &[&str]) -> SnapshotKeys {
+        SnapshotKeys::new(secrets.iter().map(|secret| (*secret).into()).collect(), None, true)
+    }
+
+    fn in_rack(keys: &SnapshotKeys, host: &Identity, rack: &str, taken: i64) -> SealedSnapshot {
+        let mut snapshot = ServerSnapshot::default();
+        snapshot.taken = taken;
+        snapshot.version = "0.30.0".to_owned();
+        snapshot.input.inventory = json!({"facts": {"rack": rack}}).to_string();
+        keys.seal(host, &mut snapshot).unwrap()
+    }
+
+    /// The journal of a cluster's instance that has configured the server at the time 101.
+    fn journal_of_cluster(
+        dir: &Path,
+        host: &Identity,
+        keys: &SnapshotKeys,
+    ) -> (JournalHandle, SealedSnapshot) {
+        let (journal, _) = JournalHandle::open(dir, HistoryLimits::default(), 0).unwrap();
+        let sealed = in_rack(keys, host, "r17", 101);
+
+        journal.put_shared_snapshot(host, &sealed, keys);
+        let details = ServerDetails { sent_at: Some(101), ..ServerDetails::reported("0.29.4", 100) };
+        journal.save_details(host, details);
+        (journal, sealed)
+    }
+
+    #[test]
+    fn cluster_has_one_copy_of_the_facts() {
+        let (dir, host) = (tempfile::tempdir().unwrap(), Identity::parse("web1").unwrap());
+        let keys = site(&["secret"]);
+        let (journal, sealed) = journal_of_cluster(dir.path(), &host, &keys);
+        let writes = journal.queued().len();
+
+        // Each record from the bucket comes with a copy of its own.
+        let delivered: SealedSnapshot = serde_json::from_str(&sealed.json()).unwrap();
+        journal.put_shared_snapshot(&host, &delivered, &keys);
+
+        assert!(Arc::ptr_eq(&journal.text("snapshot.web1").unwrap(), &delivered.json()));
+        assert_eq!(journal.queued().len(), writes);
+        assert_eq!(journal.stored_details(&host).unwrap().facts, BTreeMap::new());
+
+        let details = journal.details(&host).unwrap();
+        assert_eq!((details.at, details.version.as_str()), (100, "0.29.4"));
+        assert_eq!(details.facts["rack"], "r17");
+    }
+
+    #[test]
+    fn facts_of_another_instance_have_their_own_time() {
+        let (dir, host) = (tempfile::tempdir().unwrap(), Identity::parse("web1").unwrap());
+        let (journal, _) = journal_of_cluster(dir.path(), &host, &site(&["old"]));
+
+        let moved = in_rack(&site(&["new"]), &host, "r18", 200);
+        journal.put_shared_snapshot(&host, &moved, &site(&["old", "new"]));
+
+        let details = journal.details(&host).unwrap();
+        assert_eq!((details.at, details.version.as_str(), details.sent_at), (200, "0.30.0", Some(101)));
+        assert_eq!(details.facts["rack"], "r18");
+    }
+
+    #[test]
+    fn snapshot_with_an_unknown_key_leaves_the_facts() {
+        let (dir, host) = (tempfile::tempdir().unwrap(), Identity::parse("web1").unwrap());
+        let keys = site(&["secret"]);
+        let (journal, _) = journal_of_cluster(dir.path(), &host, &keys);
+
+        journal.put_shared_snapshot(&host, &in_rack(&site(&["other"]), &host, "r18", 200), &keys);
+
+        assert!(!journal.has_snapshot(&host));
+        assert_eq!(journal.details(&host).unwrap().facts["rack"], "r17");
     }
 }

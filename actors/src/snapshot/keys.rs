@@ -98,11 +98,20 @@ impl std::fmt::Debug for SealedSnapshot {
 /// use.
 struct SiteKey {
     secret: SecretString,
-    seal: OnceLock<Option<Seal>>,
+    derived: OnceLock<Option<DerivedKey>>,
+}
+
+struct DerivedKey {
+    bytes: Zeroizing<[u8; 32]>,
+    seal: Seal,
 }
 
 impl SiteKey {
     fn seal(&self) -> Option<&Seal> {
+        Some(&self.derived()?.seal)
+    }
+
+    fn derived(&self) -> Option<&DerivedKey> {
         let derive = || {
             let mut key = Zeroizing::new([0; 32]);
             let secret = self.secret.expose_secret().as_bytes();
@@ -113,9 +122,10 @@ impl SiteKey {
                 secret,
                 key.as_mut(),
             );
-            Seal::new(key.as_ref())
+            let seal = Seal::new(key.as_ref())?;
+            Some(DerivedKey { bytes: key, seal })
         };
-        self.seal.get_or_init(derive).as_ref()
+        self.derived.get_or_init(derive).as_ref()
     }
 }
 
@@ -132,7 +142,7 @@ pub struct SnapshotKeys {
 impl SnapshotKeys {
     /// `secrets` are those that all instances have and no server has, the preferred one first.
     pub fn new(secrets: Vec<SecretString>, state_dir: Option<&Path>, is_shared: bool) -> Self {
-        let site = secrets.into_iter().map(|secret| SiteKey { secret, seal: OnceLock::new() }).collect();
+        let site = secrets.into_iter().map(|secret| SiteKey { secret, derived: OnceLock::new() }).collect();
         let own = state_dir.and_then(existing_key).or_else(|| Seal::new(&Seal::make_key()?));
         Self { site, own, is_shared }
     }
@@ -188,6 +198,12 @@ impl SnapshotKeys {
         let mut snapshot = self.open(host, sealed)?;
         snapshot.reply = None;
         encrypt(self.common()?, host, &compress(&snapshot)?)
+    }
+
+    /// The site key that opens this snapshot.
+    pub(super) fn site_key_of(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<&[u8]> {
+        let mut keys = self.site.iter().filter_map(SiteKey::derived);
+        keys.find(|key| sealed.has_key(&key.seal, host)).map(|key| key.bytes.as_slice())
     }
 
     /// Whether no other instance can read it.

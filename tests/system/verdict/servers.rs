@@ -78,11 +78,7 @@ async fn facts_are_only_stored_in_the_snapshot() {
     process.signal(rustix::process::Signal::TERM);
     process.wait(crate::support::site::PATIENCE).await;
 
-    // Snapshots are encrypted, and everything else in the journal is not.
-    let files = std::fs::read_dir(site.path("state")).unwrap();
-    let stored: Vec<u8> =
-        files.filter_map(|file| std::fs::read(file.unwrap().path()).ok()).flatten().collect();
-    let stored = String::from_utf8_lossy(&stored);
+    let stored = stored_text(&site.path("state"));
     assert!(stored.contains("web1.example.net") && !stored.contains("row-seventeen"));
     assert_eq!(rack_in_journal(&site.path("state")), "row-seventeen");
 
@@ -90,6 +86,14 @@ async fn facts_are_only_stored_in_the_snapshot() {
     let report: serde_json::Value = serde_json::from_str(&report).unwrap();
     let shown = &report["details"]["facts"];
     assert_eq!([&shown["rack"], &shown["db_password"]], ["row-seventeen", "[redacted]"]);
+}
+
+/// Snapshots are encrypted, and everything else in the journal is not.
+fn stored_text(state_dir: &Path) -> String {
+    let files = std::fs::read_dir(state_dir).unwrap();
+    let stored: Vec<u8> =
+        files.filter_map(|file| std::fs::read(file.unwrap().path()).ok()).flatten().collect();
+    String::from_utf8_lossy(&stored).into_owned()
 }
 
 /// Reads the fact as another program would, from the journal alone.
@@ -104,16 +108,30 @@ async fn journal_of_a_cluster_has_the_facts() {
     let site = Site::with(BrokerOptions::new().jetstream());
     write_rules(&site, "{names: ['web*']}");
     let [rules, state] = ["rules.yaml", "state"].map(|name| site.path(name).display().to_string());
+    std::fs::write(site.path("facts.key"), "a secret that all instances have").unwrap();
     site.yaml(&format!(
-        "{FLEET_LOGIN}\nhelper: null\nrules: {rules}\nstate_dir: {state}\ncluster: {{mode: shared}}"
+        "{FLEET_LOGIN}\nhelper: null\nrules: {rules}\nstate_dir: {state}\ncluster: {{mode: shared}}\n\
+         facts_key_file: {}",
+        site.path("facts.key").display()
     ));
     let mut process = start(&site).await;
-    let _fleet = site.servers("web", 1, |settings| settings.facts = r#"{"rack": "r17"}"#.to_owned()).await;
+    let facts = r#"{"rack": "row-seventeen"}"#;
+    let _fleet = site.servers("web", 1, |settings| settings.facts = facts.to_owned()).await;
     on_the_web(&process, "1 server serves").await;
     process.signal(rustix::process::Signal::TERM);
     process.wait(crate::support::site::PATIENCE).await;
 
-    assert_eq!(rack_in_journal(&site.path("state")), "r17");
+    let stored = stored_text(&site.path("state"));
+    assert!(stored.contains("web1.example.net") && !stored.contains("row-seventeen"));
+    assert_eq!(rack_in_journal(&site.path("state")), "row-seventeen");
+
+    // The record comes from the bucket now, and the journal takes its snapshot.
+    let process = start(&site).await;
+    on_the_web(&process, "1 server serves").await;
+    let (_, report) = process.get("/api/v1/hosts/web1.example.net").unwrap();
+    let report: serde_json::Value = serde_json::from_str(&report).unwrap();
+    assert_eq!(report["details"]["facts"]["rack"], "row-seventeen");
+    assert!(!stored_text(&site.path("state")).contains("row-seventeen"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -374,13 +374,7 @@ impl CensusTaker {
         let mut next = now + MAX_IDLE;
         let mut due = Vec::new();
 
-        self.records.change().records.plan_checks(|host, record, awaited| {
-            if let Some(at) = awaited.next_check
-                && at > now
-            {
-                next = next.min(at);
-                return;
-            }
+        let planned = self.records.change().records.plan_checks(now, |host, record, awaited| {
             if pinged.contains(host) {
                 return;
             }
@@ -399,7 +393,7 @@ impl CensusTaker {
                 next = next.min(at);
             }
         });
-        (due, next)
+        (due, planned.map_or(next, |at| at.min(next)))
     }
 
     /// When a server that has been in its phase since `since` counts as lost.

@@ -130,6 +130,7 @@ impl BucketCopy for Records {
         let state = &mut *self.change();
 
         state.note_bucket_read();
+        self.drop_unrecorded_snapshots(state);
         // Earlier releases kept the requests to call servers back beside the records, and not in them.
         self.convert_requests(state);
     }

@@ -139,6 +139,9 @@ impl Records {
         host: &Identity,
         record: Option<ServerRecord>,
     ) -> Option<ServerRecord> {
+        if self.is_shared() {
+            self.share_snapshot(host, record.as_ref());
+        }
         let old = state.set_record(host, record);
 
         if let Some(old) = &old
@@ -185,6 +188,8 @@ impl Records {
         state.records.rehearsals.recent.remove(host);
         let is_known = state.records.get(host).is_some();
         self.replace(state, host, None);
+        // An instance that has left a cluster has snapshots without a record.
+        self.settings.journal.delete_snapshot(host);
 
         let is_unreadable = state.bucket.unreadable.contains(host);
         if is_unreadable {

@@ -13,7 +13,7 @@ fn label(host: &Identity, record: &ServerRecord) -> String {
 }
 
 impl Records {
-    fn keys(&self) -> Option<&SnapshotKeys> {
+    pub(super) fn keys(&self) -> Option<&SnapshotKeys> {
         Some(self.settings.rehearser.as_ref()?.keys())
     }
 

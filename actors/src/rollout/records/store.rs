@@ -1,7 +1,8 @@
 //! Loads and stores the servers' records, and the operators' orders to pause or resume.
 //!
 //! A single instance keeps them in its journal on disk. In a cluster, records are only marked as unwritten
-//! here, and `bucket.rs` writes them to JetStream. What earlier releases have stored is converted when read.
+//! here, and `bucket.rs` writes them to JetStream. The journal then only shares the snapshots of the servers
+//! that this instance has configured, for their facts. What earlier releases have stored is converted when read.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -159,6 +160,7 @@ impl Records {
         } else if let Some(record) = record {
             self.put_in_journal(host, record.clone());
         } else {
+            self.settings.journal.delete_snapshot(host);
             self.delete_from_journal(host);
         }
     }
@@ -172,14 +174,39 @@ impl Records {
         journal.put(format!("{RECORD}{host}"), &self.sealed(host, record));
     }
 
+    /// Deletes a record, but not its snapshot.
     pub(super) fn delete_from_journal(&self, host: &Identity) {
-        self.settings.journal.delete_snapshot(host);
         self.settings.journal.delete(&format!("{RECORD}{host}"));
     }
 
-    /// Whether the journal gets this snapshot with the server's record, and can read it.
-    pub(crate) fn is_for_journal(&self, host: &Identity, snapshot: &SealedSnapshot) -> bool {
-        !self.is_shared() && self.settings.journal.can_open(host, snapshot)
+    /// Keeps the snapshot in the journal of a cluster's instance that of the server's record, from our first
+    /// cycle on.
+    pub(super) fn share_snapshot(&self, host: &Identity, record: Option<&ServerRecord>) {
+        let journal = &self.settings.journal;
+        let is_ours = record.is_some_and(ServerRecord::is_in_cycle) || journal.has_snapshot(host);
+        if !is_ours {
+            return;
+        }
+
+        match record.and_then(|record| record.snapshot.as_ref()).zip(self.keys()) {
+            Some((snapshot, keys)) => journal.put_shared_snapshot(host, snapshot, keys),
+            None => journal.delete_snapshot(host),
+        }
+    }
+
+    /// Deletes the snapshots of the records that a cluster has removed while this instance was away.
+    pub(super) fn drop_unrecorded_snapshots(&self, state: &RolloutState) {
+        let journal = &self.settings.journal;
+        for host in journal.snapshot_hosts() {
+            if state.records.get(&host).is_none() {
+                journal.delete_snapshot(&host);
+            }
+        }
+    }
+
+    /// Prepares the journal to read facts from this snapshot. Returns false if it won't be able to.
+    pub(crate) fn prepare_journal(&self, host: &Identity, snapshot: &SealedSnapshot) -> bool {
+        self.keys().is_some_and(|keys| self.settings.journal.learn_key(host, snapshot, keys))
     }
 
     /// Orders all instances to pause, or with `None` to resume.

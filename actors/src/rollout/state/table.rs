@@ -134,13 +134,23 @@ impl RecordTable {
         self.awaited.get(host).map(|awaited| awaited.since)
     }
 
-    /// Lets the task that pings the awaited servers plan its checks.
-    pub fn plan_checks(&mut self, mut plan: impl FnMut(&Identity, &ServerRecord, &mut Awaited)) {
+    /// Lets the task that pings the awaited servers plan the checks that are due or not planned yet. Returns the
+    /// time of the first of the others.
+    pub fn plan_checks(
+        &mut self,
+        now: Instant,
+        mut plan: impl FnMut(&Identity, &ServerRecord, &mut Awaited),
+    ) -> Option<Instant> {
+        let mut first_planned: Option<Instant> = None;
+
         for (host, awaited) in &mut self.awaited {
-            if let Some(record) = self.servers.get(host) {
+            if let Some(at) = awaited.next_check.filter(|at| *at > now) {
+                first_planned = Some(first_planned.map_or(at, |first| first.min(at)));
+            } else if let Some(record) = self.servers.get(host) {
                 plan(host, record, awaited);
             }
         }
+        first_planned
     }
 
     /// Sets when the time began that a server has to come up.
