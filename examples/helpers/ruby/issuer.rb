@@ -11,6 +11,10 @@ abort "issuer.rb needs Ruby 2.4 or later, and runs with #{RUBY_VERSION}." if (RU
 require "json"
 require "optparse"
 
+def rego(condition)
+  "package io.choria.mcorpc.authpolicy\nimport rego.v1\n\ndefault allow := false\n\nallow if { #{condition} }\n"
+end
+
 options = { domain: "example.net", renewer: "choria=quartermaster" }
 OptionParser.new do |parser|
   parser.on("--brokers URLS", "where servers connect to")
@@ -58,7 +62,9 @@ puts JSON.generate(
     # These replace all policies of the server, so add what your operators may do.
     "rpcutil.policy" => "policy default deny\nallow\t*\tping\t*\t*\n"
   },
+  # A server only reads these if its configuration has "rpcauthprovider" => "rego_policy".
   "opa_policies" => {
-    "rpcutil.rego" => "package io.choria.mcorpc.authpolicy\n\ndefault allow = false\n\nallow {\n\tinput.action == \"ping\"\n}\n"
+    "choria_provision.rego" => rego("input.callerid == #{options[:renewer].to_json}; input.action == \"reprovision\""),
+    "rpcutil.rego" => rego('input.action == "ping"')
   }
 )
