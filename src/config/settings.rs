@@ -124,9 +124,8 @@ section! {
         /// 1024 characters, in a file with mode 0640 or 0600.
         web: WebConfig = WebConfig::default();
 
-        /// (+) Folder for data that must survive a restart, one for each instance, see
-        /// docs/reference/configuration-files.md#the-state-folder. Default: systemd's `STATE_DIRECTORY`. Without
-        /// either, this data is in memory only.
+        /// (+) Folder for data that must survive a restart, one for each instance, see docs/reference/state.md.
+        /// Default: systemd's `STATE_DIRECTORY`. Without either, this data is in memory only.
         state_dir: Option<PathBuf> = None, example "/var/lib/quartermaster";
         /// (+) File with a secret of at least 16 characters, the same on all instances. It encrypts the facts of servers that
         /// they share, see docs/diff.md#stored-facts. Default: `admission.key_file` or `broker_provisioning_password`.

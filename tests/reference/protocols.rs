@@ -85,8 +85,9 @@ fn listed() -> BTreeMap<String, String> {
     page.lines()
         .filter_map(|line| line.strip_prefix("| `"))
         .map(|line| {
-            let cells: Vec<&str> = line.split('|').map(str::trim).collect();
-            (cells[0].trim_end_matches('`').to_owned(), cells[2].trim_matches('`').to_owned())
+            let module = line.split('`').next().unwrap();
+            let fingerprint = line.rsplit('`').nth(1).unwrap();
+            (module.to_owned(), fingerprint.to_owned())
         })
         .collect()
 }
