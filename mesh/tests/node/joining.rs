@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
 use quartermaster_mesh::wire::accounts::Account;
-use quartermaster_testkit::require;
+use quartermaster_testkit::{repository, require};
 use serde_json::{Value, json};
 
 use crate::support::{Fleet, Program, eventually};
@@ -158,18 +158,39 @@ async fn only_a_machine_with_a_provider_follows_all_assignments() {
     Fleet::until(expected.map(String::from).to_vec(), consumers).await;
 }
 
-/// Runs the tutorial's commands after the build, with another folder and port.
+/// The tutorial's blocks of commands after the build, each with the output that is shown after it.
+fn tutorial_steps() -> Vec<(String, String)> {
+    let page = fs::read_to_string(repository().join("docs/mesh/tutorial.md")).unwrap();
+
+    let mut steps: Vec<(String, String)> = Vec::new();
+    for block in page.split("```").skip(1).step_by(2) {
+        let (language, text) = block.split_once('\n').unwrap();
+        if language == "sh" {
+            steps.push((text.to_owned(), String::new()));
+        } else {
+            steps.last_mut().unwrap().1.push_str(text);
+        }
+    }
+    steps.split_off(1)
+}
+
+/// Runs the tutorial with another folder and port. In the output that it shows, `…` stands for what differs
+/// between runs.
 #[tokio::test]
 async fn the_tutorial_works_as_written() {
+    const END_OF_STEP: &str = "end-of-step\n";
+
     let nats = require::nats_server();
     let dir = tempfile::tempdir().unwrap();
-    let blocks = include_str!("../../../docs/mesh/tutorial.md").split("```sh\n").skip(2);
-    let script: String = blocks.map(|block| block.split_once("```").unwrap().0).collect();
+    let folder = dir.path().join("t").display().to_string();
     let port =
         (30_000..32_000).find(|port| std::net::TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap();
-    let script = script
-        .replace("4222", &port.to_string())
-        .replace("/tmp/mesh", dir.path().join("t").to_str().unwrap());
+    let here = |text: &str| text.replace("4222", &port.to_string()).replace("/tmp/mesh", &folder);
+
+    let steps = tutorial_steps();
+    let commands: Vec<_> = steps.iter().map(|(commands, _)| here(commands)).collect();
+    let script = commands.join(&format!("echo {END_OF_STEP}"));
+
     let mut bash = Command::new("bash");
     let program = quartermaster_lab::program("quartermaster-mesh").unwrap();
     let folders = [program.parent(), nats.parent()].map(|folder| folder.unwrap().display().to_string());
@@ -177,27 +198,13 @@ async fn the_tutorial_works_as_written() {
     bash.args(["-ec", &format!("trap 'kill $(jobs -p) 2>/dev/null || true' EXIT\n{script}")]);
     let mut tutorial = Program::start(bash, dir.path(), "tutorial");
     assert!(tutorial.ended().await.success());
+
     let log = tutorial.log();
     assert!(!log.to_lowercase().contains("warning"));
-    assert!(
-        [
-            "\nHello\n",
-            "\nGood morning\n",
-            "checked 100 machines, 0 faults\n",
-            "==> /etc/motd (motd, owned) <==\nHello\n",
-            include_str!("../../../docs/mesh/tutorial.md")
-                .split_once("```diff\n")
-                .unwrap()
-                .1
-                .split_once("```")
-                .unwrap()
-                .0,
-            "from @web",
-            ": done; 1 healthy",
-            "arrived on 1 machine\n",
-            "\nGood evening\n"
-        ]
-        .iter()
-        .all(|text| log.contains(text))
-    );
+    assert_eq!(log.split(END_OF_STEP).count(), steps.len());
+    for ((commands, shown), printed) in steps.iter().zip(log.split(END_OF_STEP)) {
+        let pattern = fancy_regex::escape(&here(shown)).replace('…', ".*");
+        let is_shown = fancy_regex::Regex::new(&format!("^{pattern}$")).unwrap().is_match(printed).unwrap();
+        assert!(is_shown, "{commands}\nprints:\n{printed}\nbut the tutorial shows:\n{shown}");
+    }
 }
