@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::fleet::{Fleet, WEB1};
 use super::site::{Site, log};
@@ -35,6 +35,45 @@ fn three_instances_repeat_no_work() {
         let shares = fleet.shares();
         assert_eq!(shares.len(), 3);
         assert!(shares.values().all(|share| (20..=60).contains(share)), "{shares:?}");
+    });
+}
+
+/// The servers that are configured in a second, if instances with these numbers of workers share them.
+async fn rate_of(workers: &[usize], servers: usize) -> f64 {
+    let mut site = Site::shared(json!({"fleet": null}));
+    for (instance, count) in workers.iter().enumerate() {
+        site.files.settings["workers"] = json!(count);
+        site.launch(instance);
+    }
+    site.all_know(workers.len()).await;
+
+    let began = Instant::now();
+    let fleet = site.servers("web", servers).await;
+    while fleet.records().any(|record| record.configures == 0) {
+        assert!(began.elapsed() < 2 * SOON, "{:?}", fleet.shares());
+        sleep(Duration::from_millis(100)).await;
+    }
+
+    assert_no_work_is_repeated(&site, &fleet);
+    f64::from(fleet.configures()) / began.elapsed().as_secs_f64()
+}
+
+/// The helper takes 200 ms, so no worker decides for more than five servers in a second.
+const RATE_OF_WORKER: f64 = 5.0;
+
+#[test]
+fn three_instances_are_nearly_three_times_as_fast() {
+    simulate(async {
+        let rate = rate_of(&[1, 1, 1], 120).await;
+        assert!(rate >= 2.7 * RATE_OF_WORKER, "{rate}");
+    });
+}
+
+#[test]
+fn instance_with_more_workers_takes_more_servers_slow() {
+    simulate(async {
+        let rate = rate_of(&[1, 3], 240).await;
+        assert!(rate >= 3.6 * RATE_OF_WORKER, "{rate}");
     });
 }
 

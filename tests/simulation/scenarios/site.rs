@@ -134,7 +134,11 @@ impl Site {
         for instance in 0..count {
             self.launch(instance);
         }
+        self.all_know(count).await;
+    }
 
+    /// Waits until each of so many instances shares the work with all others.
+    pub async fn all_know(&self, count: usize) {
         for instance in 0..count {
             self.becomes(instance, "sharing").await;
             let known = async || self.status(instance).await["claims"]["members"].as_array().map(Vec::len);

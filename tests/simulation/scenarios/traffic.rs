@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quartermaster_lab::emulate::FaultPlan;
 use quartermaster_proto::choria::envelope::open_request;
 use serde_json::json;
 use tokio::time::sleep;
@@ -16,6 +17,7 @@ use crate::month::deck::Layout;
 use crate::stage::{Stage as _, identity};
 
 const CENSUS: &str = "mcollective.broadcast.agent.discovery";
+const CLAIMS: &str = "$KV.QUARTERMASTER_CLAIMS.host.>";
 
 /// Who has sent the requests since the last call.
 fn senders(requests: &mut Tap) -> Vec<String> {
@@ -45,6 +47,63 @@ fn records_are_written_once() {
 
         // This includes the spare slots of the last block.
         slots_become_free(&client).await;
+    });
+}
+
+#[test]
+fn cluster_shares_a_few_small_values_for_a_server() {
+    const SERVERS: usize = 12;
+
+    simulate(async {
+        let mut site = Site::shared(json!({"staging": {"canary": 500}, "renewal": {"ask_servers": false}}));
+        site.share(3).await;
+        let client = site.client();
+        let [mut claims, mut records, mut requests] =
+            [CLAIMS, CREDENTIALS, "mcollective.node.>"].map(|subject| client.tap(subject));
+
+        let facts = FaultPlan::parse("facter=all").unwrap();
+        site.servers_with("web", SERVERS, |settings| settings.faults = facts).await;
+        for instance in 0..3 {
+            site.counts(instance, "serving", SERVERS).await;
+        }
+
+        // A claim is taken, checked before `configure`, and ended.
+        let claims = claims.arrived();
+        assert_eq!(claims.len(), 3 * SERVERS);
+        assert!(claims.iter().all(|claim| claim.payload.len() < 128));
+
+        // A record is written as `configuring`, `restarting` and `serving`. Its 9 kB of facts are compressed.
+        let sizes: Vec<_> = records.arrived().iter().map(|record| record.payload.len()).collect();
+        assert_eq!(sizes.len(), 3 * SERVERS);
+        assert!(sizes.iter().all(|size| (2_000..8_000).contains(size)), "{sizes:?}");
+
+        // Only the instance that has configured a server pings it.
+        let mut askers = BTreeSet::new();
+        for message in requests.arrived() {
+            let sender = open_request(&message.payload).unwrap().request.sender;
+            askers.insert((message.subject.to_string(), sender));
+        }
+        assert_eq!(askers.len(), SERVERS, "{askers:?}");
+    });
+}
+
+#[test]
+fn servers_at_rest_cause_no_writes() {
+    simulate(async {
+        let mut site = Site::shared(json!({"renewal": {"ask_servers": false}}));
+        site.share(2).await;
+        site.servers("web", 3).await;
+        for instance in 0..2 {
+            site.counts(instance, "serving", 3).await;
+        }
+
+        let client = site.client();
+        let [mut claims, mut records, mut censuses] =
+            [CLAIMS, CREDENTIALS, CENSUS].map(|subject| client.tap(subject));
+        sleep(2 * LATER).await;
+
+        assert!(!censuses.arrived().is_empty());
+        assert_eq!([claims.arrived().len(), records.arrived().len()], [0, 0]);
     });
 }
 
