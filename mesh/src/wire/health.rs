@@ -4,7 +4,7 @@
 //! The client knows the state of each module's files, and the engine observes its units and its check. Only
 //! what was observed to work is healthy. A module without unit and check has only its files.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -273,13 +273,9 @@ impl<'a> PlannedPrograms<'a> {
     }
 
     pub fn overlaps(self, other: Self) -> bool {
-        self.actions().any(|own| other.actions().any(|action| is_same_program(own, action)))
+        let own: BTreeSet<_> = self.actions().filter_map(OnChange::program).collect();
+        other.actions().filter_map(OnChange::program).any(|program| own.contains(&program))
     }
-}
-
-/// Whether two actions notify the same unit, or run the same command.
-pub(crate) fn is_same_program(one: &OnChange, other: &OnChange) -> bool {
-    one == other || (one.unit().is_some() && one.unit() == other.unit())
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use super::declaration::Declarations;
 use super::disk::{ExistingFile, FilePath, OpenFolder};
 use super::job::{Change, FileChange, Job, JobResult, NewContent};
 use super::ledger::{Checkpoint, DisplacedFile, EarlierFile, FileState, LedgerError};
-use super::program::{reload_for, stop};
+use super::program::reload_for;
 use super::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::{FileCode, FileFailure, RevisionId};
 use crate::wire::plan::{OnChange, WriteMode};
@@ -184,7 +184,7 @@ impl FileWriter {
         let others = declarations.iter().filter(|other| other.module != entry.record.module);
         let is_needed =
             others.flat_map(|other| other.actions()).any(|action| action.started_unit() == Some(unit));
-        (is_new && entry.history.was_stopped && !is_needed).then(|| stop(unit))
+        (is_new && entry.history.was_stopped && !is_needed).then(|| OnChange::stop(unit))
     }
 
     /// Plans the return of a file's saved state. `unedited` has the hashes that it can have if nobody else

@@ -13,7 +13,6 @@ use std::collections::BTreeSet;
 use super::disk::{ExistingFile, FilePath, FolderCache, backup_path, missing_folders, remove_folder};
 use super::job::{Change, FileChange, Job, sync_files};
 use super::ledger::{ChangeRecord, LedgerBatch, LedgerChange, LedgerError, PendingAction, UndoStep};
-use super::program::stop;
 use super::writer::FileWriter;
 use crate::logged::OrLog as _;
 use crate::wire::fill::{FileCode, FileFailure};
@@ -137,7 +136,7 @@ impl FileWriter {
         let number = self.ledger().next_number();
         let pending = |action| PendingAction { module: change.module.clone(), action, number };
         // An action that starts a unit cancels a stop that is still pending.
-        let outdated_stops = actions.iter().filter_map(OnChange::started_unit).map(stop);
+        let outdated_stops = actions.iter().filter_map(OnChange::started_unit).map(OnChange::stop);
         batch.changes.extend(outdated_stops.map(pending).map(LedgerChange::Done));
         batch.changes.extend(actions.iter().cloned().map(pending).map(LedgerChange::Pending));
 

@@ -100,7 +100,7 @@ impl SystemRunner {
 
     /// Runs an action and waits for its end, with a timeout.
     pub async fn run(&self, action: OnChange) -> Result<(), ActionError> {
-        if let Some(unit) = stopped_unit(&action) {
+        if let Some(unit) = action.stopped_unit() {
             return self.units.stop(unit).await;
         }
 
@@ -171,7 +171,7 @@ pub(crate) fn in_order(pending: &[OnChange]) -> Vec<OnChange> {
         }
     }
 
-    for unit in pending.iter().filter_map(stopped_unit) {
+    for unit in pending.iter().filter_map(OnChange::stopped_unit) {
         restarts.remove(unit);
         reloads.remove(unit);
     }
@@ -200,7 +200,7 @@ pub(crate) fn completes(done: &OnChange, pending: &OnChange) -> bool {
             Restart { unit, .. } | Reload { unit, .. },
             Restart { unit: other, .. } | Reload { unit: other, .. },
         ) => unit == other,
-        (_, Restart { unit, .. } | Reload { unit, .. }) => stopped_unit(done) == Some(unit),
+        (_, Restart { unit, .. } | Reload { unit, .. }) => done.stopped_unit() == Some(unit),
         _ => done == pending,
     }
 }
@@ -209,24 +209,6 @@ pub(crate) fn completes(done: &OnChange, pending: &OnChange) -> bool {
 /// absolute paths.
 pub(super) fn daemon_reload() -> OnChange {
     OnChange::Command(["systemctl", "daemon-reload"].map(str::to_owned).to_vec())
-}
-
-/// The action that stops a unit. No plan can name it either.
-pub(super) fn stop(unit: &str) -> OnChange {
-    OnChange::Command(["systemctl", "stop", unit].map(str::to_owned).to_vec())
-}
-
-/// The unit, if this action was made by [`stop`].
-pub(super) fn stopped_unit(action: &OnChange) -> Option<&str> {
-    let OnChange::Command(words) = action else { return None };
-    let unit = words.last()?.as_str();
-    (*action == stop(unit)).then_some(unit)
-}
-
-/// The words of a command that a plan has named.
-pub(super) fn planned_command(action: &OnChange) -> Option<&[String]> {
-    let OnChange::Command(words) = action else { return None };
-    words.first()?.starts_with('/').then_some(words)
 }
 
 /// The action that a change of this file needs, if it is a unit or a drop-in.

@@ -13,7 +13,7 @@ use super::disk::{ExistingFile, FilePath, FolderCache, RemoveEffect, remove_fold
 use super::job::{FileChange, Job, JobResult, NewContent};
 use super::ledger::{DisplacedFile, FileEntry, FileRecord, FileState, LedgerChange, LedgerError, Original};
 use super::originals::kept_original;
-use super::program::{daemon_reload, reload_for, stop};
+use super::program::{daemon_reload, reload_for};
 use super::shared::damaged;
 use super::writer::{FileWriter, ModuleRequest};
 use crate::files::managed;
@@ -317,7 +317,9 @@ pub(super) fn undo_action(declarations: &Declarations, entry: &FileEntry) -> Opt
     let is_undone = declarations.cause(&entry.record.module) != ChangeCause::Ordinary;
 
     Some(match action.started_unit() {
-        Some(unit) if is_undone && entry.history.was_stopped && !declarations.starts(unit) => stop(unit),
+        Some(unit) if is_undone && entry.history.was_stopped && !declarations.starts(unit) => {
+            OnChange::stop(unit)
+        }
         _ => action.clone(),
     })
 }

@@ -5,12 +5,14 @@
 //! encodes them.
 
 mod machine;
+mod program;
 mod read;
 mod shape;
 mod validators;
 mod write;
 
 pub(crate) use machine::ANSIBLE_NAMES;
+pub(crate) use program::ProgramName;
 pub(crate) use read::ModuleFile;
 pub use read::{read_assignment, read_module_file};
 pub use shape::{

@@ -13,7 +13,7 @@ use async_nats::Message;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use super::programs::{observe, programs_of};
+use super::programs::{observe, planned_programs};
 use super::requests::answer_all;
 use super::{Settings, survey};
 use crate::bus::Bus;
@@ -131,7 +131,7 @@ fn affected_modules(
     collectors: &[&str],
 ) -> Vec<(String, Relation, ModuleFacts)> {
     let changed = collectors.iter().copied().chain([module]);
-    let notified: Vec<_> = changed.filter_map(|name| programs_of(state.assigned.get(name)?)).collect();
+    let notified: Vec<_> = changed.filter_map(|name| planned_programs(state.assigned.get(name)?)).collect();
     // Many modules of one program often have the same check, which only needs to run once.
     let mut checks: BTreeSet<_> = notified.iter().map(|programs| programs.check()).collect();
 
@@ -146,7 +146,7 @@ fn affected_modules(
 
         if collectors.contains(&other.as_str()) {
             affected.push((other.clone(), Relation::Collector, files()));
-        } else if let Some(programs) = programs_of(assigned)
+        } else if let Some(programs) = planned_programs(assigned)
             && !programs.check().is_empty()
             && !checks.contains(programs.check())
             && notified.iter().any(|changed| changed.overlaps(programs))

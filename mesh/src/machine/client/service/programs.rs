@@ -48,7 +48,7 @@ impl KeptVerdict {
     }
 }
 
-pub(super) fn programs_of(assigned: &OwnAssignment) -> Option<PlannedPrograms<'_>> {
+pub(super) fn planned_programs(assigned: &OwnAssignment) -> Option<PlannedPrograms<'_>> {
     assigned.plan().map(|plan| PlannedPrograms(&plan.contents))
 }
 
@@ -56,7 +56,8 @@ pub(super) fn programs_of(assigned: &OwnAssignment) -> Option<PlannedPrograms<'_
 pub(super) async fn observe(node: &Node, socket: &Path, module: &str) -> ModuleFacts {
     let report = node.statuses.report(module);
     let assigned = node.state().assigned.get(module).cloned();
-    let Some(programs) = assigned.as_deref().and_then(programs_of).filter(|programs| !programs.is_empty())
+    let Some(programs) =
+        assigned.as_deref().and_then(planned_programs).filter(|programs| !programs.is_empty())
     else {
         return ModuleFacts::Applied(Observation { actions: Some(0), ..Observation::default() });
     };
@@ -84,7 +85,7 @@ fn schedule(node: &Node) -> Vec<(Duration, String)> {
         let is_applied = node.statuses.report(module).is_some_and(|report| {
             report.revision == assigned.revision && matches!(report.outcome, Outcome::Applied { .. })
         });
-        if is_applied && programs_of(assigned).is_some_and(PlannedPrograms::is_observable) {
+        if is_applied && planned_programs(assigned).is_some_and(PlannedPrograms::is_observable) {
             let due = node.statuses.verdict(module).map_or(Duration::ZERO, |kept| kept.due);
             schedule.push((due, module.clone()));
         }

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::health::judge;
-use super::programs::programs_of;
+use super::programs::planned_programs;
 use crate::files::check::Want;
 use crate::machine::client::{Node, NodeState};
 use crate::wire::health::{PlannedPrograms, Verdict, check_failure};
@@ -43,7 +43,7 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Surv
 
     for (module, assigned) in &state.assigned {
         let (mut health, mut cause) = judge(node, state, module, assigned);
-        let is_observable = programs_of(assigned).is_some_and(PlannedPrograms::is_observable);
+        let is_observable = planned_programs(assigned).is_some_and(PlannedPrograms::is_observable);
         if matches!(health, ModuleHealth::Applied(_))
             && is_observable
             && let Some(problem) = problem_of_programs(node, module)

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-use crate::wire::health::is_same_program;
 use crate::wire::plan::OnChange;
 
 /// How many actions have begun, and how many of them are still running.
@@ -36,7 +35,7 @@ impl Activity {
     pub fn of(&self, actions: &[OnChange]) -> ActionCount {
         let mut sum = ActionCount::default();
         for (action, count) in &*self.0.lock() {
-            if actions.iter().any(|own| is_same_program(own, action)) {
+            if actions.iter().any(|own| own.program() == action.program()) {
                 sum.begun += count.begun;
                 sum.running += count.running;
             }

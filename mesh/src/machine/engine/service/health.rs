@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::Engine;
 use crate::machine::engine::program::{CommandKind, completes, in_order};
 use crate::wire::fill::{Failure, RequestCode};
-use crate::wire::health::{Observation, is_same_program};
+use crate::wire::health::Observation;
 use crate::wire::plan::OnChange;
 
 impl Engine {
@@ -50,7 +50,7 @@ impl Engine {
             Ok(all.collect::<Vec<_>>())
         });
         let mut pending = pending.await.map_err(|error| Failure::new(RequestCode::Internal, error))?;
-        pending.retain(|one| actions.iter().any(|own| is_same_program(own, &one.action)));
+        pending.retain(|one| actions.iter().any(|own| own.program() == one.action.program()));
 
         let failed = self.failed_actions.lock();
         pending.retain(|one| {

@@ -13,7 +13,7 @@ use super::queues::Turn;
 use super::{Engine, RETRY_INTERVAL, modules_with_pending, or_logged};
 use crate::machine::engine::declaration::{Declaration, DeclaredFile};
 use crate::machine::engine::ledger::PendingAction;
-use crate::machine::engine::program::{ActionError, CommandKind, completes, in_order, planned_command};
+use crate::machine::engine::program::{ActionError, CommandKind, completes, in_order};
 use crate::wire::plan::{Digest, OnChange};
 use crate::wire::report::{Program, ProgramReport, ProgramResult};
 
@@ -132,7 +132,7 @@ impl Engine {
         // `planned_command` only returns those that came from a plan.
         let result = if let Some((reason, _)) = &recent {
             Err(ActionError::Failed(reason.clone()))
-        } else if let Some(words) = planned_command(action) {
+        } else if let Some(words) = action.planned_command() {
             self.run_command(module, words, CommandKind::OnChange).await.map_err(ActionError::Failed)
         } else if let Some(unit) = action.unit()
             && !is_planned

@@ -14,26 +14,20 @@ use tokio::sync::oneshot;
 
 use crate::machine::engine::declaration::Declaration;
 use crate::machine::engine::ledger::{EarlierFile, EngineLedger, FileHistory};
-use crate::machine::engine::program::{planned_command, stopped_unit};
-use crate::wire::plan::OnChange;
+use crate::wire::plan::{OnChange, ProgramName};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum QueueName {
     /// Keeps the requests of a module in order.
     Module(String),
-    Unit(String),
-    /// An `on-change` command with its arguments, which say what it notifies.
-    Command(Vec<String>),
+    Program(ProgramName),
     /// The name of a `validate` command. Its arguments differ from file to file.
     Validator(String),
 }
 
 impl QueueName {
     fn of_action(action: &OnChange) -> Option<Self> {
-        match action.unit().or_else(|| stopped_unit(action)) {
-            Some(unit) => Some(Self::Unit(unit.to_owned())),
-            None => planned_command(action).map(|words| Self::Command(words.to_vec())),
-        }
+        action.program().map(Self::Program)
     }
 
     /// A plan gives the command's name, or its path in the folder of commands.

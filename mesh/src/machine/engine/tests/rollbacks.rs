@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::machine::engine::ledger::{FileRecord, LedgerChange};
-use crate::machine::engine::program::{in_order, stop};
+use crate::machine::engine::program::in_order;
 use crate::wire::fill::RevisionId;
 use crate::wire::rollout::TextId;
 use crate::wire::transition::{ChangeCause, Handover, Transition};
@@ -345,7 +345,7 @@ fn checkpoint_stops_the_started_unit() {
     machine.writer.write(&request).unwrap();
 
     machine.return_to_waiting();
-    assert_eq!(in_order(&machine.owed()), [stop("forge.service")]);
+    assert_eq!(in_order(&machine.owed()), [OnChange::stop("forge.service")]);
 }
 
 #[test]
