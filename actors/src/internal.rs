@@ -128,6 +128,11 @@ pub fn servers_with_reason(rollout: &Rollout, reason: RehearsalReason) -> Vec<Id
     rollout.outlook.with_reason(reason)
 }
 
+/// The servers that operators see with this reason of a rehearsal.
+pub fn servers_shown_with_reason(rollout: &Rollout, reason: RehearsalReason) -> BTreeSet<Identity> {
+    rollout.outlook.shown_with_reason(reason)
+}
+
 /// Why the rules in use are not those in the files.
 pub async fn unapplied_rules(rollout: &Rollout) -> Option<String> {
     rollout.outlook.rehearser_for_records()?.unapplied_rules().await

@@ -15,7 +15,7 @@ use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
 use super::verb::bad;
-use super::verbs::{check_cause, identity};
+use super::verbs::{check_cause, identity, with_rehearsed};
 use super::{OperateError, Operator};
 
 /// Maximum number of names in a preview; few enough for the default message size limit of brokers.
@@ -32,7 +32,7 @@ pub(super) struct ForgetRequest {
     name: Option<String>,
     /// Only servers in this state, such as `absent`.
     state: Option<HostState>,
-    /// Only servers that fail with this cause or reason.
+    /// Only servers that fail with this cause or reason, or whose rehearsal has this reason.
     #[schema(max_length = 255)]
     cause: Option<String>,
     /// Only show which servers would be forgotten.
@@ -96,7 +96,7 @@ pub(super) async fn forget(
 
     // This is also done for an unknown name. In a cluster, an instance remembers servers that it leaves to
     // another one, without listing them, and would otherwise take them over later.
-    let query = HostQuery { state, cause, ..named };
+    let query = with_rehearsed(&operator, HostQuery { state, cause, ..named });
     let effect =
         if dry_run { preview_all(&operator, query).await? } else { forget_all(&operator, query).await? };
 

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use quartermaster_actors::internal::{
     FailureReason, FleetOverview, HostPage, HostQuery, HostView, RenewalCondition, conditions_of, has_rules,
-    protection_of,
+    protection_of, servers_shown_with_reason,
 };
 use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
-use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal};
+use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal, RehearsalReason};
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::suggest::near;
 use serde::{Deserialize, Serialize};
@@ -299,16 +299,24 @@ impl HostReport {
 /// Refuses a cause that no server can have. An empty one selects all servers.
 pub(super) fn check_cause(cause: Option<&str>) -> Result<(), OperateError> {
     let Some(cause) = cause else { return Ok(()) };
-    let is_known = FailureReason::selectors().chain(OLD_CAUSES).any(|known| known == cause);
+    let causes = || FailureReason::selectors().chain(RehearsalReason::EVERY.iter().map(|reason| reason.name()));
+    let is_known = causes().chain(OLD_CAUSES).any(|known| known == cause);
     if is_known || cause.is_empty() {
         return Ok(());
     }
 
-    let advice = match near(cause, FailureReason::selectors()) {
+    let advice = match near(cause, causes()) {
         Some(near) => format!("did you mean `{near}`?"),
         None => "`quartermaster status` shows the causes".to_owned(),
     };
     bad("/cause", format!("there is no such cause; {advice}"))
+}
+
+/// If the `cause` of a query is the reason of a rehearsal, adds the running servers that have it.
+pub(super) fn with_rehearsed(operator: &Operator, query: HostQuery) -> HostQuery {
+    let Some(reason) = query.cause.as_deref().and_then(RehearsalReason::from_name) else { return query };
+    let rehearsed_with_cause = Arc::new(servers_shown_with_reason(&operator.rollout, reason));
+    HostQuery { rehearsed_with_cause, ..query }
 }
 
 /// Refuses names and patterns that no server can match, as `diff` does.
@@ -372,6 +380,7 @@ async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport,
         among = Some(hosts);
     }
 
+    let query = with_rehearsed(&operator, query);
     let mut page = match among {
         Some(among) => operator.servers().hosts_among(among, query).await?,
         None => operator.servers().hosts(query).await?,
@@ -467,7 +476,15 @@ async fn retry(
         (None, Some(cause)) if !cause.is_empty() => {
             check_cause(Some(&cause))?;
             let retried = operator.fleet.retry_cause(&cause).await?;
-            Ok(ChangeEffect { retried: Some(retried), ..(retried.hosts > 0).into() })
+
+            let is_of_running = retried.hosts == 0 && RehearsalReason::from_name(&cause).is_some();
+            let warning = is_of_running.then(|| {
+                format!(
+                    "`{cause}` is a reason of running servers, and a retry only reaches servers in provisioning \
+                     mode. To rehearse them again, run `quartermaster diff`"
+                )
+            });
+            Ok(ChangeEffect { warning, retried: Some(retried), ..(retried.hosts > 0).into() })
         }
         (None, Some(_)) => bad("/cause", "it is empty"),
         (None, None) => {

@@ -5,6 +5,7 @@
 //! configured ones. The `join` methods merge their answers without counting those twice.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use quartermaster_proto::choria::identity::Identity;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -42,9 +43,13 @@ pub struct HostQuery {
     /// Only servers whose name matches this, where `*` stands for any text.
     #[serde(skip)]
     pub pattern: Option<String>,
-    /// Only servers that fail with this cause or reason. `shut_down` selects those that were shut down in the last day.
+    /// Only servers that fail with this cause or reason, or whose rehearsal has this reason. `shut_down` selects those that
+    /// were shut down in the last day.
     #[schema(max_length = 255)]
     pub cause: Option<String>,
+    /// The servers whose rehearsal has `cause` as its reason. The fleet doesn't know these results.
+    #[serde(skip)]
+    pub rehearsed_with_cause: Arc<BTreeSet<Identity>>,
     /// Only servers whose name contains this text.
     #[schema(max_length = 255)]
     pub text: Option<String>,
@@ -92,6 +97,7 @@ impl Default for HostQuery {
             any_of: None,
             pattern: None,
             cause: None,
+            rehearsed_with_cause: Arc::default(),
             text: None,
             expires_within: None,
             after: None,
@@ -158,14 +164,13 @@ impl HostQuery {
             HostState::Deferred => Some(state.name()),
             _ => FailureReason::of_state(state).map(FailureReason::name),
         };
+        let has_cause = |wanted: &str| {
+            causes.contains(&wanted) || Some(wanted) == of_state || self.rehearsed_with_cause.contains(identity)
+        };
 
         self.state.is_none_or(|wanted| wanted == state)
             && self.any_of.is_none_or(|wanted| wanted.contains(&state))
-            && self
-                .cause
-                .as_deref()
-                .map(selected_cause)
-                .is_none_or(|wanted| causes.contains(&wanted) || Some(wanted) == of_state)
+            && self.cause.as_deref().map(selected_cause).is_none_or(has_cause)
             && self.text.as_ref().is_none_or(|text| identity.as_str().contains(text.as_str()))
             && self.pattern.as_ref().is_none_or(|pattern| identity.matches(pattern))
             && (self.names.is_empty() || self.names.iter().any(|name| identity.matches(name)))

@@ -68,6 +68,18 @@ impl Outlook {
         hosts.filter(|host| records.get(host).is_some_and(ServerRecord::is_configured)).cloned().collect()
     }
 
+    /// The servers that `diff` or the verdict shows with this reason. Unlike [`Self::with_reason`], it includes
+    /// what only a record says, such as a refused call.
+    pub(crate) fn shown_with_reason(&self, reason: RehearsalReason) -> BTreeSet<Identity> {
+        let mut hosts = self.servers();
+        hosts.retain(|host| {
+            self.of(host).is_some_and(|found| {
+                found.reason == Some(reason) || found.for_promise(host.as_str()).reason == Some(reason)
+            })
+        });
+        hosts
+    }
+
     /// The latest rehearsal of one of [`Self::servers`].
     pub fn of(&self, host: &Identity) -> Option<Rehearsal> {
         let state = self.records.read();
