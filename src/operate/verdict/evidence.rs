@@ -6,7 +6,7 @@
 
 use quartermaster_actors::fleet::CANNOT_CONFIRM;
 use quartermaster_actors::internal::{ConditionGap, ConditionStatus, gaps_of};
-use quartermaster_actors::model::{Counts, RehearsalResult};
+use quartermaster_actors::model::{Counts, RehearsalReason, RehearsalResult};
 
 use super::servers::ServerFigures;
 use super::{Finding, FindingKind, FindingLevel, by_number, servers};
@@ -98,7 +98,8 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
     let mut gaps = Vec::new();
     for group in unknown {
         let text = format!("renewal is unknown for {}: {}", servers(group.hosts), group.rehearsal.detail);
-        gaps.push(Finding::note(FindingKind::Unknown, &summary).text(text).remedy(group.remedy));
+        let reason = group.rehearsal.reason.map(RehearsalReason::name);
+        gaps.push(Finding::note(FindingKind::Unknown, &summary).reason(reason).text(text).remedy(group.remedy));
     }
 
     gaps.extend(conditions.into_iter().map(|gap| of_condition(gap, &summary)));

@@ -74,6 +74,10 @@ pub struct Finding {
     pub level: FindingLevel,
     /// What it is about.
     pub kind: FindingKind,
+    /// The reason of the servers that it is about, such as `expired_jwt`. The filter `cause` selects them with it. Null
+    /// for other findings.
+    #[serde(default)]
+    pub reason: Option<String>,
     /// Its part of the headline.
     pub summary: String,
     /// The whole message.
@@ -85,7 +89,7 @@ pub struct Finding {
 impl Finding {
     pub(crate) fn new(level: FindingLevel, kind: FindingKind, summary: impl Into<String>) -> Self {
         let summary = summary.into();
-        Self { level, kind, text: summary.clone(), summary, remedy: String::new() }
+        Self { level, kind, reason: None, text: summary.clone(), summary, remedy: String::new() }
     }
 
     pub(crate) fn bad(kind: FindingKind, summary: impl Into<String>) -> Self {
@@ -118,6 +122,10 @@ impl Finding {
 
     pub(crate) fn text(self, text: impl Into<String>) -> Self {
         Self { text: text.into(), ..self }
+    }
+
+    pub(crate) fn reason(self, name: Option<&str>) -> Self {
+        Self { reason: name.map(str::to_owned), ..self }
     }
 
     pub(crate) fn remedy(self, remedy: impl Into<String>) -> Self {

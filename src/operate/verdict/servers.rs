@@ -158,7 +158,8 @@ impl<'a> ServerFigures<'a> {
         let summary = reason.map_or(summary, |reason| sentences::failing(reason, first.hosts, has_rules));
 
         let text = format!("{summary}, such as {}: {}", first.example, first.advice.detail);
-        Some(Finding::bad(FindingKind::Failing, summary).text(text).remedy(&first.advice.remedy))
+        let finding = Finding::bad(FindingKind::Failing, summary).reason(Some(first.advice.reason.as_str()));
+        Some(finding.text(text).remedy(&first.advice.remedy))
     }
 
     /// Whether the summary of the failing servers has counted all of them.
@@ -183,7 +184,7 @@ impl<'a> ServerFigures<'a> {
         } else {
             Finding::note(FindingKind::WouldFail, summary)
         };
-        finding.text(text).remedy(&group.remedy)
+        finding.reason(group.rehearsal.reason.map(RehearsalReason::name)).text(text).remedy(&group.remedy)
     }
 
     /// Servers whose renewal is due soon, but would not extend their credentials. That becomes a fault once a

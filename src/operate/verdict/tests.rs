@@ -1,6 +1,8 @@
 //! Tests the verdict on reports that differ from a healthy one.
 
+use quartermaster_actors::internal::FailureReason;
 use quartermaster_actors::link::LinkState;
+use quartermaster_actors::model::RehearsalReason;
 use quartermaster_actors::vault::PresentedCertificate;
 use quartermaster_runtime::supervise::{Overseer, OverseerSettings};
 use serde_json::{Value, json};
@@ -58,6 +60,24 @@ async fn reason_of_a_pause_is_said_once() {
 
     assert_eq!(verdict.headline, "provisioning is paused: move: rack 4");
     assert_eq!(verdict.findings[0].beyond_summary(), "Paused by ann since 1970-01-01T00:00:00Z");
+}
+
+#[actix::test]
+async fn findings_about_servers_have_their_reason() {
+    for reason in RehearsalReason::EVERY {
+        let result = if reason.is_failure() { "would_fail" } else { "unknown" };
+        let verdict = judge(&[&report(&json!({"outlook": found(result, reason.name(), 2)}))], true);
+        assert_eq!(json!(verdict)["findings"][0]["reason"], reason.name());
+    }
+
+    let status = report(&json!({"fleet": {"failed": 1}}));
+    for reason in FailureReason::ALL {
+        let problem = json!({"hosts": 1, "since_ms": 0, "example": "web1", "reason": reason.name()});
+        let problems = vec![serde_json::from_value(problem).unwrap()];
+        let overview = &FleetOverview { counts: status.fleet.counts, problems, ..FleetOverview::default() };
+        let site = SiteReports { instances: vec![&status], overview, silent: Vec::new(), asked_all: true };
+        assert_eq!(json!(FleetVerdict::new(site))["findings"][0]["reason"], reason.name());
+    }
 }
 
 #[actix::test]
