@@ -111,7 +111,9 @@ impl Finding {
 
     /// What the text adds to a headline that has the summary. Empty if it adds nothing.
     pub(crate) fn beyond_summary(&self) -> String {
-        let (subject, cause) = self.summary.split_at(self.summary.find(':').unwrap_or(self.summary.len()));
+        // A colon in brackets begins no cause.
+        let before_brackets = self.summary.split('(').next().unwrap_or_default();
+        let (subject, cause) = self.summary.split_at(before_brackets.find(':').unwrap_or(self.summary.len()));
         let rest = self.text.strip_prefix(&self.summary).or_else(|| self.text.strip_prefix(subject));
 
         match rest.filter(|rest| !rest.starts_with(' ')) {

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use quartermaster_actors::internal::{ConditionGap, FailureReason, detail_for, gaps_of};
 use quartermaster_actors::model::{Counts, FleetOutlook, HostState, RehearsalGroup, RehearsalReason};
 
+use super::finding::shortened;
 use super::{Finding, FindingKind, FindingLevel, SiteReports, StatusReport, by_number, sentences, servers};
 
 const LIST_EXPIRED: &str = "quartermaster hosts --expires-within 0";
@@ -346,7 +347,8 @@ impl<'a> ServerFigures<'a> {
         }
 
         for why in self.site.instances.iter().filter_map(|status| status.rollout.renewal_held.as_ref()) {
-            let finding = Finding::bad(FindingKind::Renewal, "renewal is held").because(why);
+            // Each hold is a whole sentence, which begins with what is held.
+            let finding = Finding::bad(FindingKind::Renewal, shortened(why)).text(why);
             findings.push(finding.remedy("correct the cause; renewal then continues"));
         }
 

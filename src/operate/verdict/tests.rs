@@ -63,6 +63,20 @@ async fn reason_of_a_pause_is_said_once() {
 }
 
 #[actix::test]
+async fn hold_of_renewal_is_said_once() {
+    let verdict = |hold: &str| judge(&[&report(&json!({"rollout": {"renewal_held": hold}}))], true);
+
+    let short = "renewal tries single servers, because web1 did not serve again after the call";
+    assert_eq!(verdict(short).headline, short);
+    assert_eq!(verdict(short).findings[0].beyond_summary(), "");
+
+    let start = "the change of plugin.choria.middleware_hosts (new brokers: londn.example.net:4222) is held, because 2";
+    let long = format!("{start} servers did not serve again with it, such as lon1.example.net");
+    assert_eq!(verdict(&long).headline, format!("{start} servers …"));
+    assert_eq!(verdict(&long).findings[0].beyond_summary(), long);
+}
+
+#[actix::test]
 async fn findings_about_servers_have_their_reason() {
     for reason in RehearsalReason::EVERY {
         let result = if reason.is_failure() { "would_fail" } else { "unknown" };
