@@ -183,6 +183,21 @@ pub fn conditions_of(rollout: &Rollout, host: &Identity) -> Vec<RenewalCondition
     rollout.outlook.conditions(host)
 }
 
+const HELD_CHANGE: &str =
+    "its change is held, because other servers did not serve again with it; see `quartermaster status`";
+
+/// Names a held change as the problem of each server that would get it, and has no other. That takes a look at
+/// all open renewals, so it is done once for a whole page.
+pub fn note_held_changes(rollout: &Rollout, hosts: &mut [HostView]) {
+    let held = rollout.outlook.with_held_change(hosts.iter().map(|host| &host.identity));
+
+    for host in hosts.iter_mut().filter(|host| held.contains(&host.identity)) {
+        if let Some(credential) = &mut host.credential {
+            credential.problem.get_or_insert_with(|| HELD_CHANGE.to_owned());
+        }
+    }
+}
+
 /// What the latest rehearsals of these servers have found about their policies.
 pub fn policy_warnings_of<'a>(
     rollout: &Rollout,

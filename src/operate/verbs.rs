@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use quartermaster_actors::internal::{
     FailureReason, FleetOverview, HostPage, HostQuery, HostView, RenewalCondition, conditions_of, has_rules,
-    protection_of, servers_shown_with_reason,
+    note_held_changes, protection_of, servers_shown_with_reason,
 };
 use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
 use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal, RehearsalReason};
@@ -388,6 +388,7 @@ async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport,
     for host in &mut page.hosts {
         drop_helper_output(host);
     }
+    note_held_changes(&operator.rollout, &mut page.hosts);
 
     let removed = operator.removed_among(&page.hosts);
     Ok(HostsReport {

@@ -33,11 +33,26 @@ fn expiry(credential: &CredentialView) -> String {
     if left > 0 { format!("in {time}") } else { format!("expired {time} ago") }
 }
 
+/// `in 19d04h`, `due`, or `blocked` if something is in the way. Empty if renewal is off.
+fn renewal(credential: &CredentialView, now: i64) -> String {
+    let Some(renews) = credential.renews else { return String::new() };
+    let left = renews.saturating_sub(now);
+
+    if credential.problem.is_some() {
+        "blocked".to_owned()
+    } else if left > 0 {
+        format!("in {}", span(left.unsigned_abs().saturating_mul(1000)))
+    } else {
+        "due".to_owned()
+    }
+}
+
 /// The table of `hosts`, with one row for each server.
 pub(super) fn list(replies: &InstanceReplies) -> String {
     let pages: Vec<HostsReport> = readable(replies).collect();
+    // Scripts select columns by their number, so a new one goes to the end.
     let mut table =
-        table(&["server", "state", "for", "retry in", "step", "expires", "last failure", "instance"]);
+        table(&["server", "state", "for", "retry in", "step", "expires", "last failure", "instance", "renewal"]);
 
     // Instances that share their records all list a server. The one that has worked on it knows most, and has
     // the lowest `rank`, so its row is kept.
@@ -51,6 +66,7 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
     let terminal = Terminal::of_stdout();
     let has_rules = pages.iter().any(|report| report.has_rules);
     let is_terminal = terminal.is_some();
+    let now = quartermaster_runtime::clock::now().seconds();
     for (host, instance) in &rows {
         table.add_row([
             Cell::new(&host.identity),
@@ -61,6 +77,7 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
             Cell::new(host.credential.as_ref().map(expiry).unwrap_or_default()),
             Cell::new(last_failure(host, is_terminal).unwrap_or_default()),
             Cell::new(instance),
+            Cell::new(host.credential.as_ref().map(|credential| renewal(credential, now)).unwrap_or_default()),
         ]);
     }
 
@@ -290,6 +307,26 @@ fn attempt(out: &mut String, attempt: &AttemptRecord, report: &HostReport) {
         let _ = writeln!(out, "  {who}: {} after {}", helper.ending, span(helper.took_ms));
         for line in &helper.stderr {
             let _ = writeln!(out, "  | {line}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renewal_says_when_or_that_it_cannot() {
+        for (renews, problem, expected) in [
+            (Some(1_000 + 3 * 3_600 + 4 * 60), None, "in 3h04m"),
+            (Some(1_000), None, "due"),
+            (Some(500), None, "due"),
+            (Some(9_000), Some("the rules fail"), "blocked"),
+            (None, Some("the rules fail"), ""),
+        ] {
+            let problem = problem.map(str::to_owned);
+            let credential = CredentialView { issued: 0, expires: 90_000, renews, stranded: false, problem };
+            assert_eq!(renewal(&credential, 1_000), expected);
         }
     }
 }

@@ -153,6 +153,11 @@ async fn misspelt_broker(layout: Layout, hit: usize, all: usize, calls: Calls) {
     let is_spared = |name: &&String| locations.london.servers.record(name).resets == 0;
     let spared = locations.site.host(0, locations.london.names.iter().find(is_spared).unwrap()).await;
     assert!(spared["conditions"].to_string().contains("change_is_held"), "{spared}");
+    let name = spared["host"].as_str().unwrap();
+    let listed = locations.site.command(&format!("hosts {name} ams1.example.net")).await.out;
+    let (other, held) = listed.split_once('\n').unwrap();
+    assert!(held.contains("\tits change is held, because") && held.ends_with("\tblocked\n"), "{listed}");
+    assert!(!other.contains("held") && !other.contains("blocked"), "{listed}");
 
     locations.set_broker(BROKER);
     until(LATER, "the end of the hold", async || locations.hold().await.is_empty()).await;

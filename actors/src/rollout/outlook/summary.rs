@@ -13,6 +13,7 @@ use crate::model::rehearsal::policy_warnings;
 use crate::model::{FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult};
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::decision::diff_standing;
+use crate::rollout::state::diffs::DiffStanding;
 use crate::rollout::state::record::{RecordPhase, ServerRecord};
 use crate::rollout::time::UnixSeconds;
 
@@ -101,6 +102,25 @@ impl Outlook {
         let standing = diff_standing(&state.subject(host, record, now), &fleet);
         let conditions = state.conditions_of(host, record, now).with_standing(&standing, now.seconds());
         conditions.0.iter().map(|condition| condition.view(host)).collect()
+    }
+
+    /// Those of these servers whose renewal would bring a change that is held.
+    pub(crate) fn with_held_change<'a>(
+        &self,
+        hosts: impl IntoIterator<Item = &'a Identity>,
+    ) -> BTreeSet<Identity> {
+        let digest = self.records.digest();
+        let now = self.records.now_ms();
+        let state = self.records.read();
+        let fleet = state.line_conditions(&digest, &state.latest_diffs(&digest));
+
+        let is_held = |host: &&Identity| {
+            let record = state.records.get(host).filter(|record| record.is_configured());
+            record.is_some_and(|record| {
+                matches!(diff_standing(&state.subject(host, record, now), &fleet), DiffStanding::Held(_))
+            })
+        };
+        hosts.into_iter().filter(is_held).cloned().collect()
     }
 
     pub(crate) fn policy_warnings<'a>(&self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {
