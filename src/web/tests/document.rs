@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::schema::faults;
 use super::support::*;
+use crate::operate::VERBS;
 use crate::web::api::routes;
 
 const ORDER: &str = "{\"who\": \"kim\", \"why\": \"maintenance\"}";
@@ -46,6 +47,20 @@ async fn the_document_names_every_route_and_no_other() {
         assert_eq!(site.get(path).await.status, 404, "{path}");
     }
     site.close().await;
+}
+
+#[test]
+fn manual_names_the_commands_without_a_route() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/development/interfaces.md");
+    let page = std::fs::read_to_string(path).unwrap().split_whitespace().collect::<Vec<_>>().join(" ");
+    let (_, rest) = page.split_once("has a route, except").unwrap();
+    let named: BTreeSet<_> = rest.split('.').next().unwrap().split('`').skip(1).step_by(2).collect();
+
+    let commands = || VERBS.iter().filter(|verb| verb.is_command);
+    let without_route: BTreeSet<_> =
+        commands().filter(|verb| verb.routes.is_empty()).map(|verb| verb.name).collect();
+    assert_eq!(named, without_route);
+    assert!(commands().all(|verb| verb.is_endpoint), "the NATS service has all of them");
 }
 
 #[actix_web::test]
