@@ -35,10 +35,11 @@ groups:
           summary: '{{ $labels.instance }} is not connected to a broker'
           description: 'No broker answers, or the broker refuses the login. /readyz shows the reason.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasternotconnected'
-      # `quartermaster status` shows whether the instance is paused or has no leader, and
-      # [why servers fail](reasons.md). If no attempt ends at all, the web page names the slowest step.
+      # For 15 minutes, nothing was provisioned although five or more servers wait, or no attempt has ended at all.
+      # `quartermaster status` shows [why servers fail](reasons.md).
+      # If no attempt ends, the web page names the slowest step.
       - alert: QuartermasterStalled
-        expr: 'choria_provisioner_waiting_nodes > 0 and increase(choria_provisioner_provisioned[15m]) == 0 and choria_provisioner_paused == 0'
+        expr: 'choria_provisioner_waiting_nodes > 0 and increase(choria_provisioner_provisioned[15m]) == 0 and choria_provisioner_paused == 0 and (choria_provisioner_waiting_nodes >= 5 or (choria_provisioner_work_queue_entries + choria_provisioner_busy_workers > 0 unless on (job, instance, site) increase(quartermaster_cycle_ends_total[15m]) > 0))'
         for: 15m
         labels:
           severity: critical
@@ -71,9 +72,10 @@ groups:
           description: 'quartermaster_cycle_ends_total shows the causes.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermanyfailures'
       # Continue with the reason [helper](reasons.md#helper). The log has the helper's standard error as
-      # `Helper output`. If a faulty helper could do harm, pause the instance.
+      # `Helper output`. If a faulty helper could do harm, pause the instance. The alert doesn't fire while only one
+      # server waits.
       - alert: QuartermasterHelperFails
-        expr: 'rate(choria_provisioner_helper_errors[10m]) / rate(choria_provisioner_helper_time_count[10m]) > 0.5'
+        expr: 'rate(choria_provisioner_helper_errors[10m]) / rate(choria_provisioner_helper_time_count[10m]) > 0.5 unless choria_provisioner_waiting_nodes == 1'
         for: 10m
         labels:
           severity: critical

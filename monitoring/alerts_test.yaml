@@ -89,6 +89,108 @@ tests:
       - eval_time: 40m
         alertname: QuartermasterStalled
         exp_alerts: []
+  # One machine at a quiet site waits long for its next attempt.
+  - interval: 1m
+    input_series:
+      - series: 'choria_provisioner_waiting_nodes{instance="prov1", job="quartermaster", site="lab"}'
+        values: '1x60'
+      - series: 'choria_provisioner_work_queue_entries{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x60'
+      - series: 'choria_provisioner_busy_workers{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x60'
+      - series: 'choria_provisioner_paused{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x60'
+      - series: 'choria_provisioner_provisioned{instance="prov1", job="quartermaster", site="lab"}'
+        values: '100x60'
+      - series: 'quartermaster_cycle_ends_total{instance="prov1", job="quartermaster", site="lab", cause="provisioned"}'
+        values: '100x60'
+      - series: 'quartermaster_cycle_ends_total{instance="prov1", job="quartermaster", site="lab", cause="jwt"}'
+        values: '9x60'
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: QuartermasterStalled
+        exp_alerts: []
+  # A few machines fail again and again.
+  - interval: 1m
+    input_series:
+      - series: 'choria_provisioner_waiting_nodes{instance="prov1", job="quartermaster", site="lab"}'
+        values: '4x60'
+      - series: 'choria_provisioner_work_queue_entries{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x60'
+      - series: 'choria_provisioner_busy_workers{instance="prov1", job="quartermaster", site="lab"}'
+        values: '1x60'
+      - series: 'choria_provisioner_paused{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x60'
+      - series: 'choria_provisioner_provisioned{instance="prov1", job="quartermaster", site="lab"}'
+        values: '100x60'
+      - series: 'quartermaster_cycle_ends_total{instance="prov1", job="quartermaster", site="lab", cause="provisioned"}'
+        values: '100x60'
+      - series: 'quartermaster_cycle_ends_total{instance="prov1", job="quartermaster", site="lab", cause="jwt"}'
+        values: '0+1x60'
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: QuartermasterStalled
+        exp_alerts: []
+  # Many do.
+  - interval: 1m
+    input_series:
+      - series: 'choria_provisioner_waiting_nodes{instance="prov1", job="quartermaster", site="lab"}'
+        values: '5x60'
+      - series: 'choria_provisioner_work_queue_entries{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x60'
+      - series: 'choria_provisioner_busy_workers{instance="prov1", job="quartermaster", site="lab"}'
+        values: '1x60'
+      - series: 'choria_provisioner_paused{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x60'
+      - series: 'choria_provisioner_provisioned{instance="prov1", job="quartermaster", site="lab"}'
+        values: '100x60'
+      - series: 'quartermaster_cycle_ends_total{instance="prov1", job="quartermaster", site="lab", cause="provisioned"}'
+        values: '100x60'
+      - series: 'quartermaster_cycle_ends_total{instance="prov1", job="quartermaster", site="lab", cause="jwt"}'
+        values: '0+1x60'
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: QuartermasterStalled
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'prov1 provisions no servers although 5 servers wait'
+              description: 'Helpers, signing or the servers themselves are stuck.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterstalled'
+  # One attempt hangs, and another server is queued behind it.
+  - interval: 1m
+    input_series:
+      - series: 'choria_provisioner_waiting_nodes{instance="prov1", job="quartermaster", site="lab"}'
+        values: '2x60'
+      - series: 'choria_provisioner_work_queue_entries{instance="prov1", job="quartermaster", site="lab"}'
+        values: '1x60'
+      - series: 'choria_provisioner_busy_workers{instance="prov1", job="quartermaster", site="lab"}'
+        values: '1x60'
+      - series: 'choria_provisioner_paused{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x60'
+      - series: 'choria_provisioner_provisioned{instance="prov1", job="quartermaster", site="lab"}'
+        values: '100x60'
+      - series: 'quartermaster_cycle_ends_total{instance="prov1", job="quartermaster", site="lab", cause="provisioned"}'
+        values: '100x60'
+      - series: 'quartermaster_cycle_ends_total{instance="prov1", job="quartermaster", site="lab", cause="jwt"}'
+        values: '9x60'
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: QuartermasterStalled
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'prov1 provisions no servers although 2 servers wait'
+              description: 'Helpers, signing or the servers themselves are stuck.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterstalled'
   - interval: 1m
     input_series:
       - series: 'quartermaster_queue_wait_seconds_bucket{instance="prov1", job="quartermaster", site="lab", le="900"}'
@@ -182,6 +284,41 @@ tests:
       - eval_time: 30m
         alertname: QuartermasterHelperFails
         exp_alerts: []
+  # The helper fails for the only machine that waits.
+  - interval: 1m
+    input_series:
+      - series: 'choria_provisioner_waiting_nodes{instance="prov1", job="quartermaster", site="lab"}'
+        values: '1x60'
+      - series: 'choria_provisioner_helper_errors{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0+1x60'
+      - series: 'choria_provisioner_helper_time_count{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0+1x60'
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: QuartermasterHelperFails
+        exp_alerts: []
+  # It fails for two.
+  - interval: 1m
+    input_series:
+      - series: 'choria_provisioner_waiting_nodes{instance="prov1", job="quartermaster", site="lab"}'
+        values: '2x60'
+      - series: 'choria_provisioner_helper_errors{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0+1x60'
+      - series: 'choria_provisioner_helper_time_count{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0+1x60'
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: QuartermasterHelperFails
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: '100% of the helper runs of prov1 fail'
+              description: 'The helper exits with an error, returns invalid output or takes too long. The log has its error messages.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterhelperfails'
   - interval: 1m
     input_series:
       - series: 'quartermaster_step_seconds_bucket{instance="prov1", job="quartermaster", site="lab", le="5", step="helper"}'
