@@ -299,7 +299,8 @@ impl HostReport {
 /// Refuses a cause that no server can have. An empty one selects all servers.
 pub(super) fn check_cause(cause: Option<&str>) -> Result<(), OperateError> {
     let Some(cause) = cause else { return Ok(()) };
-    let causes = || FailureReason::selectors().chain(RehearsalReason::EVERY.iter().map(|reason| reason.name()));
+    let causes =
+        || FailureReason::selectors().chain(RehearsalReason::EVERY.iter().map(|reason| reason.name()));
     let is_known = causes().chain(OLD_CAUSES).any(|known| known == cause);
     if is_known || cause.is_empty() {
         return Ok(());

@@ -165,7 +165,9 @@ impl HostQuery {
             _ => FailureReason::of_state(state).map(FailureReason::name),
         };
         let has_cause = |wanted: &str| {
-            causes.contains(&wanted) || Some(wanted) == of_state || self.rehearsed_with_cause.contains(identity)
+            causes.contains(&wanted)
+                || Some(wanted) == of_state
+                || self.rehearsed_with_cause.contains(identity)
         };
 
         self.state.is_none_or(|wanted| wanted == state)

@@ -51,8 +51,17 @@ fn renewal(credential: &CredentialView, now: i64) -> String {
 pub(super) fn list(replies: &InstanceReplies) -> String {
     let pages: Vec<HostsReport> = readable(replies).collect();
     // Scripts select columns by their number, so a new one goes to the end.
-    let mut table =
-        table(&["server", "state", "for", "retry in", "step", "expires", "last failure", "instance", "renewal"]);
+    let mut table = table(&[
+        "server",
+        "state",
+        "for",
+        "retry in",
+        "step",
+        "expires",
+        "last failure",
+        "instance",
+        "renewal",
+    ]);
 
     // Instances that share their records all list a server. The one that has worked on it knows most, and has
     // the lowest `rank`, so its row is kept.
@@ -77,7 +86,9 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
             Cell::new(host.credential.as_ref().map(expiry).unwrap_or_default()),
             Cell::new(last_failure(host, is_terminal).unwrap_or_default()),
             Cell::new(instance),
-            Cell::new(host.credential.as_ref().map(|credential| renewal(credential, now)).unwrap_or_default()),
+            Cell::new(
+                host.credential.as_ref().map(|credential| renewal(credential, now)).unwrap_or_default(),
+            ),
         ]);
     }
 

@@ -99,7 +99,9 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
     for group in unknown {
         let text = format!("renewal is unknown for {}: {}", servers(group.hosts), group.rehearsal.detail);
         let reason = group.rehearsal.reason.map(RehearsalReason::name);
-        gaps.push(Finding::note(FindingKind::Unknown, &summary).reason(reason).text(text).remedy(group.remedy));
+        gaps.push(
+            Finding::note(FindingKind::Unknown, &summary).reason(reason).text(text).remedy(group.remedy),
+        );
     }
 
     gaps.extend(conditions.into_iter().map(|gap| of_condition(gap, &summary)));

@@ -342,3 +342,14 @@ fn the_chart_has_the_version_of_the_programs() {
         assert!(chart.lines().any(|line| line == format!("{key}: {}", env!("CARGO_PKG_VERSION"))), "{key}");
     }
 }
+
+#[test]
+fn documented_images_have_the_tag_of_the_chart() {
+    let folders = ["docs", "packaging"].map(|folder| format!("{REPOSITORY}/{folder}"));
+    let commands = text_of(&run("grep", &["-rhE", "docker (build|tag|push) ", &folders[0], &folders[1]]));
+    let words = commands.split(|letter: char| letter.is_whitespace() || letter == '`');
+    let names = words.filter_map(|word| word.rsplit('/').next());
+    let images: BTreeSet<_> = names.filter(|name| name.split(':').next() == Some("quartermaster")).collect();
+
+    assert_eq!(images, BTreeSet::from([concat!("quartermaster:", env!("CARGO_PKG_VERSION"))]), "{commands}");
+}
