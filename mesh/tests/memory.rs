@@ -139,7 +139,7 @@ fn nothing_of_a_secret_is_left_in_the_engines_memory_when_its_file_is_written() 
         let canaries: Vec<_> = formats().iter().map(|(name, ..)| tail(name)).collect();
         let left = count_in_memory(engine.pid(), &canaries).unwrap();
         let counts: Vec<_> = formats().iter().map(|(name, ..)| *name).zip(left).collect();
-        // The TOML library doesn't wipe what it frees (see mesh/README.md).
+        // The TOML library doesn't wipe what it frees.
         let unwiped: Vec<_> = counts.iter().filter(|(name, count)| *name != "toml" && *count > 0).collect();
         assert!(unwiped.is_empty(), "round {round}: {unwiped:?} of {counts:?}");
     }

@@ -1,6 +1,5 @@
 //! End-to-end tests of `quartermaster-mesh`: a real broker with the mesh's accounts; vault, engines and
-//! clients as processes; machines as directories. README.md lists the requirement numbers used in the test
-//! names.
+//! clients as processes; machines as directories. README.md explains the numbers in the tests' names.
 #![cfg(test)]
 
 mod archives;

@@ -1,5 +1,5 @@
 //! A seeded month of a team: three brokers, two `serve`, a vault, two operators, and machines with real
-//! clients and engines. mesh/README.md describes what it checks.
+//! clients and engines.
 //!
 //! `QM_NODE_SEED` chooses the order of the events; their timing differs from run to run. CI runs seed 1,
 //! which takes five to six minutes on two busy cores. `make test-long` deals two decks with a random seed. To

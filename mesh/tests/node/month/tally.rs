@@ -40,7 +40,7 @@ use std::collections::BTreeMap;
 use quartermaster_kit::named_enum;
 
 named_enum! {
-    /// mesh/README.md says what each of them demands.
+    /// What the month demands of the mesh, by the name that a failure prints.
     #[derive(PartialOrd, Ord)]
     pub enum Check {
         Succeeds = "succeeds",
