@@ -87,6 +87,27 @@ pub fn map_shows_every_actor(tree: &Tree) -> Vec<Offence> {
     offences
 }
 
+/// A path may be relative to any folder, as the text around it says.
+pub fn map_names_existing_paths(tree: &Tree) -> Vec<Offence> {
+    let rule = "the files and folders that ARCHITECTURE.md names exist";
+    let paths: Vec<_> = tree.files().map(|(file, _)| format!("/{file}/")).collect();
+    let is_path = |code: &&str| {
+        let is_rust_file = code.rsplit_once('.').is_some_and(|(_, extension)| extension == "rs");
+        !code.contains(' ') && (code.contains('/') || is_rust_file)
+    };
+
+    let mut offences = Vec::new();
+    for (number, line) in tree.get("ARCHITECTURE.md").unwrap_or_default().lines().enumerate() {
+        for named in line.split('`').skip(1).step_by(2).filter(is_path) {
+            let part = format!("/{}/", named.trim_end_matches('/'));
+            if !paths.iter().any(|path| path.contains(&part)) {
+                offences.push(offence("ARCHITECTURE.md", number + 1, named, rule));
+            }
+        }
+    }
+    offences
+}
+
 const TOP_LEVEL: [&str; 21] = [
     "Cargo.toml",
     "Cargo.lock",

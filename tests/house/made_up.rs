@@ -220,6 +220,18 @@ fn an_actor_that_is_not_on_the_map_offends() {
 }
 
 #[test]
+fn a_missing_path_on_the_map_offends() {
+    check(
+        layout::map_names_existing_paths,
+        &[
+            ("ARCHITECTURE.md", "`src/page`, `page/`, `mod.rs`, `Page` and/or\n`src/page.rs`, `age/mod.rs`"),
+            ("runtime/src/page/mod.rs", ""),
+        ],
+        &["ARCHITECTURE.md:2 src/page.rs", "ARCHITECTURE.md:2 age/mod.rs"],
+    );
+}
+
+#[test]
 fn a_missing_page_at_the_top_offends() {
     let found = layout::top_level_is_complete(&Tree::made_up(&[("README.md", ""), ("src/main.rs", "")]));
     assert!(found.iter().any(|offence| offence.file == "ARCHITECTURE.md"));

@@ -101,6 +101,11 @@ fn the_map_shows_every_actor() {
 }
 
 #[test]
+fn the_map_names_only_paths_that_exist() {
+    check(layout::map_names_existing_paths);
+}
+
+#[test]
 fn the_top_level_is_complete() {
     check(layout::top_level_is_complete);
 }
