@@ -39,7 +39,8 @@ pub(crate) struct Observation {
     /// The engine was restarting or reloading one of the programs, or was about to. The rest says nothing
     /// then.
     pub is_busy: bool,
-    /// How often the engine has notified these programs, for any module. `None` up to version 0.4.
+    /// How often the engine has notified or restarted these programs, for any module. `None` up to
+    /// version 0.4.
     pub actions: Option<u64>,
 }
 

@@ -19,6 +19,14 @@ case $3:$state in
     restart:* | try-restart:active) echo >> starts; echo active > new; mv new state ;;
 esac"#;
 
+/// Restarts `app.service` once `/etc/certs` has changed, and lets two checks find it stopped.
+const BOUNCE: &str = r#"cd "${0%/*}/.."
+grep -q two root/etc/certs || exit 0
+echo inactive > bounced; mv bounced state
+enough=$(($(wc -l < checks) + 2))
+while [ "$(wc -l < checks)" -lt $enough ]; do sleep 0.1; done
+bin/systemctl --user --no-ask-password restart"#;
+
 /// A mesh with the machine `web1`, on which `app.service` runs.
 struct ServiceMesh(Team);
 
@@ -172,21 +180,30 @@ async fn restart_for_another_module_is_no_crash_slow() {
     let mesh = ServiceMesh::new().await;
     mesh.module("app", &restart(), &policy("200ms"));
     mesh.module("logs", &restart(), &json!({"min_healthy_time": "200ms"}));
-    mesh.declare(&[("app", "one"), ("logs", "one")]);
+    write_script(mesh.0.at("web1/commands/bounce"), BOUNCE);
+    let bounce = fs::canonicalize(mesh.0.at("web1/commands/bounce")).unwrap();
+    mesh.module("certs", &json!({"command": [bounce]}), &json!({"min_healthy_time": "200ms"}));
+    mesh.declare(&[("app", "one"), ("certs", "one"), ("logs", "one")]);
     mesh.0.ok(APPLY).await;
 
     // The check of `app` tests the unit, whichever module has changed it.
     mesh.0.fails("config set web1 logs word bad --wait", "the check failed: app").await;
 
     mesh.module("app", &restart(), &policy("1h"));
-    mesh.declare(&[("app", "two"), ("logs", "one")]);
+    mesh.declare(&[("app", "two"), ("certs", "one"), ("logs", "one")]);
     mesh.0.ok("apply site").await;
     Fleet::until("two".to_owned(), async || mesh.read("root/etc/app")).await;
     mesh.watched().await;
 
-    mesh.0.ok("config set web1 logs word two --wait").await;
-    mesh.watched().await;
-    assert_eq!(mesh.0.json("rollout status app").await["machines"], json!({"changing": ["web1"]}));
+    for module in ["logs", "certs"] {
+        let starts = mesh.read("starts").len();
+        mesh.0.ok(&format!("config set web1 {module} word two --wait")).await;
+        assert_eq!(mesh.read("starts").len(), starts + 1, "{module}");
+
+        mesh.watched().await;
+        let machines = &mesh.0.json("rollout status app").await["machines"];
+        assert_eq!(*machines, json!({"changing": ["web1"]}), "{module}");
+    }
 
     mesh.0.sh("echo >> web1/starts");
     mesh.0.fails("rollout status app --watch", "app.service was restarted").await;

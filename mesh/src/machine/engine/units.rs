@@ -4,6 +4,7 @@
 //! systemd refuses to start a unit more often than `StartLimitBurst` times in an interval, so a quick series
 //! of changes could leave a service down. The engine therefore remembers its own starts, and waits for room.
 
+mod activity;
 mod crashes;
 mod state;
 
@@ -17,6 +18,7 @@ use quartermaster_kit::text::escape_bounded;
 use quartermaster_runtime::internal::quoted;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::activity::Activity;
 use self::crashes::CrashWatch;
 use self::state::{SHOW, UnitState};
 use super::program::ActionError;
@@ -74,6 +76,7 @@ pub(super) struct UnitManager {
     /// Use the user's instance of systemd instead of the system's.
     is_user: bool,
     history: Mutex<BTreeMap<String, UnitHistory>>,
+    pub activity: Activity,
 }
 
 /// Reads a time as systemd prints it, such as `1min 30s`.
@@ -101,7 +104,7 @@ fn time_span_part(part: &str) -> Option<Duration> {
 
 impl UnitManager {
     pub fn new(is_user: bool) -> Self {
-        Self { is_user, history: Mutex::default() }
+        Self { is_user, history: Mutex::default(), activity: Activity::default() }
     }
 
     fn with_history<T>(&self, unit: &str, act: impl FnOnce(&mut UnitHistory) -> T) -> T {
@@ -216,6 +219,7 @@ impl UnitManager {
             self.systemctl(&["start"], Some(unit)).await?;
         }
 
+        let before = self.activity.total();
         let started = self.show(unit).await?;
         sleep(SETTLE).await;
         let later = self.show(unit).await?;
@@ -227,8 +231,11 @@ impl UnitManager {
             }
         }
 
-        let has_crashed = later.get("ActiveState") != "inactive"
+        // Another action may have restarted the unit too. Then only systemd's own count shows a crash.
+        let is_only_action = before.running <= 1 && self.activity.total() == before;
+        let was_restarted = later.get("ActiveState") != "inactive"
             && later.get("InvocationID") != started.get("InvocationID");
+        let has_crashed = was_restarted && (is_only_action || later.restarts() > started.restarts());
         if has_crashed {
             return Err(ActionError::Failed(format!(
                 "the unit ended and was started again after the change: see `systemctl status {}`",

@@ -18,7 +18,8 @@ impl Engine {
         let declaration = self.declaration(module).ok_or_else(unknown)?;
         let actions = in_order(&declaration.actions().cloned().collect::<Vec<_>>());
 
-        let before = self.activity.of(&actions);
+        let units = &self.runner.units;
+        let before = units.activity.of(&actions);
         let mut observed = Observation::default();
 
         // The check comes first, because it may start a unit through its socket, or outlast one that dies.
@@ -28,13 +29,15 @@ impl Engine {
         }
         for action in &actions {
             let Some(unit) = action.unit() else { continue };
-            let condition = self.runner.units.condition(unit, action.started_unit().is_some()).await;
+            let total = units.activity.total();
+            let condition = units.condition(unit, action.started_unit().is_some()).await;
+            observed.is_busy |= units.activity.note(unit, &condition, total);
             observed.units.insert(unit.to_owned(), condition);
         }
 
         let is_awaited = self.awaits_notification(actions.clone()).await?;
-        let after = self.activity.of(&actions);
-        observed.is_busy = is_awaited || before.running > 0 || after != before;
+        let after = units.activity.of(&actions);
+        observed.is_busy |= is_awaited || before.had_action_until(after);
         observed.actions = Some(after.begun);
         Ok(observed)
     }

@@ -7,7 +7,6 @@
 //!
 //! The action for a changed file is pending in the ledger until it has run.
 
-mod activity;
 mod changes;
 mod commands;
 mod health;
@@ -40,7 +39,6 @@ use quartermaster_runtime::text::causes;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
-use self::activity::Activity;
 use self::notify::{FailedAction, report};
 use self::objections::Objections;
 use self::queues::Queues;
@@ -93,7 +91,6 @@ struct Engine {
     objections: Mutex<Objections>,
     /// By module and action.
     failed_actions: Mutex<BTreeMap<(String, OnChange), FailedAction>>,
-    activity: Activity,
     replaced: Mutex<ReplacedTexts>,
     /// Why the ledger couldn't record the last removals.
     removal_error: Mutex<Option<String>>,

@@ -120,7 +120,7 @@ impl Engine {
         action: &OnChange,
         waiting_since: Option<Instant>,
     ) -> Result<(), ActionError> {
-        let _running = self.activity.begin(action);
+        let _running = self.runner.units.activity.begin(action);
         let is_loaded = self.declarations.borrow().is_some();
         let declaration = self.declaration(module);
         let plan = declaration.as_ref().map(|declaration| declaration.plan);

@@ -15,7 +15,6 @@ use quartermaster_runtime::supervise::{Heartbeat, OverseerHandle};
 use rustix::fs::{Access, access};
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
-use super::activity::Activity;
 use super::mirror::{MirrorSource, check_format, follow_assignments};
 use super::queues::Queues;
 use super::requests::serve;
@@ -228,7 +227,6 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         announced_at: Mutex::default(),
         objections: Mutex::default(),
         failed_actions: Mutex::default(),
-        activity: Activity::default(),
         replaced: Mutex::default(),
         removal_error: Mutex::default(),
         _closing: closing,
