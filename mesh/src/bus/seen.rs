@@ -55,6 +55,9 @@ struct SeenState {
     /// The last revision from which the files of each module were filled.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     revisions: BTreeMap<String, FilledRevision>,
+    /// For each module that reads secrets or items.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    inputs: BTreeMap<String, InputHistory>,
     /// The keys whose present entries are refused for their age, with the digests of these entries.
     #[serde(skip)]
     replayed: BTreeMap<String, Digest>,
@@ -75,6 +78,25 @@ pub(crate) struct FilledRevision {
     pub inputs: TextId,
     /// Identifies the secrets. It is derived with the machine's key for digests.
     pub secrets: TextId,
+}
+
+/// What the files of a module were filled from. All digests are derived with the machine's key for digests.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FilledInputs {
+    /// Its own secrets, by name.
+    pub secrets: BTreeMap<String, TextId>,
+    /// The items of other modules, by contributor.
+    pub items: BTreeMap<String, TextId>,
+    /// The plan and all other values.
+    pub others: TextId,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct InputHistory {
+    /// Those of the last files that the engine is known to have placed.
+    pub placed: Option<FilledInputs>,
+    /// The last other ones that it was sent since then.
+    pub sent: Option<FilledInputs>,
 }
 
 type SeenMembers = serde_json::Map<String, serde_json::Value>;
@@ -109,6 +131,7 @@ impl SeenState {
             serials: entries(&mut members, "serials", &mut unreadable),
             secrets: entries(&mut members, "secrets", &mut unreadable),
             revisions: entries(&mut members, "revisions", &mut unreadable),
+            inputs: entries(&mut members, "inputs", &mut unreadable),
             replayed: BTreeMap::new(),
             removed,
             other: members,
@@ -353,6 +376,20 @@ impl Seen {
     pub(crate) fn note_revision(&self, module: &str, revision: FilledRevision) {
         let mut state = self.state.lock();
         let is_new = state.revisions.insert(module.to_owned(), revision) != Some(revision);
+        state.note_change(is_new);
+    }
+
+    pub(crate) fn inputs(&self, module: &str) -> InputHistory {
+        self.state.lock().inputs.get(module).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn note_inputs(&self, module: &str, history: InputHistory) {
+        let mut state = self.state.lock();
+        let is_new = state.inputs.remove(module).unwrap_or_default() != history;
+
+        if history != InputHistory::default() {
+            state.inputs.insert(module.to_owned(), history);
+        }
         state.note_change(is_new);
     }
 

@@ -283,6 +283,26 @@ impl Vault {
         Ok(self.store.get(&machine_row(name, node))? == Some(marker(version, true)))
     }
 
+    /// See [`SecretContext::is_rolled_back`]. A rollout that succeeds stores its value after the last switch.
+    fn is_rolled_back(
+        &self,
+        record: &ModuleChanges,
+        names: &[String],
+        node: &str,
+    ) -> Result<bool, StorageError> {
+        let names = self.deciding_names(names);
+        for name in names {
+            if let Some(staged) = record.usable_staged(name)
+                && self.is_switched(name, staged.version, node)?
+            {
+                return Ok(false);
+            }
+        }
+
+        let switches: Vec<_> = names.iter().map(|name| machine_row(name, node)).collect();
+        Ok(self.store.version_among(&switches) > self.store.version_among(names))
+    }
+
     /// Decides what a machine gets from these names, of which the most specific comes first.
     pub(super) fn source(
         &self,
@@ -367,6 +387,7 @@ impl Vault {
             versions: versions.collect(),
             source_version,
             is_lost: false,
+            is_rolled_back: self.is_rolled_back(record, &names, node)?,
         }))
     }
 }

@@ -157,6 +157,9 @@ pub(crate) struct SecretContext {
     /// The answer has no value, because the vault's store or the declaration is from a backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_lost: bool,
+    /// The machine had its turn in a rollout, and gets the value from before it again. Nothing was set since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_rolled_back: bool,
 }
 
 impl SecretContext {

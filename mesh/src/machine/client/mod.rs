@@ -28,7 +28,7 @@ pub mod vault;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -151,6 +151,8 @@ struct ModuleSignals {
     /// The collections in which it has added, changed or dropped an item since its last turn in a rollout
     /// began.
     changed_items: Mutex<BTreeSet<String>>,
+    /// Its items have last changed within a revision, for example with a bound value.
+    has_later_items: AtomicBool,
 }
 
 impl ModuleSignals {

@@ -104,6 +104,10 @@ impl SecretContexts {
         self.answers.get(secret)?.context.versions.get(name).copied()
     }
 
+    pub fn is_rolled_back(&self, secret: &SecretName) -> bool {
+        self.answers.get(secret).is_some_and(|answer| answer.context.is_rolled_back)
+    }
+
     /// Those of a module's secrets whose answers don't fit the others, the batch or the machine's groups. A
     /// secret can have another value for each group.
     fn outdated(

@@ -5,6 +5,9 @@
 //! it, encrypted, before they change it. A job has the file's entry from before and after the change, as
 //! `previous` and `next`.
 //!
+//! Secrets and items change within a revision. So files that were refused also get a checkpoint for exactly
+//! their inputs, which is still there when the revision has been written with others.
+//!
 //! A checkpoint is deleted when its revision is written, when the module leaves, or after 16 other revisions.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,14 +26,21 @@ use crate::wire::rollout::TextId;
 /// A checkpoint outlives this many revisions. One isn't enough: operators can replace the new revision while
 /// it is rolled out, and a rollback still returns to the one before the rollout.
 const MAX_LATER: usize = 16;
+/// Leaves room for two checkpoints of each of these revisions, and of the present one.
+const MAX_CHECKPOINTS: usize = 2 * (MAX_LATER + 1);
 
 impl FileWriter {
     /// Notes the revision that a module has now. Each checkpoint lists the revisions since its own in
     /// `later`, and is *current* while there are none.
-    pub(super) fn enter(&mut self, module: &str, revision: RevisionId) -> Result<(), LedgerError> {
+    pub(super) fn enter(
+        &mut self,
+        module: &str,
+        revision: RevisionId,
+        inputs: Option<RevisionId>,
+    ) -> Result<(), LedgerError> {
         let mut all = self.ledger().checkpoints(module).to_vec();
         for checkpoint in &mut all {
-            if checkpoint.revision == revision {
+            if checkpoint.revision == revision || Some(checkpoint.revision) == inputs {
                 checkpoint.later.clear();
             } else if checkpoint.later.last() != Some(&revision) {
                 checkpoint.later.push(revision);
@@ -46,6 +56,18 @@ impl FileWriter {
         let mut all = self.ledger().checkpoints(module).to_vec();
         all.retain(|checkpoint| checkpoint.revision != revision);
         all.push(Checkpoint { revision, later: Vec::new(), files: BTreeMap::new() });
+        all.drain(..all.len().saturating_sub(MAX_CHECKPOINTS));
+        self.store.set_checkpoints(module, all)
+    }
+
+    /// Inputs that were refused long ago have come back as a new change, so their old files must not.
+    pub(super) fn drop_past_checkpoint(
+        &mut self,
+        module: &str,
+        inputs: RevisionId,
+    ) -> Result<(), LedgerError> {
+        let mut all = self.ledger().checkpoints(module).to_vec();
+        all.retain(|checkpoint| checkpoint.revision != inputs || checkpoint.is_current());
         self.store.set_checkpoints(module, all)
     }
 
@@ -156,10 +178,11 @@ impl FileWriter {
         change
     }
 
-    /// The files of the current checkpoint, without those that another module has taken since.
+    /// The files of the current checkpoint, without those that another module has taken since. If the
+    /// inputs have their own, it comes before that of their revision.
     fn files_to_restore(&self, module: &str) -> Vec<(FilePath, EarlierFile)> {
-        let current = self.ledger().checkpoints(module).iter().filter(|checkpoint| checkpoint.is_current());
-        let files = current.flat_map(|checkpoint| &checkpoint.files);
+        let current = self.ledger().checkpoints(module).iter().find(|checkpoint| checkpoint.is_current());
+        let files = current.into_iter().flat_map(|checkpoint| &checkpoint.files);
         files
             .filter_map(|(path, earlier)| Some((FilePath::parse(path).ok()?, earlier.clone())))
             .filter(|(path, _)| self.ledger().file(path).is_none_or(|record| record.module == module))

@@ -3,17 +3,59 @@
 //! A revision stays marked as a rollback until the next one comes. Its files may change meanwhile, for example
 //! with the item of another module, and must then be valid. So the mark only counts for the first write.
 //!
-//! Nor does it count for a revision that could not be written when it was new. That one has a checkpoint, from
-//! which the machine gets back what it really had.
+//! Nor does it count for a revision, secrets or items that could not be written when they were new. Those have
+//! a checkpoint, from which the machine gets back what it really had.
 
 use super::declaration::Declarations;
 use super::ledger::{Checkpoint, LedgerError};
 use super::writer::FileWriter;
 use crate::wire::fill::RevisionId;
 
+/// What the client says of a module's present revision.
+#[derive(Clone, Copy)]
+pub(super) struct Announced {
+    pub revision: RevisionId,
+    /// The revision with its secrets and the items of other modules, if it has any and could be filled.
+    pub inputs: Option<RevisionId>,
+    /// A rollback has brought the revision back.
+    pub is_rollback: bool,
+    /// Nothing has changed but secrets or items that were rolled back.
+    pub is_undone: bool,
+    pub is_blocked: bool,
+}
+
 impl FileWriter {
-    /// Notes what the client says of the files that follow. `rolled_back_to` is their revision, if a rollback
-    /// has brought it back. With `is_undone`, they follow a rollback of secrets or of another module's items.
+    /// Selects the checkpoints of what was announced, and notes whether the next write is a rollback.
+    pub(super) fn follow(&mut self, module: &str, announced: Announced) -> Result<(), LedgerError> {
+        let Announced { revision, inputs, is_rollback, is_undone, is_blocked } = announced;
+        let rolled_back_to = is_rollback.then_some(revision);
+
+        let is_new_rollback = is_rollback && self.ledger().change_of(module).rolled_back_to != rolled_back_to;
+        if let Some(inputs) = inputs.filter(|_| !is_undone && !is_new_rollback) {
+            self.drop_past_checkpoint(module, inputs)?;
+        }
+        self.enter(module, revision, inputs)?;
+
+        // A module that is blocked before it has read its values doesn't know their revision.
+        if is_blocked && revision.values.is_none() {
+            return Ok(());
+        }
+        let was_refused = self.ledger().checkpoints(module).iter().any(|one| Some(one.revision) == inputs);
+        self.expect_files(module, rolled_back_to, is_undone && !was_refused)
+    }
+
+    /// Makes the present files those that a rollback brings back, if it returns to what is blocked now.
+    pub(super) fn keep_files(&mut self, module: &str, blocked: Announced) -> Result<(), LedgerError> {
+        // No command has refused a rollback, so the next attempt must still count as one.
+        let is_rollback_due = self.ledger().change_of(module).is_rollback_due;
+        if let Some(inputs) = blocked.inputs.filter(|_| !is_rollback_due) {
+            self.begin_checkpoint(module, inputs)?;
+        }
+        self.begin_checkpoint(module, blocked.revision)
+    }
+
+    /// `rolled_back_to` is the revision of the files that follow, if a rollback has brought it back. With
+    /// `is_undone`, they follow a rollback of secrets or of another module's items.
     pub(super) fn expect_files(
         &mut self,
         module: &str,

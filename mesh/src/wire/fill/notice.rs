@@ -31,8 +31,10 @@ pub(crate) struct RevisionNotice {
     pub is_rollback: bool,
     /// The module waits or has failed. Otherwise its files follow.
     pub is_blocked: bool,
-    /// Set if the files only change because secrets or the items of other modules were rolled back: their
-    /// digest.
+    /// A digest of all that the files were filled from, if that includes secrets or the items of other modules.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inputs: Option<TextId>,
+    /// The same, if the files only change because secrets or items were rolled back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub undone_files: Option<TextId>,
 }

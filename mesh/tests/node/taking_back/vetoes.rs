@@ -7,20 +7,42 @@ const STUBBORN: &str = "! grep -qs bad ../../reloads || { echo no way back >&2; 
 
 impl OneMachineMesh {
     /// `port` contributes the value `word` to the file `wall`, and has it in a file of its own.
-    fn write_collection(&self) {
+    fn write_collection(&self, mut wall: Value) {
         let items = json!([{"collection": "rules", "template": "own"}]);
         self.module("port", &[("own", "${config:word}")], json!({"items": items}));
 
-        let mut wall = staged();
         wall["collections"] = json!([{"collection": "rules", "comment": "#"}]);
         self.module("wall", &[("wall", "${collected:rules}")], wall);
         let values = "values: {web1: {port: {word: one}}}";
         self.0.write("site/mesh.yaml", format!("assignments: {{web1: [port, wall]}}\n{values}\n"));
     }
 
+    /// Gives the module `web` a file that only has its secret, which is `good`.
+    async fn apply_secret(&self, mut plan: Value) {
+        plan["secrets"] = json!([{"name": "pw"}]);
+        self.module("web", &[("a", "${secret:pw}")], plan);
+        self.assign("web");
+        self.0.ok("vault set own/web/pw < good").await;
+        self.0.ok(APPLY).await;
+    }
+
+    /// Kills client and engine, and waits until the new ones have the files of all modules.
+    async fn restart(&mut self, modules: usize) {
+        self.0.kill("web1");
+        let _ = fs::remove_file(self.0.at("web1.log"));
+        self.start();
+        let log = || self.0.programs["web1"].log();
+        eventually("the modules are applied", || log().matches("applied").count() >= modules).await;
+    }
+
     async fn has_files(&self, expected: &str) {
         Fleet::until(expected.to_owned(), async || self.files()).await;
     }
+}
+
+/// A rollout that goes on until the test ends it.
+fn long_rollout() -> Value {
+    json!({"rollout": {"min_healthy_time": "1h"}})
 }
 
 #[tokio::test]
@@ -57,12 +79,7 @@ async fn rollback_of_a_secret_that_breaks_the_reload_cannot_be_refused_slow() {
     let site = OneMachineMesh::new().await;
     site.command("valid", STUBBORN);
     site.command("reload", "echo $(cat *) >> ../../reloads; ! grep -q bad a");
-    let mut plan = staged();
-    plan["secrets"] = json!([{"name": "pw"}]);
-    site.module("web", &[("a", "${secret:pw}")], plan);
-    site.assign("web");
-    site.0.ok("vault set own/web/pw < good").await;
-    site.0.ok(APPLY).await;
+    site.apply_secret(staged()).await;
 
     site.0.fails("vault set own/web/pw --wait < bad", "rolled").await;
     site.has_files("good packaged").await;
@@ -72,26 +89,67 @@ async fn rollback_of_a_secret_that_breaks_the_reload_cannot_be_refused_slow() {
 /// The second bad secret is refused, so the module has failed when the rollback comes.
 #[tokio::test]
 async fn rollback_of_two_secrets_cannot_be_refused_slow() {
-    let site = OneMachineMesh::new().await;
-    site.command("valid", STUBBORN);
-    site.command("healthy", "true");
-    let plan =
-        json!({"secrets": [{"name": "pw"}], "rollout": {"min_healthy_time": "60s", "check": ["healthy"]}});
-    site.module("web", &[("a", "${secret:pw}")], plan);
-    site.assign("web");
-    site.0.ok("vault set own/web/pw < good").await;
-    site.0.ok(APPLY).await;
+    for restarts in [false, true] {
+        let mut site = OneMachineMesh::new().await;
+        site.command("valid", STUBBORN);
+        site.apply_secret(long_rollout()).await;
 
-    site.0.ok("vault set own/web/pw < bad").await;
-    site.reloaded(&["good packaged", "bad packaged"]).await;
-    site.0.fails("vault set own/web/pw --wait < worse", "rolled").await;
-    site.has_files("good packaged").await;
+        site.0.ok("vault set own/web/pw < bad").await;
+        site.reloaded(&["good packaged", "bad packaged"]).await;
+        if restarts {
+            site.restart(1).await;
+        }
+        site.0.fails("vault set own/web/pw --wait < worse", "rolled").await;
+        site.has_files("good packaged").await;
+    }
+}
+
+#[tokio::test]
+async fn rollback_of_items_cannot_be_refused_after_a_restart_slow() {
+    let mut site = OneMachineMesh::new().await;
+    site.command("valid", r#"[ "${1##*/}" != wall ] || ! grep -qs bad wall"#);
+    site.write_collection(long_rollout());
+    site.0.ok(APPLY).await;
+    site.has_files("packaged one # port one").await;
+
+    site.0.ok("config set web1 port word bad").await;
+    site.has_files("packaged bad # port bad").await;
+    site.restart(2).await;
+    site.0.fails("config set web1 port word worse --wait", "rolled").await;
+    site.has_files("packaged one # port one").await;
+}
+
+#[tokio::test]
+async fn secret_is_validated_after_a_rollback_that_changed_nothing_slow() {
+    let site = OneMachineMesh::new().await;
+    site.apply_secret(staged()).await;
+    site.0.ok("vault set own/web/pw --wait < better").await;
+
+    site.command("valid", r#"grep -q better "$1""#);
+    site.0.fails("vault set own/web/pw --wait < typo", "rolled").await;
+    site.0.fails("vault set own/web/pw --now --wait < good", "validation").await;
+    assert_eq!(site.reloads(), ["good packaged", "better packaged"]);
+}
+
+#[tokio::test]
+async fn rollback_to_a_refused_secret_brings_back_the_files_slow() {
+    let site = OneMachineMesh::new().await;
+    site.apply_secret(staged()).await;
+    site.0.fails("vault set own/web/pw --now --wait < typo", "validation").await;
+
+    site.0.fails("vault set own/web/pw --wait < bad", "rolled").await;
+    site.reloaded(&["good packaged", "bad packaged", "good packaged"]).await;
+
+    // Outside of a rollback, a refusal leaves the files as they are.
+    site.0.ok("vault set own/web/pw --now --wait < better").await;
+    site.0.fails("vault set own/web/pw --now --wait < typo", "validation").await;
+    site.has_files("better packaged").await;
 }
 
 #[tokio::test]
 async fn item_follows_its_files_both_ways_slow() {
     let site = OneMachineMesh::new().await;
-    site.write_collection();
+    site.write_collection(staged());
     site.0.ok(APPLY).await;
     site.has_files("packaged one # port one").await;
 
@@ -105,6 +163,12 @@ async fn item_follows_its_files_both_ways_slow() {
     site.command("valid", "! grep -q bad wall");
     site.0.fails("config set web1 port word bad --wait", "rolled").await;
     site.has_files("packaged two # port two").await;
+
+    // A rollback doesn't bring an item that the collector has refused.
+    site.command("valid", r#"[ "${1##*/}" != wall ] || ! grep typo "$1""#);
+    site.0.fails("config set web1 port word typo --now --wait", "validation").await;
+    site.0.fails("config set web1 port word bad --wait", "rolled").await;
+    site.has_files("packaged typo # port two").await;
 }
 
 #[tokio::test]

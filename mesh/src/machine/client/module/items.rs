@@ -4,6 +4,8 @@
 //! by the modules that collect the items that have changed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::Module;
 use crate::files::check::{Prepared, Want};
@@ -12,6 +14,7 @@ use crate::machine::client::OwnAssignment;
 use crate::machine::client::lookup::{StoredValue, ValueState};
 use crate::wire::records::CollectionItem;
 use crate::wire::report::MissingReason;
+use crate::wire::revision::Manifest;
 use crate::wire::rollout::TextId;
 
 /// What a module contributes to collections.
@@ -22,23 +25,34 @@ pub(super) struct OwnItems {
     filled: Vec<CollectionItem>,
 }
 
-/// The digest of each item, by collection.
+/// The sequence number of a module's assignment, and the digest of its values.
+type ItemOrigin = (u64, Option<TextId>);
+
+/// The digest of each item and the revision that it was last filled from, by collection.
 #[derive(Default)]
-pub(super) struct ItemDigests(BTreeMap<String, TextId>);
+pub(super) struct ItemDigests(BTreeMap<String, (TextId, ItemOrigin)>);
 
 impl ItemDigests {
     /// Returns the collections that differ from the last call. After a start, that is all of them.
-    fn update(&mut self, OwnItems { keep, filled }: &OwnItems) -> Vec<String> {
+    fn update(&mut self, OwnItems { keep, filled }: &OwnItems, origin: ItemOrigin) -> Vec<String> {
         let dropped = self.0.extract_if(.., |collection, _| !keep.contains(collection));
         let mut changed: Vec<_> = dropped.map(|(collection, _)| collection).collect();
 
         for CollectionItem { collection, text, .. } in filled {
             let digest = TextId::of(text);
-            if self.0.insert(collection.clone(), digest) != Some(digest) {
+            let last = self.0.insert(collection.clone(), (digest, origin));
+            if last.is_none_or(|(old, _)| old != digest) {
                 changed.push(collection.clone());
             }
         }
         changed
+    }
+
+    /// Whether this revision has given all these items before.
+    fn are_repeated(&self, items: &OwnItems, origin: ItemOrigin) -> bool {
+        let is_repeated =
+            |item: &CollectionItem| self.0.get(&item.collection).is_some_and(|(_, last)| *last == origin);
+        !items.filled.is_empty() && items.filled.iter().all(is_repeated)
     }
 }
 
@@ -91,8 +105,61 @@ impl Module {
         manifest.is_some_and(|manifest| manifest.is_rollback)
     }
 
+    /// Whether these are the first items of a revision that a rollback has brought back. Later ones are a change
+    /// like any other.
+    pub(super) fn undoes_items(&self, items: &OwnItems) -> bool {
+        self.is_rolled_back(&self.name) && !self.items.are_repeated(items, self.item_origin())
+    }
+
+    /// Whether the last change of another module's items was a rollback.
+    pub(super) fn has_rolled_back_items(&self, module: &str) -> bool {
+        let signals = self.node.state().readers.get(module).map(|reader| Arc::clone(&reader.signals));
+        let has_later_items = signals.is_some_and(|signals| signals.has_later_items.load(Ordering::SeqCst));
+        self.is_rolled_back(module) && !has_later_items
+    }
+
+    fn item_origin(&self) -> ItemOrigin {
+        (self.revision, self.notices.manifest.as_ref().map(Manifest::values_id))
+    }
+
     pub(super) fn publish_items(&mut self, items: OwnItems) {
-        self.signals.changed_items.lock().extend(self.items.update(&items));
+        let origin = self.item_origin();
+        let are_repeated = self.items.are_repeated(&items, origin);
+        let changed = self.items.update(&items, origin);
+        if !changed.is_empty() {
+            self.signals.has_later_items.store(are_repeated, Ordering::SeqCst);
+        }
+
+        self.signals.changed_items.lock().extend(changed);
         self.node.record(|records| records.set_items(&self.name, items.keep, items.filled));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn items(text: &str) -> OwnItems {
+        let item = CollectionItem {
+            node: "web1".to_owned(),
+            collection: "rules".to_owned(),
+            contributor: "port".to_owned(),
+            text: text.to_owned(),
+        };
+        OwnItems { keep: ["rules".to_owned()].into(), filled: vec![item] }
+    }
+
+    #[test]
+    fn only_the_first_items_of_a_revision_are_part_of_it() {
+        let mut digests = ItemDigests::default();
+        digests.update(&items("bad"), (2, None));
+
+        // The rollback still waits for a bound value.
+        digests.update(&OwnItems { filled: Vec::new(), ..items("") }, (3, None));
+        assert!(!digests.are_repeated(&items("good"), (3, None)));
+
+        assert_eq!(digests.update(&items("good"), (3, None)), ["rules"]);
+        assert!(digests.are_repeated(&items("later"), (3, None)));
+        assert!(!digests.are_repeated(&items("later"), (3, Some(TextId(1)))));
     }
 }

@@ -26,10 +26,10 @@ use quartermaster_kit::time::WallClock;
 use self::debounce::Debounce;
 use self::items::{ItemDigests, OwnItems};
 use self::notices::Notices;
-use self::undone::{FilesVersion, PlacedFiles};
 use self::writing::{Applied, Filled, Touched, Writing};
 use crate::bus::backoff::RetryDelays;
 use crate::bus::fetch::Unavailable;
+use crate::bus::seen::FilledInputs;
 use crate::files::archive::{FetchError, Templates};
 use crate::files::check::{self, CheckError, Prepared};
 use crate::files::fill::{Incomplete, MissingKey, Skipped, Values};
@@ -95,7 +95,7 @@ struct FilledFiles {
     manifest: Option<Manifest>,
     files: Arc<[Filled]>,
     items: OwnItems,
-    version: FilesVersion,
+    inputs: Option<FilledInputs>,
 }
 
 /// A module of this node. It outlives its assignments.
@@ -111,7 +111,6 @@ pub(super) struct Module {
     writing: Writing,
     notices: Notices,
     items: ItemDigests,
-    placed: PlacedFiles,
     /// Number of consecutive requests that the engine didn't answer or couldn't process yet.
     engine_failed: u32,
     /// The users of this module's services that the last fill left out for lack of a usable credential, so
@@ -138,7 +137,6 @@ impl Module {
             writing: Writing::with_phase(phase),
             notices: Notices::default(),
             items: ItemDigests::default(),
-            placed: PlacedFiles::default(),
             engine_failed: 0,
             skipped: Skipped::new(),
         }
@@ -204,6 +202,8 @@ impl Module {
     async fn reconcile_or_announce(&mut self, assigned: &OwnAssignment) -> Result<Option<Applied>, Blocked> {
         // The manifest has the digests of the values that a run has read, so that of the last run is void.
         self.notices.manifest = None;
+        self.notices.inputs = None;
+        self.notices.is_undone = false;
         self.notices.retry_at = None;
 
         match self.reconcile(assigned).await {
@@ -223,21 +223,23 @@ impl Module {
         };
 
         self.notices.manifest.clone_from(&filled.manifest);
-        self.notices.undone_files = self.undone_files(&filled.version);
+        if let Some(inputs) = &filled.inputs {
+            self.notices.inputs = Some(inputs.id());
+            self.notices.is_undone = self.is_undone(inputs);
+            self.note_sent(inputs);
+        }
+
         let files = Arc::clone(&filled.files);
         let items = filled.items.clone();
-        let version = filled.version.clone();
+        let inputs = filled.inputs.clone();
         self.filled = Some(filled);
 
         let written = self.write(assigned, &files).await;
-        match &written {
-            // The files are in place, even if their program has failed.
-            Ok(_) | Err(Blocked::NotWritten { touched: Touched { is_placed: true, .. }, .. }) => {
-                self.placed.record(version);
-                self.publish_items(items);
-            }
-            Err(Blocked::Engine(_)) => {}
-            Err(_) => self.placed.has_refusal = true,
+        // The files are in place, even if their program has failed.
+        if let Ok(_) | Err(Blocked::NotWritten { touched: Touched { is_placed: true, .. }, .. }) = &written {
+            self.notices.is_undone = false;
+            self.note_placed(inputs);
+            self.publish_items(items);
         }
         self.check_items(written?)
     }
@@ -268,19 +270,19 @@ impl Module {
         let complete = values.complete(&prepared);
         let needs_no_files = complete.as_ref().is_err_and(|gap| Self::needs_no_files(assigned, gap));
         // Nothing may keep the items of a change that is being rolled back.
-        if needs_no_files || self.is_rolled_back(&self.name) {
+        if needs_no_files || self.undoes_items(&items) {
             self.publish_items(items.clone());
         }
         complete?;
 
         let files = self.fill(&prepared, &values)?;
-        let version = self.version_of(&files, &values);
+        let inputs = self.inputs_of(assigned, &values.found);
         Ok(FilledFiles {
             changes,
             manifest: self.notices.manifest.clone(),
             files: files.into(),
             items,
-            version,
+            inputs,
         })
     }
 
@@ -519,6 +521,7 @@ impl Module {
         self.last_report = None;
         self.skipped.clear();
         self.writing.start_over();
+        self.note_placed(None);
         self.node.record(|records| records.remove(&self.name));
     }
 

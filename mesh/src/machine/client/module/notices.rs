@@ -23,8 +23,10 @@ const RETRY_INTERVAL: Duration = Duration::from_mins(1);
 pub(super) struct Notices {
     /// The manifest, which lists the digests of a revision's inputs, for the values that were just read.
     pub manifest: Option<Manifest>,
-    /// See [`Module::undone_files`].
-    pub undone_files: Option<TextId>,
+    /// See [`RevisionNotice::inputs`]. `None` until the files are filled.
+    pub inputs: Option<TextId>,
+    /// See [`Module::is_undone`].
+    pub is_undone: bool,
     /// When to repeat a notice that has failed.
     pub retry_at: Option<Duration>,
     /// The last notice that the engine has processed. It isn't sent again.
@@ -79,16 +81,17 @@ impl Module {
             values: manifest.map(Manifest::values_id),
             is_rollback: manifest.is_some_and(|manifest| manifest.is_rollback),
             is_blocked,
-            undone_files: self.notices.undone_files.filter(|_| !is_blocked),
+            inputs: self.notices.inputs,
+            undone_files: self.notices.inputs.filter(|_| self.notices.is_undone),
         };
         if !has_revisions || self.notices.accepted.as_ref() == Some(&notice) {
             return Ok(());
         }
 
         self.notices.accepted = None;
-        if is_blocked {
-            // The engine may restore files now, so the client no longer knows their contents, and must send
-            // all of them next time.
+        // For a blocked module, the engine may restore files now, so the client no longer knows their contents.
+        // A rollback needs a write even if it changes nothing, or the engine would take the next change for it.
+        if is_blocked || notice.is_rollback || self.notices.is_undone {
             self.writing.all = true;
         }
 

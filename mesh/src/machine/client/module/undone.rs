@@ -1,177 +1,185 @@
 //! Recognises the rollbacks that a module's revision doesn't show: those of its secrets, and those of the items
 //! of other modules. The engine is told, so that no `validate` command can refuse them.
 //!
-//! A rollback can also lead to files that the engine has always refused. Those must not go live now, so the
-//! module remembers which files it has had.
+//! The vault says which secrets were rolled back, and a contributor's manifest which items. A write is a
+//! rollback if nothing else has changed since the last one. So the client keeps digests of what its files were
+//! filled from, also across a restart.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::Module;
-use super::writing::Filled;
+use crate::bus::seen::{FilledInputs, InputHistory};
 use crate::files::check::Want;
-use crate::files::fill::Values;
+use crate::machine::client::OwnAssignment;
 use crate::machine::client::lookup::{StoredValue, ValueState};
+use crate::machine::client::service::DigestKey;
 use crate::wire::message::encode;
-use crate::wire::revision::Manifest;
 use crate::wire::rollout::TextId;
+use crate::wire::vault::SecretName;
 
-/// Number of versions of its files that a module remembers.
-const MAX_VERSIONS: usize = 16;
-
-/// A version of a module's files, and what it was filled from.
-#[derive(Clone)]
-pub(super) struct FilesVersion {
-    /// The digest of all paths and contents.
-    digest: TextId,
-    assignment: u64,
-    manifest: Option<Manifest>,
-    /// The digests of the items of other modules, by contributor and collection.
-    items: BTreeMap<(String, String), TextId>,
-}
-
-/// The files that the engine has placed since the client started.
+/// The secrets, and the contributors of items, whose last change was a rollback.
 #[derive(Default)]
-pub(super) struct PlacedFiles {
-    last: Option<FilesVersion>,
-    /// The digests of the versions before it, the latest first.
-    earlier: VecDeque<TextId>,
-    /// The files have changed since the manifest became that of a rollback, so that rollback is over.
-    has_rolled_back: bool,
-    /// The engine has refused a version since the last one.
-    pub has_refusal: bool,
+struct RolledBack {
+    secrets: BTreeSet<String>,
+    contributors: BTreeSet<String>,
 }
 
-impl FilesVersion {
-    fn is_rollback(&self) -> bool {
-        self.manifest.as_ref().is_some_and(|manifest| manifest.is_rollback)
+impl FilledInputs {
+    /// Identifies all inputs together.
+    pub(super) fn id(&self) -> TextId {
+        TextId::of(encode(self))
     }
 
-    /// The digests of the plan and the values.
-    fn revision(&self) -> Option<(TextId, TextId)> {
-        self.manifest.as_ref().map(|manifest| (manifest.plan, manifest.values_id()))
+    /// Whether these inputs differ from the `earlier` ones, and only by rollbacks.
+    fn undoes(&self, earlier: &Self, rolled_back: &RolledBack) -> bool {
+        self != earlier
+            && self.others == earlier.others
+            && changed(&earlier.secrets, &self.secrets).is_subset(&rolled_back.secrets)
+            && changed(&earlier.items, &self.items).is_subset(&rolled_back.contributors)
     }
 }
 
-impl PlacedFiles {
-    pub fn record(&mut self, version: FilesVersion) {
-        let replaced = self.last.as_ref().map(|last| last.digest).filter(|last| *last != version.digest);
-        if let Some(digest) = replaced {
-            self.earlier.push_front(digest);
-            self.earlier.truncate(MAX_VERSIONS);
-        }
+/// The names that were added, dropped or changed.
+fn changed(old: &BTreeMap<String, TextId>, new: &BTreeMap<String, TextId>) -> BTreeSet<String> {
+    let names = old.keys().chain(new.keys());
+    names.filter(|name| old.get(*name) != new.get(*name)).cloned().collect()
+}
 
-        self.has_rolled_back = version.is_rollback() && (self.has_rolled_back || replaced.is_some());
-        self.has_refusal = false;
-        self.last = Some(version);
+impl InputHistory {
+    /// What the `next` inputs replace. If they are the placed ones, that can only be those that were sent
+    /// since: the engine may have placed them without the client learning of it.
+    fn replaced_by(&self, next: &FilledInputs) -> Option<&FilledInputs> {
+        let placed = self.placed.as_ref()?;
+        if placed == next { self.sent.as_ref() } else { Some(placed) }
     }
+}
 
-    /// Whether a rollback brings back files that the module has had with its present plan, values and items.
-    fn undoes_secrets(&self, next: &FilesVersion) -> bool {
-        let Some(last) = &self.last else { return false };
+fn keyed(key: &DigestKey, content: &[u8]) -> TextId {
+    TextId::of(key.digest(content, true))
+}
 
-        let is_due = next.is_rollback() && !self.has_rolled_back;
-        let has_same_inputs = last.revision() == next.revision() && last.items == next.items;
-        let goes_back = last.digest != next.digest && self.earlier.contains(&next.digest);
-        is_due && has_same_inputs && goes_back
-    }
-
-    /// The modules whose items have changed. There are none if the files also change for another reason.
-    fn contributors<'a>(&'a self, next: &'a FilesVersion) -> BTreeSet<&'a str> {
-        let Some(last) = &self.last else { return BTreeSet::new() };
-
-        let has_same_inputs = last.assignment == next.assignment && last.manifest == next.manifest;
-        let may_be_refused_version = self.has_refusal && !self.earlier.contains(&next.digest);
-        if !has_same_inputs || may_be_refused_version {
-            return BTreeSet::new();
+fn digest_of(key: &DigestKey, value: &StoredValue) -> TextId {
+    match value {
+        StoredValue::Json(json) => keyed(key, json.get().as_bytes()),
+        StoredValue::Secret(secret) => keyed(key, secret.as_bytes()),
+        StoredValue::Bound(served) => keyed(key, &encode(served)),
+        StoredValue::Items(texts) => keyed(key, &encode(texts)),
+        StoredValue::Consumers(consumers) => {
+            let bindings = consumers.iter().map(|consumer| SecretName::Pair(consumer.binding.clone()));
+            let names: Vec<_> = bindings.map(|name| name.to_string()).collect();
+            keyed(key, &encode(&names))
         }
-
-        let all = last.items.keys().chain(next.items.keys());
-        let changed = all.filter(|item| last.items.get(*item) != next.items.get(*item));
-        changed.map(|(module, _)| module.as_str()).collect()
     }
 }
 
 impl Module {
-    pub(super) fn version_of(&self, files: &[Filled], values: &Values<'_>) -> FilesVersion {
-        let mut items = BTreeMap::new();
-        for (want, value) in &values.found {
-            if let (Want::Collection(name), ValueState::Here(StoredValue::Items(texts))) = (want, value) {
-                let others = texts.iter().filter(|(module, _)| **module != self.name);
-                items.extend(others.map(|(module, text)| ((module.clone(), name.clone()), TextId::of(text))));
+    /// Returns `None` if the module reads neither a secret of its own nor a collection.
+    pub(super) fn inputs_of(
+        &self,
+        assigned: &OwnAssignment,
+        found: &BTreeMap<Want, ValueState>,
+    ) -> Option<FilledInputs> {
+        let can_be_undone =
+            |want: &Want| matches!(want, Want::Vault(SecretName::Own { .. }) | Want::Collection(_));
+        if !found.keys().any(can_be_undone) {
+            return None;
+        }
+
+        let key = &self.node.digest_key;
+        let mut secrets = BTreeMap::new();
+        let mut contributions = BTreeMap::<String, Vec<(&String, &String)>>::new();
+        let mut others = vec![Some(TextId::from(&assigned.digest))];
+        for (want, state) in found {
+            match (want, state) {
+                (Want::Vault(name @ SecretName::Own { .. }), ValueState::Here(value)) => {
+                    secrets.insert(name.to_string(), digest_of(key, value));
+                }
+                (Want::Collection(name), ValueState::Here(StoredValue::Items(texts))) => {
+                    // Its own items follow from its other inputs.
+                    for (module, text) in texts.iter().filter(|(module, _)| **module != self.name) {
+                        contributions.entry(module.clone()).or_default().push((name, text));
+                    }
+                }
+                (_, ValueState::Here(value)) => others.push(Some(digest_of(key, value))),
+                _ => others.push(None),
             }
         }
 
-        let contents: Vec<_> =
-            files.iter().map(|file| (&file.path, TextId::of(file.content.as_slice()))).collect();
-        FilesVersion {
-            digest: TextId::of(encode(&contents)),
-            assignment: self.revision,
-            manifest: self.notices.manifest.clone(),
-            items,
+        let items = contributions.into_iter().map(|(module, texts)| (module, keyed(key, &encode(&texts))));
+        Some(FilledInputs { secrets, items: items.collect(), others: keyed(key, &encode(&others)) })
+    }
+
+    /// Whether these inputs only differ from those of the present files because secrets or items were rolled
+    /// back.
+    pub(super) fn is_undone(&self, next: &FilledInputs) -> bool {
+        let history = self.node.seen.inputs(&self.name);
+        let Some(earlier) = history.replaced_by(next) else { return false };
+
+        let mut secrets = changed(&earlier.secrets, &next.secrets);
+        secrets.retain(|name| self.has_rolled_back_secret(name));
+        let mut contributors = changed(&earlier.items, &next.items);
+        contributors.retain(|module| self.has_rolled_back_items(module));
+
+        next.undoes(earlier, &RolledBack { secrets, contributors })
+    }
+
+    fn has_rolled_back_secret(&self, name: &str) -> bool {
+        let Ok(name) = name.parse::<SecretName>() else { return false };
+        self.node.state().secrets.contexts.is_rolled_back(&name)
+    }
+
+    /// Call this before files are sent. It is saved at once, because their program may restart the client.
+    pub(super) fn note_sent(&self, next: &FilledInputs) {
+        let seen = &self.node.seen;
+        let history = seen.inputs(&self.name);
+
+        let is_known = history.placed.as_ref() == Some(next) || history.sent.as_ref() == Some(next);
+        if history.placed.is_some() && !is_known {
+            seen.note_inputs(&self.name, InputHistory { sent: Some(next.clone()), ..history });
+            seen.save();
         }
     }
 
-    /// The digest of these files, if they only differ from the placed ones because secrets or items were
-    /// rolled back.
-    pub(super) fn undone_files(&self, next: &FilesVersion) -> Option<TextId> {
-        let modules = self.placed.contributors(next);
-        let undoes_items = !modules.is_empty() && modules.iter().all(|module| self.is_rolled_back(module));
-
-        (undoes_items || self.placed.undoes_secrets(next)).then_some(next.digest)
+    pub(super) fn note_placed(&self, placed: Option<FilledInputs>) {
+        self.node.seen.note_inputs(&self.name, InputHistory { placed, sent: None });
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::revision::BatchId;
 
-    fn version(content: &str, is_rollback: bool) -> FilesVersion {
-        let manifest = Manifest {
-            plan: TextId(1),
-            values: BTreeMap::new(),
-            batch: BatchId::default(),
-            is_rollback,
-            changes: Vec::new(),
-        };
-        let item = (("port".to_owned(), "rules".to_owned()), TextId(2));
-        FilesVersion {
-            digest: TextId::of(content),
-            assignment: 1,
-            manifest: Some(manifest),
-            items: [item].into(),
+    /// The digits stand for the secret `pw`, the items of `port` and the other inputs; `-` for no item.
+    fn inputs(digits: &str) -> FilledInputs {
+        let digit = |at: usize| digits[at..=at].parse::<u64>().ok().map(TextId);
+        FilledInputs {
+            secrets: [("pw".to_owned(), digit(0).unwrap())].into(),
+            items: digit(1).map(|digest| ("port".to_owned(), digest)).into_iter().collect(),
+            others: digit(2).unwrap(),
         }
     }
 
     #[test]
-    fn rollback_of_secrets_counts_once_and_only_for_files_that_were_live() {
-        let mut placed = PlacedFiles::default();
-        placed.record(version("good", false));
-        placed.record(version("bad", false));
-        assert!(!placed.undoes_secrets(&version("good", false)));
-        assert!(!placed.undoes_secrets(&version("refused", true)));
+    fn nothing_else_may_change_with_a_rollback() {
+        for (why, placed, sent, rolled_back, expected) in [
+            ("a secret", "211", None, "pw", true),
+            ("a secret that was set", "211", None, "", false),
+            ("an item", "121", None, "port", true),
+            ("an item that was dropped", "1-1", None, "port", true),
+            ("both", "221", None, "pw port", true),
+            ("a secret with a new item", "221", None, "pw", false),
+            ("a secret with a new value", "212", None, "pw", false),
+            ("after a refusal", "211", Some("311"), "pw", true),
+            ("after a write without a reply", "111", Some("211"), "pw", true),
+            ("a rollback that is over", "111", None, "pw port", false),
+        ] {
+            let names: BTreeSet<_> = rolled_back.split(' ').map(str::to_owned).collect();
+            let rolled_back = RolledBack { secrets: names.clone(), contributors: names };
+            let history = InputHistory { placed: Some(inputs(placed)), sent: sent.map(inputs) };
 
-        // The manifest may arrive before the old secret.
-        placed.record(version("bad", true));
-        assert!(placed.undoes_secrets(&version("good", true)));
-
-        placed.record(version("good", true));
-        assert!(!placed.undoes_secrets(&version("bad", true)));
-    }
-
-    #[test]
-    fn after_a_refusal_items_only_return_to_files_that_were_live() {
-        let with_item = |text: &str| {
-            let mut version = version(text, false);
-            version.items.insert(("port".to_owned(), "rules".to_owned()), TextId::of(text));
-            version
-        };
-        let mut placed = PlacedFiles::default();
-        placed.record(with_item("good"));
-        placed.record(with_item("bad"));
-        placed.has_refusal = true;
-
-        assert_eq!(placed.contributors(&with_item("good")), BTreeSet::from(["port"]));
-        assert!(placed.contributors(&with_item("refused")).is_empty());
+            let next = inputs("111");
+            let found = history.replaced_by(&next).is_some_and(|earlier| next.undoes(earlier, &rolled_back));
+            assert_eq!(found, expected, "{why}");
+        }
     }
 }

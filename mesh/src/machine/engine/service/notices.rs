@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use super::{Engine, outdated};
+use crate::machine::engine::rollback::Announced;
 use crate::machine::engine::writer::ModuleRequest;
 use crate::wire::fill::{Body, Failure, RequestCode, RevisionId, RevisionNotice, Write, Written};
 use crate::wire::rollout::TextId;
@@ -23,7 +24,8 @@ impl Engine {
         self: &Arc<Self>,
         notice: RevisionNotice,
     ) -> Result<Written, Failure<RequestCode>> {
-        let RevisionNotice { module, plan, revision, values, is_rollback, is_blocked, undone_files } = notice;
+        let RevisionNotice { module, plan, revision, values, is_rollback, is_blocked, inputs, undone_files } =
+            notice;
         let plan =
             plan.parse().map_err(|_| Failure::new(RequestCode::BadRequest, "the plan is not a digest"))?;
 
@@ -34,8 +36,14 @@ impl Engine {
         // `values` is the digest of the revision's values. If it is set, `is_rollback` is exact. Otherwise
         // only the assignment's mark is left to go by, which stays set when values change after a rollback.
         let is_plan_rolled_back = values.is_none() && declarations.cause(&module) == ChangeCause::Rollback;
-        let is_rollback = is_rollback || is_plan_rolled_back;
         let revision = RevisionId { plan: TextId::from(&lookup.plan), values };
+        let announced = Announced {
+            revision,
+            inputs: inputs.map(|inputs| RevisionId { values: Some(inputs), ..revision }),
+            is_rollback: is_rollback || is_plan_rolled_back,
+            is_undone: undone_files.is_some(),
+            is_blocked,
+        };
         let mut request = ModuleRequest::checkpoint(declarations, declaration);
         let internal = |error| Failure::new(RequestCode::Internal, error);
 
@@ -47,13 +55,7 @@ impl Engine {
                 return Ok(None);
             }
 
-            let module = &request.declaration.module;
-            // This selects the revision's checkpoint, if it has one.
-            writer.enter(module, revision)?;
-            // A module that is blocked before it has read its values doesn't know their revision.
-            if !is_blocked || values.is_some() {
-                writer.expect_files(module, is_rollback.then_some(revision), undone_files.is_some())?;
-            }
+            writer.follow(&request.declaration.module, announced)?;
             Ok(Some(request))
         });
         let request = entered.await.map_err(internal)?.ok_or_else(outdated)?;
@@ -63,7 +65,7 @@ impl Engine {
         }
 
         let mut written = Written::default();
-        if is_blocked && is_rollback {
+        if is_blocked && (announced.is_rollback || announced.is_undone) {
             written = self.carry_out(&turn, request).await.map_err(internal)?.ok_or_else(outdated)?;
         }
 
@@ -71,7 +73,7 @@ impl Engine {
         let begins_checkpoint = is_blocked && written.files.iter().all(|file| file.err.is_none());
         let finished = self.on_disk(move |_, writer| {
             if begins_checkpoint {
-                writer.begin_checkpoint(&module, revision)?;
+                writer.keep_files(&module, announced)?;
             }
             // Checkpoints that were dropped may have left copies of large files.
             writer.store.sweep_large();

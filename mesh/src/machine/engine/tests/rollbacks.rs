@@ -275,12 +275,12 @@ impl Machine {
     /// The module waits, and then gets another revision.
     fn wait_and_go_on(&mut self) {
         self.writer.begin_checkpoint("forge", Self::WAITING).unwrap();
-        self.writer.enter("forge", RevisionId { values: Some(TextId(2)), ..Self::WAITING }).unwrap();
+        self.writer.enter("forge", RevisionId { values: Some(TextId(2)), ..Self::WAITING }, None).unwrap();
     }
 
     /// Returns the paths that have failed.
     fn return_to_waiting(&mut self) -> Vec<String> {
-        self.writer.enter("forge", Self::WAITING).unwrap();
+        self.writer.enter("forge", Self::WAITING, None).unwrap();
         let request =
             ModuleRequest::checkpoint(Arc::new(self.declarations()), self.declared["forge"].clone());
         let replies = self.writer.write(&request).unwrap();
@@ -396,7 +396,7 @@ fn rollback_does_not_force_what_was_never_valid() {
     let mut machine = owning(WriteMode::Owned);
     machine.wait_and_go_on();
 
-    machine.writer.enter("forge", Machine::WAITING).unwrap();
+    machine.writer.enter("forge", Machine::WAITING, None).unwrap();
     machine.writer.expect_files("forge", Some(Machine::WAITING), false).unwrap();
     assert!(!machine.writer.ledger().change_of("forge").is_rollback_due);
 }
