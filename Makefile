@@ -59,7 +59,7 @@ docs:
 
 # The screenshots of the documentation. Needs Chromium.
 pictures:
-	@QM_PICTURES="$$PWD/docs/pictures" $(MAKE) test TEST_ARGS="--ignore-default-filter --run-ignored all pictures_for_the_docs an_admin_invites web::slow::mesh"
+	@QM_PICTURES="$$PWD/docs/pictures" $(MAKE) test TEST_ARGS="--ignore-default-filter --run-ignored all pictures_for_the_docs an_admin_invites an_admin_reprovisions web::slow::mesh"
 
 # Fuzzes everything that reads untrusted input, 300 seconds for each body of fuzz/fuzz_targets/body.rs.
 # For some of them, or another time: make fuzz FUZZ="60 names tokens"

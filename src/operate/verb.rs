@@ -86,7 +86,9 @@ pub enum ButtonPlace {
     },
     /// The same, unless the server is serving.
     NotServing { done: &'static str },
-    /// The same, while its machine waits for an operator to let it have the name.
+    /// The same, if it is serving or absent. The button leads to a dry run, which the operator has to confirm.
+    InService { done: &'static str },
+    /// On the page of a host, while its machine waits for an operator to let it have the name.
     Pending { done: &'static str },
     /// The same, on a site that ties each name to the host key of one machine.
     Bound { done: &'static str },

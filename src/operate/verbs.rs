@@ -127,7 +127,14 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
                 "reprovision",
                 "Call running servers back and provision them again, at the rate of `renewal.rate`",
                 &["/reprovision"],
-                None,
+                Some(Button {
+                    place: ButtonPlace::InService {
+                        done: "The server will be called back and provisioned again.",
+                    },
+                    label: "Reprovision…",
+                    class: "primary",
+                    needs_reason: false,
+                }),
                 reprovision,
             )
         },

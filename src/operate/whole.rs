@@ -57,6 +57,7 @@ pub fn run_for_cluster(
             "hosts" => request.respond(&request.hosts().await?),
             "host" => request.respond(&request.host().await?),
             "retry" | "forget" | "accept" | "remove" => request.respond(&request.change().await?),
+            "reprovision" => request.respond(&request.reprovision().await?),
             _ => verb.run(&request.operator, request.fields, Via::Web).await,
         }
     })
@@ -175,6 +176,30 @@ impl ClusterRequest {
             Some(best) => Ok(HostReport { history, details, ..best }),
             None => own,
         }
+    }
+
+    /// Only one instance calls servers back. If that is another one, the response is its report, or else has its
+    /// error as a warning.
+    async fn reprovision(&self) -> Result<ChangeReport, OperateError> {
+        let mut own: ChangeReport = self.own().await?;
+        let cancels = self.fields.get("cancel") == Some(&Value::Bool(true));
+        if own.reprovision.is_some() || cancels {
+            return Ok(own);
+        }
+
+        for reply in self.peers.ask_all(self.verb.name, &self.fields, true).await {
+            let text = |pointer: &str| reply.pointer(pointer).and_then(Value::as_str);
+            if let Some((instance, message)) = text("/instance").zip(text("/error/message")) {
+                own.warning = Some(format!("{instance}: {message}"));
+            } else if let Some(other) = self.read::<ChangeReport>(&reply)
+                && other.reprovision.is_some()
+            {
+                return Ok(other);
+            }
+        }
+
+        own.warning = own.warning.or_else(|| self.peers.warning());
+        Ok(own)
     }
 
     /// Makes a change on every instance that knows the servers. Each audits it.

@@ -8,6 +8,7 @@ use actix_web::http::header::{LOCATION, SET_COOKIE};
 use actix_web::{HttpRequest, HttpResponse, web};
 use maud::Markup;
 use quartermaster_actors::fleet::RetriedHosts;
+use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::page::in_url;
 use quartermaster_runtime::text;
 use serde::Deserialize;
@@ -15,9 +16,12 @@ use serde_json::json;
 
 use super::WebSite;
 use super::access::{Denied, Visitor};
-use super::live::{FleetParameters, HostsParameters, LiveView};
+use super::list::HostsParameters;
+use super::live::{FleetParameters, LiveView};
 use super::pages::{self, PageKind, Shell, parts};
+use super::reprovision::{Reprovision, accepted};
 use super::routes::{html, uncached};
+use super::sessions::LoginSession;
 use crate::operate::{
     Button, ButtonPlace, ChangeReport, NewInvitation, OperateError, RequestFields, Verb, find_verb,
 };
@@ -57,7 +61,7 @@ pub(super) async fn overview(
     let range = parameters.range();
     let data = site.page_data().await;
     let mut live_parts = parts(&data, visitor.admin().is_some());
-    live_parts.extend(LiveView::Fleet(range).parts(&site).await);
+    live_parts.extend(LiveView::Fleet(range).parts(&site, false).await.unwrap_or_default());
 
     let content = pages::overview(&live_parts, &visitor, range, parameters.retried());
     let has_login = site.access.has_login();
@@ -76,16 +80,16 @@ pub(super) async fn hosts(
         Err(denied) => return refusal_page(&site, &denied),
     };
 
-    let query = parameters.ok_or("invalid query").and_then(|parameters| parameters.into_inner().query());
-    let query = match query {
-        Ok(query) => query,
+    let list = parameters.ok_or("invalid query").and_then(|parameters| parameters.into_inner().list());
+    let list = match list {
+        Ok(list) => list,
         Err(what) => return visit.message(StatusCode::BAD_REQUEST, "Invalid request", what).await,
     };
 
-    match site.state.ask("hosts", &query).await {
+    match list.find(&site.state).await {
         Ok(found) => {
             let overview = site.page_data().await.overview;
-            let content = pages::hosts(&query, &overview, &pages::list(&query, &found), &visit.visitor);
+            let content = pages::hosts(&list, &overview, &pages::hosts_parts(&list, &found), &visit.visitor);
             visit.page(StatusCode::OK, PageKind::Hosts, "Servers", &content).await
         }
         Err(error) => visit.error(&error).await,
@@ -108,7 +112,8 @@ pub(super) async fn host(
     let done = parameters.and_then(|parameters| done_message(find_verb(&parameters.done)?));
     match site.state.ask("host", &json!({"name": name})).await {
         Ok(report) => {
-            let content = pages::host(&report, &pages::host_parts(&report), &visit.visitor, done);
+            let own = pages::host_parts(&report, visit.visitor.admin().is_some());
+            let content = pages::host(&report, &own, &visit.visitor, done);
             visit.page(StatusCode::OK, PageKind::Host, &name, &content).await
         }
         // It was just forgotten.
@@ -124,6 +129,7 @@ fn done_message(verb: &Verb) -> Option<&'static str> {
     match verb.button?.place {
         ButtonPlace::Host { done }
         | ButtonPlace::NotServing { done }
+        | ButtonPlace::InService { done }
         | ButtonPlace::Pending { done }
         | ButtonPlace::Bound { done } => Some(done),
         ButtonPlace::Running | ButtonPlace::Paused | ButtonPlace::Invitations => None,
@@ -133,17 +139,17 @@ fn done_message(verb: &Verb) -> Option<&'static str> {
 /// `/outdated`: what running servers would get if they were provisioned again. It shows the latest of these
 /// predictions, and starts none.
 pub(super) async fn outdated(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
-    const NAMES_PER_GROUP: usize = 5;
-
     let visit = match site.access.reader(&request).await {
         Ok(visitor) => Visit { site: &site, visitor },
         Err(denied) => return refusal_page(&site, &denied),
     };
 
-    let rollout = &site.state.operator.rollout;
-    let groups = rollout.outlook.groups(&rollout.outlook.servers(), NAMES_PER_GROUP);
-    let content = pages::outdated(groups, rollout.outlook.summary().unrehearsed, rollout.view().is_partial);
-    visit.page(StatusCode::OK, PageKind::Outdated, "Out of date", &content).await
+    match LiveView::Outdated.parts(&site, false).await {
+        Ok(own) => {
+            visit.page(StatusCode::OK, PageKind::Outdated, "Out of date", &pages::outdated(&own)).await
+        }
+        Err(error) => visit.error(&error).await,
+    }
 }
 
 /// `/invitations`: the valid invitations, which are secrets with which new machines get their names.
@@ -305,7 +311,11 @@ pub(super) async fn change(
         return invalid_form();
     };
 
-    let visit = Visit { site: &site, visitor: Visitor { session: Some(session) } };
+    let visit = Visit { site: &site, visitor: Visitor { session: Some(session.clone()) } };
+    if matches!(button.place, ButtonPlace::InService { .. }) {
+        return visit.reprovision(&form, &session).await;
+    }
+
     // A redirect would lose the secret of a new invitation, which is not stored, and the names and warnings
     // of a removal. So these two are shown at once.
     match site.state.ask(verb.name, &fields).await {
@@ -376,13 +386,43 @@ impl Visit<'_> {
         }
     }
 
+    /// Shows the rehearsal, or makes the request if the form confirms it.
+    async fn reprovision(&self, form: &ChangeForm, session: &LoginSession) -> HttpResponse {
+        // A pattern is not a valid name, so this selects one server.
+        let Ok(host) = Identity::parse(form.value("reprovision")) else { return invalid_form() };
+        let request = Reprovision {
+            host,
+            who: &session.who,
+            why: form.value("why"),
+            confirmed: form.value("confirmed"),
+        };
+        let report = match request.run(&self.site.state).await {
+            Ok(report) => report,
+            Err(error) => return self.error(&error).await,
+        };
+
+        let status = match accepted(&report) {
+            Some(calls) if !calls.plan.dry_run && report.warning.is_none() => {
+                return redirect(&format!("/hosts/{}?done=reprovision", in_url(request.host.as_str())));
+            }
+            Some(_) => StatusCode::OK,
+            None => StatusCode::CONFLICT,
+        };
+        self.page(status, PageKind::Other, "Reprovision", &pages::reprovision(&request, &report, session))
+            .await
+    }
+
     async fn message(&self, status: StatusCode, title: &str, what: &str) -> HttpResponse {
         self.page(status, PageKind::Other, title, &pages::message(title, what)).await
     }
 
     async fn error(&self, error: &OperateError) -> HttpResponse {
         let status = StatusCode::from(error);
-        let title = if status == StatusCode::NOT_FOUND { "Unknown server" } else { "Not done" };
+        let title = match error {
+            OperateError::UnknownHost { .. } => "Unknown server",
+            OperateError::BadInput { .. } => "Invalid request",
+            _ => "Not done",
+        };
         self.message(status, title, &text::chain(error)).await
     }
 }

@@ -23,18 +23,18 @@ use maud::html;
 use parking_lot::Mutex;
 use quartermaster_actors::control::RunStateReceiver;
 use quartermaster_actors::fleet::RetriedHosts;
-use quartermaster_actors::internal::{FleetOverview, HostQuery};
-use quartermaster_actors::model::HostState;
+use quartermaster_actors::internal::FleetOverview;
 use quartermaster_runtime::http::CONNECTION_LIMIT;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
+use super::list::{HostList, HostsParameters};
 use super::pages::{PageData, Part, parts, title};
 use super::rate::{Range, Rates, SAMPLE_EVERY};
 use super::routes::{plain, uncached};
 use super::{WebSite, pages};
-use crate::operate::{OperateError, StatusReply, StatusReport, compat};
+use crate::operate::{OperateError, StatusReply, StatusReport};
 
 /// Timeout for the fleet's overview. After it, the last one is shown.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(800);
@@ -219,48 +219,6 @@ impl FleetParameters {
     }
 }
 
-/// Query parameters of `/hosts`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default)]
-pub(super) struct HostsParameters {
-    /// A part of the name.
-    q: String,
-    state: String,
-    cause: String,
-    expires: String,
-    after: String,
-}
-
-impl HostsParameters {
-    /// The search with these parameters. Forms send empty ones, too. The error is a message for users.
-    pub fn query(self) -> Result<HostQuery, &'static str> {
-        let Self { q, state, cause, expires, after } = self;
-        let state = match non_empty(&state) {
-            Some(name) => Some(parse_state(&name).ok_or("unknown state")?),
-            None => None,
-        };
-
-        Ok(HostQuery {
-            state,
-            cause: non_empty(&cause),
-            text: non_empty(&q),
-            expires_within: non_empty(&expires),
-            after: non_empty(&after),
-            ..HostQuery::default()
-        })
-    }
-}
-
-fn non_empty(text: &str) -> Option<String> {
-    let text = text.trim();
-    if text.is_empty() { None } else { Some(text.to_owned()) }
-}
-
-/// A state of the first release stands for the most common of those that have replaced it.
-fn parse_state(name: &str) -> Option<HostState> {
-    HostState::from_name(name).or_else(|| compat::states::current(name)?.first().copied())
-}
-
 /// The content of a live page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum LiveView {
@@ -268,45 +226,52 @@ pub(super) enum LiveView {
     Fleet(Range),
     /// The fleet, with its numbers instead of a chart.
     Summary,
-    Hosts(HostQuery),
+    Hosts(Box<HostList>),
     Host(String),
+    Outdated,
+    Invitations,
+    Removed,
+    /// A page on which only the header and the verdict change.
+    Header,
 }
 
 impl LiveView {
-    /// Whether the page contains this shared part. Pages about hosts only have those of the header.
+    /// Whether the page contains this shared part. Most pages only have those of the header.
     pub fn has(&self, part: &str) -> bool {
         matches!(self, Self::Fleet(_) | Self::Summary) || ["state", "notices"].contains(&part)
     }
 
-    /// Renders the parts that only this view has. Empty if the fleet doesn't respond.
-    pub async fn parts(&self, site: &WebSite) -> Vec<Part> {
-        let found = match self {
-            Self::Fleet(range) => {
-                Ok(vec![("chart", pages::chart(*range, &site.live.rates.lock().of(*range)))])
+    /// Renders the parts that only this view has. With `admin`, they contain buttons.
+    pub async fn parts(&self, site: &WebSite, admin: bool) -> Result<Vec<Part>, OperateError> {
+        let state = &site.state;
+        Ok(match self {
+            Self::Fleet(range) => vec![("chart", pages::chart(*range, &site.live.rates.lock().of(*range)))],
+            Self::Summary => vec![super::compat::numbers(&site.page_data().await)],
+            Self::Hosts(list) => pages::hosts_parts(list, &list.find(state).await?),
+            Self::Host(name) => pages::host_parts(&state.ask("host", &json!({"name": name})).await?, admin),
+            Self::Outdated => {
+                let rollout = &state.operator.rollout;
+                let groups = rollout.outlook.groups(&rollout.outlook.servers(), NAMES_PER_GROUP);
+                pages::outdated_parts(
+                    groups,
+                    rollout.outlook.summary().unrehearsed,
+                    rollout.view().is_partial,
+                )
             }
-            Self::Summary => Ok(vec![super::compat::numbers(&site.page_data().await)]),
-            Self::Hosts(query) => {
-                site.state.ask("hosts", query).await.map(|found| pages::list(query, &found))
-            }
-            Self::Host(name) => {
-                let report = site.state.ask("host", &json!({"name": name})).await;
-                report.map(|report| pages::host_parts(&report))
-            }
-        };
-
-        match found {
-            Ok(parts) => parts,
-            Err(OperateError::UnknownHost { .. }) => {
-                vec![("now", html! { p.calm { "This server is no longer known." } })]
-            }
-            Err(error) => {
-                tracing::debug!(component = "web", "could not update a live page: {error}");
-                Vec::new()
-            }
-        }
+            Self::Invitations => pages::invitations_parts(&state.ask("invitations", &()).await?, admin),
+            Self::Removed => pages::removed_parts(&state.ask("removed", &()).await?),
+            Self::Header => Vec::new(),
+        })
     }
 }
 
+/// So many servers are named for each result of a rehearsal.
+const NAMES_PER_GROUP: usize = 5;
+
+/// Some pages read the whole fleet. The pause before a page's own parts are rendered again is this many times as
+/// long as they have taken, up to [`MAX_PAUSE`].
+const PAUSE_FACTOR: u32 = 10;
+const MAX_PAUSE: Duration = Duration::from_secs(20);
 /// An event is sent at least this often, so that both sides detect a broken connection.
 const BEAT_EVERY: Duration = Duration::from_secs(10);
 /// A stream ends after this time, before its connection reaches its time limit, and the browser opens a new
@@ -321,6 +286,8 @@ struct Watcher {
     admin: bool,
     /// What the page has, by the ID of each part.
     sent: BTreeMap<&'static str, Arc<str>>,
+    /// When the parts that only this page has may be rendered again.
+    own_due: Instant,
     until: Instant,
     _permit: OwnedSemaphorePermit,
 }
@@ -345,8 +312,8 @@ pub(super) async fn hosts(
     request: HttpRequest,
     parameters: web::Query<HostsParameters>,
 ) -> HttpResponse {
-    match parameters.into_inner().query() {
-        Ok(query) => events(site, &request, LiveView::Hosts(query)),
+    match parameters.into_inner().list() {
+        Ok(list) => events(site, &request, LiveView::Hosts(Box::new(list))),
         Err(why) => plain(StatusCode::BAD_REQUEST, why),
     }
 }
@@ -358,6 +325,26 @@ pub(super) async fn host(
     name: web::Path<String>,
 ) -> HttpResponse {
     events(site, &request, LiveView::Host(name.into_inner()))
+}
+
+/// `/events/outdated`
+pub(super) async fn outdated(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
+    events(site, &request, LiveView::Outdated)
+}
+
+/// `/events/invitations`
+pub(super) async fn invitations(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
+    events(site, &request, LiveView::Invitations)
+}
+
+/// `/events/removed`
+pub(super) async fn removed(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
+    events(site, &request, LiveView::Removed)
+}
+
+/// `/events/header`
+pub(super) async fn header(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
+    events(site, &request, LiveView::Header)
 }
 
 /// Opens the event stream for a page, if the visitor may read and not too many are open.
@@ -376,6 +363,7 @@ fn events(site: web::Data<WebSite>, request: &HttpRequest, view: LiveView) -> Ht
         frames: site.live.frames.subscribe(),
         admin: visitor.admin().is_some(),
         sent: BTreeMap::new(),
+        own_due: Instant::now(),
         until: Instant::now() + STREAM_LIMIT,
         _permit: permit,
         view,
@@ -416,9 +404,31 @@ impl Watcher {
             let frame = self.frames.borrow_and_update();
             if self.admin { frame.admin.clone() } else { frame.reader.clone() }
         };
+        let own = self.own_parts().await.into_iter().map(|(id, html)| (id, html.0.into()));
         let shared = shared.into_iter().filter(|(id, _)| self.view.has(id));
-        let own = self.view.parts(&self.site).await.into_iter().map(|(id, html)| (id, html.0.into()));
         Some(message(shared.chain(own), &mut self.sent))
+    }
+
+    /// Empty if they are not due, or the fleet doesn't respond.
+    async fn own_parts(&mut self) -> Vec<Part> {
+        let began = Instant::now();
+        if began < self.own_due {
+            return Vec::new();
+        }
+
+        let found = self.view.parts(&self.site, self.admin).await;
+        self.own_due = Instant::now() + began.elapsed().saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
+
+        match found {
+            Ok(parts) => parts,
+            Err(OperateError::UnknownHost { .. }) => {
+                vec![("now", html! { p.calm { "This server is no longer known." } })]
+            }
+            Err(error) => {
+                tracing::debug!(component = "web", "could not update a live page: {error}");
+                Vec::new()
+            }
+        }
     }
 }
 

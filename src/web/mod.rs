@@ -8,9 +8,11 @@ mod access;
 mod api;
 mod browse;
 mod compat;
+mod list;
 mod live;
 pub(crate) mod pages;
 mod rate;
+mod reprovision;
 mod routes;
 mod sessions;
 #[cfg(test)]

@@ -57,7 +57,7 @@
 
   const connect = () => {
     if (source) source.close();
-    source = new EventSource(`/events${location.pathname}${location.search}`);
+    source = new EventSource(`/events${light.dataset.events || location.pathname + location.search}`);
     const hear = () => {
       heard = Date.now();
       tell();

@@ -7,8 +7,8 @@ use quartermaster_actors::admission::{Labels, ListedInvitation};
 use quartermaster_actors::fleet::BindingView;
 use quartermaster_runtime::page::{Text, clock, count};
 
-use super::overview::facts;
-use super::{csrf, table_head};
+use super::overview::{Part, facts};
+use super::{csrf, part, table_head};
 use crate::operate::{InvitationsReport, NewInvitation};
 use crate::web::access::Visitor;
 use crate::web::sessions::LoginSession;
@@ -50,7 +50,8 @@ pub(in crate::web) fn invitations(
     visitor: &Visitor,
     created: Option<&NewInvitation>,
 ) -> Markup {
-    let list = invitation_table(&report.invitations, visitor.admin().is_some());
+    let parts = invitations_parts(report, visitor.admin().is_some());
+    let list = html! { div id="invitations" { (part(&parts, "invitations")) } };
 
     html! {
         h1 { "Invitations" }
@@ -65,23 +66,33 @@ pub(in crate::web) fn invitations(
         @if let Some(session) = visitor.admin() { (invite_form(session)) }
 
         section aria-label="Valid invitations" {
-            @if report.invitations.is_empty() {
-                p.calm { "No invitation is valid." }
-            } @else if let Some(session) = visitor.admin() {
+            @if let Some(session) = visitor.admin() {
                 form action="/change" method="post" {
                     (csrf(session))
                     input type="hidden" name="do" value="uninvite";
                     (list)
-                    button.danger name="field.all" value="true" { "Cancel all" }
                 }
             } @else {
                 (list)
             }
-            @if report.total > report.invitations.len() {
-                p.calm { (count(report.total)) " are valid; these expire last." }
-            }
         }
     }
+}
+
+/// The live part of the page. For an admin it has buttons, and the page adds the form around them.
+pub(in crate::web) fn invitations_parts(report: &InvitationsReport, admin: bool) -> Vec<Part> {
+    let list = html! {
+        @if report.invitations.is_empty() {
+            p.calm { "No invitation is valid." }
+        } @else {
+            (invitation_table(&report.invitations, admin))
+            @if admin { button.danger name="field.all" value="true" { "Cancel all" } }
+        }
+        @if report.total > report.invitations.len() {
+            p.calm { (count(report.total)) " are valid; these expire last." }
+        }
+    };
+    vec![("invitations", list)]
 }
 
 fn invite_form(session: &LoginSession) -> Markup {
@@ -108,7 +119,7 @@ fn invite_form(session: &LoginSession) -> Markup {
     }
 }
 
-/// For an admin, each row has a button. The caller adds the form around them.
+/// For an admin, each row has a button.
 fn invitation_table(invitations: &[ListedInvitation], admin: bool) -> Markup {
     html! {
         table.hosts {

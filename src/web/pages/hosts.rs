@@ -1,6 +1,6 @@
-//! Renders the list of hosts (`/hosts`), and one host with its history (`/hosts/NAME`).
+//! Renders one host (`/hosts/NAME`): its problems, conditions and buttons, then its details and its history.
 //!
-//! Each page has a fixed frame with its forms, and parts, which are sent again when they change. By its
+//! The page has a fixed frame with its form, and parts, which are sent again when they change. By its
 //! `data-key`, the page's script keeps a `details` element open or closed across such updates.
 //!
 //! The history lists the attempts to provision the host; `cycle` numbers all attempts of an instance.
@@ -9,152 +9,26 @@ use std::collections::BTreeMap;
 
 use maud::Markup;
 use maud::html;
-use quartermaster_actors::fleet::FailureView;
-use quartermaster_actors::internal::{FleetOverview, HostQuery, HostView, shown_cause};
+use quartermaster_actors::internal::{HostView, shown_cause};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, ServerDetails};
-use quartermaster_actors::model::{AttemptResult, HostState};
-use quartermaster_runtime::page::{Text, clock, count, in_url, remedy, short_span, span, with_code};
+use quartermaster_actors::model::HostState;
+use quartermaster_runtime::page::{Text, clock, count, short_span, span, with_code};
 
 use super::chart::share_of_bar;
-use super::overview::{Part, facts, host_link, state_label};
-use super::verdict::runbook;
-use super::{buttons, csrf, part, retry_all, table_head};
-use crate::operate::{ButtonPlace, HostReport, HostsReport};
+use super::overview::{Part, facts, state_label};
+use super::problems::{Problems, remedies, renewal};
+use super::{buttons, csrf, part};
+use crate::operate::{ButtonPlace, HostReport};
 use crate::web::access::Visitor;
 use crate::web::sessions::LoginSession;
 
-/// The page with its filters. `overview` contains the causes to choose from.
-pub(in crate::web) fn hosts(
-    search: &HostQuery,
-    overview: &FleetOverview,
-    parts: &[Part],
-    visitor: &Visitor,
-) -> Markup {
-    let states = HostState::ALL.map(|state| (state.name(), state_label(state)));
-    let state = search.state.map_or("", HostState::name);
-    let cause = search.cause.as_deref().unwrap_or_default();
-    let text = search.text.as_deref().unwrap_or_default();
-
-    // The chosen cause stays in the list, even if no server has it any more.
-    let reasons = overview.problems.iter().map(|problem| &*problem.advice.reason);
-    let mut causes: Vec<_> =
-        reasons.map(|reason| (reason, shown_cause(reason, overview.has_rules))).collect();
-    if overview.shutdowns.hosts > 0 {
-        causes.push((AttemptResult::ShutDown.name(), "shut down"));
-    }
-    if !cause.is_empty() && !causes.iter().any(|(known, _)| *known == cause) {
-        causes.push((cause, cause));
-    }
-
-    html! {
-        h1 { "Servers" }
-        form.filter action="/hosts" method="get" {
-            label {
-                "Part of the name "
-                input id="text" type="search" name="q" value=(Text(text)) maxlength="255"
-                    autocomplete="off" spellcheck="false" autocapitalize="none";
-            }
-            (choice("state", "State", &states, state))
-            @if !causes.is_empty() { (choice("cause", "Cause of failure", &causes, cause)) }
-            @if let Some(time) = &search.expires_within {
-                (choice("expires", "Expires within", &[(time, time)], time))
-            }
-            button { "Show" }
-        }
-        @if let (Some(session), Some(cause)) = (visitor.admin(), &search.cause) {
-            // A retry can't reach a server that was shut down.
-            @if !search.selects_shutdowns() { (retry_all(session, cause)) }
-        }
-        section id="list" aria-label="Found" { (part(parts, "list")) }
-    }
-}
-
-/// A drop-down list with an additional option for any value.
-fn choice(name: &str, label: &str, values: &[(&str, &str)], chosen: &str) -> Markup {
-    html! {
-        label {
-            (label) " "
-            select name=(name) {
-                option value="" { "any" }
-                @for (value, text) in values {
-                    option value=(Text(value)) selected[*value == chosen] { (Text(text)) }
-                }
-            }
-        }
-    }
-}
-
-/// The live part of the page: the list of hosts.
-pub(in crate::web) fn list(search: &HostQuery, found: &HostsReport) -> Vec<Part> {
-    let has_rules = found.has_rules;
-    let found = &found.page;
-    if found.hosts.is_empty() {
-        return vec![("list", html! { p.calm { "No server fits. " a href="/hosts" { "Show all" } } })];
-    }
-
-    let first_page = first_page_url(search);
-    let html = html! {
-        p.found {
-            @if found.is_approximate { "about " }
-            b { (count(found.total)) } @if found.total == 1 { " server" } @else { " servers" }
-        }
-        table.hosts {
-            (table_head(&["Server", "State", "For", "What", "Seen"]))
-            tbody {
-                @for host in &found.hosts {
-                    tr {
-                        th scope="row" { (host_link(host.identity.as_str())) }
-                        td.state { span.dot.(host.state.name()) {} (state_label(host.state)) }
-                        td.time { (span(host.in_state_ms / 1000)) }
-                        td.why { (activity(host, has_rules)) }
-                        td.time { (span(host.last_seen_ms / 1000)) " ago" }
-                    }
-                }
-            }
-        }
-        p.paging {
-            @if search.after.is_some() { a href=(first_page) { "First page" } " " }
-            @if let Some(next) = &found.next {
-                a rel="next" href={ (first_page) "&after=" (in_url(next.as_str())) } { "Next page" }
-            }
-        }
-    };
-    vec![("list", html)]
-}
-
-fn first_page_url(search: &HostQuery) -> String {
-    let text = in_url(search.text.as_deref().unwrap_or_default());
-    let state = in_url(search.state.map_or("", HostState::name));
-    let cause = in_url(search.cause.as_deref().unwrap_or_default());
-    let expires = match search.expires_within.as_deref() {
-        Some(time) => format!("&expires={}", in_url(time)),
-        None => String::new(),
-    };
-
-    format!("/hosts?q={text}&state={state}&cause={cause}{expires}")
-}
-
-/// Describes in one line what a host is doing. It is *stranded* if its credentials have expired, or if it has
-/// not come back into service after a change.
-pub(super) fn activity(host: &HostView, has_rules: bool) -> Markup {
-    let has_text = host.step.is_some() || host.failure.is_some() || host.note.is_some();
+/// The step that is under way, if there is one.
+pub(super) fn running_step(host: &HostView, has_rules: bool) -> Markup {
     html! {
         @if let Some(step) = &host.step {
             code { (Text(shown_cause(step, has_rules))) } " for " (span(host.in_step_ms.unwrap_or_default() / 1000))
             @if let Some(tries) = host.step_tries.filter(|tries| *tries > 1) { ", try " (tries) }
             @if host.attempt > 1 { ", attempt " (host.attempt) }
-        }
-        @if let Some(failure) = &host.failure {
-            @if host.step.is_some() { " · before: " }
-            span.cause { (Text(shown_cause(&failure.advice.reason, has_rules))) } " " (with_code(&failure.advice.detail))
-            " · " span.whole { "next try: " (next_try(host)) }
-        }
-        @if let Some(note) = &host.note { (Text(note)) }
-        @if let Some(credential) = &host.credential {
-            @if has_text { " · " }
-            @if credential.stranded { span.cause { "stranded" } " " }
-            "credentials valid until " (clock(credential.expires))
-            @if let Some(problem) = &credential.problem { "; not renewed: " (Text(problem)) }
         }
     }
 }
@@ -171,7 +45,11 @@ pub(in crate::web) fn host(
         @if let Some(done) = done { p.notice.good role="status" { (Text(done)) } }
         div id="now" { (part(parts, "now")) }
         @if let (Some(session), Some(host)) = (visitor.admin(), &report.now) {
-            (host_controls(report, host, session))
+            (host_controls(report, host, parts, session))
+        }
+        section aria-labelledby="details-title" {
+            h2 id="details-title" { "Details" }
+            div id="details" { (part(parts, "details")) }
         }
         section aria-labelledby="history-title" {
             h2 id="history-title" { "History, newest first" }
@@ -180,17 +58,17 @@ pub(in crate::web) fn host(
     }
 }
 
-/// The form with the buttons that apply to a host in its current state.
-fn host_controls(report: &HostReport, host: &HostView, session: &LoginSession) -> Markup {
+/// The form with the buttons of a host. Those that come with inputs are not updated, so that nothing changes
+/// while the operator fills them in.
+fn host_controls(report: &HostReport, host: &HostView, parts: &[Part], session: &LoginSession) -> Markup {
     // `host.machine` is only set on sites that bind each name to the host key of one machine. A pending
     // machine can't be accepted if the name has an owner and it has shown no key, as an impostor would.
     let is_pending = host.accept_command().is_some();
     let is_here = |place| match place {
         ButtonPlace::Host { .. } => true,
-        ButtonPlace::NotServing { .. } => host.state != HostState::Serving,
         ButtonPlace::Pending { .. } => is_pending,
         ButtonPlace::Bound { .. } => host.machine.is_some(),
-        ButtonPlace::Running | ButtonPlace::Paused | ButtonPlace::Invitations => false,
+        _ => false,
     };
 
     html! {
@@ -199,8 +77,19 @@ fn host_controls(report: &HostReport, host: &HostView, session: &LoginSession) -
             @if is_pending { (accept_inputs(host, report.removed)) }
             @if host.machine.is_some() { (super::removed::revoke_choice()) }
             (buttons(is_here, Some(&report.host)))
+            span id="buttons" { (part(parts, "buttons")) }
         }
     }
+}
+
+/// The buttons that depend on the state of a host.
+fn state_buttons(host: &HostView) -> Markup {
+    let is_here = |place| match place {
+        ButtonPlace::NotServing { .. } => host.state != HostState::Serving,
+        ButtonPlace::InService { .. } => matches!(host.state, HostState::Serving | HostState::Absent),
+        _ => false,
+    };
+    buttons(is_here, Some(host.identity.as_str()))
 }
 
 /// The inputs for accepting a pending machine. They have the key that the page showed when it was loaded, so
@@ -223,70 +112,97 @@ fn accept_inputs(host: &HostView, may_be_removed: bool) -> Markup {
     }
 }
 
-/// The live parts of the page: the current state and the history.
-pub(in crate::web) fn host_parts(report: &HostReport) -> Vec<Part> {
-    // Usually the newest attempt already shows the error.
-    let error = report.now.as_ref().and_then(|host| host.failure.as_ref()).map(|failure| &failure.error);
-    let is_in_history = error == report.history.last().and_then(|newest| newest.error.as_ref());
-
-    let report = &report.clone().without_repeats();
-    let newest = report.history.last();
+/// The live parts of the page. With `admin`, one of them has buttons.
+pub(in crate::web) fn host_parts(report: &HostReport, admin: bool) -> Vec<Part> {
+    let host = report.now.as_ref();
+    let problems = Problems::of(report);
     let now = html! {
-        @if let Some(host) = &report.now { (current_state(host, report, is_in_history)) }
-        @else { p.calm { "This server is not in the fleet now; this is its history." } }
-        @if let Some(rehearsal) = &report.rehearsal { (super::outdated::of_host(rehearsal, &report.host)) }
-        @if !report.conditions.is_empty() { (super::outdated::conditions(report)) }
-        @if let Some(protection) = &report.protection { p { "If a renewal fails: " (Text(protection)) "." } }
-        @if let Some(known) = &report.details { (details(known)) }
-    };
-
-    // Expand the last finished attempt as well as the running one, because it explains why there is another.
-    let is_open = |attempt: &AttemptRecord| newest.is_none_or(|newest| attempt.cycle >= newest.cycle);
-    let history = html! {
-        @for attempt in report.running.iter().chain(report.history.iter().rev()) {
-            (one_attempt(attempt, is_open(attempt), report))
+        @if let Some(host) = host {
+            (state_line(host, report.has_rules))
+        } @else {
+            p.calm { "This server is not in the fleet now; this is its history." }
         }
-        @if report.running.is_none() && newest.is_none() { p.calm { "No attempt yet." } }
+        (problems.section(&last_failure(report, &problems)))
+        (renewal(report, &problems))
+        (remedies(report))
+    };
+    let known = html! {
+        @if let Some(host) = host { (figures(host, report.details.as_ref())) }
+        @if let Some(reported) = &report.details { (details(reported)) }
+        @if host.is_none() && report.details.is_none() { p.calm { "None are known." } }
     };
 
-    vec![("now", now), ("history", history)]
+    let mut parts = vec![("now", now), ("details", known), ("history", history(report))];
+    if admin {
+        parts.push(("buttons", host.map(state_buttons).unwrap_or_default()));
+    }
+    parts
 }
 
-fn current_state(host: &HostView, report: &HostReport, is_in_history: bool) -> Markup {
-    let details = report.details.as_ref();
-    let has_rules = report.has_rules;
-    let is_planned = host.retry_in_ms.is_some() || host.failure.is_some();
-    let facts = facts(&[
-        ("Choria", details.map_or_else(|| "not known".to_owned(), |details| details.version.clone())),
-        (
-            "credentials issued",
-            host.credential.as_ref().map_or_else(|| "–".to_owned(), |credential| clock(credential.issued)),
-        ),
-        ("failures in a row", host.failures.to_string()),
-        ("next try", if is_planned { next_try(host) } else { "–".to_owned() }),
-        ("time in the queue", span(host.waited_ms / 1000)),
-        ("first seen", format!("{} ago", span(host.first_seen_ms / 1000))),
-        ("last seen", format!("{} ago", span(host.last_seen_ms / 1000))),
-    ]);
-
+fn state_line(host: &HostView, has_rules: bool) -> Markup {
+    let is_stranded = host.credential.as_ref().is_some_and(|credential| credential.stranded);
     html! {
         p.now {
             span.dot.(host.state.name()) {} b { (state_label(host.state)) }
             " for " (span(host.in_state_ms / 1000)) " "
-            span.doing { (activity(&HostView { failure: None, ..host.clone() }, has_rules)) }
+            @if is_stranded { span.cause { "stranded" } " " }
+            span.doing { (running_step(host, has_rules)) }
+            @if host.failure.is_some() && host.step.is_none() { span.doing { "next try: " (next_try(host)) } }
         }
-        @if let Some(FailureView { advice, .. }) = &host.failure {
-            p.why { span.cause { (Text(shown_cause(&advice.reason, has_rules))) } " " (with_code(&advice.detail)) }
-            p.why { "What to do: " (remedy(&advice.remedy)) " · " (runbook(&advice.reason)) }
+    }
+}
+
+/// The error and the helper's output, unless the newest attempt of the history has them.
+fn last_failure(report: &HostReport, problems: &Problems) -> Markup {
+    let newest = report.history.last().and_then(|newest| newest.error.as_ref());
+    let failure = report.now.as_ref().and_then(|host| host.failure.as_ref());
+    let Some(failure) = failure.filter(|failure| Some(&failure.error) != newest) else {
+        return Markup::default();
+    };
+
+    html! {
+        p.when.why {
+            "Failed " (span(failure.ago_ms / 1000)) " ago"
+            @if !problems.has(&failure.error) { ": " (with_code(&failure.error)) }
         }
-        (facts)
+        @if let Some(helper) = &failure.helper {
+            (helper_output(helper, "now", &failure.error, false, report.has_rules))
+        }
+    }
+}
+
+fn figures(host: &HostView, details: Option<&ServerDetails>) -> Markup {
+    let credential = host.credential.as_ref();
+    let all = [
+        ("Choria", Some(details.map_or_else(|| "not known".to_owned(), |details| details.version.clone()))),
+        ("credentials issued", Some(credential.map_or_else(|| "–".to_owned(), |known| clock(known.issued)))),
+        ("renewal due", credential.and_then(|known| known.renews).map(clock)),
+        ("valid until", credential.map(|known| clock(known.expires))),
+        ("failures in a row", Some(host.failures.to_string())),
+        ("time in the queue", Some(span(host.waited_ms / 1000))),
+        ("next try", host.retry_in_ms.filter(|_| host.failure.is_none()).map(|_| next_try(host))),
+        ("first seen", Some(format!("{} ago", span(host.first_seen_ms / 1000)))),
+        ("last seen", Some(format!("{} ago", span(host.last_seen_ms / 1000)))),
+    ];
+    let known: Vec<_> = all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+
+    html! {
+        (facts(&known))
         @if let Some(machine) = &host.machine { (super::admission::machine(machine)) }
-        @if let Some(failure) = host.failure.as_ref().filter(|_| !is_in_history) {
-            section.last-failure aria-label="Last failure" {
-                p.when { "Failed " (span(failure.ago_ms / 1000)) " ago" }
-                div.why { span.cause { (Text(shown_cause(&failure.cause, has_rules))) } " " (reason(failure, "now", has_rules)) }
-            }
+    }
+}
+
+fn history(report: &HostReport) -> Markup {
+    let report = &report.clone().without_repeats();
+    let newest = report.history.last();
+    // Expand the last finished attempt as well as the running one, because it explains why there is another.
+    let is_open = |attempt: &AttemptRecord| newest.is_none_or(|newest| attempt.cycle >= newest.cycle);
+
+    html! {
+        @for attempt in report.running.iter().chain(report.history.iter().rev()) {
+            (one_attempt(attempt, is_open(attempt), report))
         }
+        @if report.running.is_none() && newest.is_none() { p.calm { "No attempt yet." } }
     }
 }
 
@@ -309,7 +225,7 @@ fn one_attempt(attempt: &AttemptRecord, open: bool, report: &HostReport) -> Mark
                 }
             }
             @if !cause.is_empty() || !error.is_empty() {
-                p.why { span.cause { (Text(shown_cause(cause, has_rules))) } " " (Text(error)) }
+                p.why { span.cause { (Text(shown_cause(cause, has_rules))) } " " (with_code(error)) }
             }
             @if !attempt.steps.is_empty() { (steps(attempt, has_rules)) }
             @if let Some(helper) = &attempt.helper {
@@ -386,22 +302,8 @@ pub(super) fn next_try(host: &HostView) -> String {
     }
 }
 
-/// The error and the helper's output, of which only the last line is shown until it is expanded.
-pub(super) fn reason(failure: &FailureView, key: &str, has_rules: bool) -> Markup {
-    html! {
-        (Text(&failure.error))
-        @if let Some(helper) = &failure.helper { (helper_output(helper, key, &failure.error, false, has_rules)) }
-    }
-}
-
 /// How a helper run ended, with its output. The summary shows the last line unless `error` contains it.
-pub(super) fn helper_output(
-    helper: &HelperRecord,
-    key: &str,
-    error: &str,
-    open: bool,
-    has_rules: bool,
-) -> Markup {
+fn helper_output(helper: &HelperRecord, key: &str, error: &str, open: bool, has_rules: bool) -> Markup {
     let HelperRecord { ending, took_ms, stderr, .. } = helper;
     let ending =
         html! { (shown_cause("helper", has_rules)) " " (Text(ending)) " after " (short_span(*took_ms)) };
@@ -449,8 +351,51 @@ mod tests {
             "rehearsal": {"result": "would_fail", "reason": "put_back", "detail": problem, "changes": []},
         });
 
-        let parts = host_parts(&serde_json::from_value(report).unwrap());
-        let page: String = parts.into_iter().map(|(_, part)| part.into_string()).collect();
+        let page = page_of(report);
         assert_eq!(page.matches(line).count(), 1, "{page}");
+    }
+
+    fn page_of(report: serde_json::Value) -> String {
+        let parts = host_parts(&serde_json::from_value(report).unwrap(), true);
+        parts.into_iter().map(|(_, part)| part.into_string()).collect()
+    }
+
+    #[test]
+    fn problem_comes_once_before_conditions_and_action() {
+        let problem = "web1 has no row";
+        let mut now = json!(HostView::new(Identity::parse("web1").unwrap(), HostState::Serving));
+        now["credential"] = json!({"issued": 0, "expires": 1, "stranded": false, "problem": problem});
+        let page = page_of(json!({
+            "instance": "p1", "host": "web1", "now": now, "history": [],
+            "rehearsal": {
+                "result": "would_fail", "reason": "would_defer", "detail": "NAME has no row", "name_at": [0],
+                "changes": [],
+            },
+            "conditions": [
+                {"kind": "obeys", "status": "true", "reason": "answered", "detail": "it has said so", "remedy": ""},
+                {"kind": "decided", "status": "false", "reason": "would_defer", "detail": problem, "remedy": "x"},
+            ],
+        }));
+
+        assert_eq!(page.matches("has no row").count(), 1, "{page}");
+        assert_eq!(page.matches("What to do").count(), 1, "{page}");
+        let order =
+            [problem, "it has said so", "the site decides for it", "correct the rules", "Reprovision"];
+        assert!(order.map(|words| page.find(words).unwrap()).is_sorted(), "{page}");
+    }
+
+    #[test]
+    fn different_problems_are_all_shown() {
+        let mut now = json!(HostView::new(Identity::parse("web1").unwrap(), HostState::Serving));
+        now["note"] = json!("a note");
+        now["credential"] = json!({"issued": 0, "expires": 1, "stranded": true, "problem": "an obstacle"});
+        let page = page_of(json!({
+            "instance": "p1", "host": "web1", "now": now, "history": [],
+            "rehearsal": {"result": "unknown", "reason": "helper_decides", "detail": "a doubt", "changes": []},
+        }));
+
+        for words in ["a note", "an obstacle", "a doubt", "stranded"] {
+            assert_eq!(page.matches(words).count(), 1, "{words}: {page}");
+        }
     }
 }

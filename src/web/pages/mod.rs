@@ -7,22 +7,27 @@
 mod admission;
 mod chart;
 mod hosts;
+mod list;
 mod outdated;
 mod overview;
+mod problems;
 mod removed;
+mod reprovision;
 mod runbook;
 mod verdict;
 
 use maud::{Markup, html};
-use quartermaster_runtime::page::{Text, clock, document};
+use quartermaster_runtime::page::{Text, clock, document, with_code};
 
-pub(super) use self::admission::invitations;
+pub(super) use self::admission::{invitations, invitations_parts};
 pub(super) use self::chart::chart;
-pub(super) use self::hosts::{host, host_parts, hosts, list};
-pub(super) use self::outdated::outdated;
+pub(super) use self::hosts::{host, host_parts};
+pub(super) use self::list::{hosts, hosts_parts};
+pub(super) use self::outdated::{outdated, outdated_parts};
 pub(crate) use self::overview::{PageData, Part, host_link};
 pub(super) use self::overview::{overview, parts, slowest_step, title};
-pub(super) use self::removed::removed;
+pub(super) use self::removed::{removed, removed_parts};
+pub(super) use self::reprovision::reprovision;
 pub(super) use self::runbook::runbooks;
 use crate::operate::{Button, ButtonPlace, VERBS};
 use crate::web::access::Visitor;
@@ -41,9 +46,15 @@ pub(super) enum PageKind {
 }
 
 impl PageKind {
-    /// Whether the page gets updates while it is open.
-    const fn is_live(self) -> bool {
-        matches!(self, Self::Fleet | Self::Hosts | Self::Host)
+    /// The page's address, if it can also be the answer to a form. Otherwise it is empty, which stands for the
+    /// address in the browser. `None` if the page can't be loaded again.
+    const fn address(self) -> Option<&'static str> {
+        match self {
+            Self::Fleet | Self::Hosts | Self::Host | Self::Outdated => Some(""),
+            Self::Invitations => Some("/invitations"),
+            Self::Removed => Some("/removed"),
+            Self::Other => None,
+        }
     }
 }
 
@@ -70,7 +81,7 @@ impl Shell<'_> {
         // For an admin, the notices can contain buttons, so they need a form around them.
         let body = html! {
             header {
-                a.brand href="/" { img src="/icon.svg" alt="" width="22" height="22"; "Quartermaster" }
+                a.brand href="/" { img src="/icon.svg" alt="" width="22" height="22"; span { "Quartermaster" } }
                 @if let Some(data) = self.data { (self.header(data, parts)) }
             }
             @let notices = html! { div id="notices" role="status" { (part(parts, "notices")) } };
@@ -83,29 +94,28 @@ impl Shell<'_> {
             (self.footer())
         };
 
-        let kind = if self.place.is_live() { "live" } else { "still" };
+        let kind = if self.data.is_some() { "live" } else { "still" };
         document(&title, kind, &body)
     }
 
     fn header(&self, data: &PageData, parts: &[Part]) -> Markup {
         // The value of `aria-current`: a link leads to this page, to the section that it belongs to, or
         // elsewhere.
-        let current = |place| match self.place {
-            own if own == place => "page",
-            PageKind::Host if place == PageKind::Hosts => "true",
-            PageKind::Removed if place == PageKind::Invitations => "true",
+        let current = |link| match self.place {
+            own if own == link => "page",
+            PageKind::Host if link == PageKind::Hosts => "true",
+            PageKind::Removed if link == PageKind::Invitations => "true",
             _ => "false",
         };
-        let site = &data.status.site;
+        let (instance, site) = (&data.status.instance, &data.status.site);
+        let place = if site.is_empty() { instance.clone() } else { format!("{instance} · {site}") };
 
         html! {
-            span class="where" {
-                (Text(&data.status.instance))
-                @if !site.is_empty() { " · " (Text(site)) }
-            }
-            " "
+            // It is cut if the header has too little room.
+            span class="where" title=(Text(&place)) { (Text(&place)) } " "
             span id="state" { (part(parts, "state")) } " "
-            span id="live" class="live" hidden {}
+            // The script gets its updates from this path below `/events`.
+            span id="live" class="live" data-events=(self.place.address().unwrap_or("/header")) hidden {}
             nav aria-label="Pages" {
                 a href="/" aria-current=(current(PageKind::Fleet)) { "Fleet" } " "
                 a href="/hosts" aria-current=(current(PageKind::Hosts)) { "Servers" } " "
@@ -117,7 +127,7 @@ impl Shell<'_> {
             // The list of hosts has its own search field.
             @if self.place != PageKind::Hosts {
                 form.search role="search" action="/hosts" method="get" {
-                    label.unseen for="find" { "Part of a server's name" }
+                    label.unseen for="find" { "Part of a server's name, or patterns" }
                     input id="find" type="search" name="q" maxlength="255" placeholder="Server"
                         autocomplete="off" spellcheck="false" autocapitalize="none";
                     " " button { "Find" }
@@ -137,8 +147,8 @@ impl Shell<'_> {
         html! {
             footer {
                 @if let Some(data) = self.data {
-                    a id="refresh" href="" { "Refresh" } " "
-                    span { "as of " (clock(data.now.seconds())) } " "
+                    @if let Some(address) = self.place.address() { a id="refresh" href=(address) { "Refresh" } " " }
+                    span.loaded { "as of " (clock(data.now.seconds())) } " "
                     span { "Quartermaster " (Text(&data.status.version)) } " "
                 }
                 span.links {
@@ -235,7 +245,7 @@ pub(super) fn message(heading: &str, sentence: &str) -> Markup {
     html! {
         div.message {
             h1 { (Text(heading)) }
-            p { (Text(sentence)) }
+            p.why { (with_code(sentence)) }
             p { a href="/" { "Back to the fleet" } }
         }
     }

@@ -1,104 +1,83 @@
-//! Renders the results of rehearsals: for all servers (`/outdated`), and on the page of a host.
+//! Renders the results of rehearsals: for all servers (`/outdated`), and the parts that other pages show too.
 
 use maud::{Markup, html};
 use quartermaster_actors::model::{Rehearsal, RehearsalGroup, RehearsalResult};
-use quartermaster_runtime::clock::rfc3339;
-use quartermaster_runtime::page::{Text, count, in_url};
+use quartermaster_runtime::page::{Text, count, remedy, with_code};
 
-use super::table_head;
-use crate::operate::HostReport;
+use super::{Part, host_link, part, table_head};
 
 /// Maximum number of groups on the page.
 const MAX_GROUPS: usize = 200;
 
-const fn label(result: RehearsalResult) -> &'static str {
-    match result {
-        RehearsalResult::Same => "up to date",
-        RehearsalResult::Differs => "out of date",
-        RehearsalResult::WouldFail => "call would fail",
-        RehearsalResult::Unknown => "unknown",
-    }
+pub(super) fn badge(result: RehearsalResult) -> Markup {
+    let (class, label) = match result {
+        RehearsalResult::Same => ("good", "up to date"),
+        RehearsalResult::Differs => ("busy", "out of date"),
+        RehearsalResult::WouldFail => ("bad", "call would fail"),
+        RehearsalResult::Unknown => ("warn", "unknown"),
+    };
+    html! { span.badge.small.(class) { (label) } }
 }
 
-fn findings(rehearsal: &Rehearsal, remedy: &str) -> Markup {
+/// What a server would get in another form.
+pub(super) fn changes(rehearsal: &Rehearsal) -> Markup {
+    html! { @for change in &rehearsal.changes { div.why { code { (Text(change.to_string())) } } } }
+}
+
+pub(in crate::web) fn outdated(parts: &[Part]) -> Markup {
     html! {
-        @for line in rehearsal.lines() { div { (Text(&line)) } }
-        @if rehearsal.would_fail() { div { "What to do: " (Text(remedy)) } }
+        h1 { "Out of date" }
+        section id="outdated" aria-label="Servers by what they would get" { (part(parts, "outdated")) }
     }
 }
 
-pub(super) fn of_host(rehearsal: &Rehearsal, host: &str) -> Markup {
-    let remedy = rehearsal.reason.map(|reason| reason.remedy(host)).unwrap_or_default();
-    html! {
-        p { "Last rehearsal: " strong { (label(rehearsal.result)) } }
-        (findings(rehearsal, &remedy))
-    }
-}
-
-pub(super) fn conditions(report: &HostReport) -> Markup {
-    html! {
-        p { "Conditions for its renewal:" }
-        ul {
-            @for condition in &report.conditions {
-                li {
-                    (condition.kind.statement()) ": " strong { (condition.status.word()) } ", " (Text(&condition.detail))
-                    @if let Some(at) = condition.observed { " (" (rfc3339(at)) ")" }
-                }
-            }
-        }
-        @if let Some(remedy) = report.remedy_of_conditions() { p { "What to do: " (Text(&remedy)) } }
-    }
-}
-
-/// `is_partial`: other instances have servers that this one doesn't know.
-pub(in crate::web) fn outdated(
+/// The live part of the page. `is_partial`: other instances have servers that this one doesn't know.
+pub(in crate::web) fn outdated_parts(
     mut groups: Vec<RehearsalGroup>,
     unrehearsed: usize,
     is_partial: bool,
-) -> Markup {
+) -> Vec<Part> {
     let has_outdated = groups.iter().any(|group| group.rehearsal.is_outdated());
     let is_cut = groups.len() > MAX_GROUPS;
     RehearsalGroup::keep_most_important(&mut groups, MAX_GROUPS);
 
-    html! {
-        h1 { "Out of date" }
+    let html = html! {
         @if unrehearsed > 0 {
-            p.notice role="status" {
-                "Not yet rehearsed since the last change: " (count(unrehearsed))
-                ". Reload the page in a moment."
+            p.calm { "Not yet rehearsed since the last change: " b { (count(unrehearsed)) } }
+        }
+        @if groups.is_empty() {
+            p.calm { "No server has been configured yet." }
+        } @else {
+            table.failures.results {
+                (table_head(&["Result", "Servers", "If they were called back now", "Names"]))
+                tbody { @for group in &groups { (group_row(group)) } }
             }
         }
-        section aria-label="Servers by what they would get" {
-            @if groups.is_empty() {
-                p.calm { "No server has been configured yet." }
-            } @else {
-                table.hosts {
-                    (table_head(&["Result", "Servers", "If they were called back now", "Names"]))
-                    tbody { @for group in &groups { (group_row(group)) } }
-                }
-            }
-            @if is_cut || is_partial {
-                p.calm { "This is a part of the fleet. " code { "quartermaster diff" } " shows all of it." }
-            }
-            @if has_outdated {
-                p.calm {
-                    "To bring them up to date: "
-                    code { "quartermaster reprovision --outdated --wait --why REASON" }
-                }
-            }
+        @if is_cut || is_partial {
+            p.calm { "This is a part of the fleet. " code { "quartermaster diff" } " shows all of it." }
         }
-    }
+        @if has_outdated {
+            p.calm { (remedy("To bring them up to date: quartermaster reprovision --outdated --wait --why REASON")) }
+        }
+    };
+    vec![("outdated", html)]
 }
 
 /// The row for servers with the same result.
 fn group_row(group: &RehearsalGroup) -> Markup {
+    let rehearsal = &group.rehearsal;
     html! {
         tr {
-            th scope="row" { (label(group.rehearsal.result)) }
-            td.whole { (count(group.hosts)) }
-            td.why { (findings(&group.rehearsal, &group.remedy)) }
-            td {
-                @for name in &group.names { div { a href={ "/hosts/" (in_url(name)) } { (Text(name)) } } }
+            th.whole scope="row" { (badge(rehearsal.result)) }
+            td.many { (count(group.hosts)) }
+            td.why {
+                @if rehearsal.result == RehearsalResult::Same { "They would get what they have." }
+                @if rehearsal.reason.is_some() { div { (with_code(&rehearsal.detail)) } }
+                (changes(rehearsal))
+                @if rehearsal.would_fail() { div { "What to do: " (remedy(&group.remedy)) } }
+            }
+            td.why.names {
+                @for name in &group.names { div { (host_link(name)) } }
                 @if group.hosts > group.names.len() { "…" }
             }
         }

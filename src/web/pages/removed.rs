@@ -5,7 +5,7 @@ use quartermaster_actors::admission::RemovedMachine;
 use quartermaster_runtime::page::{Text, clock, count};
 
 use super::admission::flag;
-use super::{csrf, table_head};
+use super::{Part, csrf, part, table_head};
 use crate::operate::{ChangeReport, ForgetPreview, RemovedReport, servers};
 use crate::web::access::Visitor;
 
@@ -72,20 +72,26 @@ pub(in crate::web) fn removed(
                 button.danger { "Remove" }
             }
         }
-        section aria-label="Removed machines" {
-            @if report.machines.is_empty() {
-                p.calm { "No machine is removed." }
-            } @else {
-                table.hosts {
-                    (table_head(&["Name", "State", "Host key", "Reason", "Credentials"]))
-                    tbody { @for machine in &report.machines { (machine_row(machine)) } }
-                }
-            }
-            @if report.total > report.machines.len() {
-                p.calm { (count(report.total)) " are removed; these are the latest." }
+        section id="removed" aria-label="Removed machines" { (part(&removed_parts(report), "removed")) }
+    }
+}
+
+/// The live part of the page.
+pub(in crate::web) fn removed_parts(report: &RemovedReport) -> Vec<Part> {
+    let list = html! {
+        @if report.machines.is_empty() {
+            p.calm { "No machine is removed." }
+        } @else {
+            table.hosts {
+                (table_head(&["Name", "State", "Host key", "Reason", "Credentials"]))
+                tbody { @for machine in &report.machines { (machine_row(machine)) } }
             }
         }
-    }
+        @if report.total > report.machines.len() {
+            p.calm { (count(report.total)) " are removed; these are the latest." }
+        }
+    };
+    vec![("removed", list)]
 }
 
 fn machine_row(machine: &RemovedMachine) -> Markup {

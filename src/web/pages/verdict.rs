@@ -47,7 +47,11 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
     html! {
         div.verdict.(class) {
             p.headline { (mark.sign()) " " (Text(&upper_first(&headline))) }
-            @if let Some(root) = root { (root_cause(root, data, admin)) }
+            @if let Some(root) = root {
+                // Only the page of the fleet shows the cause, and only the others show the link.
+                div.root { (root_cause(root, data, admin)) }
+                p.elsewhere { a href="/" { "See what to do" } }
+            }
             @if data.overview.shutdowns.hosts > 0 {
                 p { a href="/hosts?cause=shut_down" { "See the servers that were shut down" } }
             }
@@ -75,9 +79,9 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
 }
 
 fn root_cause(root: &Finding, data: &PageData, admin: bool) -> Markup {
-    // The table of failures has their example and their remedy. The page with that table hides this link.
+    // The table of failures has their example and their remedy.
     if root.kind == FindingKind::Failing && !data.overview.problems.is_empty() {
-        return html! { p.elsewhere { a href="/" { "See what to do" } } };
+        return Markup::default();
     }
 
     let is_pause = root.kind == FindingKind::Paused;

@@ -103,7 +103,11 @@ async fn every_page_is_told_what_it_shows_and_no_more() {
     let site = TestServer::open().await;
     for (page, ids, words) in [
         ("/hosts?cause=helper", ["list", "notices", "state"].as_slice(), "<b>2</b> servers"),
-        ("/hosts/web-3.example.net", &["history", "notices", "now", "state"], "<b>Failed</b> for 1 min"),
+        (
+            "/hosts/web-3.example.net",
+            &["details", "history", "notices", "now", "state"],
+            "<b>Failed</b> for 1 min",
+        ),
         ("/hosts/nobody", &["notices", "now", "state"], "This server is no longer known."),
     ] {
         let mut events = Events::of(&site, page, "");
@@ -114,6 +118,59 @@ async fn every_page_is_told_what_it_shows_and_no_more() {
         assert!(first.contains(words) || page.ends_with("nobody"), "{page}: {first}");
     }
     assert_eq!(site.get("/events/hosts?state=none").await.status, 400);
+    site.close().await;
+}
+
+#[actix_web::test]
+async fn every_page_updates_itself() {
+    let site = TestServer::open_for_admins().await;
+    let cookie = site.login(ADMIN).await;
+    let headers = [("Cookie", cookie.as_str())];
+
+    // Each page with the parts that it has besides the header.
+    let mut pages = Vec::new();
+    for (path, own) in [
+        ("/", ["failures", "states", "chart"].as_slice()),
+        ("/hosts", &["list"]),
+        ("/hosts?sort=-seen&q=web*", &["list"]),
+        ("/hosts/web-3.example.net", &["now", "buttons", "details", "history"]),
+        ("/outdated", &["outdated"]),
+        ("/invitations", &["invitations"]),
+        ("/removed", &["removed"]),
+        ("/runbook", &[]),
+        ("/hosts/nobody", &[]),
+        ("/hosts?state=none", &[]),
+    ] {
+        pages.push((path, own, site.send("GET", path, &headers, "").await));
+    }
+    let csrf = pages[0].2.csrf();
+    for (form, own) in [("remove=web1&why=gone", ["removed"].as_slice()), ("reprovision=web1", &[])] {
+        pages.push(("/change", own, site.form("/change", &headers, &format!("csrf={csrf}&{form}")).await));
+    }
+
+    let mut streams = Vec::new();
+    for (path, own, page) in pages {
+        assert!(page.body.contains("data-page=\"live\""), "{path}: {page:?}");
+        let named = page.body.split("data-events=\"").nth(1).unwrap().split('"').next().unwrap();
+        let source = if named.is_empty() { path } else { named };
+        let mut events = Events::of(&site, source, &format!("Cookie: {cookie}\r\n"));
+        let (first, events) = tokio::task::spawn_blocking(move || (events.parts(), events)).await.unwrap();
+
+        for id in own.iter().chain(&["state", "notices"]) {
+            assert!(first[*id].is_string(), "{path}: {id} is not sent: {first}");
+            assert!(page.body.contains(&format!(" id=\"{id}\"")), "{path} has no place for {id}");
+        }
+        streams.push(events);
+    }
+
+    site.run_state.send_replace(paused());
+    let told = tokio::task::spawn_blocking(move || {
+        for events in &mut streams {
+            let is_paused = |parts: &serde_json::Value| parts["notices"].to_string().contains("maintenance");
+            assert!((0..10).any(|_| is_paused(&events.parts())));
+        }
+    });
+    told.await.unwrap();
     site.close().await;
 }
 

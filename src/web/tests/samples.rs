@@ -3,7 +3,7 @@
 use quartermaster_actors::fleet::{Advice, FailureView, OldestWaiting, Problem, SlowestStep};
 use quartermaster_actors::internal::{FailureGroup, FleetOverview, HostShutdown, HostView, RecentShutdowns};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, StepRecord};
-use quartermaster_actors::model::{AttemptResult, Counts, FailureReason, HostState};
+use quartermaster_actors::model::{AttemptResult, Counts, CredentialView, FailureReason, HostState};
 use quartermaster_proto::choria::Identity;
 
 pub(crate) const FIRST_NAME: &str = "a_host-1.example.net";
@@ -49,8 +49,10 @@ fn failed(name: &str, state: HostState) -> HostView {
 pub fn hosts() -> Vec<HostView> {
     let mut hosts =
         vec![failed(FIRST_NAME, HostState::Retrying), failed("web-3.example.net", HostState::Failed)];
-    for n in 0..250 {
+    for n in 0..250_u64 {
         hosts.push(HostView {
+            in_state_ms: n * 1000,
+            last_seen_ms: (250 - n) * 1000,
             step: (n % 2 == 1).then(|| "inventory".to_owned()),
             step_tries: (n % 2 == 1).then_some(2),
             in_step_ms: (n % 2 == 1).then_some(700),
@@ -60,7 +62,9 @@ pub fn hosts() -> Vec<HostView> {
             )
         });
     }
-    hosts.push(plain("done-1.example.net", HostState::Serving));
+    let credential =
+        CredentialView { issued: 0, expires: 1_700_000_000, renews: None, stranded: false, problem: None };
+    hosts.push(HostView { credential: Some(credential), ..plain("done-1.example.net", HostState::Serving) });
     hosts.sort_by(|a, b| a.identity.cmp(&b.identity));
     hosts
 }

@@ -16,7 +16,7 @@ use quartermaster_actors::model::{Counts, PausedBy};
 use quartermaster_actors::service::EndpointKind;
 use quartermaster_runtime::supervise::{AskError, Overseer, OverseerHandle, OverseerSettings, Slot};
 use secrecy::SecretString;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::samples;
@@ -82,6 +82,8 @@ pub struct FakeDesk {
     /// Verbs with their requests.
     pub changes: Mutex<Vec<(&'static str, Value)>>,
     pub is_silent: Mutex<bool>,
+    /// The plan that `reprovision` returns, without `dry_run`. Null if no instance has one.
+    pub plan: Mutex<Value>,
 }
 
 impl FakeDesk {
@@ -96,6 +98,9 @@ impl FakeDesk {
                     .unwrap())
             }
             "host" => host(fields["name"].as_str().unwrap()),
+            "invitations" | "removed" => {
+                Ok(json!({"instance": "prov1.example.net", "invitations": [], "machines": [], "total": 0}))
+            }
             _ if verb.kind == EndpointKind::Command => self.change(operator, verb, fields.clone()),
             _ => Ok(Value::Null),
         });
@@ -119,6 +124,10 @@ impl FakeDesk {
         }
         let host = fields.get("name").map(|name| name.as_str().unwrap().to_owned());
         let retried = fields.get("cause").map(|_| RetriedHosts { hosts: 12, ..RetriedHosts::default() });
+        let mut plan = self.plan.lock().unwrap().clone();
+        if plan.is_object() {
+            plan["dry_run"] = fields.contains_key("dry_run").into();
+        }
         self.changes.lock().unwrap().push((verb.name, fields.into()));
         let StatusReport { instance, run_state, .. } = operator.status();
         let verb = verb.name.to_owned();
@@ -130,7 +139,7 @@ impl FakeDesk {
             removed: None,
             would_remove: None,
             warning: None,
-            reprovision: None,
+            reprovision: serde_json::from_value(plan).unwrap(),
             instance,
             verb,
             host,
@@ -149,14 +158,17 @@ fn found(query: &HostQuery) -> HostsReport {
         query.state.is_none_or(|state| state == host.state)
             && (query.cause.is_none() || query.cause.as_ref() == cause)
             && query.text.as_ref().is_none_or(|text| host.identity.as_str().contains(text.as_str()))
+            && (query.names.is_empty() || query.names.iter().any(|name| host.identity.matches(name)))
     };
     let all: Vec<_> = samples::hosts().into_iter().filter(fits).collect();
     let after =
         |host: &HostView| query.after.as_ref().is_none_or(|after| host.identity.as_str() > after.as_str());
     let total = all.len();
     let mut hosts: Vec<_> = all.into_iter().filter(after).collect();
-    let next = (hosts.len() > query.most).then(|| hosts[query.most - 1].identity.clone());
-    hosts.truncate(query.most);
+    // The samples never fit on one page.
+    let most = query.most.min(100);
+    let next = (hosts.len() > most).then(|| hosts[most - 1].identity.clone());
+    hosts.truncate(most);
     HostsReport {
         has_rules: false,
         instance: "prov1.example.net".to_owned(),

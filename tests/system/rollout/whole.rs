@@ -111,6 +111,29 @@ async fn dry_run_of_forget_covers_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn every_instance_sorts_all_servers_and_passes_reprovision_on() {
+    let (members, _fleets, _site, _dir) = cluster().await;
+    let request = r#"{"who":"ann","why":"a look","names":["web2.example.net"],"dry_run":true}"#;
+
+    for member in &members {
+        let process = member.process.as_ref().unwrap();
+        eventually("serving servers come before retrying ones", || {
+            let (_, page) = process.get("/hosts?sort=-state").unwrap();
+            let (_, table) = page.split_once("<tbody>").unwrap();
+            let places = ["web1.", "web4.", "db1.", "db9."].map(|name| table.find(name));
+            page.contains("<b>16</b> servers") && places[0].is_some() && places.is_sorted()
+        })
+        .await;
+
+        eventually_equals(json!(["web2.example.net"]), || async {
+            let (_, body) = process.post("/api/v1/reprovision", TOKEN, request).unwrap();
+            serde_json::from_str::<Value>(&body).unwrap()["reprovision"]["rehearsal"][0]["names"].clone()
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn page_knows_that_another_instance_is_paused() {
     let (site, dir) = site();
     let mut members = members(&site, &dir, 2, &format!("cluster: {{mode: shared}}\n{FLEET_LOGIN}"));

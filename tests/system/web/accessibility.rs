@@ -7,7 +7,7 @@ use quartermaster_testkit::require;
 use serde_json::{Value, json};
 use thirtyfour::{By, Key};
 
-use super::browser::{TOKEN, Watched, log_in};
+use super::browser::{TOKEN, Watched, assert_header_has_one_line, log_in};
 use crate::admission::single::{secret_of, showing};
 use crate::support::browser::{Browser, browsers};
 use crate::support::eventually;
@@ -142,6 +142,8 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
         json!(360),
         "keys wrap on a phone"
     );
+    browser.save_every_look("pending").await;
+    browser.looks(360, 740, "dark").await;
     browser.enter("#why", "it is ours").await;
     // The field asks about several actions, so Enter runs none.
     browser.press_enter("#why").await;
@@ -149,7 +151,7 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     browser.until(".notice.good", "now belongs to this machine").await;
     eventually("it serves", || fleet.stats().provisioned == 2).await;
     browser.go(&watched.page("/hosts/node1.example.net")).await;
-    browser.until("#now", "role=<b>web").await;
+    browser.until("#details", "role=<b>web").await;
     browser.enter("#why", "retired").await;
     browser.click("button[name=remove]").await;
     browser.until("main", "its name is free").await;
@@ -164,8 +166,10 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     browser.until("main", "revoked").await;
     assert_eq!(browser.barriers(&axe).await, [""; 0]);
     assert_eq!(browser.value("document.documentElement.scrollWidth").await, json!(360));
+    browser.save_every_look("removed").await;
 
     browser.go(&watched.page("/invitations")).await;
+    assert_header_has_one_line(&browser).await;
     browser.enter("[name='field.name']", "db*").await;
     browser.click("button[value=invite]").await;
     browser.until("main", "db*").await;

@@ -122,11 +122,10 @@ async fn the_page_lives_finds_hosts_and_obeys_an_admin() {
     // A server's facts can be expanded, and stay expanded after an update.
     browser.click("#failures a.host").await;
     browser.until("#history pre", "HTTP 404 in 12 ms").await;
-    browser.click("#now summary").await;
+    browser.click("#details summary").await;
     browser.value("document.activeElement.blur()").await;
-    browser.value("(document.querySelector('#now .pairs').id = 'old')").await;
-    let fresh =
-        "document.querySelector('#now .pairs').id !== 'old' && document.querySelector('#now details').open";
+    browser.value("(document.querySelector('#details .pairs').id = 'old')").await;
+    let fresh = "document.querySelector('#details .pairs').id !== 'old' && document.querySelector('#details details').open";
     let mut unfolded = false;
     for _ in 0..600 {
         unfolded = browser.value(fresh).await == json!(true);
@@ -167,6 +166,8 @@ async fn the_page_lives_finds_hosts_and_obeys_an_admin() {
     assert!(!browser.driver.current_url().await.unwrap().as_str().contains("token"));
     let visible = browser.value("document.cookie").await;
     assert_eq!(visible, json!(""), "no script can read the cookie");
+
+    assert_header_has_one_line(&browser).await;
 
     // Pause and resume.
     browser.enter("#why", "broker <upgrade>").await;
@@ -219,6 +220,24 @@ pub async fn log_in(browser: &Browser, token: &str) {
     browser.click("main button").await;
 }
 
+/// The height of header and verdict, in pixels.
+async fn content_top(browser: &Browser) -> u64 {
+    browser.value("document.querySelector('main').offsetTop").await.as_u64().unwrap()
+}
+
+/// Checks that the header has one line on desktops, and that nothing leaves it.
+pub async fn assert_header_has_one_line(browser: &Browser) {
+    const MEASURE: &str =
+        "(header => [header.offsetHeight, header.scrollWidth])(document.querySelector('header'))";
+
+    for width in [1024, 1180, 1280, 1920] {
+        browser.looks(width, 900, "light").await;
+        let size = browser.value(MEASURE).await;
+        let fits = size[0].as_u64().unwrap() <= 60 && size[1].as_u64().unwrap() <= u64::from(width);
+        assert!(fits, "at {width} px, the header's height and width are {size}");
+    }
+}
+
 #[actix::test]
 async fn the_page_fits_a_phone_and_works_without_scripts_and_in_a_terminal() {
     let browsers = browsers();
@@ -227,13 +246,16 @@ async fn the_page_fits_a_phone_and_works_without_scripts_and_in_a_terminal() {
     eventually("all but one are provisioned", || watched.status()["fleet"]["provisioned_total"] == 11).await;
     let browser = Browser::start(browsers).await;
 
-    let pages = ["/", "/hosts", "/hosts/node3.example.net", "/login", "/hosts?q=nobody"];
+    let pages =
+        ["/", "/hosts", "/hosts/node3.example.net", "/outdated", "/runbook", "/login", "/hosts?q=nobody"];
     for scheme in ["light", "dark"] {
         browser.looks(360, 740, scheme).await;
         for page in pages {
             browser.go(&watched.page(page)).await;
             let wide = browser.value("document.documentElement.scrollWidth").await;
             assert!(wide.as_i64().unwrap() <= 360, "{page} is {wide} wide in {scheme}");
+            let top = content_top(&browser).await;
+            assert!(top <= 740 * 30 / 100, "the content of {page} begins at {top}");
         }
     }
     let dark = browser.value("getComputedStyle(document.body).backgroundColor").await;
@@ -244,10 +266,20 @@ async fn the_page_fits_a_phone_and_works_without_scripts_and_in_a_terminal() {
     browser.cdp("Emulation.setScriptExecutionDisabled", json!({"value": true})).await;
     browser.go(&watched.page("/login")).await;
     log_in(&browser, TOKEN).await;
-    browser.until(".person", "kim@ops").await;
+    browser.until(".person", "Log out").await;
+    browser.go(&watched.page("/hosts?q=node1*+node3.example.net")).await;
+    browser.until(".found", "5 servers").await;
+    browser.click("thead a[href$='sort=state']").await;
+    browser.until("th[aria-sort=ascending]", "State").await;
+    browser.until("tbody tr", "node3.example.net").await;
+    browser.until(".found", "5 servers").await;
+
+    browser.go(&watched.page("/")).await;
     browser.enter("#why", "a look").await;
     browser.click("button[value=pause]").await;
     browser.until("#state", "Paused").await;
+    let top = content_top(&browser).await;
+    assert!(top <= 740 * 40 / 100, "with a cause and a button, the content begins at {top}");
     browser.click("button[value=resume]").await;
     browser.until("#state", "Working").await;
     browser.click("#refresh").await;
@@ -351,9 +383,12 @@ async fn pictures_for_the_docs_are_drawn_on_request() {
         ("serving", "/hosts/node1.example.net"),
         ("failing", "/hosts/node3.example.net"),
         ("runbook", "/runbook"),
+        ("unknown", "/hosts/nobody"),
     ] {
         browser.go(&watched.page(page)).await;
-        browser.value("document.querySelectorAll('#now details').forEach((one) => one.open = true)").await;
+        browser
+            .value("document.querySelectorAll('#details details').forEach((one) => one.open = true)")
+            .await;
         browser.save_every_look(name).await;
     }
     browser.quit().await;

@@ -8,6 +8,7 @@ mod slow {
     pub mod accessibility;
     pub mod browser;
     pub mod mesh;
+    pub mod reprovision;
 }
 
 pub use slow::browser;

@@ -1,0 +1,248 @@
+//! Selects and sorts the servers that the page `/hosts` lists.
+//!
+//! The verb `hosts` only knows the order of names. For any other order, all its pages are read, and the first
+//! rows are kept. So a server is sorted by the row that is shown, also if several instances know it.
+
+use std::cmp::Ordering;
+
+use quartermaster_actors::internal::{HostQuery, HostView, shown_cause};
+use quartermaster_actors::model::HostState;
+use quartermaster_runtime::page::in_url;
+use serde::Deserialize;
+
+use super::WebState;
+use crate::operate::{HOSTS_PER_MESSAGE, HostsReport, OperateError, compat};
+
+/// A column of the list.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Column {
+    #[default]
+    Server,
+    State,
+    For,
+    What,
+    Expires,
+    Seen,
+}
+
+/// The content of a cell, as far as it decides the order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Cell<'a> {
+    Text(&'a str),
+    Milliseconds(u64),
+    Date(i64),
+}
+
+impl Column {
+    pub const ALL: [Self; 6] = [Self::Server, Self::State, Self::For, Self::What, Self::Expires, Self::Seen];
+
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Server => "Server",
+            Self::State => "State",
+            Self::For => "For",
+            Self::What => "What",
+            Self::Expires => "Expires",
+            Self::Seen => "Seen",
+        }
+    }
+
+    /// `None` if the cell is empty.
+    fn cell(self, host: &HostView, has_rules: bool) -> Option<Cell<'_>> {
+        match self {
+            Self::Server => Some(Cell::Text(host.identity.as_str())),
+            Self::State => Some(Cell::Text(host.state.name())),
+            Self::For => Some(Cell::Milliseconds(host.in_state_ms)),
+            Self::What => first_words(host, has_rules).map(Cell::Text),
+            Self::Expires => host.credential.as_ref().map(|credential| Cell::Date(credential.expires)),
+            Self::Seen => Some(Cell::Milliseconds(host.last_seen_ms)),
+        }
+    }
+}
+
+/// What the column *What* begins with.
+fn first_words(host: &HostView, has_rules: bool) -> Option<&str> {
+    let reason = host.failure.as_ref().map(|failure| failure.advice.reason.as_str());
+    let name = host.step.as_deref().or(reason).map(|name| shown_cause(name, has_rules));
+
+    let credential = host.credential.as_ref();
+    let stranded = credential.filter(|credential| credential.stranded).map(|_| "stranded");
+    let not_renewed = credential.filter(|credential| credential.problem.is_some()).map(|_| "not renewed");
+    name.or(host.note.as_deref()).or(stranded).or(not_renewed)
+}
+
+/// The order of the list. The default is that of the verb `hosts`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Order {
+    pub column: Column,
+    pub is_descending: bool,
+}
+
+impl Order {
+    /// Reads the name of a column, with `-` before it for the descending order.
+    fn parse(text: &str) -> Option<Self> {
+        let name = text.strip_prefix('-').unwrap_or(text);
+        let column = Column::ALL.into_iter().find(|column| column.label().eq_ignore_ascii_case(name))?;
+        Some(Self { column, is_descending: text.starts_with('-') })
+    }
+
+    /// The opposite of [`Self::parse`].
+    pub fn parameter(self) -> String {
+        let sign = if self.is_descending { "-" } else { "" };
+        format!("{sign}{}", self.column.label().to_lowercase())
+    }
+
+    /// The order after a click on the heading of this column.
+    pub fn after_click(self, column: Column) -> Self {
+        Self { column, is_descending: column == self.column && !self.is_descending }
+    }
+
+    /// In both directions, empty cells come last, and equal ones are in the order of their names.
+    fn compare(self, one: &HostView, other: &HostView, has_rules: bool) -> Ordering {
+        let by_cell = match (self.column.cell(one, has_rules), self.column.cell(other, has_rules)) {
+            (Some(one), Some(other)) if self.is_descending => other.cmp(&one),
+            (Some(one), Some(other)) => one.cmp(&other),
+            (one, other) => one.is_none().cmp(&other.is_none()),
+        };
+        by_cell.then_with(|| one.identity.cmp(&other.identity))
+    }
+}
+
+/// Query parameters of `/hosts`. Forms send empty ones, too.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct HostsParameters {
+    /// A part of the name, or names and patterns.
+    q: String,
+    state: String,
+    cause: String,
+    expires: String,
+    sort: String,
+    /// Where the page begins in the order of names.
+    after: String,
+    /// Where it begins in any other order.
+    skip: usize,
+}
+
+impl HostsParameters {
+    /// The error is a message for users.
+    pub fn list(self) -> Result<HostList, &'static str> {
+        let Self { q, state, cause, expires, sort, after, skip } = self;
+        let state = match non_empty(&state) {
+            Some(name) => Some(parse_state(&name).ok_or("unknown state")?),
+            None => None,
+        };
+        let order = match non_empty(&sort) {
+            Some(text) => Order::parse(&text).ok_or(UNKNOWN_COLUMN)?,
+            None => Order::default(),
+        };
+
+        let mut query = HostQuery {
+            state,
+            cause: non_empty(&cause),
+            expires_within: non_empty(&expires),
+            ..HostQuery::default()
+        };
+        let words: Vec<_> = q.split_whitespace().map(str::to_owned).collect();
+        if words.len() > 1 || q.contains('*') {
+            query.names = words;
+        } else {
+            query.text = non_empty(&q);
+        }
+
+        if order == Order::default() {
+            query.after = non_empty(&after);
+            return Ok(HostList { query, order, skip: 0 });
+        }
+        Ok(HostList { query, order, skip })
+    }
+}
+
+const UNKNOWN_COLUMN: &str =
+    "`sort` must be server, state, for, what, expires or seen, with `-` before it for the descending order";
+
+fn non_empty(text: &str) -> Option<String> {
+    let text = text.trim();
+    if text.is_empty() { None } else { Some(text.to_owned()) }
+}
+
+/// A state of the first release stands for the most common of those that have replaced it.
+fn parse_state(name: &str) -> Option<HostState> {
+    HostState::from_name(name).or_else(|| compat::states::current(name)?.first().copied())
+}
+
+/// One page of the list.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct HostList {
+    pub query: HostQuery,
+    pub order: Order,
+    /// The number of rows on earlier pages, unless the order is the default.
+    skip: usize,
+}
+
+impl HostList {
+    /// The content of the search field.
+    pub fn search(&self) -> String {
+        self.query.text.clone().unwrap_or_else(|| self.query.names.join(" "))
+    }
+
+    pub const fn is_first_page(&self) -> bool {
+        self.query.after.is_none() && self.skip == 0
+    }
+
+    /// The first page of the same servers in this order.
+    pub fn url(&self, order: Order) -> String {
+        let HostQuery { state, cause, expires_within, .. } = &self.query;
+        let search = self.search();
+        let sort = order.parameter();
+        let parameters = [
+            ("q", search.as_str()),
+            ("state", state.map_or("", HostState::name)),
+            ("cause", cause.as_deref().unwrap_or_default()),
+            ("expires", expires_within.as_deref().unwrap_or_default()),
+            ("sort", sort.as_str()),
+        ];
+
+        let given = parameters.into_iter().filter(|(_, value)| !value.is_empty());
+        let pairs: Vec<_> = given.map(|(name, value)| format!("{name}={}", in_url(value))).collect();
+        format!("/hosts?{}", pairs.join("&"))
+    }
+
+    /// The page after the one that was `found`, if there is one.
+    pub fn next_url(&self, found: &HostsReport) -> Option<String> {
+        let first = self.url(self.order);
+        if self.order == Order::default() {
+            let last = found.page.next.as_ref()?;
+            return Some(format!("{first}&after={}", in_url(last.as_str())));
+        }
+
+        let shown = self.skip.saturating_add(found.page.hosts.len());
+        (shown < found.page.total).then(|| format!("{first}&skip={shown}"))
+    }
+
+    /// The servers on this page.
+    pub async fn find(&self, state: &WebState) -> Result<HostsReport, OperateError> {
+        if self.order == Order::default() {
+            return state.ask("hosts", &self.query).await;
+        }
+
+        let mut query = HostQuery { most: HOSTS_PER_MESSAGE, ..self.query.clone() };
+        let mut rows: Vec<HostView> = Vec::new();
+        let mut total = 0_usize;
+        loop {
+            let mut found: HostsReport = state.ask("hosts", &query).await?;
+            total += found.page.hosts.len();
+            rows.append(&mut found.page.hosts);
+            rows.sort_by(|one, other| self.order.compare(one, other, found.has_rules));
+            rows.truncate(self.skip.saturating_add(self.query.page_size()));
+
+            query.after = found.page.next.as_ref().map(ToString::to_string);
+            if query.after.is_none() {
+                found.page.hosts = rows.into_iter().skip(self.skip).collect();
+                found.page.total = total;
+                found.page.is_approximate = false;
+                return Ok(found);
+            }
+        }
+    }
+}

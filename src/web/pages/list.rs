@@ -1,0 +1,155 @@
+//! Renders the list of hosts (`/hosts`): a fixed frame with the filters, and the table, which is sent again when
+//! it changes.
+
+use maud::{Markup, html};
+use quartermaster_actors::internal::{FleetOverview, HostView, shown_cause};
+use quartermaster_actors::model::{AttemptResult, HostState};
+use quartermaster_runtime::page::{Text, clock, count, span, with_code};
+
+use super::hosts::{next_try, running_step};
+use super::overview::{Part, host_link, state_label};
+use super::{part, retry_all};
+use crate::operate::HostsReport;
+use crate::web::access::Visitor;
+use crate::web::list::{Column, HostList};
+
+/// The page with its filters. `overview` contains the causes to choose from.
+pub(in crate::web) fn hosts(
+    list: &HostList,
+    overview: &FleetOverview,
+    parts: &[Part],
+    visitor: &Visitor,
+) -> Markup {
+    let search = &list.query;
+    let states = HostState::ALL.map(|state| (state.name(), state_label(state)));
+    let state = search.state.map_or("", HostState::name);
+    let cause = search.cause.as_deref().unwrap_or_default();
+
+    // The chosen cause stays in the list, even if no server has it any more.
+    let reasons = overview.problems.iter().map(|problem| &*problem.advice.reason);
+    let mut causes: Vec<_> =
+        reasons.map(|reason| (reason, shown_cause(reason, overview.has_rules))).collect();
+    if overview.shutdowns.hosts > 0 {
+        causes.push((AttemptResult::ShutDown.name(), "shut down"));
+    }
+    if !cause.is_empty() && !causes.iter().any(|(known, _)| *known == cause) {
+        causes.push((cause, cause));
+    }
+
+    html! {
+        h1 { "Servers" }
+        form.filter action="/hosts" method="get" {
+            label.wide {
+                "Part of a name, or patterns "
+                input id="text" type="search" name="q" value=(Text(list.search())) maxlength="255"
+                    placeholder="web* db1.example.net" autocomplete="off" spellcheck="false"
+                    autocapitalize="none";
+            }
+            (choice("state", "State", &states, state))
+            @if !causes.is_empty() { (choice("cause", "Cause", &causes, cause)) }
+            @if let Some(time) = &search.expires_within {
+                (choice("expires", "Expires within", &[(time, time)], time))
+            }
+            input type="hidden" name="sort" value=(list.order.parameter());
+            button { "Show" }
+        }
+        @if let (Some(session), Some(cause)) = (visitor.admin(), &search.cause) {
+            // A retry can't reach a server that was shut down.
+            @if !search.selects_shutdowns() { (retry_all(session, cause)) }
+        }
+        section id="list" aria-label="Found" { (part(parts, "list")) }
+    }
+}
+
+/// A drop-down list with an additional option for any value.
+fn choice(name: &str, label: &str, values: &[(&str, &str)], chosen: &str) -> Markup {
+    html! {
+        label {
+            (label) " "
+            select name=(name) {
+                option value="" { "any" }
+                @for (value, text) in values {
+                    option value=(Text(value)) selected[*value == chosen] { (Text(text)) }
+                }
+            }
+        }
+    }
+}
+
+/// The live part of the page: the table of hosts.
+pub(in crate::web) fn hosts_parts(list: &HostList, found: &HostsReport) -> Vec<Part> {
+    let page = &found.page;
+    if page.hosts.is_empty() {
+        return vec![("list", html! { p.calm { "No server fits. " a href="/hosts" { "Show all" } } })];
+    }
+
+    let html = html! {
+        p.found {
+            @if page.is_approximate { "about " }
+            b { (count(page.total)) } @if page.total == 1 { " server" } @else { " servers" }
+        }
+        table.hosts.servers {
+            thead { tr { @for column in Column::ALL { (heading(list, column)) } } }
+            tbody { @for host in &page.hosts { (row(host, found.has_rules)) } }
+        }
+        p.paging {
+            @if !list.is_first_page() { a href=(list.url(list.order)) { "First page" } " " }
+            @if let Some(next) = list.next_url(found) { a rel="next" href=(next) { "Next page" } }
+        }
+    };
+    vec![("list", html)]
+}
+
+/// A link that sorts by this column, or reverses its order.
+fn heading(list: &HostList, column: Column) -> Markup {
+    let (direction, arrow) =
+        if list.order.is_descending { ("descending", " ↓") } else { ("ascending", " ↑") };
+    let direction = (column == list.order.column).then_some(direction);
+
+    html! {
+        th scope="col" aria-sort=[direction] {
+            a href=(list.url(list.order.after_click(column))) { (column.label()) }
+            @if direction.is_some() { span aria-hidden="true" { (arrow) } }
+        }
+    }
+}
+
+fn row(host: &HostView, has_rules: bool) -> Markup {
+    html! {
+        tr {
+            th scope="row" { (host_link(host.identity.as_str())) }
+            td.state { span.dot.(host.state.name()) {} (state_label(host.state)) }
+            td.time.since { (span(host.in_state_ms / 1000)) }
+            td.why { (activity(host, has_rules)) }
+            td.time.expires { @if let Some(credential) = &host.credential { (clock(credential.expires)) } }
+            td.time.seen { (span(host.last_seen_ms / 1000)) " ago" }
+        }
+    }
+}
+
+/// Describes in one line what a host is doing. It is *stranded* if its credentials have expired, or if it has
+/// not come back into service after a change.
+fn activity(host: &HostView, has_rules: bool) -> Markup {
+    let has_text = host.step.is_some() || host.failure.is_some() || host.note.is_some();
+    let credential =
+        host.credential.as_ref().filter(|credential| credential.stranded || credential.problem.is_some());
+
+    html! {
+        (running_step(host, has_rules))
+        @if let Some(failure) = &host.failure {
+            @if host.step.is_some() { " · before: " }
+            span.cause { (Text(shown_cause(&failure.advice.reason, has_rules))) } " "
+            (with_code(&failure.advice.detail))
+            " · " span.whole { "next try: " (next_try(host)) }
+        }
+        @if let Some(note) = &host.note {
+            @if host.step.is_some() || host.failure.is_some() { " · " }
+            (with_code(note))
+        }
+        @if let Some(credential) = credential {
+            @if has_text { " · " }
+            @if credential.stranded { span.cause { "stranded" } " " }
+            @if let Some(problem) = &credential.problem { "not renewed: " (with_code(problem)) }
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! Renders what a server's page begins with: its problems, the conditions for its renewal, and what to do.
+//!
+//! One fault often appears in several places of a report: as a failure, in the rehearsal, as a condition, and as
+//! the reason why the server is not renewed. The page has it once.
+
+use maud::{Markup, html};
+use quartermaster_actors::internal::{ConditionStatus, RenewalCondition, detail_for, shown_cause};
+use quartermaster_actors::model::Rehearsal;
+use quartermaster_runtime::page::{Text, clock, remedy, with_code};
+
+use super::outdated::{badge, changes};
+use super::verdict::runbook;
+use crate::operate::HostReport;
+use crate::operate::repeats::ShownTexts;
+
+struct Problem {
+    /// A reason or a few words. A note has none, because it need not be bad news.
+    label: Option<String>,
+    text: String,
+}
+
+/// The different problems of a server, the most urgent first.
+pub(super) struct Problems(Vec<Problem>);
+
+/// Whether one text contains the other, or both end with the same message.
+fn say_the_same(one: &str, other: &str) -> bool {
+    let mut shown = ShownTexts::default();
+    shown.add(one);
+    one.contains(other) || other.contains(one) || shown.shortened(other) != other
+}
+
+impl Problems {
+    pub fn of(report: &HostReport) -> Self {
+        let mut problems = Self(Vec::new());
+        let host = report.now.as_ref();
+
+        if let Some(failure) = host.and_then(|host| host.failure.as_ref()) {
+            let reason = shown_cause(&failure.advice.reason, report.has_rules);
+            problems.add(Some(reason), &failure.advice.detail);
+        }
+        if let Some(rehearsal) = report.rehearsal.as_ref().filter(|rehearsal| rehearsal.would_fail())
+            && let Some(reason) = rehearsal.reason
+        {
+            problems.add(Some(reason.name()), &detail_for(rehearsal, &report.host));
+        }
+        for condition in &report.conditions {
+            if condition.status == ConditionStatus::False {
+                problems.add(Some(condition.reason.as_str()), &condition.detail);
+            }
+        }
+
+        let credential = host.and_then(|host| host.credential.as_ref());
+        if let Some(problem) = credential.and_then(|credential| credential.problem.as_deref()) {
+            problems.add(Some("not renewed"), problem);
+        }
+        if let Some(note) = host.and_then(|host| host.note.as_deref()) {
+            problems.add(None, note);
+        }
+        problems
+    }
+
+    /// Of two texts about the same problem, the one that contains the other is kept, or else the first.
+    fn add(&mut self, label: Option<&str>, text: &str) {
+        if text.is_empty() {
+            return;
+        }
+
+        match self.0.iter_mut().find(|known| say_the_same(&known.text, text)) {
+            Some(known) if text.contains(known.text.as_str()) => text.clone_into(&mut known.text),
+            Some(_) => {}
+            None => self.0.push(Problem { label: label.map(str::to_owned), text: text.to_owned() }),
+        }
+    }
+
+    pub fn has(&self, text: &str) -> bool {
+        self.0.iter().any(|known| say_the_same(&known.text, text))
+    }
+
+    /// `more` is shown below them.
+    pub fn section(&self, more: &Markup) -> Markup {
+        let is_bad = self.0.iter().any(|problem| problem.label.is_some());
+        html! {
+            @if !self.0.is_empty() {
+                section.problems.bad[is_bad] aria-label="Problems" {
+                    @for Problem { label, text } in &self.0 {
+                        p.why {
+                            @if let Some(label) = label { span.cause { (Text(label)) } " " }
+                            (with_code(text))
+                        }
+                    }
+                    (more)
+                }
+            }
+        }
+    }
+}
+
+/// The last rehearsal and the conditions, without what `problems` have said.
+pub(super) fn renewal(report: &HostReport, problems: &Problems) -> Markup {
+    let Some(rehearsal) = &report.rehearsal else { return Markup::default() };
+    let detail = detail_for(rehearsal, &report.host);
+    let is_in_conditions = report.conditions.iter().any(|condition| say_the_same(&condition.detail, &detail));
+    let is_new = !detail.is_empty() && !is_in_conditions && !problems.has(&detail);
+
+    html! {
+        section aria-labelledby="renewal-title" {
+            h2 id="renewal-title" { "Conditions for its renewal" }
+            @if !report.conditions.is_empty() {
+                ul.conditions { @for one in &report.conditions { (condition(one, problems)) } }
+            }
+            p.why { "Last rehearsal: " (badge(rehearsal.result)) @if is_new { " " (with_code(&detail)) } }
+            (changes(rehearsal))
+            @if let Some(protection) = &report.protection {
+                p.why { "If a renewal fails: " (with_code(protection)) "." }
+            }
+        }
+    }
+}
+
+fn condition(condition: &RenewalCondition, problems: &Problems) -> Markup {
+    let class = match condition.status {
+        ConditionStatus::True => "good",
+        ConditionStatus::Unknown => "warn",
+        ConditionStatus::False => "bad",
+    };
+    let is_shown = condition.status != ConditionStatus::True && problems.has(&condition.detail);
+
+    html! {
+        li {
+            span.badge.small.(class) { (condition.status.word()) } " "
+            span.why {
+                (condition.kind.statement()) " "
+                span.meaning {
+                    @if is_shown { "see above" } @else { (with_code(&condition.detail)) }
+                    @if let Some(at) = condition.observed { " · " span.whole { (clock(at)) } }
+                }
+            }
+        }
+    }
+}
+
+/// What to do about the failure, and about the renewal.
+pub(super) fn remedies(report: &HostReport) -> Markup {
+    let failure = report.now.as_ref().and_then(|host| host.failure.as_ref());
+    let rehearsal = report.rehearsal.as_ref();
+    let failing_call = rehearsal.and_then(|rehearsal| rehearsal.reason).filter(|reason| reason.is_failure());
+
+    let mut all: Vec<(String, Option<&str>)> = Vec::new();
+    if let Some(failure) = failure {
+        all.push((failure.advice.remedy.clone(), Some(failure.advice.reason.as_str())));
+    }
+    if let Some(reason) = failing_call {
+        all.push((reason.remedy(&report.host), Some(reason.name())));
+    } else if failure.is_none() {
+        let update = format!("quartermaster reprovision {} --why REASON", report.host);
+        let update = rehearsal.is_some_and(Rehearsal::is_outdated).then_some(update);
+        all.extend(report.remedy_of_conditions().or(update).map(|text| (text, None)));
+    }
+    all.dedup_by(|(one, _), (other, _)| one == other);
+
+    html! {
+        @for (text, reason) in &all {
+            p.why {
+                b { "What to do:" } " " (remedy(text))
+                @if let Some(reason) = reason { " · " (runbook(reason)) }
+            }
+        }
+    }
+}

@@ -1,0 +1,103 @@
+//! Renders the answer to the button *Reprovision*: the rehearsal, and a confirmation or the refusal.
+
+use maud::{Markup, html};
+use quartermaster_actors::internal::{detail_for, policy_warnings_in};
+use quartermaster_actors::model::RehearsalGroup;
+use quartermaster_actors::rollout::CallPlan;
+use quartermaster_runtime::page::{Text, in_url, remedy, with_code};
+
+use super::csrf;
+use super::outdated::{badge, changes};
+use super::verdict::runbook;
+use crate::operate::ChangeReport;
+use crate::web::reprovision::{Reprovision, accepted, digest};
+use crate::web::sessions::LoginSession;
+
+/// `report` is that of a dry run, or of a request about which there is more to say than that it was made.
+pub(in crate::web) fn reprovision(
+    request: &Reprovision<'_>,
+    report: &ChangeReport,
+    session: &LoginSession,
+) -> Markup {
+    let host = request.host.as_str();
+    let planned = report.reprovision.as_ref();
+    let to_confirm = accepted(report).filter(|calls| calls.plan.dry_run);
+
+    html! {
+        h1 { "Reprovision " span.host { (Text(host)) } }
+        @if accepted(report).is_none() {
+            p.notice.bad role="alert" { "The server is not called. " (refusal(report)) }
+        } @else if to_confirm.is_none() {
+            p.notice.good role="status" { "The server will be called back and provisioned again." }
+        } @else if !request.confirmed.is_empty() {
+            p.notice.warn role="alert" {
+                "The server is not called yet, because the rehearsal has changed. Check it again."
+            }
+        }
+        @if let Some(warning) = &report.warning { p.notice.warn { (with_code(warning)) } }
+
+        @if let Some(calls) = planned {
+            @for group in &calls.rehearsal { (rehearsal(group, calls, host)) }
+        }
+        @if let Some(calls) = to_confirm {
+            form.controls action="/change" method="post" {
+                (csrf(session))
+                input type="hidden" name="confirmed" value=(digest(calls));
+                p { (consequence(calls, report)) }
+                label for="why" { "Reason" } " "
+                input id="why" name="why" value=(Text(request.why)) required maxlength="400" autocomplete="off";
+                " " button.danger name="reprovision" value=(Text(host)) { "Reprovision now" }
+            }
+        }
+        p { a href={ "/hosts/" (in_url(host)) } { "Back to the server" } }
+    }
+}
+
+fn refusal(report: &ChangeReport) -> Markup {
+    let Some(calls) = &report.reprovision else {
+        return with_code(
+            "No instance has taken the request. `quartermaster status` shows which one renews.",
+        );
+    };
+    // Its own words are about a request that is stored until the call can be made. A dry run stores none.
+    if calls.held > 0 && calls.plan.dry_run {
+        return html! { "Its call would fail." };
+    }
+
+    html! { @for group in &calls.plan.left_out { "Reason: " (with_code(&group.reason)) "." } }
+}
+
+fn rehearsal(group: &RehearsalGroup, calls: &CallPlan, host: &str) -> Markup {
+    let found = &group.rehearsal;
+    html! {
+        section id="rehearsal" aria-labelledby="rehearsal-title" {
+            h2 id="rehearsal-title" { "Rehearsal" }
+            p.why { (badge(found.result)) " " (with_code(&detail_for(found, host))) }
+            (changes(found))
+            @for warning in policy_warnings_in(calls) {
+                p.why { strong { "Warning:" } " " (with_code(warning)) }
+            }
+            @if let Some(reason) = found.reason.filter(|reason| reason.is_failure()) {
+                p.why { b { "What to do:" } " " (remedy(&group.remedy)) " · " (runbook(reason.name())) }
+            }
+        }
+    }
+}
+
+/// What a confirmation leads to.
+fn consequence(calls: &CallPlan, report: &ChangeReport) -> Markup {
+    let shuts_down = calls.rehearsal.iter().any(|group| group.rehearsal.shuts_down());
+    // Some failures don't hold a call, because only the next one can show that they are corrected.
+    let has_failed = calls.rehearsal.iter().any(|group| group.rehearsal.would_fail());
+
+    html! {
+        @if shuts_down {
+            strong { "The server is called back and shut down." }
+        } @else {
+            "The server leaves service, is provisioned again, and restarts Choria."
+        }
+        @if has_failed { " " strong { "Correct the cause above first." } }
+        @if calls.plan.unknown > 0 { " Its provisioning.jwt is unknown, so it may not return." }
+        @if report.run_state.paused.is_some() { " The call waits until provisioning is resumed." }
+    }
+}

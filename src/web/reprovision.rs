@@ -1,0 +1,48 @@
+//! The button *Reprovision*: a dry run for one server, and then the request that the admin has confirmed.
+//!
+//! The confirmation carries a digest of the dry run that was shown. That is run again, and the server is only
+//! called if the result is the same. No other input of the form reaches the verb, so a call can't be forced.
+
+use quartermaster_actors::rollout::CallPlan;
+use quartermaster_proto::choria::Identity;
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+
+use super::WebState;
+use crate::operate::{ChangeReport, OperateError};
+
+/// The reason in the audit record of a dry run.
+const DRY_RUN: &str = "dry run on the web page";
+
+/// What an admin has sent.
+pub(super) struct Reprovision<'a> {
+    pub host: Identity,
+    pub who: &'a str,
+    pub why: &'a str,
+    /// The [`digest`] of the dry run that the admin confirms. Empty at the first step.
+    pub confirmed: &'a str,
+}
+
+impl Reprovision<'_> {
+    /// Returns the report of the request, or of the dry run if that is not confirmed.
+    pub async fn run(&self, state: &WebState) -> Result<ChangeReport, OperateError> {
+        let names = [self.host.as_str()];
+        let dry_run = json!({"names": names, "dry_run": true, "who": self.who, "why": DRY_RUN});
+        let rehearsed: ChangeReport = state.ask("reprovision", &dry_run).await?;
+
+        let is_confirmed = accepted(&rehearsed).is_some_and(|calls| digest(calls) == self.confirmed);
+        if !is_confirmed {
+            return Ok(rehearsed);
+        }
+        state.ask("reprovision", &json!({"names": names, "who": self.who, "why": self.why})).await
+    }
+}
+
+/// The plan, unless it leaves the server out.
+pub(super) fn accepted(report: &ChangeReport) -> Option<&CallPlan> {
+    report.reprovision.as_ref().filter(|calls| calls.plan.hosts > 0)
+}
+
+pub(super) fn digest(calls: &CallPlan) -> String {
+    hex::encode(Sha256::digest(json!(calls).to_string().as_bytes()))
+}

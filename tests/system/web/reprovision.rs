@@ -1,0 +1,76 @@
+//! Tests the button *Reprovision* in a browser, with rules and a running server.
+
+use quartermaster_testkit::require;
+use serde_json::{Value, json};
+
+use super::browser::{TOKEN, log_in};
+use crate::slow::remedies::scene::{GOOD_RULES, Scene};
+use crate::support::browser::{Browser, browsers};
+
+/// Checks the page on a phone, and saves it for `make pictures`.
+async fn examine(browser: &Browser, axe: &str, name: &str) {
+    browser.save_every_look(name).await;
+    browser.looks(360, 740, "dark").await;
+    assert_eq!(browser.barriers(axe).await, [""; 0], "{name}");
+    assert_eq!(browser.value("document.documentElement.scrollWidth").await, json!(360), "{name}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_admin_reprovisions_after_a_rehearsal() {
+    let browsers = browsers();
+    let axe = std::fs::read_to_string(require::fetched("axe")).unwrap();
+    let mut scene = Scene::tokens();
+    scene.write("admin.token", TOKEN);
+    scene.set("web: {admin_token_file: DIR/admin.token}\nstaging: {confirm_within: 10m}");
+    let machine = scene.serving().await;
+    let page = |path: &str| format!("http://127.0.0.1:{}{path}", scene.site.monitor);
+    let browser = Browser::start(browsers).await;
+    browser.go(&page("/login")).await;
+    log_in(&browser, TOKEN).await;
+
+    // The open page follows the rules, with its verdict.
+    browser.click("nav a[href='/outdated']").await;
+    browser.until("#outdated", "up to date").await;
+    browser.until(".headline", "✓").await;
+    scene.write("rules.yaml", "rules: [{defer: it is not in the <b>inventory}]");
+    browser.until("#outdated", "call would fail").await;
+    browser.until(".headline", "✗").await;
+    examine(&browser, &axe, "outdated").await;
+
+    browser.click("#outdated a.host").await;
+    browser.until("#now", "the site decides for it").await;
+    let shown = browser.text("main").await;
+    assert_eq!(shown.matches("it is not in the <b>inventory").count(), 1, "{shown}");
+    examine(&browser, &axe, "unrenewable").await;
+
+    browser.click("button[name=reprovision]").await;
+    browser.until("[role=alert]", "Its call would fail").await;
+    browser.until("#rehearsal", "it is not in the <b>inventory").await;
+    browser.until("#rehearsal", "correct the rules").await;
+    assert_eq!(browser.value("document.querySelector('main button') === null").await, json!(true));
+    examine(&browser, &axe, "refusal").await;
+
+    scene.write("rules.yaml", &format!("all: {{configuration: {{plugin.site.name: paris}}}}\n{GOOD_RULES}"));
+    browser.go(&page(&format!("/hosts/{}", machine.name))).await;
+    browser.until("#now", "plugin.site.name: added as paris").await;
+    browser.save_every_look("changed").await;
+    browser.click("button[name=reprovision]").await;
+    browser.until("#rehearsal", "plugin.site.name: added as paris").await;
+    examine(&browser, &axe, "rehearsal").await;
+    assert_eq!(machine.configures(), 1);
+
+    browser.enter("#why", "it has moved").await;
+    browser.click("main button.danger").await;
+    browser.until(".notice.good", "will be called back").await;
+    scene.serves(&machine, 2).await;
+    browser.until("#now", "up to date").await;
+    browser.quit().await;
+
+    let audit = scene.read("state/audit.log");
+    let records = audit.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let done: Vec<_> = records
+        .filter(|record| record["outcome"] == "done")
+        .map(|record| json!(["verb", "host", "who", "why", "via", "detail"].map(|name| &record[name])))
+        .collect();
+    assert_eq!(done, [json!(["reprovision", machine.name, "kim@ops", "it has moved", "web", null])]);
+}
