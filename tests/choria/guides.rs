@@ -138,5 +138,8 @@ fn providers_are_checked_applied_and_undone() {
     fails_as_shown(&folder, page, "touch notes/");
     assert!(folder.file("notes/web1-backup").exists() && !folder.file("notes/web1").exists());
 
-    assert!(folder.run(&block(page, "check ./notes.py")).contains(" 0 odd, 0 bad"));
+    for check in ["check ./hello.py", "check ./notes.py"] {
+        let report = folder.run(&block(page, check));
+        assert!(report.contains(" 0 odd, 0 bad"), "{report}");
+    }
 }
