@@ -175,7 +175,7 @@ fn tutorial_steps() -> Vec<(String, String)> {
 }
 
 /// Runs the tutorial with another folder and port. In the output that it shows, `…` stands for what differs
-/// between runs.
+/// between runs: any text in its line, or any lines if it is alone.
 #[tokio::test]
 async fn the_tutorial_works_as_written() {
     const END_OF_STEP: &str = "end-of-step\n";
@@ -203,7 +203,7 @@ async fn the_tutorial_works_as_written() {
     assert!(!log.to_lowercase().contains("warning"));
     assert_eq!(log.split(END_OF_STEP).count(), steps.len());
     for ((commands, shown), printed) in steps.iter().zip(log.split(END_OF_STEP)) {
-        let pattern = fancy_regex::escape(&here(shown)).replace('…', ".*");
+        let pattern = fancy_regex::escape(&here(shown)).replace("\n…\n", "\n(?:.*\n)*").replace('…', ".*");
         let is_shown = fancy_regex::Regex::new(&format!("^{pattern}$")).unwrap().is_match(printed).unwrap();
         assert!(is_shown, "{commands}\nprints:\n{printed}\nbut the tutorial shows:\n{shown}");
     }
