@@ -22,8 +22,7 @@ themselves has no limit. There are some exceptions and additions:
 - At its limit, a new HTTP request replaces the oldest, and a new session the one that was unused for longest.
 - Evidence that is too large counts as malformed, and such an invitation is ignored.
 - The limits on numbers apply to a server's facts, a provider's line, `--server`, `--helper` and `--config @FILE`.
-- In Jinja, `range` gives at most 100,000 numbers, and `loop.changed` can't compare a loop. With the \
-rules of 0.2.0, `loop` can't be stored after a loop over namespaces.
+- In Jinja, `range` gives at most 100,000 numbers.
 
 | input | limits |
 |---|---|

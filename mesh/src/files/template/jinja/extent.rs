@@ -18,7 +18,7 @@ use std::sync::{Arc, Weak};
 
 use minijinja::tests::is_sameas;
 use minijinja::value::{DynObject, ObjectRepr, Tuple};
-use minijinja::{Error, Value};
+use minijinja::{Environment, Error, Value};
 use parking_lot::Mutex;
 
 use super::budget::{ITEM_SIZE, check_depth, check_size, count_visits, is_library_type};
@@ -187,13 +187,22 @@ pub(super) fn walk(value: &Value) -> Result<Extent, Error> {
     Method::Walk.visit(value, 0, 0)?.checked()
 }
 
-/// Checks the arguments of `loop.changed`, which MiniJinja keeps in the loop and compares with the next ones.
-pub(super) fn check_compared_by_loop(arguments: &Value) -> Result<(), Error> {
-    // Loops could keep each other, and would never be freed.
-    if walk(arguments)?.has_loop {
-        return Err(refuse("`loop.changed` cannot compare a loop: pass its members, such as `loop.index`"));
+/// `loop.changed` keeps its arguments in the loop, so loops can contain each other, and would never be freed.
+/// Dropping this at the end of a run takes the arguments out of each loop that is a part of another value.
+pub(super) struct LoopCleaner;
+
+impl Drop for LoopCleaner {
+    fn drop(&mut self) {
+        let environment = Environment::empty();
+        let mut state = environment.empty_state();
+
+        LOOPS.with_borrow(|loops| {
+            for kept in &loops.0 {
+                // Each loop has this method, and it takes any arguments.
+                let _ = kept.call_method(&mut state, "changed", &[]);
+            }
+        });
     }
-    Ok(())
 }
 
 /// The extent of a value, if it is known without measuring.
@@ -297,5 +306,27 @@ fn parts(object: &DynObject) -> Box<dyn Iterator<Item = Value>> {
     match object.repr() {
         ObjectRepr::Map => Box::new(object.try_iter_pairs().into_iter().flatten().flat_map(<[_; 2]>::from)),
         _ => Box::new(object.try_iter().into_iter().flatten()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loop_that_compares_itself_is_freed() {
+        let item = Arc::new(vec![Value::from(1)]);
+        let context = Value::from_pairs([("item", Value::from_dyn_object(Arc::clone(&item)))]);
+
+        let run = std::thread::spawn(move || {
+            let _cleaner = LoopCleaner;
+            let mut environment = Environment::new();
+            environment.add_filter("walked", |value: &Value| walk(value).map(|_| value.clone()));
+            environment
+                .render_str("{% for x in [item] %}{{ loop.changed(loop | walked) }}{% endfor %}", context)
+        });
+
+        run.join().unwrap().unwrap();
+        assert_eq!(Arc::strong_count(&item), 1);
     }
 }

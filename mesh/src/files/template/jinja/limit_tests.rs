@@ -88,6 +88,14 @@ fn deep_values_are_refused() {
     let downwards = "{% set n = namespace(a=namespace()) %}{% set top = n.a %}{% for i in range(9999) %}\
         {% set next = namespace() %}{% set last = n.a %}{% set last.a = next %}{% set n.a = next %}\
         {% endfor %}";
+    let stores_loop = |items: &str| {
+        format!(
+            "{{% for b in {items} %}}{{% if loop.first %}}{{% set a.a = loop %}}{{% endif %}}{{% endfor %}}"
+        )
+    };
+    let chain_of_stored_loops = "{% set n = namespace(a=namespace()) %}{% for i in range(999) %}\
+        {% set next = namespace() %}{% for x in [[[[[[[[[next]]]]]]]]] %}\
+        {% set last = n.a %}{% set last.a = loop %}{% set n.a = next %}{% endfor %}{% endfor %}";
 
     for (rules, template, words) in [
         (BOTH, repeated("1", "[n.a]", 99_999, ""), DEEP),
@@ -96,18 +104,18 @@ fn deep_values_are_refused() {
         (BOTH, repeated("[1]", "n.a | batch(1)", 99_999, ""), DEEP),
         (BOTH, repeated("[1]", "n.a | zip([1])", 99_999, ""), DEEP),
         (BOTH, format!("{}{{{{ n.a == n.b }}}}", chains_of_loops(200)), DEEP),
-        (BOTH, "{% for a in [1] %}{{ loop.changed([loop]) }}{% endfor %}".to_owned(), "compare a loop"),
+        (BOTH, format!("{ring}{{% for x in [1] %}}{{{{ loop.changed([loop, a]) }}}}{{% endfor %}}"), DEEP),
         (EARLIER, format!("{held}{{% set a.a = list %}}"), DEEP),
         (
             EARLIER,
             "{% set a = namespace() %}{% set list = [a | items] %}{% set a.a = list %}".to_owned(),
             DEEP,
         ),
-        (
-            EARLIER,
-            format!("{held}{{% for b in list %}}{{% set a.a = loop %}}{{% endfor %}}"),
-            "over namespaces",
-        ),
+        // The loop shows the namespace at once, in a later round, or after its end.
+        (EARLIER, format!("{held}{}", stores_loop("list")), DEEP),
+        (EARLIER, format!("{held}{}", stores_loop("[0, 0, 0, a, 0, 0]")), DEEP),
+        (EARLIER, format!("{held}{}", stores_loop("[a]")), DEEP),
+        (EARLIER, chain_of_stored_loops.to_owned(), DEEP),
         (BOTH, format!("{ring}{{{{ a == b }}}}"), DEEP),
         (BOTH, format!("{downwards}{{{{ [top] | sort }}}}"), DEEP),
         (BOTH, "{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}".to_owned(), "recursion limit"),
@@ -268,6 +276,48 @@ fn loop_can_be_stored() {
         let template = format!("{start}{{% for x in [7, 8, 9] %}}{round}{{% endfor %}}{end}");
         for rules in all_rules {
             assert_eq!(filled(*rules, &template).as_deref(), Ok(expected), "{rules:?}, {round}");
+        }
+    }
+}
+
+#[test]
+fn loop_can_be_stored_beside_namespaces() {
+    let start = "{% set n = namespace() %}{% set all = [namespace(v=7), namespace(v=8)] %}";
+    for (template, expected) in [
+        (
+            "{% for one in all %}{% endfor %}{% for x in [5, 6] %}{% set n.a = loop %}{{ n.a.index }}{% endfor %}",
+            "12",
+        ),
+        ("{% for one in all %}{% set n.a = loop %}{{ n.a.index }}{{ one.v }}{% endfor %}", "1728"),
+        (
+            "{% for one in all %}{% set n.a = loop %}{% if loop.last %}{{ n.a.previtem.v }}{% endif %}{% endfor %}x",
+            "7x",
+        ),
+        (
+            "{% for one in all %}{% for x in [5] %}{% set one.a = loop %}{{ one.a.length }}{% endfor %}{% endfor %}",
+            "11",
+        ),
+    ] {
+        for rules in BOTH {
+            assert_eq!(
+                filled(*rules, &format!("{start}{template}")).as_deref(),
+                Ok(expected),
+                "{rules:?}, {template}"
+            );
+        }
+    }
+}
+
+#[test]
+fn loop_can_be_compared() {
+    for (argument, expected) in [("loop", "ynyn"), ("[loop]", "ynyn"), ("outer", "ynyn"), ("loop, x", "yyyy")]
+    {
+        let template = format!(
+            "{{% for i in [1, 2] %}}{{% set outer = loop %}}{{% for x in [7, 8] %}}\
+             {{{{ 'y' if loop.changed({argument}) else 'n' }}}}{{% endfor %}}{{% endfor %}}"
+        );
+        for rules in BOTH {
+            assert_eq!(filled(*rules, &template).as_deref(), Ok(expected), "{rules:?}, {argument}");
         }
     }
 }

@@ -237,6 +237,7 @@ impl JinjaTemplate {
         values: &[Value],
         mut run: JinjaRun,
     ) -> Result<(String, JinjaRun), JinjaError> {
+        let _cleaner = extent::LoopCleaner;
         let secrets =
             self.references.iter().zip(values).filter(|(found, _)| found.kind == Kind::Secret.name());
         run.secrets.extend(secrets.map(|(_, value)| value.as_bytes().to_vec()));

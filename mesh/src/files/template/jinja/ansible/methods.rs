@@ -20,7 +20,7 @@ use super::python::{
     members, refuse, string, text, type_name,
 };
 use crate::files::template::jinja::JinjaRun;
-use crate::files::template::jinja::extent::check_compared_by_loop;
+use crate::files::template::jinja::extent::walk;
 use crate::files::template::jinja::fields::check_fields;
 
 /// The methods of texts that `minijinja-contrib` has as Python does.
@@ -169,7 +169,8 @@ pub(super) fn call(
     // A loop, or a template that was imported.
     if type_name(receiver) == "object" {
         if name == "changed" {
-            check_compared_by_loop(&list(args.values()))?;
+            // MiniJinja compares these with the last ones, without limits of its own.
+            walk(&list(args.values()))?;
         }
         return receiver.call_method(state, name, &for_library(args));
     }

@@ -10,10 +10,10 @@ use minijinja::value::{Rest, ValueOrKwargs};
 use minijinja::{Environment, Error, ErrorKind, State, Value, filters, tests};
 use parking_lot::Mutex;
 
-use super::values::{RunValues, is_lazy};
+use super::values::{RunValues, check_iterated, is_lazy};
 use crate::files::template::jinja::budget::{check_map_arguments, count_visits};
 use crate::files::template::jinja::check_text;
-use crate::files::template::jinja::extent::{check_compared_by_loop, measure};
+use crate::files::template::jinja::extent::{measure, walk};
 use crate::files::template::jinja::fields::check_fields;
 use crate::files::template::jinja::kept::range;
 use crate::files::template::jinja::namespace::Namespace;
@@ -46,6 +46,8 @@ pub(super) enum Guard {
     Iterated,
     /// For each round of a loop.
     Iteration,
+    /// For the end of a loop.
+    Ended,
     /// For the right operand of `+` or a comparison. The test passes if it is a list, a map or another object,
     /// and one of the next three then gets the left operand.
     Right,
@@ -56,12 +58,13 @@ pub(super) enum Guard {
 }
 
 impl Guard {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Built,
         Self::Computed,
         Self::Sorted,
         Self::Iterated,
         Self::Iteration,
+        Self::Ended,
         Self::Right,
         Self::Added,
         Self::Compared,
@@ -75,6 +78,7 @@ impl Guard {
             Self::Sorted => "guard:sorted",
             Self::Iterated => "guard:iterated",
             Self::Iteration => "guard:iteration",
+            Self::Ended => "guard:ended",
             Self::Right => "guard:right",
             Self::Added => "guard:added",
             Self::Compared => "guard:compared",
@@ -86,7 +90,7 @@ impl Guard {
     const fn fuel(self) -> u64 {
         match self {
             Self::Built | Self::Sorted | Self::Iterated | Self::Iteration => 1,
-            Self::Computed | Self::Right => 2,
+            Self::Computed | Self::Ended | Self::Right => 2,
             Self::Compared | Self::Sought => 3,
             Self::Added => 4,
         }
@@ -114,8 +118,8 @@ impl Guards {
             }
             Guard::Built | Guard::Computed => self.values.admit(value)?,
             Guard::Sorted => count_visits(measure(value)?.items)?,
-            Guard::Iterated => self.values.begin_loop(value)?,
-            Guard::Iteration => {}
+            Guard::Iterated => check_iterated(value)?,
+            Guard::Iteration | Guard::Ended => self.values.check_stored_loops()?,
             Guard::Right => {
                 self.right = value.clone();
                 return Ok(value.as_object().is_some());
@@ -208,7 +212,7 @@ fn add_replacements(environment: &mut Environment<'_>, guards: &Arc<Mutex<Guards
         CHANGED,
         |state: &mut State<'_, '_>, receiver: &Value, args: Rest<ValueOrKwargs>| {
             let args = args.into_values();
-            check_compared_by_loop(&args.iter().cloned().collect::<Value>())?;
+            walk(&args.iter().cloned().collect::<Value>())?;
             receiver.call_method(state, "changed", &args)
         },
     );

@@ -127,6 +127,9 @@ fn expand<'s>(instruction: &Instruction<'s>, position: u32) -> Vec<Instruction<'
         | Instruction::Gte => [guard_operands(Guard::Compared, position + 8), original].concat(),
         Instruction::PushLoop(_) => [guard(Guard::Iterated), original].concat(),
         Instruction::Iterate(_) => [original, guard(Guard::Iteration)].concat(),
+        Instruction::PopLoopFrame => {
+            vec![LoadConst(Value::from(true)), call(Guard::Ended), DiscardTop, instruction.clone()]
+        }
         // The namespace is on top of the stack, and the value below it.
         Instruction::SetAttr(name) => {
             vec![LoadConst(Value::from(*name)), PerformTest(ASSIGN, Some(3), UNCACHED), DiscardTop]

@@ -6,8 +6,11 @@
 //! - A namespace can change, and with it each value that contains it. These values are *watched*: they are
 //!   measured again when a namespace that is a part of another value grows.
 //! - A *lazy* sequence, such as `a[1:]`, hides the chain of values that it is computed from. It is copied.
-//! - A loop shows the items around the current one. So what it runs over is checked when it begins.
+//! - A loop shows the items around the current one. So what it runs over is checked when it begins. If a
+//!   namespace stores the loop, that is checked again in each round, because the items may lead back to it.
 
+use std::collections::BTreeMap;
+use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
@@ -20,15 +23,23 @@ use crate::files::template::jinja::budget::{count_visits, is_library_type};
 use crate::files::template::jinja::extent::{Extent, forget_namespaces, measure, record, recorded, walk};
 use crate::files::template::jinja::kept::{KeptSequence, MAX_SUMMANDS, SequenceSource, summands};
 use crate::files::template::jinja::namespace::Namespace;
-use crate::files::template::jinja::refuse;
 
 #[derive(Default)]
 pub(super) struct RunValues {
     watched: Vec<Value>,
     /// The size of the copies that still exist.
     copied_bytes: Arc<AtomicUsize>,
-    /// A loop has run over a value with a namespace in it.
-    has_looped_over_namespace: bool,
+    /// The namespaces with a member that was assigned a loop, by their address and the member's name.
+    stored_loops: BTreeMap<(usize, String), Value>,
+}
+
+/// A loop may have its own namespace among the items that it hides, and then neither would be freed.
+impl Drop for RunValues {
+    fn drop(&mut self) {
+        for namespace in self.stored_loops.values().filter_map(Value::downcast_object_ref::<Namespace>) {
+            take(&mut *namespace.members.lock());
+        }
+    }
 }
 
 impl RunValues {
@@ -53,13 +64,16 @@ impl RunValues {
         }
     }
 
-    pub fn begin_loop(&mut self, items: &Value) -> Result<(), Error> {
-        let mut extent = measure(items)?;
-        if extent.has_loop {
-            extent = walk(items)?;
+    /// Call this when a loop has gone on, or a namespace has grown.
+    pub fn check_stored_loops(&self) -> Result<(), Error> {
+        // No loop can run over a namespace that is not a part of another value.
+        if self.watched.is_empty() {
+            return Ok(());
         }
 
-        self.has_looped_over_namespace |= extent.namespaces > 0;
+        for ((_, name), namespace) in &self.stored_loops {
+            walk(&namespace.get_attr(name)?)?;
+        }
         Ok(())
     }
 
@@ -67,11 +81,9 @@ impl RunValues {
     pub fn assign(&mut self, receiver: &Value, name: &str, value: &Value) -> Result<(), Error> {
         let namespace = receiver.downcast_object_ref::<Namespace>().ok_or(ErrorKind::InvalidOperation)?;
         let added = measure(value)?;
-        // As the loop goes on, the namespace could come to contain itself without another assignment.
-        if added.has_loop && self.has_looped_over_namespace {
-            return Err(refuse(
-                "`loop` cannot be stored after a loop over namespaces: store its members, such as `loop.index`",
-            ));
+        if added.has_loop {
+            let address = std::ptr::from_ref(namespace).addr();
+            self.stored_loops.insert((address, name.to_owned()), receiver.clone());
         }
 
         let replaced = namespace.members.lock().insert(name.to_owned(), value.clone());
@@ -98,7 +110,7 @@ impl RunValues {
 
         let extent = measure(namespace)?;
         self.watch(namespace, extent);
-        Ok(())
+        self.check_stored_loops()
     }
 
     pub fn copy(&mut self, lazy: &Value) -> Result<Value, Error> {
@@ -156,6 +168,14 @@ impl RunValues {
         self.watch(&value, extent);
         Ok(value)
     }
+}
+
+/// Checks what a loop is about to run over.
+pub(super) fn check_iterated(items: &Value) -> Result<(), Error> {
+    if measure(items)?.has_loop {
+        walk(items)?;
+    }
+    Ok(())
 }
 
 pub(super) fn is_lazy(value: &Value) -> bool {
