@@ -5,7 +5,8 @@ use quartermaster_testkit::broker::free_port;
 use quartermaster_testkit::require;
 use serde_json::Value;
 
-use super::support::folder::{Folder, blocks};
+use super::support::folder::{Folder, block, blocks};
+use super::support::shown::assert_shown;
 use super::support::{PATIENCE, choria, eventually_blocking_within};
 
 const CONFIG: &str = "provisioner/provisioner.yaml";
@@ -133,31 +134,47 @@ fn readme_with_vault_slow() {
     );
 }
 
+/// Runs each step of the tutorial, and compares what it prints with the page.
+fn follow_the_tutorial(folder: &mut Folder) {
+    let [_, broker, run, switch_on, hosts] = <[String; 5]>::try_from(five_commands()).unwrap();
+    let (address, home) = (folder.replacements[0].1.clone(), folder.run("pwd -P").trim().to_owned());
+    folder.replacements.push(("/home/ann/choria", home));
+
+    folder.prints("tutorial", "quartermaster init");
+
+    folder.follow(&broker);
+    folder.follow(&run);
+    folder.logs("Login `fleet`: connected");
+    let log = folder.processes[1].output().replace(&address, "choria.example.net:4222");
+    assert_shown("tutorial", &run, &log);
+
+    folder.follow(&switch_on);
+    folder.follow(&hosts);
+    assert_shown("tutorial", &hosts, &folder.paste(&format!("{hosts}\n")).1);
+
+    folder.prints("tutorial", "helper test");
+    folder.comes_to_print("tutorial", "quartermaster diff");
+    folder.prints("tutorial", "quartermaster reprovision");
+    folder.comes_to_print("tutorial", "rpcutil ping");
+    folder.comes_to_print("tutorial", "quartermaster status");
+}
+
 #[test]
 fn tutorial_slow() {
     let (mut folder, blocks) = (Folder::new(), blocks("docs/tutorial.md"));
     let first: Vec<_> = blocks[..3].iter().flat_map(|block| block.lines()).collect();
     assert_eq!(first, five_commands());
-    for line in first {
-        folder.follow(line);
-    }
-    let tested = folder.run(&blocks[3]);
-    assert!(tested.contains("rule 1 (line 9): `when` is false\n  rule 2 (line 11): matches"), "{tested}");
-    assert!(
-        tested.contains("paris") && tested.ends_with("good: the server would be configured and restarted\n"),
-        "{tested}"
-    );
-    // On a busy machine, the instance may not answer in time.
-    eventually_blocking_within(PATIENCE, "the call", || {
-        folder.attempt(&blocks[4]).status.success().then_some(())
-    });
+
+    follow_the_tutorial(&mut folder);
+
+    let ping = block("tutorial", "rpcutil ping");
     folder.logs("Renewed web1.example.net");
     assert!(
         folder.text(&format!("{SERVER}/server.conf")).contains("collectives=choria,mcollective,london\n")
     );
     folder.install("web2", choria::OLD);
     folder.follow(&five_commands()[3].replace("web1", "web2"));
-    folder.obey(&blocks[5].replace("london", "paris"), &["web2"]);
+    folder.obey(&ping.replace("london", "paris"), &["web2"]);
 
     folder.run("echo web1.example.net,rome >> provisioner/hosts.csv");
     folder.answer("status", |status| {
@@ -165,7 +182,7 @@ fn tutorial_slow() {
     });
     folder.follow(&five_commands()[3].replace("web1", "web3"));
     folder.logs("not in the inventory");
-    folder.obey(&blocks[5], &["web1"]);
+    folder.obey(&ping, &["web1"]);
 }
 
 #[test]

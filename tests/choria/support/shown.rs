@@ -39,8 +39,9 @@ impl Example {
     }
 }
 
-/// The lines that are not empty, with single spaces between their words.
+/// The lines that are not empty, with single spaces between their words. A unit of time is joined to its number.
 fn lines(text: &str) -> Vec<String> {
+    let text = Regex::new(r"(\d) (ms|s|min|h|d)\b").unwrap().replace_all(text, "$1$2");
     let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
     lines.filter(|line| !line.is_empty()).collect()
 }
@@ -79,7 +80,7 @@ pub fn assert_shown(page: &str, words: &str, printed: &str) {
 
 impl Folder {
     /// Whether the commands succeed, and what they leave on a terminal, with the manual's names in place of ours.
-    fn paste(&self, commands: &str) -> (bool, String) {
+    pub fn paste(&self, commands: &str) -> (bool, String) {
         let output = self.attempt(&format!(
             "cat > .pasted <<'PASTED'\n{commands}PASTED\n\
              NO_COLOR=1 TERM=xterm SHELL=/bin/sh script -qec 'stty cols {COLUMNS} rows 80; sh -e .pasted' /dev/null"
@@ -130,6 +131,7 @@ fn only_numbers_and_omissions_may_differ() {
 
     assert!(is_shown(shown, "web1 serving 1m 3s\nkey SHA256:abc (new)\ndone\n"));
     assert!(is_shown(shown, "web1 serving 2s\nkey SHA256:abc (new)\none\ntwo\ndone\n"));
+    assert!(is_shown("for 628 ms, in 89 d 23 h\n", "for 2 s, in 90 d\n"));
     for printed in [
         "web2 serving 2s\nkey SHA256:abc (new)\ndone\n",
         "web1 serving never\nkey SHA256:abc (new)\ndone\n",
