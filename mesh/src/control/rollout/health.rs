@@ -105,6 +105,7 @@ pub(crate) struct HealthObserver {
     /// [`ChangeHealth::actions`] of the last reply that counted.
     actions: Option<u64>,
     was_unchecked: bool,
+    has_been_healthy: bool,
     has_passed_check: bool,
 }
 
@@ -124,8 +125,9 @@ impl HealthObserver {
         };
         self.last_reply = now;
 
+        let deadline = self.since.unwrap_or_default() + APPLY_LIMIT + times.check_deadline;
         match verdict {
-            Verdict::Pending(reason) if now >= APPLY_LIMIT + times.check_deadline => return failed(reason),
+            Verdict::Pending(reason) if now >= deadline => return failed(reason),
             Verdict::Pending(_) => {
                 // Its files are changing, and programs of earlier releases don't count their own restarts.
                 if actions.is_none() {
@@ -168,11 +170,13 @@ impl HealthObserver {
         let is_unchecked = matches!(verdict, Verdict::Unchecked(_));
         let was_unchecked = std::mem::replace(&mut self.was_unchecked, is_unchecked);
         let has_begun = was_unchecked && *verdict == Verdict::Healthy;
+        let is_first_run = has_begun && !self.has_been_healthy;
+        self.has_been_healthy |= *verdict == Verdict::Healthy;
 
         if was_notified || has_begun {
             self.has_passed_check = false;
             // A module that changes all the time must not keep the watch from ending.
-            if now < APPLY_LIMIT {
+            if now < APPLY_LIMIT || is_first_run {
                 self.since = None;
             }
         }
@@ -277,7 +281,8 @@ mod tests {
             assert_eq!(judge(&new, replies), verdict, "{replies}");
         }
         let stopped = MachineProgress { active_units: Some([].into()), ..MachineProgress::default() };
-        for (replies, verdict) in [("xxx", "unchecked"), ("xx111", "healthy")] {
+        let late_start = "p".repeat(17) + "xx1p1";
+        for (replies, verdict) in [("xxx", "unchecked"), ("xx111", "healthy"), (&late_start, "healthy")] {
             assert_eq!(judge(&stopped, replies), verdict, "{replies}");
         }
     }
