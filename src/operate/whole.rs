@@ -319,3 +319,23 @@ impl StatusReply {
         Self { verdict: Some(verdict), ..self }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn details_have_the_latest_of_both_parts() {
+        let details = |at: i64, sent_at: i64| ServerDetails {
+            at,
+            version: format!("reported at {at}"),
+            sent_at: Some(sent_at),
+            sent: [("loglevel".to_owned(), format!("sent at {sent_at}"))].into(),
+            ..ServerDetails::default()
+        };
+
+        assert_eq!(latest_details(details(21, 10), details(20, 22)), details(21, 22));
+        assert_eq!(latest_details(details(20, 22), details(21, 10)), details(21, 22));
+        assert_eq!(latest_details(details(9, 10), details(20, 22)), details(20, 22));
+    }
+}

@@ -116,3 +116,16 @@ fn removals_and_ephemeral_names_are_kept() {
     assert_eq!(names.each_ref().map(|name| admissions.is_ephemeral(name)), [false, false, true]);
     assert_eq!(json!(admissions.binding(&names[1]).key), seen("web2")["now"]["machine"]["key"]);
 }
+
+/// The expected values are those in the description of the sample.
+#[test]
+fn facts_of_a_cluster_open_without_its_configuration() {
+    let sample = samples::unpack("next", "cluster");
+    let folder = sample.path().join("cluster/state");
+    let (journal, _) = JournalHandle::open(&folder, HistoryLimits::STANDARD, 0).unwrap();
+
+    for number in 2..=4 {
+        let details = journal.details(&Identity::parse(&format!("node{number}.example.net")).unwrap());
+        assert_eq!(json!(details.unwrap().facts), json!({"cores": "2", "role": "web"}));
+    }
+}
