@@ -26,14 +26,14 @@ const INSTANCE_COLUMN: usize = 7;
 /// On a terminal, a server's failure follows its row, on at most this many lines.
 const MAX_FAILURE_LINES: usize = 2;
 
-/// `in 29d04h` or `expired 3h04m ago`.
+/// `in 29 d 4 h` or `expired 3 h 4 min ago`.
 fn expiry(credential: &CredentialView) -> String {
     let left = credential.expires.saturating_sub(quartermaster_runtime::clock::now().seconds());
     let time = span(left.unsigned_abs().saturating_mul(1000));
     if left > 0 { format!("in {time}") } else { format!("expired {time} ago") }
 }
 
-/// `in 19d04h`, `due`, or `blocked` if something is in the way. Empty if renewal is off.
+/// `in 19 d 4 h`, `due`, or `blocked` if something is in the way. Empty if renewal is off.
 fn renewal(credential: &CredentialView, now: i64) -> String {
     let Some(renews) = credential.renews else { return String::new() };
     let left = renews.saturating_sub(now);
@@ -329,7 +329,7 @@ mod tests {
     #[test]
     fn renewal_says_when_or_that_it_cannot() {
         for (renews, problem, expected) in [
-            (Some(1_000 + 3 * 3_600 + 4 * 60), None, "in 3h04m"),
+            (Some(1_000 + 3 * 3_600 + 4 * 60), None, "in 3 h 4 min"),
             (Some(1_000), None, "due"),
             (Some(500), None, "due"),
             (Some(9_000), Some("the rules fail"), "blocked"),

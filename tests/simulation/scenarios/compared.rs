@@ -119,9 +119,8 @@ fn list_takes_patterns_and_shows_the_renewal() {
             assert!(output.code == 1 && output.err.contains("names"), "{output:?}");
         }
 
-        // Between 30 and 31 hours, less the time that has passed.
-        let renewal = listed(&site, "'web1*'", &[8]).await;
-        assert!(renewal == ["in 1d05h"] || renewal == ["in 1d06h"], "{renewal:?}");
+        let renewal = listed(&site, "'web1*'", &[8]).await.concat();
+        assert!(renewal.starts_with("in 30 h "), "{renewal}");
     });
 }
 
