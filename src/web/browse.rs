@@ -8,7 +8,6 @@ use actix_web::http::header::{LOCATION, SET_COOKIE};
 use actix_web::{HttpRequest, HttpResponse, web};
 use maud::Markup;
 use quartermaster_actors::fleet::RetriedHosts;
-use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::page::in_url;
 use quartermaster_runtime::text;
 use serde::Deserialize;
@@ -388,8 +387,12 @@ impl Visit<'_> {
 
     /// Shows the rehearsal, or makes the request if the form confirms it.
     async fn reprovision(&self, form: &ChangeForm, session: &LoginSession) -> HttpResponse {
-        // A pattern is not a valid name, so this selects one server.
-        let Ok(host) = Identity::parse(form.value("reprovision")) else { return invalid_form() };
+        // The verb also takes patterns, but the page only shows the rehearsal of one server.
+        let host = form.value("reprovision");
+        if host.is_empty() || host.contains('*') {
+            return invalid_form();
+        }
+
         let request = Reprovision {
             host,
             who: &session.who,
@@ -403,7 +406,7 @@ impl Visit<'_> {
 
         let status = match accepted(&report) {
             Some(calls) if !calls.plan.dry_run && report.warning.is_none() => {
-                return redirect(&format!("/hosts/{}?done=reprovision", in_url(request.host.as_str())));
+                return redirect(&format!("/hosts/{}?done=reprovision", in_url(host)));
             }
             Some(_) => StatusCode::OK,
             None => StatusCode::CONFLICT,

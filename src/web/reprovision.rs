@@ -4,7 +4,6 @@
 //! called if the result is the same. No other input of the form reaches the verb, so a call can't be forced.
 
 use quartermaster_actors::rollout::CallPlan;
-use quartermaster_proto::choria::Identity;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 
@@ -16,7 +15,7 @@ const DRY_RUN: &str = "dry run on the web page";
 
 /// What an admin has sent.
 pub(super) struct Reprovision<'a> {
-    pub host: Identity,
+    pub host: &'a str,
     pub who: &'a str,
     pub why: &'a str,
     /// The [`digest`] of the dry run that the admin confirms. Empty at the first step.
@@ -26,7 +25,7 @@ pub(super) struct Reprovision<'a> {
 impl Reprovision<'_> {
     /// Returns the report of the request, or of the dry run if that is not confirmed.
     pub async fn run(&self, state: &WebState) -> Result<ChangeReport, OperateError> {
-        let names = [self.host.as_str()];
+        let names = [self.host];
         let dry_run = json!({"names": names, "dry_run": true, "who": self.who, "why": DRY_RUN});
         let rehearsed: ChangeReport = state.ask("reprovision", &dry_run).await?;
 

@@ -19,7 +19,7 @@ pub(in crate::web) fn reprovision(
     report: &ChangeReport,
     session: &LoginSession,
 ) -> Markup {
-    let host = request.host.as_str();
+    let host = request.host;
     let planned = report.reprovision.as_ref();
     let to_confirm = accepted(report).filter(|calls| calls.plan.dry_run);
 

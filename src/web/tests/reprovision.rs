@@ -126,7 +126,7 @@ async fn only_an_admins_own_form_reaches_one_server() {
         (vec![cookie], format!("reprovision={HOST}"), 403),
         (vec![cookie, ("Sec-Fetch-Site", "cross-site")], format!("csrf={csrf}&reprovision={HOST}"), 403),
         (vec![cookie], format!("csrf={csrf}&reprovision=*"), 400),
-        (vec![cookie], format!("csrf={csrf}&reprovision=web1+web2"), 400),
+        (vec![cookie], format!("csrf={csrf}&reprovision=web1+web*"), 400),
         (vec![cookie], format!("csrf={csrf}&do=reprovision&field.all=true&why=move"), 400),
     ] {
         assert_eq!(site.form("/change", &headers, &fields).await.status, status, "{fields}");
