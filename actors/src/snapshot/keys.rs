@@ -260,7 +260,9 @@ fn compress(value: &impl Serialize) -> Option<Zeroizing<Vec<u8>>> {
 fn decompress<T: DeserializeOwned>(compressed: &[u8]) -> Option<T> {
     let mut text = Zeroizing::new(Vec::with_capacity(4 * compressed.len()));
     DeflateDecoder::new(compressed).take(MAX_OPEN as u64).read_to_end(&mut text).ok()?;
-    serde_json::from_slice(&text).ok()
+    let value = serde_json::from_slice(&text).ok();
+    wipe(text);
+    value
 }
 
 /// Binds a snapshot to its server. It has a prefix because the journal's key also encrypts other things,

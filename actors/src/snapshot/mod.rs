@@ -12,6 +12,7 @@ mod recent;
 mod sent;
 
 use quartermaster_kit::json;
+use quartermaster_proto::choria::envelope::wipe;
 use quartermaster_proto::choria::token::parse_provisioning;
 use quartermaster_proto::helper::HelperInput;
 use quartermaster_proto::internal::CallAuthority;
@@ -99,7 +100,7 @@ impl ServerSnapshot {
     }
 
     pub(crate) fn drop_facts(&mut self) {
-        self.input.inventory.zeroize();
+        wipe(std::mem::take(&mut self.input.inventory).into_bytes().into());
     }
 }
 

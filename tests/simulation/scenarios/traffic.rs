@@ -108,6 +108,27 @@ fn servers_at_rest_cause_no_writes() {
 }
 
 #[test]
+fn renewed_server_is_confirmed_at_once_and_by_one_ping() {
+    simulate(async {
+        // It is looked for in provisioning mode before it is there, and serves again before that ping times out.
+        let delay = Some(Duration::from_secs(3));
+        let settings = json!({"renewal": {"ask_servers": false}});
+        let (site, fleet) = Site::running(settings, 1, |settings| settings.restart_delay = delay).await;
+        sleep(SOON).await;
+        let client = site.client();
+        let mut requests = client.tap("mcollective.node.>");
+
+        site.order(&format!("reprovision {WEB1}")).await;
+        fleet.serves_after(SOON, 2).await;
+        site.shows(Duration::from_secs(1), 0, "/fleet/serving", 1).await;
+
+        // A ping for the candidate, one before its call, the call, and the confirmation.
+        sleep(SOON).await;
+        assert_eq!(requests.arrived().len(), 4);
+    });
+}
+
+#[test]
 fn governor_is_only_asked_for_a_server() {
     simulate(async {
         let mut site = Site::new(json!({"staging": {"shared": true, "canary": 1}}));

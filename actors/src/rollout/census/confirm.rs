@@ -4,7 +4,8 @@
 //! Such a server is *awaited*. [`CensusTaker::confirm_servers`] pings it, and confirms it when it answers. If
 //! its record names a token, as in issuer networks, the answer must be signed with that one, because another
 //! token doesn't show that this change has worked. A server that doesn't answer in time is lost, and is
-//! pinged less and less often. The result of a ping is dropped if the record has changed since it was sent.
+//! pinged less and less often. The result of a ping is dropped if the record has changed since it was sent,
+//! and the next ping doesn't wait for it.
 //!
 //! The instance that has configured a server pings it alone at first: for an eighth of `confirm_within`, but
 //! for 5 to 15 s. Otherwise all would confirm it and write its record. If that instance is gone, any other
@@ -358,8 +359,8 @@ impl CensusTaker {
             loop {
                 tokio::select! {
                     () = &mut changed => break,
-                    Some(host) = pings.next() => {
-                        pinged.remove(&host);
+                    Some(ping) = pings.next() => {
+                        pinged.remove(&(ping.host, ping.version));
                         has_ended.notify_one();
                     }
                 }
@@ -367,22 +368,23 @@ impl CensusTaker {
         }
     }
 
-    /// Returns the pings to send now, and the time of the next one. Adds their servers to `pinged`, the set
-    /// of those with an open ping.
-    fn take_due_pings(&self, pinged: &mut HashSet<Identity>) -> (Vec<DuePing>, Instant) {
+    /// Returns the pings to send now, and the time of the next one. Adds them to `pinged`, which has the server
+    /// and the version of its record for each open ping.
+    fn take_due_pings(&self, pinged: &mut HashSet<(Identity, i64)>) -> (Vec<DuePing>, Instant) {
         let now = Instant::now();
         let mut next = now + MAX_IDLE;
         let mut due = Vec::new();
 
         let planned = self.records.change().records.plan_checks(now, |host, record, awaited| {
-            if pinged.contains(host) {
+            let open = (host.clone(), record.version);
+            if pinged.contains(&open) {
                 return;
             }
 
             let at = *awaited.next_check.get_or_insert_with(|| self.next_check(record, awaited.since));
             if at <= now && pinged.len() < MAX_PINGS {
                 awaited.next_check = None;
-                pinged.insert(host.clone());
+                pinged.insert(open);
                 due.push(DuePing {
                     host: host.clone(),
                     running: record.serves_as.as_ref().unwrap_or(host).clone(),
@@ -432,20 +434,18 @@ impl CensusTaker {
         if is_concluded { now + every } else { deadline.min(now + every) }
     }
 
-    /// Pings a server, draws the conclusion, and returns its name.
-    async fn look_for(&self, ping: DuePing) -> Identity {
+    /// Pings a server, and draws the conclusion.
+    async fn look_for(&self, ping: DuePing) -> DuePing {
         let sent = Instant::now();
         let found = match &self.settings.servers {
             None => Whereabouts::Running(PingResult::Silent),
             // A standby leaves the pings to the leader.
             _ if !self.settings.control.state().is_responsible() => Whereabouts::Running(PingResult::Unknown),
-            Some(servers) => {
-                locate(&self.records, servers.as_ref(), &ping.host, &ping.running, ping.phase).await
-            }
+            Some(servers) => locate(&self.records, servers.as_ref(), &ping).await,
         };
 
         self.conclude(&ping, sent, found);
-        ping.host
+        ping
     }
 
     /// Updates a server's record with the result of a ping, unless the record has changed since it was
@@ -529,13 +529,9 @@ impl CensusTaker {
 
 /// A server that is expected in provisioning mode is asked for there, because discovery doesn't run during a
 /// pause.
-async fn locate(
-    records: &Records,
-    servers: &dyn RunningServers,
-    host: &Identity,
-    running: &Identity,
-    phase: RecordPhase,
-) -> Whereabouts {
+async fn locate(records: &Records, servers: &dyn RunningServers, ping: &DuePing) -> Whereabouts {
+    let DuePing { host, running, version, phase } = ping;
+
     if matches!(phase, RecordPhase::Expected | RecordPhase::Returned) {
         let former_name = (host != running).then_some(host);
         for name in std::iter::once(running).chain(former_name) {
@@ -547,5 +543,10 @@ async fn locate(
         }
     }
 
+    // It has usually come back while the first ping waited for its timeout.
+    let has_changed = records.read().records.get(host).is_none_or(|record| record.version != *version);
+    if has_changed {
+        return Whereabouts::Running(PingResult::Unknown);
+    }
     Whereabouts::Running(records.ping(servers, running).await)
 }

@@ -212,13 +212,16 @@ impl Outlook {
         self.rehearse_for(Occasion::Call, std::slice::from_ref(host)).await.is_limited
     }
 
-    /// The same for the servers that are called next. Each is rehearsed again before its call, so a helper or an
-    /// inventory is only asked about those without a result.
+    /// The same for those of the next servers to be called that have no current result. Each is rehearsed again
+    /// before its call, so a helper or an inventory is only asked about those without any.
     pub(super) async fn rehearse_candidates(&self, mut hosts: Vec<Identity>) {
-        if self.asks_another_program() {
+        let is_costly = self.asks_another_program();
+        hosts.retain(|host| {
             let rehearsals = &self.records.read().records.rehearsals;
-            hosts.retain(|host| rehearsals.get(host).is_none());
-        }
+            let rehearsed_at =
+                if is_costly { rehearsals.found_at(host) } else { rehearsals.current_at(host) };
+            rehearsed_at.is_none()
+        });
         self.rehearse(&hosts).await;
     }
 
