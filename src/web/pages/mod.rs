@@ -81,7 +81,7 @@ impl Shell<'_> {
         // For an admin, the notices can contain buttons, so they need a form around them.
         let body = html! {
             header {
-                a.brand href="/" { img src="/icon.svg" alt="" width="22" height="22"; span { "Quartermaster" } }
+                a.brand href="/" { img src="/icon.svg" alt="" width="22" height="22"; "Quartermaster" }
                 @if let Some(data) = self.data { (self.header(data, parts)) }
             }
             @let notices = html! { div id="notices" role="status" { (part(parts, "notices")) } };

@@ -50,16 +50,16 @@ async fn an_admin_reprovisions_after_a_rehearsal() {
     assert_eq!(browser.value("document.querySelector('main button') === null").await, json!(true));
     examine(&browser, &axe, "refusal").await;
 
-    scene.write("rules.yaml", &format!("all: {{configuration: {{plugin.site.name: paris}}}}\n{GOOD_RULES}"));
+    scene.write("rules.yaml", &format!("all: {{configuration: {{loglevel: debug}}}}\n{GOOD_RULES}"));
     browser.go(&page(&format!("/hosts/{}", machine.name))).await;
-    browser.until("#now", "plugin.site.name: added as paris").await;
+    browser.until("#now", "loglevel: ").await;
     browser.save_every_look("changed").await;
     browser.click("button[name=reprovision]").await;
-    browser.until("#rehearsal", "plugin.site.name: added as paris").await;
+    browser.until("#rehearsal", "debug").await;
     examine(&browser, &axe, "rehearsal").await;
     assert_eq!(machine.configures(), 1);
 
-    browser.enter("#why", "it has moved").await;
+    browser.enter("#why", "for a longer log").await;
     browser.click("main button.danger").await;
     browser.until(".notice.good", "will be called back").await;
     scene.serves(&machine, 2).await;
@@ -72,5 +72,5 @@ async fn an_admin_reprovisions_after_a_rehearsal() {
         .filter(|record| record["outcome"] == "done")
         .map(|record| json!(["verb", "host", "who", "why", "via", "detail"].map(|name| &record[name])))
         .collect();
-    assert_eq!(done, [json!(["reprovision", machine.name, "kim@ops", "it has moved", "web", null])]);
+    assert_eq!(done, [json!(["reprovision", machine.name, "kim@ops", "for a longer log", "web", null])]);
 }
