@@ -100,7 +100,7 @@ impl Operator {
         // Credentials have no module, and are part of no revision.
         modules.remove("");
 
-        let losses = secret_losses(&self.connections, self.store.load().await?, &modules).await?;
+        let losses = secret_losses(&self.connections, &self.store, &modules).await?;
         let faults: Vec<_> = modules.iter().filter_map(|module| inputs.refusal(module, &losses)).collect();
         if faults.is_empty() { Ok(()) } else { Err(MeshError::Refused(faults)) }
     }

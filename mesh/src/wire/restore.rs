@@ -82,9 +82,6 @@ pub(crate) struct NewerInputs {
     pub has_declaration: bool,
     /// The secrets of which the vault has offered an older value, or none.
     pub secrets: BTreeMap<String, UsedVersions>,
-    /// It has used these secrets with a plan or values that the declaration has lost.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub has_values: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -81,6 +81,10 @@ pub(crate) struct SurveyReply {
     /// The modules whose files it keeps, because they are newer than a backup that was restored.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub newer: BTreeMap<String, NewerInputs>,
+    /// For the modules in `modules`: the serial number of the latest change that their files have had. It shows
+    /// that the declaration is from a backup even before the machine has noticed that.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub changes: BTreeMap<String, u64>,
     /// The client has yet to load its assignments and ask its engine, so the machine may have more modules.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starting: bool,
@@ -118,6 +122,7 @@ impl SurveyReply {
         for (module, answer) in std::mem::take(&mut self.modules) {
             let is_applied = matches!(answer.health, ModuleHealth::Applied(_));
             if is_applied && declared.contains(&inputs_id(&module, answer.plan, answer.values.iter())) {
+                self.changes.remove(&module);
                 self.confirmed.insert(module, answer.secrets);
             } else {
                 self.modules.insert(module, answer);

@@ -158,6 +158,8 @@ async fn all_three() {
     site.restore(&[BROKER, SERVE, VAULT]).await;
     site.keeps([NEW, NEW, OLD], &["web1", "web2"], SET_AGAIN).await;
 
+    site.team.fails("vault set own/app/key < new", "with the values of the backup").await;
+
     // The folder of the backup alone changes no file, and neither does a single value.
     site.write("old");
     site.team.fails("apply site --now --wait --timeout 2s", SET_AGAIN).await;

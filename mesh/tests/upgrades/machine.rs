@@ -195,7 +195,7 @@ fn newer_stores_are_refused_unchanged() {
         assert!(
             said.contains(&format!(
                 "{file} has format {}",
-                if file.contains(".json") { next_format(file) } else { 6 }
+                if file.contains(".json") { next_format(file) } else { 7 }
             )),
             "{line}: {said}"
         );

@@ -1,15 +1,14 @@
 //! Asks the machines of some modules which secrets a restore has lost, before an operator changes them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use super::restored::{find_lost, lost_secrets};
 use super::{MachineReplies, current_versions};
 use crate::bus::login::Connections;
-use crate::control::state::Snapshot;
+use crate::control::state::StateStore;
 use crate::error::MeshError;
 use crate::wire::plan::Plan;
-use crate::wire::restore::{UsedSecret, UsedVersions};
+use crate::wire::restore::{UsedSecret, UsedVersions, lacks_change};
 use crate::wire::revision::module_of;
 
 /// By the name that an operator must set again.
@@ -21,16 +20,17 @@ pub(crate) struct SecretLoss {
     pub machines: BTreeSet<String>,
     /// The vault knows of the loss, so no machine gets the older value.
     pub is_withheld: bool,
-    /// A machine has used the secret with a plan or values that are lost too.
+    /// A machine has used the secret with a change of the declaration that is lost too.
     pub has_lost_values: bool,
 }
 
 /// The lost secrets of these modules. No machine is asked for a module that has no secrets.
 pub(crate) async fn secret_losses(
     connections: &Connections,
-    snapshot: Arc<Snapshot>,
+    store: &StateStore,
     modules: &BTreeSet<&str>,
 ) -> Result<SecretLosses, MeshError> {
+    let snapshot = store.load().await?;
     let mut nodes = BTreeSet::new();
     for module in modules.iter().filter_map(|name| snapshot.modules.get(*name)) {
         if module.plans().values().any(Plan::needs_vault) {
@@ -55,15 +55,20 @@ pub(crate) async fn secret_losses(
     }
     let withheld: BTreeSet<String> = find_lost(connections, &unused).await.into_values().flatten().collect();
 
+    // The state is read again, so that it has the changes that machines have got meanwhile.
+    let snapshot = store.load().await?;
     let by_machine: BTreeMap<_, _> = usable.into_iter().collect();
     let mut losses = SecretLosses::new();
     for ((node, _), name) in lost {
-        let newer = by_machine.get(&node).and_then(|reply| reply.newer.get(module_of(&name)));
+        let module = module_of(&name);
+        let change = by_machine.get(&node).and_then(|reply| reply.changes.get(module));
+        let has_lost_change =
+            change.is_some_and(|change| lacks_change(&snapshot.changes_of(module), *change));
         let is_withheld = withheld.contains(&name);
 
         let loss = losses.entry(name).or_default();
         loss.is_withheld = is_withheld;
-        loss.has_lost_values |= newer.is_some_and(|newer| newer.has_values);
+        loss.has_lost_values |= has_lost_change;
         loss.machines.insert(node);
     }
     Ok(losses)

@@ -26,10 +26,6 @@ use crate::wire::rollout::TextId;
 use crate::wire::vault::SecretName;
 use crate::wire::{esc, key};
 
-fn inputs_of(manifest: &Manifest) -> TextId {
-    TextId::of(encode(&(manifest.plan, &manifest.values)))
-}
-
 impl FilledRevision {
     /// Returns `None` for the manifest of an earlier release, which doesn't tell its age.
     pub(super) fn of(
@@ -48,7 +44,7 @@ impl FilledRevision {
 
         Some(Self {
             change: *manifest.changes.last()?,
-            inputs: inputs_of(manifest),
+            inputs: TextId::of(encode(&(manifest.plan, &manifest.values))),
             secrets: TextId::of(digests.as_bytes()),
         })
     }
@@ -70,22 +66,16 @@ impl NodeState {
     /// Call this when a module's manifest changes. If the declaration has lost the revision that the module
     /// has, the vault may have lost its secrets too, so those in memory can't be used without asking again.
     pub(super) fn check_history(&mut self, module: &str) {
-        if self.lost_revision(module).is_some() {
+        let stored = self.config(module, MANIFEST).ok();
+        let Some(manifest) = stored.and_then(|text| decode::<Manifest>(text).or_log("read a manifest"))
+        else {
+            return;
+        };
+        let Some(filled) = self.secrets.seen.revision(module) else { return };
+
+        if lacks_change(&manifest.changes, filled.change) {
             self.secrets.contexts.doubt(module);
         }
-    }
-
-    /// The revision that a module has and its present manifest, if the declaration has lost that revision.
-    fn lost_revision(&self, module: &str) -> Option<(FilledRevision, Manifest)> {
-        let stored = self.config(module, MANIFEST).ok();
-        let manifest = stored.and_then(|text| decode::<Manifest>(text).or_log("read a manifest"))?;
-        let filled = self.secrets.seen.revision(module)?;
-
-        lacks_change(&manifest.changes, filled.change).then_some((filled, manifest))
-    }
-
-    fn has_lost_values(&self, module: &str) -> bool {
-        self.lost_revision(module).is_some_and(|(filled, manifest)| filled.inputs != inputs_of(&manifest))
     }
 }
 
@@ -114,9 +104,8 @@ impl Node {
                 if let Want::Vault(name) = want
                     && state.secrets.is_outdated(name)
                 {
-                    let inputs = newer.entry(module.clone()).or_default();
-                    inputs.secrets.insert(name.to_string(), state.secrets.used_versions(name, groups));
-                    inputs.has_values = state.has_lost_values(module);
+                    let versions = state.secrets.used_versions(name, groups);
+                    newer.entry(module.clone()).or_default().secrets.insert(name.to_string(), versions);
                 }
             }
         }

@@ -40,6 +40,7 @@ pub(super) fn recheck(node: &Node, pins: Vec<PublicNkey>, known: TextId) -> Rech
 fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> SurveyReply {
     let mut modules = BTreeMap::new();
     let mut causes = BTreeMap::new();
+    let mut changes = BTreeMap::new();
 
     for (module, assigned) in &state.assigned {
         let (mut health, mut cause) = judge(node, state, module, assigned);
@@ -55,6 +56,9 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Surv
         modules.insert(module.clone(), describe(node, state, module, health));
         if let Some(cause) = cause {
             causes.insert(module.clone(), cause);
+        }
+        if let Some(filled) = node.seen.revision(module) {
+            changes.insert(module.clone(), filled.change);
         }
     }
 
@@ -75,6 +79,7 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Surv
         causes: Some(causes),
         confirmed: BTreeMap::new(),
         newer: node.newer_inputs(state),
+        changes,
         starting: !node.statuses.knows_leftovers(),
         state: None,
     };
