@@ -111,7 +111,12 @@ fn machines_are_invited_accepted_and_removed() {
     has(&folder.text("invitation.json"), "quartermaster_invitation");
     folder.prints("admission", "quartermaster invitations");
     folder.replacements.push(("web2.", "web1.".to_owned()));
-    folder.prints("admission", "quartermaster accept");
+    // Unlike the machine in the manual, this one has no script for evidence.
+    let (has_succeeded, said) = folder.paste(&block("admission", "reinstalled"));
+    assert!(has_succeeded, "{said}");
+    let (result, warning) = said.split_once('\n').unwrap();
+    assert_shown("admission", "reinstalled", result);
+    has(warning, "has shown no key");
     has(&folder.run("quartermaster host web1.example.net"), key.trim());
     folder.run("quartermaster remove web1.example.net --why retired");
     has(&folder.text("provisioner/state/audit.log"), "retired");
