@@ -9,6 +9,7 @@ use quartermaster_testkit::require;
 
 use super::first_server::five_commands;
 use super::support::folder::{Folder, block, unchained};
+use super::support::shown::assert_shown;
 use super::support::{PATIENCE, eventually_blocking_within};
 
 fn lines(page: &str, words: &str) -> Vec<String> {
@@ -154,7 +155,7 @@ fn steps_and_scenarios_are_applied_and_undone() {
         let plan = folder.run(&commands[0]);
         has(&plan, "record_create");
         if page == "providers/steps" {
-            super::support::shown::assert_shown(page, words, &plan);
+            assert_shown(page, words, &plan);
         }
         folder.run(&commands[1]);
         has(&folder.text("records.json"), "alias-of-");
