@@ -303,7 +303,8 @@ impl BenchRun<'_> {
         let peers = self.start_peers(setup, children).await?;
         // The probe also times `status` requests, which only Quartermaster answers. It has no login, which
         // other brokers require. The requests would make a first provisioning look more costly than a renewal.
-        let has_control = self.other.is_none() && self.programs.broker.is_none() && !self.renews();
+        let skips_status = self.renews() || self.setting.skips_status;
+        let has_control = self.other.is_none() && self.programs.broker.is_none() && !skips_status;
         Ok(Probe::new(*monitor, peers, has_control.then(|| format!("nats://127.0.0.1:{port}"))).await)
     }
 

@@ -327,6 +327,10 @@ pub struct BenchSetting {
     #[arg(skip)]
     #[serde(skip)]
     pub(crate) skips_questions: bool,
+    /// Sends no `status` requests. Every instance answers them, so they would count as the cost of a cluster.
+    #[arg(skip)]
+    #[serde(skip)]
+    pub(crate) skips_status: bool,
     /// The provisioner's workers
     #[arg(long, value_name = "W", default_value_t = 4)]
     pub(crate) workers: usize,

@@ -165,6 +165,7 @@ impl FigureTable {
 
 /// One instance with this setting, and clusters of two and three that are compared with it.
 fn instances(program: Measured, one: &BenchSetting) -> [FigureRow; 3] {
+    let one = BenchSetting { skips_status: true, ..one.clone() };
     let cluster = |name, instances| {
         let setting = BenchSetting { instances, brokers: 3, ..one.clone() };
         FigureRow { program, name, setting, base: Some((program, ONE_INSTANCE)) }
