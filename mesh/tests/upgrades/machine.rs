@@ -113,6 +113,27 @@ fn unfinished_change_is_undone_at_the_start() {
 }
 
 #[test]
+fn seen_inputs_survive() {
+    let folder = tempfile::tempdir().unwrap();
+    let read = |file: &std::path::Path| serde_json::from_slice::<Value>(&fs::read(file).unwrap()).unwrap();
+
+    for name in ["seen-items.json", "seen-secret.json"] {
+        let sample = repository().join("tests/upgrades/stored/next").join(name);
+        let file = folder.path().join(name);
+        fs::copy(&sample, &file).unwrap();
+
+        // A new entry makes it write the file again.
+        let seen = Seen::open(file.clone());
+        assert!(!seen.is_outdated("new", "key", 1, 1));
+        seen.save();
+
+        let saved = read(&file);
+        assert!(saved["buckets"]["new"].is_object() && saved["inputs"].is_object(), "{saved}");
+        assert_eq!(saved["inputs"], read(&sample)["inputs"], "{name}");
+    }
+}
+
+#[test]
 fn seen_revisions_survive() {
     for release in RELEASES {
         let sample = Sample::unpack(release);

@@ -1,5 +1,7 @@
 //! What a `validate` command can refuse, and what it can only object to.
 
+use quartermaster_mesh::wire::rollout::{HealthRequest, MachineAnswer, ModuleHealth};
+
 use super::*;
 
 /// Once the program has had bad files, it refuses everything.
@@ -29,10 +31,15 @@ impl OneMachineMesh {
     /// Kills client and engine, and waits until the new ones have the files of all modules.
     async fn restart(&mut self, modules: usize) {
         self.0.kill("web1");
-        let _ = fs::remove_file(self.0.at("web1.log"));
         self.start();
-        let log = || self.0.programs["web1"].log();
-        eventually("the modules are applied", || log().matches("applied").count() >= modules).await;
+
+        let survey = HealthRequest { survey: true, ..HealthRequest::default() };
+        Fleet::until(Some(modules), async || {
+            let reply = self.0.ask_machine("web1", &survey).await?;
+            let answer: MachineAnswer = serde_json::from_slice(&reply).ok()?;
+            Some(answer.modules.values().filter(|one| matches!(one.health, ModuleHealth::Applied(_))).count())
+        })
+        .await;
     }
 
     async fn has_files(&self, expected: &str) {
