@@ -174,8 +174,15 @@ fn tutorial_steps() -> Vec<(String, String)> {
     steps.split_off(1)
 }
 
-/// Runs the tutorial with another folder and port. In the output that it shows, `…` stands for what differs
-/// between runs: any text in its line, or any lines if it is alone.
+/// In the output that the tutorial shows, `…` stands for any text in its line, or for any lines if it is alone.
+fn line_pattern(line: &str) -> String {
+    if line == "…" {
+        return r"(?:.*\n)*".to_owned();
+    }
+    fancy_regex::escape(line).replace('…', ".*") + r"\n"
+}
+
+/// Runs the tutorial with another folder and port.
 #[tokio::test]
 async fn the_tutorial_works_as_written() {
     const END_OF_STEP: &str = "end-of-step\n";
@@ -203,7 +210,7 @@ async fn the_tutorial_works_as_written() {
     assert!(!log.to_lowercase().contains("warning"));
     assert_eq!(log.split(END_OF_STEP).count(), steps.len());
     for ((commands, shown), printed) in steps.iter().zip(log.split(END_OF_STEP)) {
-        let pattern = fancy_regex::escape(&here(shown)).replace("\n…\n", "\n(?:.*\n)*").replace('…', ".*");
+        let pattern: String = here(shown).lines().map(line_pattern).collect();
         let is_shown = fancy_regex::Regex::new(&format!("^{pattern}$")).unwrap().is_match(printed).unwrap();
         assert!(is_shown, "{commands}\nprints:\n{printed}\nbut the tutorial shows:\n{shown}");
     }
