@@ -88,12 +88,7 @@ fn pages_named_in_the_source_exist() {
         &["-C", REPOSITORY, "grep", "-ohE", pattern, "--", "*src/*", "examples", ":!*.md"],
     ));
 
-    // Files that `init` writes name this page. Another text in them would have to be delivered to every server.
-    let is_redirected = |link: &str| link == "docs/rescue.md";
-    let broken: Vec<_> = named
-        .lines()
-        .filter(|link| !leads_somewhere(Path::new(REPOSITORY), link) && !is_redirected(link))
-        .collect();
+    let broken: Vec<_> = named.lines().filter(|link| !leads_somewhere(Path::new(REPOSITORY), link)).collect();
     assert!(broken.is_empty(), "{broken:#?}");
 }
 
