@@ -21,6 +21,8 @@ use crate::metrics::Recorder;
 const MAILBOX: usize = 4;
 /// How long to collect entries for one commit when a caller is waiting.
 const GATHER: Duration = Duration::from_millis(2);
+/// The shortest time between the starts of two commits for callers. A commit costs far more than its entries.
+const COMMIT_GAP: Duration = Duration::from_millis(10);
 /// Commit interval for entries that no caller is waiting for.
 const FLUSH_EVERY: Duration = Duration::from_millis(250);
 /// After a disk error, each commit tries a new file. A large state takes long to write, so the next attempt
@@ -37,6 +39,7 @@ pub struct JournalKeeper {
     generation: u64,
     /// A commit is scheduled, and further entries are collected until then.
     gathering: bool,
+    last_commit: Instant,
     next_attempt: Instant,
     next_report: Instant,
     _notice: ExitNotice,
@@ -57,6 +60,7 @@ impl JournalHandle {
                 file: None,
                 generation: 0,
                 gathering: false,
+                last_commit: Instant::now(),
                 next_attempt: Instant::now(),
                 next_report: Instant::now(),
                 _notice: notice,
@@ -118,6 +122,7 @@ impl JournalKeeper {
         }
 
         let began = Instant::now();
+        self.last_commit = began;
         match file.write(&writes) {
             Ok(()) => {
                 self.recorder.journal_committed(writes.len(), began.elapsed());
@@ -252,7 +257,8 @@ impl Handler<WritesDue> for JournalKeeper {
     fn handle(&mut self, _: WritesDue, ctx: &mut Self::Context) {
         if !self.gathering {
             self.gathering = true;
-            ctx.run_later(GATHER, |me, _| me.commit());
+            let delay = COMMIT_GAP.saturating_sub(self.last_commit.elapsed()).max(GATHER);
+            ctx.run_later(delay, |me, _| me.commit());
         }
     }
 }

@@ -69,8 +69,8 @@ pub struct Renewal {
 }
 
 enum CallAttempt {
-    /// It counts against the rate.
-    Made,
+    /// It counts against the rate from this time, so that the wait for the disk doesn't lower the rate.
+    Made(Instant),
     Skipped,
     /// The server was switched off since its check, as the other candidates may have been.
     Silent,
@@ -134,7 +134,7 @@ impl Renewal {
                 }
             } else if let Some(host) = candidates.remove(position) {
                 match self.call_back(servers, host, candidates.len() + 1).await {
-                    CallAttempt::Made => next_call = Instant::now() + gap,
+                    CallAttempt::Made(at) => next_call = at + gap,
                     CallAttempt::Silent => checked_at = None,
                     CallAttempt::Skipped => {}
                 }
@@ -274,7 +274,7 @@ impl Renewal {
         let has_met_quota = self.outlook.rehearse_call(&host).await;
         if self.in_line([&host]).is_empty() {
             // Without a pause, all other candidates would meet the inventory's quota too.
-            return if has_met_quota { CallAttempt::Made } else { CallAttempt::Skipped };
+            return if has_met_quota { CallAttempt::Made(Instant::now()) } else { CallAttempt::Skipped };
         }
 
         let running = self.records.read().records.running_name(&host);
@@ -294,6 +294,7 @@ impl Renewal {
         if !is_recorded {
             return CallAttempt::Skipped;
         }
+        let recorded_at = Instant::now();
 
         // The call is stored before it is sent, so that the server is still expected after a crash or a
         // failover. `note_call` also stores it with the server's name, so that it is admitted under that name
@@ -308,7 +309,7 @@ impl Renewal {
         // A pause may have begun during the writes. `Unchanged` takes the recorded call back.
         if stored.is_err() || !self.settings.control.state().admits() {
             self.records.apply(&mut self.records.change(), &host, RecordEvent::Unchanged);
-            return CallAttempt::Made;
+            return CallAttempt::Made(Instant::now());
         }
 
         self.settings.recorder.calling_back(host.as_str());
@@ -323,7 +324,7 @@ impl Renewal {
                 Err(why) => records.call_refused(&mut records.change(), &host, RenewalResult::Refused, &why),
             }
         });
-        CallAttempt::Made
+        CallAttempt::Made(recorded_at)
     }
 
     /// Notes the call in the record of a server that has just answered with `token`. Returns false if it is not to

@@ -42,7 +42,7 @@ const POLL_IDLE: Duration = Duration::from_secs(1);
 const POLL_ALONE: Duration = Duration::from_mins(10);
 /// How long the first round waits for the connection to the governor.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shortest time between two rounds while this many slots are in use, or only other instances need any.
+/// The shortest time between two rounds while this many slots are in use, or no server waits for one.
 const MANY_SLOTS: usize = 256;
 const ROUND_WITH_MANY: Duration = Duration::from_millis(20);
 /// Maximum length of the reason of a pause, in characters. Others may be able to write to the bucket.
@@ -298,7 +298,7 @@ impl Staging {
         // Each round looks at all unconfirmed servers. If there are many, it should have many changes to
         // judge.
         let used = self.records.read().records.slots().len();
-        let is_watching = has_governor && self.records.read().queue.is_empty();
+        let is_watching = self.records.read().queue.is_empty();
         if used >= MANY_SLOTS || is_watching {
             sleep(ROUND_WITH_MANY).await;
         }

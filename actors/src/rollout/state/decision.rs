@@ -129,9 +129,7 @@ pub struct CallSubject<'a> {
 impl CallSubject<'_> {
     /// Whether we can't predict if it would return from a call.
     pub fn is_unknown(&self) -> bool {
-        let reason = self.rehearsal.and_then(|found| found.reason);
-        self.record.credential.provisioning_expires.is_none()
-            || matches!(reason, Some(RehearsalReason::FactsUnknown | RehearsalReason::RouteUnknown))
+        self.record.is_unknown(self.rehearsal)
     }
 
     /// Whether a call would change the server, make it known, or clear a finding. Remedies recommend such calls.

@@ -199,10 +199,15 @@ impl DiffTallies {
 }
 
 impl RolloutState {
-    /// The renewals that have no result yet, or a bad one that still counts.
+    /// The renewals that are trying a diff, or have a bad result that still counts.
     pub(super) fn open_renewals(&self) -> impl Iterator<Item = (&Identity, ChangeResult)> {
         let results = self.records.awaited_records().filter_map(|(host, record)| {
-            record.change.as_ref().filter(|change| change.is_renewal)?;
+            let change = record.change.as_ref().filter(|change| change.is_renewal)?;
+            let has_diff = change.diff.as_ref().is_some_and(|diff| !diff.is_empty());
+            let may_be_lost = !record.phase().is_under_way() || record.rescue().is_some();
+            if !has_diff && !may_be_lost {
+                return None;
+            }
             Some((host, ChangeResult::of(record)?))
         });
         results.filter(|(_, result)| result.is_under_way() || self.counts_as_lost(result))
@@ -215,8 +220,13 @@ impl RolloutState {
 
     /// `applicant` is a called server that asks for a place, and so doesn't count itself.
     pub fn diff_tallies(&self, revision: &str, applicant: Option<&Identity>) -> DiffTallies {
+        let others: Vec<_> = self.open_renewals().filter(|(host, _)| Some(*host) != applicant).collect();
+        self.tally(&others, revision)
+    }
+
+    pub(super) fn tally(&self, renewals: &[(&Identity, ChangeResult)], revision: &str) -> DiffTallies {
         let mut tallies = BTreeMap::<ReplyDiff, DiffTally>::new();
-        for (host, result) in self.open_renewals().filter(|(host, _)| Some(*host) != applicant) {
+        for &(host, ref result) in renewals {
             let Some(diff) = result.blamed_diff() else { continue };
             let tally = tallies.entry(diff.clone()).or_default();
             if result.is_under_way() {

@@ -11,7 +11,7 @@ use super::failure::RecordFailureKind;
 use super::pace::{Pace, PaceInputs};
 use super::record::{CallRequest, RecordPhase, ServerRecord};
 use super::{RolloutState, Waiter};
-use crate::model::{OwnCredential, Rehearsal};
+use crate::model::{OwnCredential, Rehearsal, RehearsalReason};
 use crate::rollout::time::{DAY, UnixMillis, UnixSeconds};
 
 /// The longest time between two looks at a due server that is not called. Looking sends nothing.
@@ -27,6 +27,13 @@ pub(super) struct RenewalState {
 }
 
 impl ServerRecord {
+    /// Whether too little is known to tell if it would return after a call.
+    pub(super) fn is_unknown(&self, rehearsal: Option<&Rehearsal>) -> bool {
+        let reason = rehearsal.and_then(|found| found.reason);
+        self.credential.provisioning_expires.is_none()
+            || matches!(reason, Some(RehearsalReason::FactsUnknown | RehearsalReason::RouteUnknown))
+    }
+
     /// Whether it has returned after a call, and its machine was not admitted.
     pub fn is_refused_its_name(&self) -> bool {
         self.phase() == RecordPhase::Returned && self.failure_kind == Some(RecordFailureKind::Pending)
@@ -63,10 +70,10 @@ impl RolloutState {
         now: UnixMillis,
     ) -> CallConditions<'_> {
         let calm = self.calm_conditions(digest);
-        let is_unknown_away = self.records.awaited_records().any(|(host, record)| {
-            record.is_called()
-                && record.phase().is_under_way()
-                && self.subject(host, record, now).is_unknown()
+        let is_unknown_away = self.records.called().iter().any(|host| {
+            self.records.get(host).is_some_and(|record| {
+                record.phase().is_under_way() && record.is_unknown(self.records.rehearsals.get(host))
+            })
         });
 
         let refused = self.records.awaited_records().filter(|(_, record)| {
@@ -75,8 +82,9 @@ impl RolloutState {
         let has_probe = self.records.pace.has_retired()
             && self.records.rehearsals.iter().any(|(_, found)| found.is_known_to_stay());
 
-        let losses: Vec<_> = self.open_renewals().filter(|(_, result)| result.is_lost()).collect();
-        let diffs = self.diff_tallies(&calm.revision, None);
+        let renewals: Vec<_> = self.open_renewals().collect();
+        let diffs = self.tally(&renewals, &calm.revision);
+        let losses: Vec<_> = renewals.into_iter().filter(|(_, result)| result.is_lost()).collect();
         let inputs = PaceInputs {
             losses: &losses,
             diffs: &diffs,
