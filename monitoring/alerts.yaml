@@ -35,7 +35,7 @@ groups:
           summary: '{{ $labels.instance }} is not connected to a broker'
           description: 'No broker answers, or the broker refuses the login. /readyz shows the reason.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasternotconnected'
-      # For 15 minutes, nothing was provisioned although five or more servers wait, or no attempt has ended at all.
+      # For 15 to 30 minutes, nothing was provisioned although five or more servers wait, or no attempt has ended at all.
       # `quartermaster status` shows [why servers fail](reasons.md).
       # If no attempt ends, the web page names the slowest step.
       - alert: QuartermasterStalled
@@ -291,7 +291,8 @@ groups:
       # 2. Read [Choria's log](#where-is-chorias-log) on one of them, and compare with
       #    `quartermaster helper test --identity NAME`. If the
       #    servers do run, check that they are in one of `fleet.collectives` and that their clocks are right.
-      # 3. Correct the helper or the configuration, then run `quartermaster resume --why TEXT`.
+      # 3. Correct the rules, the helper or the configuration. The new revision ends the pause. If the cause was
+      #    elsewhere, run `quartermaster resume --why TEXT`.
       # 4. Affected servers with the [rescue script](rescue.md) return by themselves. Quartermaster can't reach the
       #    others. Set `plugin.choria.server.provision = true` in their configuration, and restart Choria on them.
       #    Those that return soon count as `came_back` and wait for their next attempt.
@@ -394,7 +395,7 @@ groups:
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalheld'
       # Servers would refuse their call or not come back into service, so they are not renewed. They keep serving for
       # now. `quartermaster diff` lists them with their remedy, and the label `reason` names
-      # [a section](reasons.md#provisioning_jwt). Renewal continues once the cause is gone.
+      # [a section](reasons.md#broker_silent). Renewal continues once the cause is gone.
       - alert: QuartermasterRenewalWouldFail
         expr: 'quartermaster_hosts_would_fail > 0'
         for: 15m

@@ -18,7 +18,7 @@ Failed servers are retried with growing delays. Once you have removed the cause,
 `quartermaster retry --cause helper --why TEXT` retries all servers with that reason at once. `hosts` and
 `forget` take `--cause` too.
 
-The reasons from [provisioning_jwt](#provisioning_jwt) on come from rehearsals, and `quartermaster diff` lists
+The reasons from [broker_silent](#broker_silent) on come from rehearsals, and `quartermaster diff` lists
 their servers. A server whose call would fail keeps serving, and is renewed once the cause is gone.
 Quartermaster can't see what you repair on the server itself, so such a repair ends with
 `reprovision --force`.
