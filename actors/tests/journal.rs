@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quartermaster_actors::journal::{
     CycleStarted, HistoryLimits, Intent, JournalHandle, SavedServer, SavedState, ServerHistory, Unfinished,
@@ -67,6 +67,14 @@ impl SupervisedJournal {
         found(copy.path())
     }
 
+    fn commits(&self) -> u32 {
+        let metrics = String::from_utf8(self.recorder.render().unwrap()).unwrap();
+        let count = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("quartermaster_journal_commit_seconds_count{site=\"test\"} "));
+        count.unwrap().parse().unwrap()
+    }
+
     fn lives(&self) -> u64 {
         self.overseer.snapshot().children.first().unwrap().child.generation
     }
@@ -116,13 +124,24 @@ async fn many_that_wait_share_a_commit() {
     bench.until(|bench| bench.journal.slot().is_up()).await;
     let names: Vec<_> = (0..200).map(|number| format!("web{number}")).collect();
     futures::future::join_all((1..).zip(&names).map(|(cycle, name)| bench.commit(name, cycle))).await;
-    let metrics = String::from_utf8(bench.recorder.render().unwrap()).unwrap();
-    let commits = metrics
-        .lines()
-        .find_map(|line| line.strip_prefix("quartermaster_journal_commit_seconds_count{site=\"test\"} "))
-        .unwrap();
-    let commits: u32 = commits.parse().unwrap();
+    let commits = bench.commits();
     assert!(commits < 50, "{commits} commits for 200 intents");
+    bench.stop().await;
+}
+
+#[actix::test]
+async fn commits_are_ten_milliseconds_apart() {
+    let began = Instant::now();
+    let bench = SupervisedJournal::start();
+    for number in 0..50 {
+        bench.journal.put("number".to_owned(), &number);
+        assert!(bench.journal.flushed().await);
+    }
+
+    // The regular commits, four in a second, come on top.
+    let commits = bench.commits();
+    let took = began.elapsed();
+    assert!(commits >= 50 && took >= 45 * Duration::from_millis(10), "{commits} commits in {took:?}");
     bench.stop().await;
 }
 

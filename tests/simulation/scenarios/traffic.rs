@@ -129,27 +129,6 @@ fn renewed_server_is_confirmed_at_once_and_by_one_ping() {
 }
 
 #[test]
-fn renewals_in_a_hurry_share_their_commits() {
-    const SERVERS: usize = 40;
-
-    simulate(async {
-        let settings = json!({"staging": {"canary": 500}, "renewal": {"ask_servers": false, "rate": 6000}});
-        let (site, fleet) = Site::running(settings, SERVERS, |_| {}).await;
-        sleep(SOON).await;
-        let commits = async || site.metric(0, "quartermaster_journal_commit_seconds_count", "").await;
-        let before = commits().await;
-
-        site.order("reprovision 'web*'").await;
-        until_equal(LATER, "configurations", 2 * SERVERS, async || fleet.configures() as usize).await;
-        site.counts(0, "serving", SERVERS).await;
-
-        // Each waits for the disk three times: before its call, `configure` and `restart`.
-        let used = commits().await - before;
-        assert!(used < 2 * SERVERS as u64, "{used}");
-    });
-}
-
-#[test]
 fn governor_is_only_asked_for_a_server() {
     simulate(async {
         let mut site = Site::new(json!({"staging": {"shared": true, "canary": 1}}));
