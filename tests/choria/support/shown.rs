@@ -94,7 +94,8 @@ impl Folder {
             text = text.replace(here.as_str(), in_manual);
         }
 
-        (output.status.success(), text)
+        // With certificates, an instance has the name of its own.
+        (output.status.success(), text.replace("quartermaster.mcollective: ", "quartermaster: "))
     }
 
     /// Runs a page's block with `words` once. It must succeed, and print what the page shows.
