@@ -39,6 +39,8 @@ async fn no_page_has_a_serious_barrier_in_light_or_dark_on_a_desk_or_a_phone() {
         }
     };
     check("/login").await;
+    // On a phone, the header has no room for the name.
+    browser.looks(1280, 900, "light").await;
     log_in(&browser, TOKEN).await;
     browser.until(".person", "kim@ops").await;
     for page in [
