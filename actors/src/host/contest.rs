@@ -133,7 +133,7 @@ impl Cycle {
     }
 }
 
-pub(super) fn admission_facts(payload: &[u8]) -> Option<AdmissionFacts> {
+fn admission_facts(payload: &[u8]) -> Option<AdmissionFacts> {
     let mut inventory: InventoryReply = decode_output(&rpc::decode_reply(payload).ok()?).ok()?;
     Some(AdmissionFacts::take_from(&mut inventory.raw))
 }

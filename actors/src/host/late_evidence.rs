@@ -2,21 +2,25 @@
 //!
 //! A machine that makes its first key has no evidence yet, and nothing shows whether it will have any. But a
 //! server stays in provisioning mode for two seconds after `restart`. Its cycle is over by then, so asking it in
-//! that time delays no server.
+//! that time delays no server. It is only asked for that one fact, because all of them would cost as much as its
+//! cycle.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
-use quartermaster_proto::choria::evidence::{FreshKey, MachineKey};
+use quartermaster_proto::choria::evidence::{AdmissionFacts, EVIDENCE_FACT, FreshKey, MachineKey};
+use quartermaster_proto::choria::rpc::{self, StatusCode};
+use serde::Deserialize;
+use serde_json::json;
+use serde_json::value::RawValue;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::LinkPort;
 use super::admission::has_evidence_file;
-use super::contest::{OTHERS_WITHIN, admission_facts};
+use super::contest::OTHERS_WITHIN;
 use super::cycle::Cycle;
 use crate::link::{AgentCall, ConflictFlag};
-use crate::model::INVENTORY;
 
 /// When the server is asked, counted from the request to restart.
 const LOOKS: [Duration; 2] = [Duration::from_millis(700), Duration::from_millis(1600)];
@@ -61,14 +65,14 @@ async fn late_key(
         sleep_until(told_to_restart + look).await;
         let call = AgentCall {
             identity: host.clone(),
-            agent: INVENTORY.agent,
-            action: INVENTORY.name,
-            data: "{}".to_owned().into(),
+            agent: "rpcutil",
+            action: "get_fact",
+            data: json!({"fact": EVIDENCE_FACT}).to_string().into(),
             conflict: conflict.clone(),
         };
         let payload = timeout_at(deadline, link.call(call)).await.ok()?.ok()?;
 
-        let verified = admission_facts(&payload)?.verify(host, fresh);
+        let verified = shown_evidence(&payload)?.verify(host, fresh);
         match verified {
             Ok(key) => {
                 // Any machine can sign the server's public key, so only an undisputed reply counts.
@@ -80,4 +84,20 @@ async fn late_key(
         }
     }
     None
+}
+
+/// Reads a reply to `get_fact`.
+fn shown_evidence(payload: &[u8]) -> Option<AdmissionFacts> {
+    #[derive(Deserialize)]
+    struct Outputs {
+        value: Option<Box<RawValue>>,
+    }
+
+    let reply = rpc::decode_reply(payload).ok().filter(|reply| reply.statuscode == StatusCode::Ok)?;
+    let outputs: Outputs = serde_json::from_str(reply.data.get()).ok()?;
+    let Some(value) = outputs.value else { return Some(AdmissionFacts::default()) };
+
+    let mut inventory =
+        RawValue::from_string(format!(r#"{{"facts":{{"{EVIDENCE_FACT}":{value}}}}}"#)).ok()?;
+    Some(AdmissionFacts::take_from(&mut inventory))
 }

@@ -74,6 +74,7 @@ pub(super) struct Arguments {
     token: String,
     nonce: String,
     version: String,
+    fact: String,
     splay: i64,
     pub(super) config: String,
     pub(super) certificate: String,
@@ -105,11 +106,20 @@ pub(super) fn call(
     match (request.agent.as_str(), call.action.as_str()) {
         ("rpcutil", "ping") => Ok(json!({"pong": now.seconds()}).to_string()),
         ("rpcutil", "inventory") => Ok(inventory(server, now)),
+        ("rpcutil", "get_fact") => get_fact(server, &call.data, now),
         ("choria_provision", action) if ACTIONS.contains(&action) => {
             provision(server, request, action, &call.data, now)
         }
         (agent, action) => Err(Refusal::Error(2, format!("Unknown action {action} for agent {agent}"))),
     }
+}
+
+/// Only knows the facts for admission. Any other is null, like one that a real server lacks.
+fn get_fact(server: &EmulatedServer, data: &RawValue, now: WallClock) -> Outputs {
+    let Arguments { fact, .. } =
+        Arguments::decode(data).map_err(|error| Refusal::failed(error.to_string()))?;
+    let facts: Value = serde_json::from_str(&server.with_admission_facts("{}", now)).unwrap_or_default();
+    Ok(json!({"fact": fact, "value": facts.get(&fact)}).to_string())
 }
 
 /// The nine keys in the order of real servers. The facts are passed on unchanged, so that numbers keep their
