@@ -68,10 +68,11 @@ impl SealedSnapshot {
     }
 
     fn text(&self) -> Cow<'_, str> {
-        match serde_json::from_str(&self.json) {
-            Ok(text) => Cow::Borrowed(text),
+        let quoted = self.json.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+        match quoted.filter(|text| !text.contains('\\')) {
+            Some(text) => Cow::Borrowed(text),
             // Only a damaged one has escapes.
-            Err(_) => serde_json::from_str(&self.json).unwrap_or_default(),
+            None => serde_json::from_str(&self.json).unwrap_or_default(),
         }
     }
 }

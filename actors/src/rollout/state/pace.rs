@@ -330,7 +330,7 @@ impl RenewalPace {
             hold: holds.into_iter().next().map(|(hold, _)| hold),
             needs_operator,
             backlog_takes: self.time_for(inputs.backlog, settings),
-            away: self.results.values().filter(|result| result.is_under_way()).count(),
+            away: self.results.under_way(),
             usual_limit: self.limit(Urgency::Due, revision, settings),
             hurried_limit: self.limit(Urgency::Hurried, revision, settings),
             // Such a server is expected to fail its cycle, so only many lost servers hold it back.

@@ -164,6 +164,10 @@ impl ChangeResults {
         self.ordered.values()
     }
 
+    pub const fn under_way(&self) -> usize {
+        self.under_way
+    }
+
     pub const fn lost(&self) -> usize {
         self.lost
     }
