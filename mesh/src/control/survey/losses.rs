@@ -76,10 +76,10 @@ pub(crate) async fn secret_losses(
         let has_lost_values = exposed.contains(module) && has_lost_change(&node, module);
         let is_withheld = withheld.contains(&name);
 
-        let loss = losses.entry(name).or_default();
-        loss.is_withheld = is_withheld;
-        loss.has_lost_values |= has_lost_values;
-        loss.machines.insert(node);
+        let entry = losses.entry(name).or_default();
+        entry.is_withheld = is_withheld;
+        entry.has_lost_values |= has_lost_values;
+        entry.machines.insert(node);
     }
     Ok(losses)
 }
