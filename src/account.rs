@@ -1,5 +1,6 @@
 //! User accounts of this machine, and why a user can't read a file.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 pub use quartermaster_runtime::child::{AccountError, UnixAccount};
@@ -16,6 +17,19 @@ pub(crate) fn user_name() -> String {
 fn group_name() -> String {
     let gid = getegid().as_raw().to_string();
     AccountDirectory::default().group(&gid).ok().flatten().map_or(gid, |group| group.name)
+}
+
+/// The command that closes `file` to others, and leaves it readable for the current user.
+pub(crate) fn how_to_close(file: &Path) -> String {
+    let is_ours =
+        |meta: std::fs::Metadata| meta.uid() == geteuid().as_raw() || meta.gid() == getegid().as_raw();
+    let chmod = format!("chmod 0640 {}", file.display());
+
+    if std::fs::metadata(file).is_ok_and(is_ours) {
+        chmod
+    } else {
+        format!("chgrp {} {} && {chmod}", group_name(), file.display())
+    }
 }
 
 /// How to give the current user read access to `file`. `None` unless the permissions of the file or of a

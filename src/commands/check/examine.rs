@@ -30,7 +30,7 @@ use rustix::thread::{CapabilitySet, capabilities};
 
 use super::service::open_for_service;
 use super::steps;
-use crate::account::{UnixAccount, how_to_read, user_name};
+use crate::account::{UnixAccount, how_to_close, how_to_read, user_name};
 use crate::app::settings;
 use crate::app::web::{read_certificate, read_token};
 use crate::config::settings::Config;
@@ -407,7 +407,7 @@ fn config_file(file: &Path, faults: &mut Faults) {
     if let Some(mode) = mode_with(WORLD_ACCESSIBLE, file) {
         let what =
             format!("it is a secret, but everybody on this machine can read this file (mode {mode:04o})");
-        faults.warning(key, what, &format!("chmod 0640 {}", file.display()));
+        faults.warning(key, what, &how_to_close(file));
     }
 }
 
@@ -505,7 +505,6 @@ fn private_key(path: &Path, key: &str, faults: &mut Faults) {
     if let Some(mode) = mode_with(NOT_PRIVATE, path) {
         let what =
             format!("other users can read or change the private key `{}` (mode {mode:04o})", path.display());
-        let help = format!("chmod 0640 {}", path.display());
-        faults.warning(key, what, &help);
+        faults.warning(key, what, &how_to_close(path));
     }
 }
