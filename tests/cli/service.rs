@@ -51,16 +51,16 @@ fn a_site_that_is_made_for_the_user_has_no_problems_and_says_what_was_tested() {
 }
 
 #[test]
-fn closing_a_key_leaves_it_readable_for_the_user() {
+fn closing_a_secret_leaves_it_readable_for_the_user() {
     require::root();
     let site = site("");
-    let key = site.path("key.pem");
-    set_mode(&key, 0o644);
+    let file = site.path("p.yaml");
+    set_mode(&file, 0o644);
     assert!(!checked(&site, 0).contains("chgrp"));
 
-    chown(&key, Some(0), Some(0)).unwrap();
+    chown(&file, Some(0), Some(0)).unwrap();
     let said = checked(&site, 0);
-    assert!(said.contains(&format!("chgrp nogroup {0} && chmod 0640 {0}", key.display())), "{said}");
+    assert!(said.contains(&format!("chgrp nogroup {0} && chmod 0640 {0}", file.display())), "{said}");
 }
 
 #[test]

@@ -169,7 +169,7 @@ impl VaultFaults {
             && !files::is_closed_to_others(path, meta.mode())
         {
             let message = format!(
-                "mode {:04o} allows everybody to access this private file: chmod 0640",
+                "mode {:04o} allows everybody to access this private file: give it the service's group, and chmod 0640",
                 meta.mode() & 0o7777
             );
             self.warn(key, path, message);

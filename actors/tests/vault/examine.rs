@@ -160,7 +160,11 @@ fn private_files_with_open_permissions_cause_warnings() {
     check(
         &site.issuer(),
         &[
-            (Warn, TOKEN, "mode 0644 allows everybody to access this private file: chmod 0640"),
+            (
+                Warn,
+                TOKEN,
+                "mode 0644 allows everybody to access this private file: give it the service's group, and chmod 0640",
+            ),
             (Warn, SEED, "mode 0644"),
             (Warn, "jwt_signing_key", "mode 0644"),
             (Warn, "jwt_signing_token", "mode 0644"),
