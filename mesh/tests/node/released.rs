@@ -121,11 +121,12 @@ async fn restore_is_remembered() {
     shows("it withholds secrets").await;
     shows("a restore has lost newer secrets").await;
 
-    // The newer secret alone would be written with the value of the backup.
-    team.ok("vault set own/app/key < new").await;
-    shows("a restore has lost a newer plan or newer values").await;
+    // A machine that is added later would get the newer secret with the value of the backup.
+    team.fails("vault set own/app/key < new", "a restore has lost the newer values").await;
+    shows("a restore has lost newer secrets").await;
     assert_eq!(machine.files(), ["new new"]);
 
-    team.ok("apply site --wait").await;
+    std::fs::write(team.at("new"), "new").unwrap();
+    team.ok("apply site --now --secret own/app/key=new --wait").await;
     assert_eq!(machine.files(), ["new new"]);
 }

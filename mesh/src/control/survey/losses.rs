@@ -20,8 +20,7 @@ pub(crate) struct SecretLoss {
     pub machines: BTreeSet<String>,
     /// The vault knows of the loss, so no machine gets the older value.
     pub is_withheld: bool,
-    /// A machine has used the secret with a change of the declaration that is lost too, and another machine may
-    /// lack that change.
+    /// A machine has used the secret with a change of the declaration that is lost too.
     pub has_lost_values: bool,
 }
 
@@ -59,26 +58,17 @@ pub(crate) async fn secret_losses(
     // The state is read again, so that it has the changes that machines have got meanwhile.
     let snapshot = store.load().await?;
     let by_machine: BTreeMap<_, _> = usable.into_iter().collect();
-    let has_lost_change = |node: &String, module: &str| {
-        let change = by_machine.get(node).and_then(|reply| reply.changes.get(module));
-        change.is_some_and(|change| lacks_change(&snapshot.changes_of(module), *change))
-    };
-    // A machine with such a change keeps its files, whichever half comes first.
-    let is_safe = |module: &str| {
-        let declared = snapshot.modules.get(module);
-        declared
-            .is_some_and(|declared| declared.machines().into_iter().all(|node| has_lost_change(node, module)))
-    };
-    let exposed: BTreeSet<&str> = modules.iter().copied().filter(|module| !is_safe(module)).collect();
     let mut losses = SecretLosses::new();
     for ((node, _), name) in lost {
         let module = module_of(&name);
-        let has_lost_values = exposed.contains(module) && has_lost_change(&node, module);
+        let change = by_machine.get(&node).and_then(|reply| reply.changes.get(module));
+        let has_lost_change =
+            change.is_some_and(|change| lacks_change(&snapshot.changes_of(module), *change));
         let is_withheld = withheld.contains(&name);
 
         let entry = losses.entry(name).or_default();
         entry.is_withheld = is_withheld;
-        entry.has_lost_values |= has_lost_values;
+        entry.has_lost_values |= has_lost_change;
         entry.machines.insert(node);
     }
     Ok(losses)
