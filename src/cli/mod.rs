@@ -176,7 +176,7 @@ fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
     let system = machine::system_context();
     let Some(file) = args.config.clone().or_else(|| initialised_file(&system)) else {
         say(&format!(
-            "error: you own no {INITIALISED_FILE} here: use --config <FILE>, or run `quartermaster init --broker HOST --names PATTERN` first\n"
+            "error: no configuration is given, and this folder has no {INITIALISED_FILE} that belongs to you: use --config <FILE>, or run `quartermaster init --broker HOST --names PATTERN` first\n"
         ));
         return Exit::Usage;
     };

@@ -140,7 +140,7 @@ fn escaped(value: &Value) -> Value {
 fn left_out(body: &Value) -> Option<String> {
     let HostsReport { page, .. } = read(body).ok()?;
     match (page.hosts.len(), page.next) {
-        (0, _) => Some("no server matches".to_owned()),
+        (0, _) => Some("no servers found".to_owned()),
         (_, None) => None,
         (shown, Some(next)) => {
             Some(format!("{shown} of {} servers; more with --after {next} or --most 0", page.total))

@@ -8,7 +8,7 @@ use quartermaster_actors::fleet::CANNOT_CONFIRM;
 use quartermaster_actors::internal::{ConditionGap, ConditionStatus, gaps_of};
 use quartermaster_actors::model::{Counts, RehearsalReason, RehearsalResult};
 
-use super::servers::ServerFigures;
+use super::servers::{ServerFigures, blocked_renewal};
 use super::{Finding, FindingKind, FindingLevel, by_number, servers};
 
 const ADD_FLEET: &str = "add the login `fleet`, see docs/renewal.md";
@@ -136,7 +136,7 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
 fn of_condition(ConditionGap { hosts, example, condition }: ConditionGap, unknown: &str) -> Finding {
     let such_as = format!("such as {example}: {}", condition.detail);
     let finding = if condition.status == ConditionStatus::False {
-        let summary = format!("{} cannot be renewed", servers(hosts));
+        let summary = blocked_renewal(hosts);
         Finding::note(FindingKind::WouldFail, &summary).text(format!("{summary}, {such_as}"))
     } else {
         Finding::note(FindingKind::Unknown, unknown)

@@ -79,7 +79,7 @@ fn warnings(status: &StatusReport) -> impl Iterator<Item = Finding> {
     status.warnings.iter().filter(move |warning| !covered.contains(warning)).map(|warning| {
         Finding::bad(FindingKind::Warning, shortened(warning))
             .text(warning)
-            .remedy("correct the cause; the warning then ends")
+            .remedy("follow this warning; it ends with its cause")
     })
 }
 

@@ -13,6 +13,11 @@ use super::{Finding, FindingKind, FindingLevel, SiteReports, StatusReport, by_nu
 
 const LIST_EXPIRED: &str = "quartermaster hosts --expires-within 0";
 
+/// The summary for servers whose renewal has an obstacle, but is not late yet.
+pub(super) fn blocked_renewal(count: usize) -> String {
+    format!("a later renewal is blocked for {}", servers(count))
+}
+
 /// The figures of all instances, with each server counted once.
 pub(super) struct ServerFigures<'a> {
     site: &'a SiteReports<'a>,
@@ -192,13 +197,14 @@ impl<'a> ServerFigures<'a> {
     /// renewal is overdue.
     fn blocked(&self) -> Option<Finding> {
         let cause = self.outlooks().find_map(|outlook| outlook.blocked_by.as_ref())?;
-        let summary = format!("{} cannot be renewed", servers(self.count(|outlook| outlook.blocked)));
-        let text = format!("{summary}: {cause}");
+        let count = self.count(|outlook| outlook.blocked);
 
         let finding = if self.total(|status| status.rollout.credentials.overdue) > 0 {
-            Finding::bad(FindingKind::WouldFail, summary).because(cause)
+            Finding::bad(FindingKind::WouldFail, format!("{} cannot be renewed", servers(count)))
+                .because(cause)
         } else {
-            Finding::note(FindingKind::WouldFail, summary).text(text)
+            let summary = blocked_renewal(count);
+            Finding::note(FindingKind::WouldFail, &summary).text(format!("{summary}: {cause}"))
         };
         Some(finding.remedy("quartermaster hosts --expires-within 90d"))
     }

@@ -135,7 +135,7 @@ async fn unknown_is_named_and_not_bad() {
 #[actix::test]
 async fn blocked_renewal_is_named_early() {
     let outlook = json!({"blocked": 2, "blocked_by": "the CA expires"});
-    check(&json!({"outlook": outlook}), "✓ 9 servers serve; 2 servers cannot be renewed");
+    check(&json!({"outlook": outlook}), "✓ 9 servers serve; a later renewal is blocked for 2 servers");
     check(
         &json!({"outlook": outlook, "rollout": {"credentials": {"overdue": 1}}}),
         "✗ 2 servers cannot be renewed: the CA expires",
