@@ -185,8 +185,11 @@ fn buttons(is_here: impl Fn(ButtonPlace) -> bool, host: Option<&str>) -> Markup 
         offered.iter().filter(|(_, button)| button.needs_reason).map(|(verb, _)| *verb).collect();
 
     html! {
-        @if need_reason.len() > 1 { button disabled hidden {} }
-        @if !need_reason.is_empty() { (reason_field(&format!("why {}?", need_reason.join(" or ")))) }
+        @match need_reason.as_slice() {
+            [] => {}
+            [verb] => (reason_field(&format!("why {verb}?"))),
+            _ => { button disabled hidden {} (reason_field("why?")) }
+        }
         @for (verb, Button { class, label, .. }) in &offered {
             // `/change` expects `do=VERB`, or `VERB=HOST` for a change to a host.
             @let (name, value) = host.map_or(("do", *verb), |host| (*verb, host));
@@ -197,8 +200,9 @@ fn buttons(is_here: impl Fn(ButtonPlace) -> bool, host: Option<&str>) -> Markup 
 
 fn reason_field(placeholder: &str) -> Markup {
     html! {
-        label for="why" { "Reason" } " "
-        input id="why" name="why" maxlength="400" autocomplete="off" placeholder=(placeholder); " "
+        label.reason for="why" {
+            "Reason " input id="why" name="why" maxlength="400" autocomplete="off" placeholder=(placeholder);
+        } " "
     }
 }
 

@@ -144,6 +144,10 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
         json!(360),
         "keys wrap on a phone"
     );
+    let middle = "(one => one.offsetTop + one.offsetHeight / 2)";
+    let offset =
+        format!("{middle}(document.querySelector('#why')) - {middle}(document.querySelector('[for=why]'))");
+    assert!(browser.value(&offset).await.as_f64().unwrap().abs() < 2.0, "the label stays beside its field");
     browser.save_every_look("pending").await;
     browser.looks(360, 740, "dark").await;
     browser.enter("#why", "it is ours").await;
