@@ -1,9 +1,11 @@
 //! The admin's `client/choria`, and what the manual tells an operator to do with Choria.
 use std::time::Duration;
 
+use quartermaster_testkit::internal::code_blocks;
+
 use super::first_server::five_commands;
 use super::support::choria;
-use super::support::folder::{Folder, code};
+use super::support::folder::Folder;
 
 const CONFIG: &str = "provisioner/provisioner.yaml";
 
@@ -37,7 +39,7 @@ fn admin_creates_the_stores_of_a_cluster() {
     for line in &commands {
         folder.follow(line);
     }
-    let blocks = code("docs/clusters.md");
+    let blocks = code_blocks("docs/clusters.md");
     let (_, lines) = blocks.iter().find(|(_, text)| text.contains("choria governor add")).unwrap();
 
     for line in lines.lines() {

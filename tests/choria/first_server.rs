@@ -2,11 +2,11 @@
 use std::net::{TcpListener, UdpSocket};
 
 use quartermaster_testkit::broker::free_port;
+use quartermaster_testkit::internal::assert_shown;
 use quartermaster_testkit::require;
 use serde_json::Value;
 
 use super::support::folder::{Folder, block, blocks};
-use super::support::shown::assert_shown;
 use super::support::{PATIENCE, choria, eventually_blocking_within};
 
 const CONFIG: &str = "provisioner/provisioner.yaml";
@@ -116,7 +116,7 @@ fn readme_with_vault_slow() {
     // It saves its root token in the home folder, like a login.
     folder.start(&format!("vault server -dev -dev-listen-address={address}"));
     folder.logs("Root Token");
-    folder.run(&blocks("docs/certificates.md")[0]);
+    folder.prints("certificates", "--vault");
     assert!(!folder.file("vault/bundle.pem").exists() && !folder.file("provisioner/signer.key").exists());
     serve_and_renew(&mut folder, "ssl/certificate.pem");
     check_certificate(&folder);

@@ -1,11 +1,11 @@
 //! Follows the guides about rules, helpers, policies, sites and providers, and compares the output that they show.
 use std::fs;
 
+use quartermaster_testkit::internal::assert_shown;
 use quartermaster_testkit::require;
 
 use super::first_server::five_commands;
 use super::support::folder::{Folder, block};
-use super::support::shown::assert_shown;
 use super::support::{PATIENCE, eventually_blocking_within};
 
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples");

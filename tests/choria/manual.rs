@@ -5,11 +5,11 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use quartermaster_testkit::broker::free_port;
+use quartermaster_testkit::internal::assert_shown;
 use quartermaster_testkit::require;
 
 use super::first_server::five_commands;
 use super::support::folder::{Folder, block, unchained};
-use super::support::shown::assert_shown;
 use super::support::{PATIENCE, eventually_blocking_within};
 
 fn lines(page: &str, words: &str) -> Vec<String> {

@@ -2,12 +2,12 @@
 use quartermaster_proto::choria::chain::sign_claims;
 use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::token::parse_provisioning;
+use quartermaster_testkit::internal::assert_shown;
 use serde_json::{Value, json};
 
 use super::first_server::five_commands;
 use super::support::folder::{Folder, block, blocks};
 use super::support::process::Process;
-use super::support::shown::assert_shown;
 use super::support::{PATIENCE, choria, eventually_blocking_within};
 
 const CONFIG: &str = "provisioner/provisioner.yaml";

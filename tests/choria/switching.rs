@@ -1,13 +1,13 @@
 //! Runs docs/switching.md as printed, with real servers and with files in the form of the Choria Provisioner.
 //! Quartermaster stands in for that program too, with those files alone, so it keeps nothing about its servers.
+use quartermaster_testkit::internal::{assert_shown, code_blocks};
 use quartermaster_testkit::require;
 use serde_json::{Value, json};
 
-use super::support::folder::{Folder, code, unchained};
+use super::support::folder::{Folder, unchained};
 use super::support::lab::lab;
 use super::support::network::{Kind, Network};
 use super::support::provisioner::Provisioner;
-use super::support::shown::assert_shown;
 use super::support::site::Site;
 use super::support::{PATIENCE, choria, eventually_blocking_within};
 
@@ -123,7 +123,7 @@ fn ends_with_a_renewed_server(kind: Kind, language: &str, caller: &str, credenti
     let first = machine.network.server(WEB).text(credential);
 
     let is_for_us = |name: &str| ["sh", "sh server", "json", language].contains(&name);
-    let page: Vec<_> = code("docs/switching.md")
+    let page: Vec<_> = code_blocks("docs/switching.md")
         .into_iter()
         .filter(|(name, _)| is_for_us(name))
         .map(|(_, text)| text)

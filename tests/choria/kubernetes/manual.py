@@ -142,6 +142,7 @@ def install():
     run(manual("helm install"))
     add_servers(4)
     wait_until_all_serve()
+    Path("status.txt").write_text(run(manual("quartermaster status")))
 
 
 def check_only_warns_of_page():

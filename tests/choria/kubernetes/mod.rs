@@ -1,6 +1,7 @@
 //! Runs `manual.py` on a real Kubernetes node, with an image of today's program.
 use std::process::{Command, Stdio};
 
+use quartermaster_testkit::internal::assert_shown;
 use quartermaster_testkit::{repository, require};
 
 use super::support::choria;
@@ -28,6 +29,9 @@ fn follow_manual(network: &str) {
     run(tool("build-images").arg(PROGRAM).arg(&folder));
     let script = repository().join("tests/choria/kubernetes/manual.py");
     run(tool("node").arg(&folder).arg(require::python()).arg(script).args([network, PROGRAM]).arg(choria));
+
+    let status = std::fs::read_to_string(folder.join("status.txt")).unwrap();
+    assert_shown("kubernetes", "quartermaster status", &status);
     std::fs::remove_dir_all(folder).unwrap();
 }
 

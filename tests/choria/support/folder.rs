@@ -1,11 +1,12 @@
 //! A folder in which commands of the documentation run, with Choria's own program, and stand-ins for `scp` and `ssh`.
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
 use quartermaster_testkit::broker::free_port;
 use quartermaster_testkit::files::write_script;
+use quartermaster_testkit::internal::code_blocks;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -44,21 +45,14 @@ pub struct Folder {
     dir: TempDir,
 }
 
-/// Language and text of each code block of a page of the documentation.
-pub fn code(page: &str) -> Vec<(String, String)> {
-    let text = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(page)).unwrap();
-    let parts = text.split("```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap());
-    parts.map(|(language, text)| (language.to_owned(), text.to_owned())).collect()
-}
-
 /// The `sh` blocks of a page.
 pub fn blocks(page: &str) -> Vec<String> {
-    code(page).into_iter().filter(|(language, _)| language == "sh").map(|(_, text)| text).collect()
+    code_blocks(page).into_iter().filter(|(language, _)| language == "sh").map(|(_, text)| text).collect()
 }
 
 /// The first code block of `docs/<page>.md` that contains `words`.
 pub fn block(page: &str, words: &str) -> String {
-    let found = code(&format!("docs/{page}.md")).into_iter().find(|(_, text)| text.contains(words));
+    let found = code_blocks(&format!("docs/{page}.md")).into_iter().find(|(_, text)| text.contains(words));
     found.unwrap_or_else(|| panic!("no block of {page} has {words}")).1
 }
 

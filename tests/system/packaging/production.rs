@@ -3,6 +3,7 @@
 
 use std::fs;
 
+use quartermaster_testkit::internal::assert_shown;
 use quartermaster_testkit::{repository, require};
 use regex::Regex;
 
@@ -34,6 +35,11 @@ fn guide_works_as_printed_slow() {
     let settings = format!("CHORIA={choria} BROKER={} WEB={}", free_port(), free_port());
     for step in STEPS {
         machine.must(&format!("{settings} bash {script} {step}"));
+    }
+
+    for words in ["check --connect &&", "quartermaster host web1", "--fail-on", "init --renew"] {
+        let printed = machine.must(&format!("cat '/srv/printed/{words}'"));
+        assert_shown("production", words, &printed);
     }
 
     // `tests/choria/backup.rs` restores a cluster.

@@ -11,7 +11,7 @@ eventually() {
   done
 }
 
-# follow PAGE WORDS: runs the first `sh` block of a page that has these words.
+# follow PAGE WORDS: runs the first `sh` block of a page that has these words, and keeps its output under them.
 follow() {
   local block
   block=$(awk -v words="$2" '
@@ -24,7 +24,7 @@ follow() {
 
   block=${block//--broker choria.example.net/--broker localhost:$BROKER --listen 127.0.0.2:$WEB}
   block=${block//0.0.0.0:8322/127.0.0.1:$WEB}
-  eval "$block"
+  eval "$block" >"/srv/printed/$2"
   echo "$1" >>/srv/followed
 }
 
@@ -68,6 +68,7 @@ add_server() {
 
   follow production 'quartermaster invite'
   eventually is_good
+  follow production 'quartermaster host web1'
 }
 
 set_up_alerts() {
@@ -116,6 +117,6 @@ restore() {
   quartermaster host web1.example.net | grep 'belongs to the machine'
 }
 
-mkdir -p /srv/site
+mkdir -p /srv/site /srv/printed
 cd /srv/site
 "$1"
