@@ -148,3 +148,22 @@ async fn t33_c25_a_collection_is_not_empty_before_its_bucket_is_known() {
     let seen = watched.join().unwrap();
     assert_eq!(seen.into_iter().collect::<Vec<_>>(), ["<# forge\nof forge\n>"]);
 }
+
+/// A new client can't tell which items a lost bucket had, so it doesn't fill a file with fewer.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn collector_keeps_its_file_after_a_loss_and_a_restart() {
+    let mut site = Site::running(&["web1"], 1).await;
+    site.assign(&site.web1().module("port").item("rules", "allow ${config:number}\n")).await;
+    site.assign(&site.web1().module("wall").file("rules", "${collected:rules}").collects("rules", "#")).await;
+    for number in ["1", "2", "3"] {
+        site.config("web1", "port", "number", number).await;
+        site.web1().holds("rules", &format!("# port\nallow {number}\n")).await;
+    }
+
+    site.bus.delete_bucket(key::COLLECT).await;
+    site.bus.make_bucket(key::COLLECT).await;
+    site.web1_mut().restart_client();
+
+    site.says("web1", "wall", "waiting collected rules not-loaded").await;
+    site.web1().holds("rules", "# port\nallow 3\n").await;
+}

@@ -72,11 +72,20 @@ impl Month {
             self.world.machines.healthy().filter(|(name, _)| self.is_confirmed(name)).collect();
         let (name, machine) = serving[pick * serving.len() / 20];
         let (name, old_expiry) = (name.clone(), machine.record.expires);
+        let is_slow = machine.group == Group::Slow;
         self.operator.reprovision_server(&self.world, &mut self.tally, &name).await;
 
+        let has_new_credentials = |month: &Self| month.world.machines.all[&name].record.expires > old_expiry;
+        // The two restarts of a slow machine take longer than the check allows, so each gets its own time.
+        if is_slow {
+            self.insist(Check::PromiseKept, &name, |month| {
+                (!has_new_credentials(month)).then(|| "it got no new credentials".to_owned())
+            })
+            .await;
+        }
+
         self.insist(Check::PromiseKept, &name, |month| {
-            let is_renewed =
-                month.world.machines.all[&name].record.expires > old_expiry && month.is_confirmed(&name);
+            let is_renewed = has_new_credentials(month) && month.is_confirmed(&name);
             (!is_renewed).then(|| "it was not renewed".to_owned())
         })
         .await;

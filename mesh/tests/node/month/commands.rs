@@ -20,12 +20,20 @@ pub struct Command {
     group: Option<String>,
     /// The `diff` that shows its change.
     pub preview: Option<String>,
+    /// It counts as hanging after this time.
+    limit: Duration,
 }
 
 impl Command {
     /// A command that leaves the module as it is.
     pub const fn plain(line: String) -> Self {
-        Self { line, manner: Manner::AtOnce, words: Vec::new(), group: None, preview: None }
+        Self { line, manner: Manner::AtOnce, words: Vec::new(), group: None, preview: None, limit: TIMEOUT }
+    }
+
+    /// The same for a command with `--wait`, if machines may rightly take this much longer.
+    pub fn patient(line: &str, delay: Duration) -> Self {
+        let timeout = delay + TIMEOUT / 2;
+        Self { limit: delay + TIMEOUT, ..Self::plain(format!("{line} --timeout {}s", timeout.as_secs())) }
     }
 }
 
@@ -83,6 +91,7 @@ impl Month {
             words: vec![(field, word.clone())],
             group: None,
             preview: None,
+            limit: TIMEOUT,
         };
 
         if order.edit == Edit::FolderAndSecret {
@@ -110,7 +119,7 @@ impl Month {
     pub(super) fn launch(&mut self, command: Command) -> impl Future<Output = Finished> + use<> {
         let limit = match command.manner {
             Manner::Killed => Duration::from_millis(self.random.random_range(50..600)),
-            _ => TIMEOUT,
+            _ => command.limit,
         };
         self.say(&format!("  $ {}", command.line));
 

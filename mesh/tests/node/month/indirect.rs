@@ -1,6 +1,7 @@
 //! Changes that reach a file without naming its new content: what has hidden it goes, or an item changes.
 
 use std::fs;
+use std::time::Duration;
 
 use quartermaster_testkit::files::write_with_mode;
 use serde_json::json;
@@ -14,6 +15,8 @@ use super::tally::Check;
 use super::{MAX_PARALLEL, Month};
 
 const RULES: &str = "/etc/rules.conf";
+/// How long a client that has started after the loss of the brokers' stores fills no collection.
+const ITEMS_MAY_BE_LOST: Duration = Duration::from_mins(10);
 
 impl Month {
     pub(super) async fn change_indirectly(&mut self, kind: Indirect, is_bad: bool) {
@@ -80,7 +83,7 @@ impl Month {
     /// The module `port` has no files and no policy. Both belong to `wall`, which collects its item.
     async fn change_item(&mut self, is_bad: bool) {
         self.write_item_folder();
-        self.carry_out(Command::plain("apply items --wait".to_owned())).await;
+        self.carry_out(Command::patient("apply items --wait", ITEMS_MAY_BE_LOST)).await;
 
         let watcher = FileWatcher::start(RULES);
         for machine in self.machines.running.values() {
