@@ -52,8 +52,8 @@ checks! {
     Figures: 90, 90;
     // A bad revision shows after `confirm_within`, and a failed cycle is retried after 1 min.
     Reason: 200, 75;
-    // A failover, a discovery, and the lock of a server.
-    Standstill: 270, 110;
+    // As long as for `Stranded`: until then, machines that died in a killed leader's cycles hold the slots.
+    Standstill: 330, 110;
     BadVerdict: 45, 30;
     // Rehearsals take a sample every 30 s.
     Foresight: 60, 30;
