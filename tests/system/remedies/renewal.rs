@@ -7,7 +7,8 @@ pub async fn signer_expires(scene: &mut Scene) {
     let machine = scene.serving().await;
     let runbook = scene.alerts("IssuerExpires").await;
     assert!(machine.expires() <= after(10 * DAY));
-    scene.exits_with(1, "quartermaster status --fail-on renewal").await.says("1 server cannot be renewed");
+    let status = scene.exits_with(1, "quartermaster status --fail-on renewal").await;
+    status.says("a later renewal is blocked for 1 server: a new token would not last longer");
 
     runbook.says("replace the file in `jwt_signing_token`; no restart is needed");
     scene.replace_signer(700 * DAY);
