@@ -52,7 +52,7 @@ checks! {
     Figures: 90, 90;
     // A bad revision shows after `confirm_within`, and a failed cycle is retried after 1 min.
     Reason: 200, 75;
-    // As long as for `Stranded`: until then, machines that died in a killed leader's cycles hold the slots.
+    // A failover, and twice `confirm_within` for dead machines that count against the limit of staging.
     Standstill: 330, 110;
     BadVerdict: 45, 30;
     // Rehearsals take a sample every 30 s.
