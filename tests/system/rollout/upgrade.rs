@@ -15,7 +15,7 @@ use crate::support::site::Site;
 use crate::support::{eventually, eventually_within};
 
 /// The releases that can share a cluster with this version.
-const RELEASES: [&str; 4] = ["313d80b9", "0152f7e9", "4bc09311", "626db1af"];
+const RELEASES: [&str; 5] = ["313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68"];
 
 /// Two instances that share the work. The one at position `old` runs the release. The first one renews.
 async fn mixed(release: &str, old: usize, yaml: &str) -> (Vec<Member>, Site, TempDir) {
