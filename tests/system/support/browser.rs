@@ -7,14 +7,14 @@ use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
+use fantoccini::wd::WebDriverCompatibleCommand;
+use fantoccini::{Client, ClientBuilder, Locator};
+use hyper_util::client::legacy::connect::HttpConnector;
 use quartermaster_testkit::require;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use thirtyfour::{
-    By, CapabilitiesHelper as _, ChromiumLikeCapabilities as _, DesiredCapabilities, LoggingPrefsLogLevel,
-    WebDriver,
-};
+use url::Url;
 
 /// Time limit for a change of the page, much longer than on an idle machine.
 const LIMIT: Duration = Duration::from_mins(1);
@@ -37,9 +37,26 @@ pub fn browsers() -> &'static Browsers {
     })
 }
 
+/// A ChromeDriver command that is not part of the WebDriver standard.
+#[derive(Debug)]
+struct ChromeCommand {
+    path: &'static str,
+    body: Value,
+}
+
+impl WebDriverCompatibleCommand for ChromeCommand {
+    fn endpoint(&self, base: &Url, session: Option<&str>) -> Result<Url, url::ParseError> {
+        base.join(&format!("session/{}/{}", session.unwrap(), self.path))
+    }
+
+    fn method_and_body(&self, _: &Url) -> (http::Method, Option<String>) {
+        (http::Method::POST, Some(self.body.to_string()))
+    }
+}
+
 /// One browser with one window.
 pub struct Browser {
-    pub driver: WebDriver,
+    pub driver: Client,
     chromedriver: Child,
     chromium: Option<Pid>,
     _profile: TempDir,
@@ -48,8 +65,6 @@ pub struct Browser {
 impl Browser {
     /// Starts the browser and its driver.
     pub async fn start(browsers: &Browsers) -> Self {
-        // The driver's HTTP client needs a default TLS provider, although it only uses plain HTTP on loopback.
-        drop(rustls::crypto::aws_lc_rs::default_provider().install_default());
         let profile = tempfile::tempdir().unwrap();
         let mut chromedriver = Command::new(&browsers.chromedriver)
             .args(["--port=0", "--allowed-ips=127.0.0.1"])
@@ -71,9 +86,7 @@ impl Browser {
         })
         .await
         .unwrap();
-        let mut wanted = DesiredCapabilities::chrome();
-        wanted.set_binary(browsers.chromium.to_str().unwrap()).unwrap();
-        for argument in [
+        let arguments = [
             "--headless=new",
             "--no-sandbox",
             "--disable-gpu",
@@ -83,16 +96,20 @@ impl Browser {
             "--no-first-run",
             "--hide-scrollbars",
             "--window-size=1280,900",
-        ] {
-            wanted.add_arg(argument).unwrap();
-        }
-        wanted.add_arg(&format!("--user-data-dir={}", profile.path().display())).unwrap();
-        // The test's certificate authority isn't trusted.
-        wanted.accept_insecure_certs(true).unwrap();
-        for log in ["browser", "performance"] {
-            wanted.set_logging_prefs(log, LoggingPrefsLogLevel::All).unwrap();
-        }
-        let driver = WebDriver::new(format!("http://127.0.0.1:{port}"), wanted).await.unwrap();
+            &format!("--user-data-dir={}", profile.path().display()),
+        ];
+        let capabilities = json!({
+            "browserName": "chrome",
+            "goog:chromeOptions": {"binary": browsers.chromium, "args": arguments},
+            "goog:loggingPrefs": {"browser": "ALL", "performance": "ALL"},
+            // The test's certificate authority isn't trusted.
+            "acceptInsecureCerts": true,
+        });
+        let driver = ClientBuilder::new(HttpConnector::new())
+            .capabilities(capabilities.as_object().unwrap().clone())
+            .connect(&format!("http://127.0.0.1:{port}"))
+            .await
+            .unwrap();
         let mut browser = Self { driver, chromedriver, chromium: None, _profile: profile };
         // Discard the requests and messages of the browser's start page.
         browser.go("about:blank").await;
@@ -107,11 +124,14 @@ impl Browser {
 
     /// Sends a command of the Chrome DevTools Protocol.
     pub async fn cdp(&self, command: &str, parameters: Value) -> Value {
-        self.driver.cdp().send_raw(command, parameters).await.unwrap_or_else(|error| {
-            // Not every build has this command. In that case, the browser ends with the driver.
-            assert!(command.starts_with("SystemInfo"), "{command}: {error}");
-            Value::Null
-        })
+        let body = json!({"cmd": command, "params": parameters});
+        self.driver.issue_cmd(ChromeCommand { path: "goog/cdp/execute", body }).await.unwrap_or_else(
+            |error| {
+                // Not every build has this command. In that case, the browser ends with the driver.
+                assert!(command.starts_with("SystemInfo"), "{command}: {error}");
+                Value::Null
+            },
+        )
     }
 
     /// Opens a page and waits until it is loaded.
@@ -121,7 +141,7 @@ impl Browser {
 
     /// The visible text of the first matching element; empty if there is none.
     pub async fn text(&self, selector: &str) -> String {
-        let Ok(element) = self.driver.find(By::Css(selector.to_owned())).await else { return String::new() };
+        let Ok(element) = self.driver.find(Locator::Css(selector)).await else { return String::new() };
         element.text().await.unwrap_or_default()
     }
 
@@ -136,7 +156,7 @@ impl Browser {
 
     /// Clicks the first matching element.
     pub async fn click(&self, selector: &str) {
-        let clicked = async || self.driver.find(By::Css(selector.to_owned())).await?.click().await;
+        let clicked = async || self.driver.find(Locator::Css(selector)).await?.click().await;
         // On a busy machine, a live part can be replaced between finding and clicking. This script does both, if nothing covers it.
         let at_once = format!(
             "(one => {{ if (!one) return false; one.scrollIntoView({{block: 'center'}}); const box = one.getClientRects()[0]; \
@@ -145,9 +165,7 @@ impl Browser {
             json!(selector)
         );
         let done = async || match clicked().await {
-            Err(error) if error.to_string().to_lowercase().contains("stale") => {
-                self.value(&at_once).await == true
-            }
+            Err(error) if error.is_stale_element_reference() => self.value(&at_once).await == true,
             result => result.is_ok(),
         };
         self.patiently(&format!("{selector} cannot be clicked on"), done).await;
@@ -155,13 +173,13 @@ impl Browser {
 
     /// Presses the Enter key in the first matching element.
     pub async fn press_enter(&self, selector: &str) {
-        self.driver.find(By::Css(selector.to_owned())).await.unwrap().send_keys("\u{e007}").await.unwrap();
+        self.driver.find(Locator::Css(selector)).await.unwrap().send_keys("\u{e007}").await.unwrap();
     }
 
     /// Types into the first matching element.
     pub async fn enter(&self, selector: &str, text: &str) {
         let typed = async || {
-            let element = self.driver.find(By::Css(selector.to_owned())).await?;
+            let element = self.driver.find(Locator::Css(selector)).await?;
             element.clear().await?;
             element.send_keys(text).await?;
             element.prop("value").await
@@ -172,7 +190,7 @@ impl Browser {
 
     /// The value of a JavaScript expression.
     pub async fn value(&self, expression: &str) -> Value {
-        self.driver.execute(format!("return {expression};"), Vec::new()).await.unwrap().json().clone()
+        self.driver.execute(&format!("return {expression};"), Vec::new()).await.unwrap()
     }
 
     /// Waits until an element contains this text.
@@ -196,7 +214,7 @@ impl Browser {
               (found) => done(found.violations.filter((fault) => /serious|critical/.test(fault.impact)).flatMap(told)), \
               (error) => done([`${error}`]));";
         self.driver.execute(axe, Vec::new()).await.unwrap();
-        self.driver.execute_async(RUN, Vec::new()).await.unwrap().convert().unwrap()
+        serde_json::from_value(self.driver.execute_async(RUN, Vec::new()).await.unwrap()).unwrap()
     }
 
     /// Waits until an element's text changes.
@@ -206,24 +224,30 @@ impl Browser {
             .await;
     }
 
+    /// The entries that this log has gained since it was last read.
+    async fn log(&self, kind: &str) -> Vec<Value> {
+        let command = ChromeCommand { path: "se/log", body: json!({"type": kind}) };
+        serde_json::from_value(self.driver.issue_cmd(command).await.unwrap()).unwrap()
+    }
+
     /// New browser messages: script errors, violations of the security policy, and failed requests.
     pub async fn complaints(&self) -> Vec<String> {
-        let log = self.driver.get_log("browser").await.unwrap();
-        log.into_iter()
-            .filter(|entry| entry.level != "INFO" && entry.level != "DEBUG")
-            .map(|entry| entry.message)
+        let log = self.log("browser").await;
+        log.iter()
+            .filter(|entry| entry["level"] != "INFO" && entry["level"] != "DEBUG")
+            .map(|entry| entry["message"].as_str().unwrap().to_owned())
             .collect()
     }
 
     /// URLs of all requests since the last call.
     pub async fn requests(&self) -> Vec<String> {
-        let log = self.driver.get_log("performance").await.unwrap();
+        let log = self.log("performance").await;
         let url = |message: &str| {
             let event: Value = serde_json::from_str(message).ok()?;
             let sent = event["message"]["method"] == "Network.requestWillBeSent";
             sent.then(|| event["message"]["params"]["request"]["url"].as_str().map(str::to_owned))?
         };
-        log.iter().filter_map(|entry| url(&entry.message)).collect()
+        log.iter().filter_map(|entry| url(entry["message"].as_str()?)).collect()
     }
 
     /// Sets the window size and the preferred colour scheme (`dark` or `light`).
@@ -255,19 +279,17 @@ impl Browser {
 
     /// A screenshot as PNG.
     pub async fn picture(&self) -> Vec<u8> {
-        self.driver.screenshot_as_png().await.unwrap()
+        self.driver.screenshot().await.unwrap()
     }
 
     /// Ends the browser and its driver.
     pub async fn quit(self) {
-        self.driver.clone().quit().await.unwrap();
+        self.driver.clone().close().await.unwrap();
     }
 }
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // Otherwise the client would wait for a reply of the driver that is killed here.
-        let _ = self.driver.clone().leak();
         if let Some(chromium) = self.chromium {
             let _ = kill_process(chromium, Signal::KILL);
         }

@@ -3,9 +3,11 @@
 
 use std::time::Duration;
 
+use fantoccini::Locator;
+use fantoccini::actions::{InputSource as _, KeyAction, KeyActions};
+use fantoccini::key::Key;
 use quartermaster_testkit::require;
 use serde_json::{Value, json};
-use thirtyfour::{By, Key};
 
 use super::browser::{TOKEN, Watched, assert_header_has_one_line, log_in};
 use crate::admission::single::{secret_of, showing};
@@ -71,7 +73,10 @@ async fn no_page_has_a_serious_barrier_in_light_or_dark_on_a_desk_or_a_phone() {
 
 /// Presses a key and returns the element that has the focus afterwards.
 async fn press(browser: &Browser, key: Key) -> Value {
-    browser.driver.action_chain().send_keys(key).perform().await.unwrap();
+    let value = key.into();
+    let stroke =
+        KeyActions::new("keyboard".to_owned()).then(KeyAction::Down { value }).then(KeyAction::Up { value });
+    browser.driver.perform_actions(stroke).await.unwrap();
     let focus = "(() => { const has = document.activeElement, box = has.getBoundingClientRect(), look = getComputedStyle(has); \
                  const above = document.elementFromPoint(box.x + box.width / 2, box.y + box.height / 2); \
                  return { text: (has.textContent || has.name).trim(), outline: look.outlineStyle, \
@@ -94,7 +99,7 @@ async fn everything_is_within_reach_of_the_keyboard() {
     // All elements are visible when focused, in the order of the page.
     browser.go(&watched.page("/")).await;
     let stops = "a[href], button, input:not([type=hidden]), select, summary";
-    let all = browser.driver.find_all(By::Css(stops)).await.unwrap().len();
+    let all = browser.driver.find_all(Locator::Css(stops)).await.unwrap().len();
     let mut texts = Vec::new();
     for _ in 0..all {
         let focus = press(&browser, Key::Tab).await;
