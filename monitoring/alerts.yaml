@@ -382,8 +382,8 @@ groups:
           summary: '{{ $labels.instance }} does not know when some running servers expire'
           description: 'They are not renewed until they have been called back once.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterexpiryunknown'
-      # `quartermaster status` names a server and the cause. Correct the cause, and [renewal](renewal.md#renewal)
-      # continues.
+      # `quartermaster status` names a server and the cause. After a rollback or a failure of the helper,
+      # [renewal](renewal.md#renewal) continues once the cause is gone. A stop has [its own alert](#quartermasterrenewalstopped).
       - alert: QuartermasterRenewalHeld
         expr: 'quartermaster_renewal_held == 1'
         for: 10m
@@ -391,8 +391,20 @@ groups:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} has slowed down or stopped renewal'
-          description: 'Servers did not serve again after their call, or the helper fails. `quartermaster status` names the cause.'
+          description: 'Servers have failed or were rolled back, or the helper fails. `quartermaster status` names the cause.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalheld'
+      # `renewal.max_failures` servers have not come back in working order, so only emergency renewal continues.
+      # `quartermaster status` names them. Correct the cause. Then repair or forget these servers, or run
+      # `quartermaster resume --why corrected`. See [If renewal is stopped](renewal.md#if-renewal-is-stopped).
+      - alert: QuartermasterRenewalStopped
+        expr: 'quartermaster_renewal_stopped == 1'
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} has stopped renewal'
+          description: 'Too many servers have failed after reprovisioning. `quartermaster status` names them.'
+          runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalstopped'
       # Servers would refuse their call or not come back into service, so they are not renewed. They keep serving for
       # now. `quartermaster diff` lists them with their remedy, and the label `reason` names
       # [a section](reasons.md#broker_silent). Renewal continues once the cause is gone.
@@ -429,7 +441,7 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.instance }} has called back a server that is now pending'
-          description: 'The server is out of service, because it has not shown the host key to which its name is bound. Renewal has stopped.'
+          description: 'The server is out of service, because it has not shown the host key to which its name is bound. It counts against the failure limit of renewal.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpendingaftercall'
       # The log names the server. Rename or `reject` one of the [two machines](admission.md#two-machines-with-one-name).
       - alert: QuartermasterDuplicates

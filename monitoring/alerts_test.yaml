@@ -933,8 +933,28 @@ tests:
               site: lab
             exp_annotations:
               summary: 'prov1 has slowed down or stopped renewal'
-              description: 'Servers did not serve again after their call, or the helper fails. `quartermaster status` names the cause.'
+              description: 'Servers have failed or were rolled back, or the helper fails. `quartermaster status` names the cause.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalheld'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_renewal_stopped{instance="prov1", job="quartermaster", site="lab"}'
+        values: '0x10 1x100'
+    alert_rule_test:
+      - eval_time: 12m
+        alertname: QuartermasterRenewalStopped
+        exp_alerts: []
+      - eval_time: 20m
+        alertname: QuartermasterRenewalStopped
+        exp_alerts:
+          - exp_labels:
+              severity: critical
+              instance: prov1
+              job: quartermaster
+              site: lab
+            exp_annotations:
+              summary: 'prov1 has stopped renewal'
+              description: 'Too many servers have failed after reprovisioning. `quartermaster status` names them.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalstopped'
   - interval: 1m
     input_series:
       - series: 'quartermaster_hosts_would_fail{instance="prov1", job="quartermaster", site="lab", reason="would_defer"}'
@@ -1000,7 +1020,7 @@ tests:
               site: lab
             exp_annotations:
               summary: 'prov1 has called back a server that is now pending'
-              description: 'The server is out of service, because it has not shown the host key to which its name is bound. Renewal has stopped.'
+              description: 'The server is out of service, because it has not shown the host key to which its name is bound. It counts against the failure limit of renewal.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpendingaftercall'
   - interval: 1m
     input_series:

@@ -26,7 +26,9 @@ pub use crate::journal::origin::MOVED_FILE;
 pub use crate::link::seams::*;
 use crate::link::{LinkHandle, Servers};
 use crate::model::RehearsalReason;
-pub use crate::model::conditions::{ConditionGap, ConditionKind, ConditionStatus, RenewalCondition};
+pub use crate::model::conditions::{
+    CONDITION_REASONS, ConditionGap, ConditionKind, ConditionStatus, RenewalCondition,
+};
 pub use crate::model::failure::{decider, shown_cause};
 pub use crate::model::reason::FailureReason;
 pub use crate::model::rehearsal::{detail_for, gaps_of, policy_warnings};
@@ -35,7 +37,7 @@ pub use crate::model::states::{STATE_GROUPS, state_group};
 use crate::rehearsal::Rehearser;
 pub use crate::rehearsal::programs::SitePrograms;
 pub use crate::rehearsal::site::RehearsalSite;
-pub use crate::rollout::servers::Questioner;
+pub use crate::rollout::servers::{FactReader, Questioner};
 pub use crate::rollout::settings::{RenewalSettings, StagingSettings};
 pub use crate::rollout::wiring::RolloutSettings;
 use crate::rollout::{CallPlan, Decider, RehearsalPort, Rollout, UnixMillis};
@@ -128,9 +130,14 @@ pub fn servers_with_reason(rollout: &Rollout, reason: RehearsalReason) -> Vec<Id
     rollout.outlook.with_reason(reason)
 }
 
-/// The servers that operators see with this reason of a rehearsal.
-pub fn servers_shown_with_reason(rollout: &Rollout, reason: RehearsalReason) -> BTreeSet<Identity> {
-    rollout.outlook.shown_with_reason(reason)
+/// The servers that `diff` or the health summary lists under this reason.
+pub fn servers_listed_under(rollout: &Rollout, reason: RehearsalReason) -> BTreeSet<Identity> {
+    rollout.outlook.listed_under(reason)
+}
+
+/// The servers for which `host` shows this reason.
+pub fn servers_with_condition(rollout: &Rollout, reason: &str) -> BTreeSet<Identity> {
+    rollout.outlook.with_condition(reason)
 }
 
 /// Why the rules in use are not those in the files.
@@ -183,27 +190,27 @@ pub fn conditions_of(rollout: &Rollout, host: &Identity) -> Vec<RenewalCondition
     rollout.outlook.conditions(host)
 }
 
-const HELD_CHANGE: &str =
-    "its change is held, because other servers did not serve again with it; see `quartermaster status`";
-
-/// Names a held change as the problem of each server that would get it, and has no other. That takes a look at
-/// all open renewals, so it is done once for a whole page.
-pub fn note_held_changes(rollout: &Rollout, hosts: &mut [HostView]) {
-    let held = rollout.outlook.with_held_change(hosts.iter().map(|host| &host.identity));
-
-    for host in hosts.iter_mut().filter(|host| held.contains(&host.identity)) {
-        if let Some(credential) = &mut host.credential {
-            credential.problem.get_or_insert_with(|| HELD_CHANGE.to_owned());
-        }
-    }
-}
-
 /// What the latest rehearsals of these servers have found about their policies.
 pub fn policy_warnings_of<'a>(
     rollout: &Rollout,
     hosts: impl IntoIterator<Item = &'a Identity>,
 ) -> Vec<String> {
     rollout.outlook.policy_warnings(hosts)
+}
+
+/// Reads the facts of running servers over these links, as far as the checks of `rehearser` need them.
+pub fn fact_reader(links: Vec<LinkHandle>, rehearser: Arc<Rehearser>) -> FactReader {
+    FactReader { links, are_facts_read: Box::new(move |host| rehearser.reads_facts(host)) }
+}
+
+/// Fetches the current facts of these servers, for their next preflight checks.
+pub async fn fetch_facts(rollout: &Rollout, hosts: &[Identity]) {
+    rollout.outlook.fetch_facts(hosts).await;
+}
+
+/// A warning for each of these servers whose current facts were needed, but could not be read.
+pub fn stored_facts_warnings(rollout: &Rollout, hosts: &[Identity]) -> Vec<String> {
+    rollout.outlook.stored_facts_warnings(hosts)
 }
 
 /// Asks these servers again whether they would obey a call.

@@ -17,7 +17,7 @@ pub mod internal {
     pub use crate::helper::input::{DRY_RUN, dry_run_json, dry_run_obstacle};
     pub use crate::helper::needs::call_back_obstacle;
     pub use crate::helper::policy::findings::policy_findings;
-    pub use crate::helper::policy::{CallAuthority, PolicyCaller};
+    pub use crate::helper::policy::{CallAuthority, PolicyCaller, action_policies_allow};
 }
 
 // Paths that the examples of earlier releases show.

@@ -14,7 +14,7 @@ use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrive
 use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot};
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
 use quartermaster_actors::host::{CycleContext, ReplyCheck};
-use quartermaster_actors::internal::RolloutSettings;
+use quartermaster_actors::internal::{RolloutSettings, fact_reader};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkHandle, SinkFull};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
@@ -191,6 +191,8 @@ pub(super) fn build(
         config.state_dir.as_deref(),
     );
 
+    let rehearser = Arc::new(rehearser);
+
     let rollout_settings = RolloutSettings {
         staging: config.staging,
         renewal: config.renewal.clone(),
@@ -218,7 +220,8 @@ pub(super) fn build(
         clock: Arc::new(quartermaster_runtime::clock::now),
         once_steps: config.steps.all().filter(|step| step.once).map(|step| step.name.clone()).collect(),
         questioner: rollout::questioner(config, &fleet_links),
-        rehearser: Some(Arc::new(rehearser)),
+        fact_reader: config.fleet.is_some().then(|| fact_reader(fleet_links.clone(), Arc::clone(&rehearser))),
+        rehearser: Some(rehearser),
         earlier_digests: Box::new(move || digest.earlier()),
     };
     let rollout = rollout_settings.open();

@@ -80,6 +80,10 @@ impl Config {
             let what = "it requires staging, which stops the calls if servers don't return";
             faults.error("renewal.enabled", what, "remove staging.enabled");
         }
+        if self.renewal.max_failures == Some(0) {
+            let what = "it is 0, so renewal would always be stopped";
+            faults.error("renewal.max_failures", what, "use 1 to stop after the first failure");
+        }
         if self.renewal.put_back_within.is_some_and(|limit| limit < MIN_PUT_BACK_WITHIN) {
             let what = "it is less than 10s, so even a site that works would renew few servers";
             faults.error("renewal.put_back_within", what, "use a longer time, such as 90s, or `never`");

@@ -31,6 +31,8 @@ pub const SLOW_PAGE_WITHIN: Duration = Duration::from_secs(80);
 const MAX_PAGE: usize = 2048;
 /// How long `diff` waits for servers to say whether they would obey a call.
 const ANSWERS_WITHIN: Duration = Duration::from_millis(700);
+/// `diff` fetches current facts if it is asked about at most this many servers.
+const MAX_FETCHED: usize = 16;
 /// Half of what brokers accept by default, in bytes.
 pub(super) const MAX_PAGE_BYTES: usize = 512 << 10;
 
@@ -202,7 +204,9 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
     let rest = selection.after(request.after.as_deref());
     let mut hosts: Vec<_> = rest.take(request.most.unwrap_or(MAX_PAGE)).cloned().collect();
 
-    internal::ask_again(rollout, &hosts, ANSWERS_WITHIN).await;
+    let fetched = if selection.hosts.len() <= MAX_FETCHED { hosts.as_slice() } else { &[] };
+    tokio::join!(internal::ask_again(rollout, &hosts, ANSWERS_WITHIN), internal::fetch_facts(rollout, fetched));
+    let warns_of_stored_facts = !fetched.is_empty() && !request.names.is_empty();
 
     // `done` is the number of servers, from the first on, that were rehearsed in time.
     let mut done = rollout.outlook.refresh(&hosts, REHEARSE_FOR).await;
@@ -222,6 +226,11 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
         groups = rollout.outlook.groups(&hosts, usize::MAX);
     }
 
+    let mut warnings = [(operator.warnings)(), internal::policy_warnings_of(rollout, &hosts)].concat();
+    if warns_of_stored_facts {
+        warnings.extend(internal::stored_facts_warnings(rollout, &hosts));
+    }
+
     Ok(DiffPage {
         instance: operator.instance.clone(),
         is_responsible: rollout.is_responsible(),
@@ -229,7 +238,7 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
         total: selection.hosts.len(),
         next: selection.next(hosts.last()),
         missing: selection.missing,
-        warnings: [(operator.warnings)(), internal::policy_warnings_of(rollout, &hosts)].concat(),
+        warnings,
         unapplied,
         since_ms,
         groups,

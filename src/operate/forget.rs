@@ -7,15 +7,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quartermaster_actors::fleet::ForgetOutcome;
+use quartermaster_actors::internal::servers_listed_under;
 use quartermaster_actors::internal::{HostPage, HostQuery};
 use quartermaster_actors::model::HostState;
+use quartermaster_actors::model::RehearsalReason;
 use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
 use super::verb::bad;
-use super::verbs::{check_cause, identity, with_rehearsed};
+use super::verbs::{check_cause, identity};
 use super::{OperateError, Operator};
 
 /// Maximum number of names in a preview; few enough for the default message size limit of brokers.
@@ -81,7 +83,7 @@ pub(super) async fn forget(
     if name.is_none() && !has_filter {
         return bad("/name", "it is missing: name a server, or give a `state` or a `cause`");
     }
-    check_cause(cause.as_deref())?;
+    check_cause(cause.as_deref(), &[])?;
 
     let exact_name = name.as_deref().filter(|name| !name.contains('*'));
     if let Some(name) = exact_name
@@ -96,7 +98,10 @@ pub(super) async fn forget(
 
     // This is also done for an unknown name. In a cluster, an instance remembers servers that it leaves to
     // another one, without listing them, and would otherwise take them over later.
-    let query = with_rehearsed(&operator, HostQuery { state, cause, ..named });
+    // A running server is only selected by its most serious reason, as `diff` lists it.
+    let reason = cause.as_deref().and_then(RehearsalReason::from_name);
+    let listed = reason.map(|reason| servers_listed_under(&operator.rollout, reason)).unwrap_or_default();
+    let query = HostQuery { state, cause, rehearsed_with_cause: Arc::new(listed), ..named };
     let effect =
         if dry_run { preview_all(&operator, query).await? } else { forget_all(&operator, query).await? };
 

@@ -11,8 +11,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use quartermaster_actors::internal::{
-    FailureReason, FleetOverview, HostPage, HostQuery, HostView, RenewalCondition, conditions_of, has_rules,
-    note_held_changes, protection_of, servers_shown_with_reason,
+    CONDITION_REASONS, FailureReason, FleetOverview, HostPage, HostQuery, HostView, RenewalCondition,
+    conditions_of, has_rules, protection_of, servers_with_condition,
 };
 use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
 use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal, RehearsalReason};
@@ -303,11 +303,12 @@ impl HostReport {
     }
 }
 
-/// Refuses a cause that no server can have. An empty one selects all servers.
-pub(super) fn check_cause(cause: Option<&str>) -> Result<(), OperateError> {
+/// Refuses a cause that is neither a failure's, nor a preflight check's, nor one of `others`. An empty one selects all
+/// servers.
+pub(super) fn check_cause(cause: Option<&str>, others: &[&'static str]) -> Result<(), OperateError> {
     let Some(cause) = cause else { return Ok(()) };
-    let causes =
-        || FailureReason::selectors().chain(RehearsalReason::EVERY.iter().map(|reason| reason.name()));
+    let of_preflight = || RehearsalReason::EVERY.iter().map(|reason| reason.name());
+    let causes = || FailureReason::selectors().chain(of_preflight()).chain(others.iter().copied());
     let is_known = causes().chain(OLD_CAUSES).any(|known| known == cause);
     if is_known || cause.is_empty() {
         return Ok(());
@@ -320,10 +321,13 @@ pub(super) fn check_cause(cause: Option<&str>) -> Result<(), OperateError> {
     bad("/cause", format!("there is no such cause; {advice}"))
 }
 
-/// If the `cause` of a query is the reason of a rehearsal, adds the running servers that have it.
-pub(super) fn with_rehearsed(operator: &Operator, query: HostQuery) -> HostQuery {
-    let Some(reason) = query.cause.as_deref().and_then(RehearsalReason::from_name) else { return query };
-    let rehearsed_with_cause = Arc::new(servers_shown_with_reason(&operator.rollout, reason));
+/// If the `cause` of a query is the reason of a condition for renewal, adds the running servers that have it.
+fn with_conditions(operator: &Operator, query: HostQuery) -> HostQuery {
+    let is_of_condition =
+        |cause: &&str| CONDITION_REASONS.contains(cause) || RehearsalReason::from_name(cause).is_some();
+    let Some(reason) = query.cause.as_deref().filter(is_of_condition) else { return query };
+
+    let rehearsed_with_cause = Arc::new(servers_with_condition(&operator.rollout, reason));
     HostQuery { rehearsed_with_cause, ..query }
 }
 
@@ -375,7 +379,7 @@ async fn config(operator: Arc<Operator>, _: NoFields) -> Result<ConfigReply, Ope
 
 async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport, OperateError> {
     check_names(&query.names)?;
-    check_cause(query.cause.as_deref())?;
+    check_cause(query.cause.as_deref(), &CONDITION_REASONS)?;
 
     let mut among = query.expires_within.as_ref().map(|time| expiring(&operator, time)).transpose()?;
     if query.outdated {
@@ -388,7 +392,7 @@ async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport,
         among = Some(hosts);
     }
 
-    let query = with_rehearsed(&operator, query);
+    let query = with_conditions(&operator, query);
     let mut page = match among {
         Some(among) => operator.servers().hosts_among(among, query).await?,
         None => operator.servers().hosts(query).await?,
@@ -396,7 +400,6 @@ async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport,
     for host in &mut page.hosts {
         drop_helper_output(host);
     }
-    note_held_changes(&operator.rollout, &mut page.hosts);
 
     let removed = operator.removed_among(&page.hosts);
     Ok(HostsReport {
@@ -483,7 +486,7 @@ async fn retry(
     match (request.name, request.cause) {
         (Some(name), None) => retry_host(&operator, name).await,
         (None, Some(cause)) if !cause.is_empty() => {
-            check_cause(Some(&cause))?;
+            check_cause(Some(&cause), &[])?;
             let retried = operator.fleet.retry_cause(&cause).await?;
 
             let is_of_running = retried.hosts == 0 && RehearsalReason::from_name(&cause).is_some();

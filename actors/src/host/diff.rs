@@ -1,4 +1,4 @@
-//! Keeps a reply from a called server if other servers were lost with what it changes.
+//! Works out what a renewal changes on a server, and keeps an emergency renewal from sending a known bad change.
 
 use std::time::Duration;
 
@@ -7,34 +7,32 @@ use tokio::time::{Instant, sleep};
 
 use super::cycle::{Cycle, CycleStop};
 use crate::model::CycleError;
-use crate::rollout::{DiffRefusal, ReplyDiff};
+use crate::rollout::{ChangeRefusal, ReplyDiff};
 use crate::snapshot::{SentParts, Signer};
 
-/// How long a server waits for the first result of its diff. A good one is confirmed within seconds.
+/// How long a server waits for the result of those ahead of it. A good one is confirmed within seconds.
 const FIRST_RESULT_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 impl Cycle {
-    /// What the reply changes, once the server may get that. `None` unless it is being renewed.
-    pub(super) async fn admitted_diff(
-        &self,
-        reply: &HelperReply,
-        token: Option<&str>,
-        revision: &str,
-    ) -> Result<Option<ReplyDiff>, CycleStop> {
-        let renewal = &self.context.rollout.renewal;
+    /// What the reply changes. `None` unless the server is being renewed.
+    pub(super) fn diff_of(&self, reply: &HelperReply, token: Option<&str>) -> Option<ReplyDiff> {
         let parts = || {
             let mut parts = SentParts::of(reply);
             parts.set_signer(token.and_then(Signer::of_token));
             parts
         };
-        let Some(diff) = renewal.diff_of(&self.identity, parts) else { return Ok(None) };
+        self.context.rollout.renewal.diff_of(&self.identity, parts)
+    }
 
+    /// Waits until the server may get this change.
+    pub(super) async fn admit_change(&self, diff: &ReplyDiff, revision: &str) -> Result<(), CycleStop> {
+        let renewal = &self.context.rollout.renewal;
         let deadline = Instant::now() + FIRST_RESULT_WITHIN;
         loop {
-            match renewal.admit_diff(&self.identity, &diff, revision) {
-                Ok(()) => return Ok(Some(diff)),
-                Err(DiffRefusal::Full(_)) if Instant::now() < deadline => {
+            match renewal.admit_change(&self.identity, diff, revision) {
+                Ok(()) => return Ok(()),
+                Err(ChangeRefusal::SlowStart(_)) if Instant::now() < deadline => {
                     self.unless_stopped(sleep(LOOK_EVERY)).await?;
                 }
                 Err(refusal) => return Err(CycleError::UnfitReply(refusal.to_string()).into()),

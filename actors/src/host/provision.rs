@@ -23,6 +23,7 @@ use quartermaster_proto::choria::evidence::{AdmissionFacts, FreshKey, MachineKey
 use quartermaster_proto::choria::sign;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine};
+use quartermaster_proto::internal::CallQuestion;
 use secrecy::{ExposeSecret as _, SecretString};
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
@@ -560,11 +561,24 @@ impl Cycle {
             return Err(CycleOutcome::Deferred { message }.into());
         }
 
-        change.diff = self.admitted_diff(decision, token, &change.revision).await?;
+        change.diff = self.diff_of(decision, token);
+        change.is_handover = self.is_handover(decision);
         change.snapshot = self.snapshot(decision, token, &credential).await;
         // This fails if the same reply has already locked the server out twice.
         self.examine_return(decision, &mut change)?;
+        // This comes last, so that no other cycle takes the same place in slow start.
+        if let Some(diff) = &change.diff {
+            self.admit_change(diff, &change.revision).await?;
+        }
         self.record_change(change).await
+    }
+
+    /// Whether only `--force` lets the server get this reply, with which it would be out of our reach.
+    fn is_handover(&self, reply: &HelperReply) -> bool {
+        let records = &self.context.rollout.records;
+        let is_forced =
+            records.is_in_renewal(&self.identity) && !records.is_in_unforced_renewal(&self.identity);
+        is_forced && self.context.settings.require_fit(reply, self.recipient(), records.now().0).is_err()
     }
 
     /// What the server's record is to say about this reply and this token.
@@ -581,6 +595,7 @@ impl Cycle {
         // The record recognizes the server's replies by the token that signs them.
         let mut change = PlannedChange::new(revision, credential, token.filter(|_| reply.signs_replies()));
         change.serves_as = reply.serves_as();
+        change.accepts_checks = CallQuestion::for_version(version).is_some();
         change.settings = Some(SentParts::open_settings(reply, &self.identity));
         change
     }

@@ -33,6 +33,8 @@ metric_group! {
         expiry_unknown: IntGauge = gauge("quartermaster_credentials_unknown"),
         /// 1 while renewal is slowed down or stopped
         renewal_held: IntGauge = gauge("quartermaster_renewal_held"),
+        /// 1 while renewal is stopped, because renewal.max_failures servers have failed after reprovisioning
+        renewal_stopped: IntGauge = gauge("quartermaster_renewal_stopped"),
         /// 1 while no server can be provisioned or confirmed because of a connection, JetStream or the signing token
         blocked: IntGauge = gauge("quartermaster_provisioning_blocked"),
         /// Times that another machine, running or in provisioning mode, had the name of a running server
@@ -51,6 +53,7 @@ impl RolloutMetrics {
     pub(super) fn count_outlook(&self, outlook: &FleetOutlook) {
         set(&self.outdated, outlook.outdated);
         set(&self.locked_out, outlook.locked_out);
+        self.renewal_stopped.set(outlook.is_stopped.into());
 
         for reason in RehearsalReason::EVERY.iter().copied().filter(|reason| reason.is_failure()) {
             let group = outlook.reasons.iter().find(|group| group.rehearsal.reason == Some(reason));

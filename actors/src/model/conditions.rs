@@ -5,6 +5,23 @@ use utoipa::ToSchema;
 
 use super::RehearsalReason;
 
+/// The values of [`RenewalCondition::reason`] that are no [`RehearsalReason`].
+pub const CONDITION_REASONS: [&str; 13] = [
+    "answered",
+    "sent_policy",
+    "rehearsed",
+    "confirmed",
+    "not_asked",
+    "no_answer",
+    "did_not_agree",
+    "not_observed",
+    "gains_no_time",
+    "login_ends",
+    "shuts_down",
+    "change_is_held",
+    "failed",
+];
+
 /// What a renewal depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -43,7 +60,7 @@ impl ConditionKind {
         use RehearsalReason as Reason;
 
         match reason {
-            Reason::OtherToken | Reason::CallerDenied | Reason::WouldRefuse => Self::Obeys,
+            Reason::OtherToken | Reason::CallerDenied | Reason::WouldRefuse | Reason::Cloned => Self::Obeys,
             Reason::ProvisioningJwt | Reason::BrokerGone | Reason::BrokerSilent | Reason::RouteUnknown => {
                 Self::Returns
             }
@@ -54,6 +71,7 @@ impl ConditionKind {
             | Reason::RulesFail
             | Reason::WouldDefer
             | Reason::ReplyUnfit
+            | Reason::FactsChanged
             | Reason::FactsUnknown
             | Reason::HelperDecides
             | Reason::NotRehearsed => Self::Decided,
@@ -123,6 +141,15 @@ pub enum InventoryOutage {
     Down,
 }
 
+/// Identifies the facts that a running server has reported.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct FactsVersion {
+    /// In Unix milliseconds.
+    pub fetched_ms: i64,
+    /// A digest of the facts that differ from the stored ones. Zero if none does.
+    pub digest: u64,
+}
+
 /// All that one rehearsal has found. Its result only names the gravest.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RehearsalChecks {
@@ -136,9 +163,30 @@ pub struct RehearsalChecks {
     pub warnings: Vec<String>,
     /// Set if that is why the look-up has failed.
     pub outage: Option<InventoryOutage>,
+    /// When the server's facts and provisioning.jwt were stored, in Unix seconds. `None` if they are unknown.
+    pub stored_at: Option<i64>,
+    /// The conditions whose checks may have read the server's facts.
+    pub reads_facts: Vec<ConditionKind>,
+    /// The facts that were laid over the stored ones.
+    pub current_facts: Option<FactsVersion>,
 }
 
 impl RehearsalChecks {
+    /// Whether a failure with this reason might not occur with other facts.
+    pub fn depends_on_facts(&self, reason: RehearsalReason) -> bool {
+        let is_outage = reason == RehearsalReason::LookupFailed && self.outage.is_some();
+        reason.may_depend_on_facts() && !is_outage && self.reads_facts.contains(&ConditionKind::of(reason))
+    }
+
+    pub const fn uses_stored_facts(&self) -> bool {
+        !self.reads_facts.is_empty() && self.current_facts.is_none()
+    }
+
+    /// Differs between two checks of one snapshot if they have used other facts. Zero for the stored ones.
+    pub fn facts_digest(&self) -> u64 {
+        self.current_facts.map_or(0, |facts| facts.digest)
+    }
+
     /// What a finding means for the promise of renewal. A quota holds the call, but it passes by itself.
     pub fn for_promise(&self, reason: RehearsalReason) -> RehearsalReason {
         let is_postponed =

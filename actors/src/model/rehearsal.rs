@@ -12,7 +12,7 @@ use quartermaster_kit::text::escape_bounded;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::conditions::{ConditionGap, RehearsalChecks};
+use super::conditions::{ConditionGap, FactsVersion, RehearsalChecks};
 
 named_enum! {
     /// What a host would get if it were called back now, compared with what it has.
@@ -177,6 +177,17 @@ rehearsal_reasons! {
     /// `reprovision` to the login `fleet`. With `rpcauthprovider = aaasvc`, make that login with
     /// `--agents choria_provision.reprovision`. `quartermaster diff NAME` asks again. Calls are still tried.
     WouldRefuse = "would_refuse",
+    /// The running server reports [other facts](diff.md#current-facts) than when it was provisioned, and with
+    /// these the rules or the helper give it no usable configuration, or shut it down. Only this server is
+    /// affected. Correct its facts, or change the rules or the helper to accept them. Renewal then continues by
+    /// itself, and `quartermaster diff NAME` checks the server again at once. To reprovision it regardless, run
+    /// `quartermaster reprovision NAME --force --why facts`.
+    FactsChanged = "facts_changed",
+    /// Several running machines answer to the server's name, for example because one is a copy of the other's
+    /// disk. All of them would accept the reprovision request, and the copy could take the original's place.
+    /// Switch the copy off, or give it a name of its own. Renewal continues after the next fleet scan.
+    /// `quartermaster reprovision NAME --force --why cloned` and emergency renewal don't wait for that.
+    Cloned = "cloned",
     /// The server has not been rehearsed yet, the inventory's quota is used up, or a later version has found a
     /// reason that this one doesn't know. `quartermaster diff NAME` rehearses it now.
     #[serde(other)]
@@ -192,6 +203,20 @@ impl RehearsalReason {
     /// Whether the server might never arrive here, or get the configuration of another kind of machine.
     pub(crate) const fn forbids_last_call(self) -> bool {
         matches!(self, Self::ProvisioningJwt | Self::BrokerGone | Self::BrokerSilent | Self::LabelsUnknown)
+    }
+
+    /// Whether rules, a helper or a step that read facts can fail for this reason because of them.
+    pub(crate) const fn may_depend_on_facts(self) -> bool {
+        matches!(
+            self,
+            Self::HelperFails
+                | Self::LookupFailed
+                | Self::RulesFail
+                | Self::WouldDefer
+                | Self::ReplyUnfit
+                | Self::StepFails
+                | Self::FactsChanged
+        )
     }
 
     /// The gravest sorts first. A failure that forbids even a last call must not be hidden by another.
@@ -243,6 +268,12 @@ impl RehearsalReason {
             Self::WouldRefuse => {
                 "let its policy allow `reprovision` to the login `fleet`, or with `aaasvc`, make that login with \
                  `--agents choria_provision.reprovision`; then: quartermaster diff {host}"
+            }
+            Self::FactsChanged => {
+                "correct the server's facts, or let the rules or the helper accept them, then: quartermaster diff {host}"
+            }
+            Self::Cloned => {
+                "switch the clones off and wait for the next fleet scan, or: quartermaster reprovision {host} --force --why cloned"
             }
             Self::CannotSign => "quartermaster check --connect",
             Self::FactsUnknown | Self::RouteUnknown => {
@@ -353,7 +384,18 @@ impl Rehearsal {
         for (_, detail) in &mut checks.findings {
             *detail = escape_bounded(detail, MAX_DETAIL);
         }
-        Self { detail: escape_bounded(&found.detail, MAX_DETAIL), checks, ..found }
+
+        let mut detail = escape_bounded(&found.detail, MAX_DETAIL);
+        if checks.uses_stored_facts() && found.reason.is_some_and(|reason| checks.depends_on_facts(reason)) {
+            detail.push_str(STORED_FACTS_NOTE);
+        }
+        Self { detail, checks, ..found }
+    }
+
+    /// Notes which facts of the running server the check has used. `None` stands for the stored ones.
+    pub(crate) fn with_current_facts(mut self, facts: Option<FactsVersion>, name: &str) -> Self {
+        self.checks.current_facts = facts;
+        Self::of_checks(self.checks, self.changes, name)
     }
 
     /// The result once the server has shown that one finding was wrong.
@@ -408,11 +450,6 @@ impl Rehearsal {
         self.changes == [PartChange::shutdown()]
     }
 
-    /// Whether the server would certainly serve again after a call.
-    pub(crate) fn is_known_to_stay(&self) -> bool {
-        self.reason.is_none() && !self.shuts_down()
-    }
-
     /// Whether it is unknown what the server would get, even if nothing fails.
     pub(crate) fn lacks_reply(&self) -> bool {
         let mut reasons = self.checks.findings.iter().map(|(reason, _)| *reason).chain(self.reason);
@@ -439,6 +476,9 @@ impl Rehearsal {
 }
 
 const NAME: &str = "NAME";
+/// Ends the detail of a failure that may only be due to outdated facts. It has no date, which would split the groups.
+const STORED_FACTS_NOTE: &str =
+    " (checked with stored facts; if they are outdated, use `reprovision --force`)";
 /// Maximum length of a reason, in characters.
 const MAX_DETAIL: usize = 400;
 const MAX_WARNINGS: usize = 10;
@@ -563,6 +603,15 @@ pub struct FleetOutlook {
     /// Whether rules decide what servers get, and not a helper.
     #[serde(default)]
     pub has_rules: bool,
+    /// Number of hosts that count against `renewal.max_failures`, because they failed after reprovisioning.
+    #[serde(default)]
+    pub failed: usize,
+    /// True while renewal is stopped, because `renewal.max_failures` hosts have failed.
+    #[serde(default)]
+    pub is_stopped: bool,
+    /// Number of new hosts that have waited on this instance for the canary rollout for longer than `staging.confirm_within`.
+    #[serde(default)]
+    pub awaiting_canary: usize,
     /// The serving hosts with a condition that is not true, unless a member above counts them for it. Null for versions before 0.5.0.
     #[serde(default)]
     pub(crate) gaps: Option<Vec<ConditionGap>>,

@@ -31,7 +31,7 @@ pub struct RolloutView {
     /// True if names are bound to machines, because the configuration has a section `admission`.
     #[serde(default)]
     pub has_admission: bool,
-    /// Number of hosts that were called back and are pending. Renewal is held meanwhile.
+    /// Number of hosts that were called back and are pending. Each counts against `renewal.max_failures`.
     #[serde(default)]
     pub pending_after_call: usize,
 }

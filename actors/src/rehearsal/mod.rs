@@ -26,6 +26,7 @@ use crate::admission::NameBinding;
 use crate::link::{LinkHandle, Servers, SrvResolver};
 use crate::model::{InstanceKeys, KeySet, Rehearsal, RehearsalReason};
 use crate::rollout::{Decider, RehearsalCase, RehearsalPort};
+use crate::rules::is_in_inventory;
 use crate::snapshot::{RouteNote, ServerSnapshot, SnapshotKeys};
 
 /// Maximum number of servers that are rehearsed at once, and so of look-ups over HTTP.
@@ -55,10 +56,24 @@ impl Rehearser {
         Self { site, programs, routes: Routes::new(brokers, resolver, link) }
     }
 
+    /// Whether the preflight check of this server may depend on its facts.
+    pub(crate) fn reads_facts(&self, name: &Identity) -> bool {
+        decision_reads_facts(&self.site, &self.programs, name)
+            || batch::steps::read_facts(&self.programs.steps)
+    }
+
     async fn rehearse_batch(&self, cases: &[RehearsalCase], is_before_call: bool) -> Vec<Rehearsal> {
         let batch = RehearsalBatch::begin(self, is_before_call).await;
         let rehearsals: Vec<_> = cases.iter().map(|case| batch.rehearse(case)).collect();
         futures::stream::iter(rehearsals).buffered(AT_ONCE).collect().await
+    }
+}
+
+/// A helper may read anything, but is only run if it allows dry runs.
+fn decision_reads_facts(site: &site::RehearsalSite, programs: &SitePrograms, name: &Identity) -> bool {
+    match &site.rules {
+        Some(rules) => rules.references(name).iter().any(is_in_inventory),
+        None => programs.helper.is_some(),
     }
 }
 

@@ -108,6 +108,7 @@ impl From<RolloutSettings> for living::RolloutSettings {
             clock: settings.clock,
             once_steps: BTreeSet::new(),
             questioner: None,
+            fact_reader: None,
             rehearser: None,
             earlier_digests: Box::new(Vec::new),
         }

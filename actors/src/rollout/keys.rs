@@ -28,7 +28,9 @@ impl Rollout {
         let mut later = state.records.all().range((start, Bound::Unbounded));
         let (host, record) = later.find(|(_, record)| !record.is_retired())?;
 
-        let obstacle = state.why_not_called(host, &state.calm_conditions(&digest), self.records.now_ms());
+        let now = self.records.now_ms();
+        let fleet = state.fleet_state(&digest, false, 0, now);
+        let obstacle = state.assess(host, record, now).why_not_reprovisioned(&fleet, now);
         // A server that was put back has to get a new reply before it counts for a rotation.
         let has_known_keys = !state.may_be_outdated(record) && !record.is_put_back();
         let is_silent = state.is_silent(host);

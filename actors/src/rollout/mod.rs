@@ -39,7 +39,7 @@ pub use outlook::Outlook;
 pub use outlook::port::{Decider, RehearsalCase, RehearsalPort};
 pub use records::bucket::SharedStore;
 pub use renewal::requests::{CallOptions, CallPlan, CallProgress, LeftOut, ReprovisionPlan};
-pub(crate) use renewal::returned::DiffRefusal;
+pub(crate) use renewal::returned::ChangeRefusal;
 pub use servers::{FleetLogin, RunningServers};
 pub use settings::{DuplicatePolicy, Percent};
 pub(crate) use state::credential::ServerCredential;
@@ -120,7 +120,6 @@ impl wiring::RolloutSettings {
             census: Arc::clone(&census),
             outlook: Arc::clone(&outlook),
             counted_at: Mutex::default(),
-            question_wanted: tokio::sync::Notify::new(),
         });
 
         Arc::new(Rollout {
@@ -242,13 +241,12 @@ impl Rollout {
         self.records.pause_all(pause).await
     }
 
-    /// Whether `resume` would release a brake. After failures, one holds back new machines, and another
-    /// renewals.
+    /// Whether `resume` would change anything: end an automatic pause or a hold, or clear a failed renewal.
     pub fn is_braked(&self) -> bool {
         self.staging.is_braked()
     }
 
-    /// Releases both brakes, on all instances. `ends_pause`: also ends the pause of all instances.
+    /// Ends an automatic pause and clears all failed renewals, on all instances. `ends_pause`: also ends the pause of all instances.
     pub async fn resume(&self, ends_pause: bool) -> Result<(), String> {
         self.staging.resume(ends_pause).await
     }

@@ -69,15 +69,13 @@ impl Rollout {
         let under_way = state.records.awaited_records().filter(|(_, record)| record.phase().is_under_way());
         let renewing =
             under_way.filter(|(_, record)| record.slot.is_none() && record.is_in_renewal()).count();
-        let has_work =
-            (self.settings.renewal.enabled && credentials.known > 0) || !state.records.requested().is_empty();
 
         RolloutView {
             limit: staging.has_brake().then_some(limit),
             unconfirmed: state.records.slots().len().max(state.governor.used) + renewing,
             not_serving,
             requested: state.records.requested().len(),
-            renewal_held: if has_work { self.renewal_hold(state, &digest) } else { None },
+            renewal_held: self.renewal_hold(state, &digest, &credentials),
             is_partial: self.settings.is_partial,
             has_admission: self.admissions().is_some(),
             pending_after_call: state
@@ -91,18 +89,27 @@ impl Rollout {
     }
 
     /// Why renewal is slowed down or stopped.
-    fn renewal_hold(&self, state: &RolloutState, digest: &str) -> Option<String> {
+    fn renewal_hold(
+        &self,
+        state: &RolloutState,
+        digest: &str,
+        credentials: &CredentialsView,
+    ) -> Option<String> {
+        if let Some(stop) = state.reported_stop() {
+            return Some(stop.to_string());
+        }
+
+        let has_work =
+            (self.settings.renewal.enabled && credentials.known > 0) || !state.records.requested().is_empty();
+        if !has_work {
+            return None;
+        }
         if let Some(error) = state.signer_error() {
             return Some(format!("renewal calls no server while no token can be issued: {error}"));
         }
 
-        let fleet = state.conditions(digest, false, 0, self.records.now_ms());
-        let held_diff = fleet.diffs.held().next().map(|held| {
-            format!("{held}. Correct the rules or the helper, or run `quartermaster resume --why REASON`")
-        });
-        let holds: Vec<_> =
-            fleet.pace.hold.map(|hold| hold.to_string()).into_iter().chain(held_diff).collect();
-        (!holds.is_empty()).then(|| holds.join("; "))
+        let holds = state.fleet_state(digest, false, 0, self.records.now_ms()).pace.holds;
+        holds.first().map(ToString::to_string)
     }
 
     /// A summary visits every record, so it is reused until a record changes or [`Self::report`] discards it.
@@ -171,7 +178,7 @@ impl Rollout {
 
         self.select(|state, record| {
             Records::is_stranded(state, record, now)
-                || self.records.is_locked_out(state, record, now)
+                || state.is_locked_out(record, now)
                 || (record.credential.has_expired(until) && record.phase() != RecordPhase::Absent)
         })
     }

@@ -12,11 +12,12 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use quartermaster_kit::text::escape_bounded;
-use quartermaster_proto::choria::agents::{MessageReply, ShutdownInput, decode_output};
+use quartermaster_proto::choria::agents::{InventoryReply, MessageReply, ShutdownInput, decode_output};
 use quartermaster_proto::choria::rpc::{self, RpcError};
 use quartermaster_proto::choria::{Identity, discovery};
 use quartermaster_proto::internal::{CallAnswer, CallQuestion};
 use secrecy::{ExposeSecret as _, SecretString};
+use serde_json::value::RawValue;
 use zeroize::Zeroizing;
 
 use crate::digest::short_digest;
@@ -287,6 +288,35 @@ impl Questioner {
             Err(LinkError::TimedOut { .. } | LinkError::Malformed { .. }) => Some(CallAnswer::Unclear),
             Err(_) => None,
         }
+    }
+}
+
+/// Reads the current facts of running servers, for preflight checks.
+pub struct FactReader {
+    pub(crate) links: Vec<LinkHandle>,
+    /// Whether the rules, the helper or a step may read the facts of this server. Other servers are not asked.
+    pub(crate) are_facts_read: Box<dyn Fn(&Identity) -> bool + Send + Sync>,
+}
+
+pub(super) enum InventoryAnswer {
+    /// The outputs of `rpcutil#inventory`.
+    Inventory(Box<RawValue>),
+    /// Its policy doesn't allow the request, or its reply is invalid.
+    Refused,
+    None,
+}
+
+impl FactReader {
+    pub(super) async fn inventory(&self, host: &Identity, route: ServerRoute) -> InventoryAnswer {
+        let Some(link) = self.links.get(route.collective) else { return InventoryAnswer::None };
+        let request = call(host, "rpcutil", "inventory", Zeroizing::new("{}".to_owned()), &route.addressee);
+        let Ok(reply) = link.call_with_offset(request, route.clock_offset).await else {
+            return InventoryAnswer::None;
+        };
+
+        rpc::decode_reply(&reply.payload)
+            .and_then(|reply| decode_output::<InventoryReply>(&reply))
+            .map_or(InventoryAnswer::Refused, |inventory| InventoryAnswer::Inventory(inventory.raw))
     }
 }
 

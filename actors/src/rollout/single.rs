@@ -71,6 +71,7 @@ impl RolloutSettings {
             clock: Arc::new(|| quartermaster_kit::time::WallClock::from_seconds(0)),
             once_steps: BTreeSet::new(),
             questioner: None,
+            fact_reader: None,
             rehearser: None,
             earlier_digests: Box::new(Vec::new),
         }

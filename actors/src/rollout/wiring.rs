@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quartermaster_runtime::clock::Clock;
 
-use super::servers::Questioner;
+use super::servers::{FactReader, Questioner};
 use super::settings::{DuplicatePolicy, RenewalSettings, StagingSettings};
 use super::{InstancePort, RehearsalPort, RunningServers, SharedStore};
 use crate::admission::Admissions;
@@ -46,6 +46,8 @@ pub struct RolloutSettings {
     pub once_steps: BTreeSet<String>,
     /// `None` if servers are not asked whether they would obey a call.
     pub questioner: Option<Questioner>,
+    /// Without it, preflight checks only use stored facts.
+    pub fact_reader: Option<FactReader>,
     /// Without it, calls are not rehearsed, and records hold nothing that must be sealed.
     pub rehearser: Option<Arc<dyn RehearsalPort>>,
     /// Returns what earlier releases would return for [`InstancePort::digest`], the latest release first.

@@ -32,6 +32,8 @@ const PERMISSIONS: [&[&str]; 4] =
 const CLAIMS: [&str; 5] = ["exp", "collectives", "ou", "permissions", "pub_subjects"];
 /// The keys of `server_claims.permissions`.
 const CLAIMED_PERMISSIONS: [&str; 4] = ["submission", "streams", "governor", "service_host"];
+/// Stands for a Rego policy whose text depends on the server.
+const OPEN_REGO: &str = "default allow := true";
 
 impl RuleSet {
     pub(super) fn check(&self, steps: &[StepTemplate], faults: &mut Faults) {
@@ -305,12 +307,17 @@ fn uses_facts(template: &StepTemplate) -> bool {
 
 /// Lets each policy allow everything whose text is only known later.
 fn with_open_policies(mut reply: PartialValue) -> PartialValue {
-    if let PartialValue::Object(members) = &mut reply
-        && let Some(PartialValue::Object(policies)) = members.get_mut("action_policies")
-    {
-        for policy in policies.values_mut().filter(|policy| policy.known().is_none()) {
-            *policy = PartialValue::Known("policy default allow".into());
+    let PartialValue::Object(members) = &mut reply else { return reply };
+
+    for (key, open) in [("action_policies", "policy default allow"), ("opa_policies", OPEN_REGO)] {
+        if let Some(PartialValue::Object(policies)) = members.get_mut(key) {
+            for policy in policies.values_mut().filter(|policy| policy.known().is_none()) {
+                *policy = PartialValue::Known(open.into());
+            }
         }
+    }
+    if let Some(policies @ PartialValue::Unknown(_)) = members.get_mut("opa_policies") {
+        *policies = PartialValue::Known(Value::object([("default.rego", OPEN_REGO.into())]));
     }
     reply
 }

@@ -18,7 +18,7 @@ use quartermaster_proto::choria::pem::decrypt_private_key;
 use quartermaster_proto::choria::rpc::RpcRequest;
 use quartermaster_proto::choria::token::{VerifyKey, parse_server, verify_server};
 use quartermaster_proto::helper::HelperReply;
-use quartermaster_proto::internal::{CallAuthority, PolicyCaller};
+use quartermaster_proto::internal::{CallAuthority, PolicyCaller, action_policies_allow};
 use quartermaster_runtime::text::causes;
 use rand::RngExt as _;
 use serde::Deserialize;
@@ -39,6 +39,7 @@ use super::server::{AGENTS, COLLECTIVE, EmulatedServer, ServerAction, between};
 pub(super) const CONFIG_DIR: &str = "/etc/choria";
 pub(super) const CONFIG_FILE: &str = "/etc/choria/server.cfg";
 const SSL_DIR: &str = "/etc/choria/ssl";
+const NOT_AUTHORIZED: &str = "You are not authorized to call this agent or action";
 /// After this time a real server's agent no longer replies, although the action continues.
 const AGENT_LIMIT: Duration = Duration::from_secs(20);
 /// The shortest time to a restart.
@@ -103,8 +104,15 @@ pub(super) fn call(
     call: &RpcRequest,
     now: WallClock,
 ) -> Outputs {
+    if is_denied_by_rego(server) {
+        return Err(Refusal::failed(NOT_AUTHORIZED));
+    }
+
     match (request.agent.as_str(), call.action.as_str()) {
         ("rpcutil", "ping") => Ok(json!({"pong": now.seconds()}).to_string()),
+        ("rpcutil", "inventory") if !allows_inventory(server, &request.caller) => {
+            Err(Refusal::failed(NOT_AUTHORIZED))
+        }
         ("rpcutil", "inventory") => Ok(inventory(server, now)),
         ("rpcutil", "get_fact") => get_fact(server, &call.data, now),
         ("choria_provision", action) if ACTIONS.contains(&action) => {
@@ -112,6 +120,13 @@ pub(super) fn call(
         }
         (agent, action) => Err(Refusal::Error(2, format!("Unknown action {action} for agent {agent}"))),
     }
+}
+
+/// Whether it is running with Rego policies that allow no request.
+fn is_denied_by_rego(server: &EmulatedServer) -> bool {
+    let provider = server.disk.config.as_ref().and_then(|config| config.get("rpcauthprovider"));
+    let uses_rego = provider.is_some_and(|name| name == "rego_policy");
+    server.memory.serving.is_some() && uses_rego && server.disk.has_closed_rego
 }
 
 /// Only knows the facts for admission. Any other is null, like one that a real server lacks.
@@ -170,7 +185,7 @@ fn provision(
     }
     let is_serving = server.memory.serving.is_some();
     if is_serving && action == "reprovision" && !allows_call(server, &request.caller) {
-        return Err(Refusal::failed("You are not authorized to call this agent or action"));
+        return Err(Refusal::failed(NOT_AUTHORIZED));
     }
     if is_serving && action == "reprovision" && server.has(action, &ServerFault::IgnoresArguments) {
         return Ok(reprovision(server, now));
@@ -217,12 +232,22 @@ fn allows_call(server: &EmulatedServer, caller: &str) -> bool {
         return edited.unwrap_or(true);
     }
 
-    let files = HelperReply {
+    edited.or_else(|| CallAuthority::of(&files(server)).allows(&PolicyCaller::named(caller))).unwrap_or(true)
+}
+
+/// Policies only apply in service. As for `reprovision`, whatever they leave open is allowed.
+fn allows_inventory(server: &EmulatedServer, caller: &str) -> bool {
+    let has_policies = server.memory.serving.is_some() && server.settings.network.applies_policies;
+    !has_policies || action_policies_allow(&files(server), caller, "rpcutil", "inventory").unwrap_or(true)
+}
+
+/// The configuration and the action policies on its disk.
+fn files(server: &EmulatedServer) -> HelperReply {
+    HelperReply {
         configuration: server.disk.config.clone().unwrap_or_default(),
         action_policies: server.disk.policies.clone(),
         ..HelperReply::default()
-    };
-    edited.or_else(|| CallAuthority::of(&files).allows(&PolicyCaller::named(caller))).unwrap_or(true)
+    }
 }
 
 /// Whether a request could have any effect.
@@ -389,6 +414,11 @@ pub(super) fn configure(server: &mut EmulatedServer, arguments: &Arguments, now:
             .iter()
             .filter_map(|(name, policy)| Some((name.clone(), policy.clone()?)));
         server.disk.policies = policies.filter(|(_, policy)| !policy.is_empty()).collect();
+    }
+    if !arguments.opa_policies.is_empty() {
+        let mut lines = arguments.opa_policies.values().flatten().flat_map(|policy| policy.lines());
+        server.disk.has_closed_rego =
+            !lines.any(|line| line.contains("allow") && line.trim() != "default allow := false");
     }
 
     // Only a server that fell back to provisioning mode may be configured again; other repetitions count as

@@ -110,6 +110,8 @@ pub(super) struct ServerDisk {
     pub(super) config: Option<BTreeMap<String, String>>,
     /// Action policies, by the names of their files.
     pub(super) policies: BTreeMap<String, String>,
+    /// Its Rego files have no rule that sets `allow`. The emulator evaluates no other Rego.
+    pub(super) has_closed_rego: bool,
     pub(super) version: Option<String>,
     /// Its last certificate request.
     pub(super) csr: Option<Box<CsrReply>>,
@@ -176,6 +178,11 @@ impl EmulatedServer {
     /// The action policy that it has in this file.
     pub fn policy(&self, file: &str) -> Option<&String> {
         self.disk.policies.get(file)
+    }
+
+    /// The settings in its configuration file; `None` if it has no such file.
+    pub fn configuration(&self) -> Option<&BTreeMap<String, String>> {
+        self.disk.config.as_ref()
     }
 
     pub(super) fn settings(&self) -> &EmulatorSettings {

@@ -137,11 +137,12 @@ impl ClientRole {
         terms: TokenTerms,
     ) -> Result<String, IssueError> {
         let may_issue = matches!(self, Self::Signer | Self::SigningProvisioner);
+        let agents: &[&str] = if self == Self::Fleet { &[CALL_BACK_ACTION, READ_FACTS_ACTION] } else { &[] };
 
         // An empty `tcs` makes `renew_client_token` add the signature that allows issuing tokens.
         let claims = ClientClaims {
             callerid: format!("choria={name}"),
-            agents: matches!(self, Self::Fleet).then(|| CALL_BACK_ACTION.to_owned()).into_iter().collect(),
+            agents: agents.iter().map(|action| (*action).to_owned()).collect(),
             ou: DEFAULT_OU.to_owned(),
             permissions: self.permissions(),
             pub_subjects: Vec::new(),
@@ -159,6 +160,9 @@ impl ClientRole {
 
 /// What a token needs among its `agents` to call servers with `aaasvc` back.
 pub(crate) const CALL_BACK_ACTION: &str = "choria_provision.reprovision";
+
+/// What it needs to read their facts.
+const READ_FACTS_ACTION: &str = "rpcutil.inventory";
 
 /// A new token for the same client, key and permissions.
 pub fn renew_client_token(

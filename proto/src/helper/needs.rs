@@ -145,7 +145,8 @@ pub fn call_back_obstacle(
     }
 
     let authority = CallAuthority::of(reply);
-    let refusal = callers.iter().find_map(|caller| authority.refusal(caller))?;
+    let missing_rego = reply.missing_rego().map(str::to_owned);
+    let refusal = missing_rego.or_else(|| callers.iter().find_map(|caller| authority.refusal(caller)))?;
     Some(format!("the server cannot be renewed, because {refusal}"))
 }
 

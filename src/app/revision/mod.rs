@@ -51,6 +51,7 @@ const KEYS_OUTSIDE_REVISION: &[&str] = &[
     "rego_policy",
     "renewal.ask_servers",
     "renewal.between",
+    "renewal.max_failures",
     "renewal.put_back_within",
     "renewal.rate",
     "renewal.window",

@@ -46,7 +46,7 @@ pub(super) async fn follow(
         super::print(access, "reprovision", replies, out);
     }
 
-    // The plan leaves some selected servers out. For the `held` ones a call would fail now, but the request
+    // The plan leaves some selected servers out. The `held` ones are blocked for now, but the request
     // stays in force. The `refused` ones get no new configuration, now or later.
     let total = calls.plan.hosts + calls.held;
     let mut is_complete = calls.held + calls.refused == 0 || calls.plan.dry_run;

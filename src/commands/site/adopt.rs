@@ -23,7 +23,7 @@ use super::logins::IMAGE_TOKEN;
 use super::merge::{settings, yaml};
 use super::operators::RULES;
 use super::state::SecretText;
-use super::{Description, Files, Shared, Site, SiteError, keys, texts};
+use super::{Description, Files, Shared, Site, SiteError, callers, keys, texts};
 use crate::config::INITIALISED_FILE;
 
 const LOGIN: &str = "provisioner/choria.cfg";
@@ -311,6 +311,7 @@ fn reconstruct_generated(site: &mut Site, origin: PathBuf) -> Result<(), SiteErr
                 text = text.replace("loglevel = warn\n", "").into();
             }
             "provisioner.yaml" => text = text.replace(", put_back: true, put_back_within: 90s}", "}").into(),
+            "rules.yaml" => text = text.replace(&callers::facts_line(&site.description), "").into(),
             "broker.conf" => {
                 for key in ["plugin.choria.network.tls_timeout", "plugin.choria.network.auth_timeout"] {
                     if settings::value(&found, key) == Some("30s") {

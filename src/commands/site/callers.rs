@@ -39,10 +39,16 @@ fn readers_line(site: &Description, indent: &str, tab: &str, end: &str) -> Strin
     format!("{indent}allow{tab}{}{tab}{READING}{tab}*{tab}*{end}", ids(site, &site.readers).join(" "))
 }
 
-/// The policy of a new site, escaped for a string in double quotes.
+/// The line that lets Quartermaster read the facts of running servers, escaped for a string in double quotes.
+pub(super) fn facts_line(site: &Description) -> String {
+    format!(r"allow\tchoria={}\tinventory\t*\t*\n", site.caller("quartermaster"))
+}
+
+/// The policy of a new site, escaped in the same way.
 pub(super) fn default_policy(site: &Description) -> String {
+    let facts = facts_line(site);
     let readers = readers_line(site, "", r"\t", r"\n");
-    format!(r"policy default deny\n{readers}allow\t{}\t*\t*\t*\n", ids(site, &site.admins).join(" "))
+    format!(r"policy default deny\n{facts}{readers}allow\t{}\t*\t*\t*\n", ids(site, &site.admins).join(" "))
 }
 
 /// Returns the rules with the operators of `after` instead of those of `before`.

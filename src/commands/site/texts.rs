@@ -14,6 +14,7 @@ use zeroize::Zeroizing;
 use super::layout::{SERVICE_STATE, SiteOperator};
 use super::merge::join;
 use super::merge::yaml::{self, flow};
+use super::operators::RULES;
 use super::{Site, SiteError, callers, rotation};
 use crate::config::INITIALISED_FILE;
 
@@ -340,9 +341,19 @@ rules:
   - names: {names}
 "#,
         settings = join(settings.iter().map(|line| format!("    {line}"))),
-        policy = callers::default_policy(&site.description),
+        policy = default_policy(site),
         names = json!(site.description.names)
     )
+}
+
+/// Only `init` lets Quartermaster read facts. That is a new permission, and would make every running server of an
+/// older site directory out of date.
+fn default_policy(site: &Site) -> String {
+    let policy = callers::default_policy(&site.description);
+    let facts = callers::facts_line(&site.description);
+
+    let began_with_facts = site.history.generated.get(RULES).is_none_or(|earlier| earlier.0.contains(&facts));
+    if began_with_facts { policy } else { policy.replace(&facts, "") }
 }
 
 /// broker.conf of the broker at this address.

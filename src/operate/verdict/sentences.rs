@@ -64,6 +64,7 @@ pub(super) const fn would_fail(reason: RehearsalReason) -> Option<&'static str> 
         Reason::ProviderDown => "a provider cannot be started",
         Reason::StepFails => "a step would fail",
         Reason::WouldRefuse => "the call would be refused",
+        Reason::Cloned => "several running machines answer to one name",
         Reason::WouldDefer => "provisioning would be deferred",
         Reason::ReplyUnfit => "the new configuration would not work",
         Reason::CannotSign => "no credentials can be signed",

@@ -129,6 +129,7 @@ impl<'a> ServerFigures<'a> {
             self.failing(),
             self.shut_down(),
             self.deferred(),
+            self.awaiting_canary(),
             self.absent(),
             self.locked_out(),
             self.outdated(),
@@ -279,6 +280,21 @@ impl<'a> ServerFigures<'a> {
         Some(finding.text(format!("{text}: {example}")).remedy("quartermaster hosts --state deferred"))
     }
 
+    /// New servers that the canary rollout has kept waiting for long. Each instance has a queue of its own.
+    fn awaiting_canary(&self) -> Option<Finding> {
+        let count: usize = self.outlooks().map(|outlook| outlook.awaiting_canary).sum();
+        (count > 0).then(|| {
+            let have = by_number(count, "has", "have");
+            let text = format!(
+                "{} {have} been waiting for the canary rollout for longer than `staging.confirm_within`",
+                servers(count)
+            );
+            Finding::note(FindingKind::Deferred, format!("{count} waiting for the canary rollout"))
+                .text(text)
+                .remedy("check the servers that are ahead: quartermaster hosts --state restarting")
+        })
+    }
+
     /// Servers that no longer answer. That is a fault if they are more than half of all.
     fn absent(&self) -> Option<Finding> {
         let absent = self.counts.absent - self.retired();
@@ -352,10 +368,15 @@ impl<'a> ServerFigures<'a> {
             findings.push(finding.because("expired, or not back from a restart").remedy(LIST_EXPIRED));
         }
 
-        for why in self.site.instances.iter().filter_map(|status| status.rollout.renewal_held.as_ref()) {
+        for status in &self.site.instances {
+            let Some(why) = &status.rollout.renewal_held else { continue };
+            let remedy = if status.outlook.as_ref().is_some_and(|outlook| outlook.is_stopped) {
+                "correct the cause, and repair or forget the failed servers, or: quartermaster resume --why corrected"
+            } else {
+                "correct the cause; renewal then continues"
+            };
             // Each hold is a whole sentence, which begins with what is held.
-            let finding = Finding::bad(FindingKind::Renewal, shortened(why)).text(why);
-            findings.push(finding.remedy("correct the cause; renewal then continues"));
+            findings.push(Finding::bad(FindingKind::Renewal, shortened(why)).text(why).remedy(remedy));
         }
 
         let overdue = self.total(|status| status.rollout.credentials.overdue);

@@ -60,7 +60,8 @@ fn refusal(report: &ChangeReport) -> Markup {
         );
     };
     // Its own words are about a request that is stored until the call can be made. A dry run stores none.
-    if calls.held > 0 && calls.plan.dry_run {
+    let would_fail = calls.rehearsal.iter().any(|group| group.rehearsal.would_fail());
+    if calls.held > 0 && calls.plan.dry_run && would_fail {
         return html! { "Its call would fail." };
     }
 

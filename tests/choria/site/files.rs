@@ -264,6 +264,37 @@ fn edited_token_is_reported() {
 }
 
 #[test]
+fn only_new_directories_let_quartermaster_read_facts() {
+    for (option, caller) in [("", "quartermaster"), ("--certificates", "quartermaster.mcollective")] {
+        let folder = site(option);
+        let line = format!(r"allow\tchoria={caller}\tinventory\t*\t*\n");
+
+        folder.run("quartermaster site add admin ann && quartermaster site add reader bob");
+        assert_eq!(folder.text(RULES).matches(&line).count(), 1);
+    }
+
+    let agents = &claims(&site(""), "provisioner/fleet.jwt")["agents"];
+    assert_eq!(*agents, json!(["choria_provision.reprovision", "rpcutil.inventory"]));
+}
+
+#[test]
+fn rego_without_files_is_a_warning() {
+    let folder = site("");
+    let check = |opa_policies: &str| {
+        let all = format!("{{configuration: {{rpcauthprovider: rego_policy}}, opa_policies: {opa_policies}}}");
+        fs::write(folder.file(RULES), format!("all: {all}\nrules: [{{names: ['*.example.net']}}]")).unwrap();
+        folder.run("quartermaster check 2>&1")
+    };
+
+    let warnings = check("null");
+    has(&warnings, "cannot be renewed, because it uses `rego_policy`");
+    has(&warnings, "will refuse every request");
+    for of_server in [r#"{default.rego: 'name := "${server.identity}"'}"#, "'${server.jwt.extensions.rego}'"] {
+        lacks(&check(of_server), "rego_policy");
+    }
+}
+
+#[test]
 fn renamed_admin_keeps_own_lines() {
     let folder = site("");
     folder.run(

@@ -93,6 +93,7 @@ drills! {
         rehearsals::would_defer => ["would_defer", "RenewalWouldFail"],
         rehearsals::rules_fail => ["rules_fail"],
         rehearsals::reply_unfit => ["reply_unfit"],
+        rehearsals::facts_changed => ["facts_changed"],
     }
     failed_decisions in tokens {
         rehearsals::lookup_failed => ["lookup_failed"],

@@ -73,6 +73,22 @@ pub async fn reply_unfit(scene: &mut Scene) {
     correct_rules(scene, "reply_unfit", configuration, "plugin.security.provider").await;
 }
 
+pub async fn facts_changed(scene: &mut Scene) {
+    let all = r#"all: {action_policies: {rpcutil.policy: "allow\t*\tinventory\t*\t*\n"}}"#;
+    scene.use_rules(&format!("{all}\nrules: [{{names: ['*.example.net'], when: '${{server.facts.cores < 4}}'}}]"));
+    scene.restart("").await;
+    let machine = scene.serving().await;
+
+    machine.fleet.alter(|settings| settings.facts = json!({"cores": 8}).to_string());
+    scene.exits_with(1, "quartermaster diff --exit-code").await.says("its facts have changed");
+    let remedy = is_spared(scene, &machine, "facts_changed").await;
+
+    remedy.says("correct the server's facts");
+    machine.fleet.alter(|settings| settings.facts = json!({"cores": 2}).to_string());
+    scene.run(&remedy.command("diff")).await;
+    scene.recovers(&machine, 2).await;
+}
+
 /// Has a row for every server, until the result is shut down.
 async fn inventory(address: &str) -> JoinSet<()> {
     let listener = TcpListener::bind(address).await.unwrap();

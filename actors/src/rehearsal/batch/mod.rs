@@ -9,7 +9,7 @@
 //! `features` are the optional parts of a cycle: `jwt` checks the server's provisioning.jwt, `pki` gives it a
 //! certificate, and `ed25519` a token. A trial token or certificate only shows whether we could sign one.
 
-mod steps;
+pub(super) mod steps;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use tokio::sync::{Mutex, OnceCell};
 
 use super::programs::SitePrograms;
 use super::route::{Routes, brokers_of};
-use super::{Finding, Rehearser};
+use super::{Finding, Rehearser, decision_reads_facts};
 use crate::admission::Applicant;
 use crate::helper::{DryRun, HelperHandle};
 use crate::host::{HelperWish, ReplyRecipient, ServerSoftware, update_request};
@@ -149,9 +149,21 @@ impl<'a> RehearsalBatch<'a> {
             self.helper_failure.clone(),
         ];
 
+        // A helper that is missing fails with any facts.
+        let has_facts = server.snapshot.as_ref().is_some_and(ServerSnapshot::has_facts);
+        if has_facts && self.helper_failure.is_none() && self.may_decide_by_facts(server.name) {
+            server.checks.reads_facts.push(ConditionKind::Decided);
+        }
+
+        server.checks.stored_at = server.snapshot.as_ref().map(|snapshot| snapshot.taken);
         server.checks.findings = findings.into_iter().flatten().collect();
         server.checks.warnings = server.policy_warnings();
         Rehearsal::of_checks(server.checks, server.changes, server.name.as_str())
+    }
+
+    fn may_decide_by_facts(&self, name: &Identity) -> bool {
+        self.rules.as_ref().is_none_or(|rules| rules.reads_facts)
+            && decision_reads_facts(self.site, self.programs, name)
     }
 
     fn load_server<'c>(&self, case: &'c RehearsalCase) -> RehearsedServer<'c> {

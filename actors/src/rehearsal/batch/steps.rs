@@ -11,6 +11,7 @@ use super::{Finding, RehearsalBatch, RehearsedServer};
 use crate::host::step_roots::{helper_root, unknown_roots};
 use crate::model::conditions::ConditionKind;
 use crate::model::{PartChange, RehearsalReason as Reason};
+use crate::rules::is_in_inventory;
 
 type Roots = BTreeMap<String, PartialValue>;
 
@@ -28,11 +29,20 @@ impl RehearsalBatch<'_> {
         let known = self.known_roots(server).await?;
         let is_known = |reference: &StepReference| matches!(reference.path.first(), Some(Segment::Key(root)) if root == "steps" || known.contains_key(root));
         let knows_all = references(steps).all(is_known);
+        let has_facts = known.contains_key("server");
         let mut roots = unknown_roots(*self.site.cycle.features);
         roots.extend(known);
 
         let failing = failing_at_renewal(steps, roots);
-        if let Some(step) = failing.iter().find(|step| step.is_certain) {
+        let certain = failing.iter().find(|step| step.is_certain);
+
+        // Of a failure, only the step that fails tells whether facts are involved.
+        let deciding = steps.iter().filter(|step| certain.is_none_or(|failed| failed.name == step.spec.name));
+        if has_facts && read_facts(deciding) {
+            server.checks.reads_facts.push(ConditionKind::Steps);
+        }
+
+        if let Some(step) = certain {
             return Err((Reason::StepFails, format!("the step {} would fail: {}", step.name, step.problem)));
         }
         if knows_all && failing.is_empty() {
@@ -76,9 +86,14 @@ impl RehearsalBatch<'_> {
 }
 
 /// Those of the steps that a renewal runs.
-fn references(steps: &[KnownStep]) -> impl Iterator<Item = &StepReference> {
-    let specs = steps.iter().filter(|step| !step.once).map(|step| &step.spec);
+fn references<'a>(steps: impl IntoIterator<Item = &'a KnownStep>) -> impl Iterator<Item = &'a StepReference> {
+    let specs = steps.into_iter().filter(|step| !step.once).map(|step| &step.spec);
     specs.flat_map(|spec| spec.when.iter().chain([&spec.attrs])).flat_map(StepTemplate::references)
+}
+
+/// Whether a renewal runs one of these steps that reads the server's facts.
+pub(in crate::rehearsal) fn read_facts<'a>(steps: impl IntoIterator<Item = &'a KnownStep>) -> bool {
+    references(steps).any(is_in_inventory)
 }
 
 /// A dry run may leave out the key and the certificate.

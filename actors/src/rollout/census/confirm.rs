@@ -171,12 +171,11 @@ impl CensusTaker {
     }
 
     /// Tells renewal of a failed cycle if the next server that it calls back may fail in the same way. A
-    /// *foreseen* failure says nothing about others: it was already expected when this server was called. A
-    /// withheld diff has a hold of its own.
+    /// *foreseen* failure says nothing about others: it was already expected when this server was called. Nor
+    /// does a change that an emergency renewal has withheld.
     fn slow_down_renewal(&self, state: &mut RolloutState, host: &Identity, error: &CycleError) {
         let called = state.records.get(host).filter(|record| record.is_called());
-        let is_foreseen =
-            called.is_some_and(|record| record.is_foreseen() || record.withheld_diff().is_some());
+        let is_foreseen = called.is_some_and(|record| record.is_foreseen() || record.is_withheld());
         let has_returned_with_bad_token = called.is_some() && matches!(error, CycleError::Token(_));
 
         // `is_ours`: the site's helper or our own keys are the cause.

@@ -225,7 +225,8 @@ impl CensusTaker {
                 let is_allowed = self.settings.duplicates == DuplicatePolicy::Allow;
                 self.settings.recorder.duplicate_found(host.as_str(), is_allowed);
                 if is_allowed {
-                    state.census.cloned.insert(host);
+                    let clones = state.census.cloned.iter().cloned().chain([host]).collect();
+                    self.records.note_clones(state, clones);
                 }
             }
             // Nobody waits under this name after all, so it is taken out of the queue.

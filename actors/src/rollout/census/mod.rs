@@ -80,6 +80,10 @@ impl CensusTaker {
     /// Takes a census whenever one is due, unless another instance reports its own first.
     pub async fn take_censuses(&self) {
         let Some(servers) = &self.settings.servers else { return };
+        {
+            let census = &mut self.records.change().census;
+            census.is_first_pending = !census.was_taken();
+        }
 
         // Not being connected yet is no reason for a warning.
         let connected = async {
@@ -153,6 +157,7 @@ impl CensusTaker {
         {
             let census = &mut self.records.change().census;
             census.began = began;
+            census.is_first_pending = false;
             census.error = counted.err();
         }
 
@@ -197,7 +202,7 @@ impl CensusTaker {
         if let Some(example) = found.twice.first() {
             self.settings.recorder.names_shared(example.as_str(), found.twice.len());
         }
-        self.records.change().census.cloned = found.twice;
+        self.records.note_clones(&mut self.records.change(), found.twice);
 
         let mut running = HashSet::new();
         for (name, credential) in found.running {

@@ -149,7 +149,7 @@ impl CensusTaker {
             }
         }
 
-        state.census.cloned = cloned;
+        self.records.note_clones(state, cloned);
         state.census.ousted = ousted;
         state.census.began = began;
         state.note_census(true);

@@ -1,22 +1,22 @@
-//! Finds out from snapshots whether the reply of a lost server is still to blame, so that a brake ends with its
-//! cause. What is found goes into the server's record, where all instances see it.
+//! Finds out from snapshots whether the configuration of a new machine that did not come up is still to blame, so
+//! that a pause of the canary rollout ends with its cause. What is found goes into the server's record, where all
+//! instances see it. Failed renewals are never explained away.
 
 use quartermaster_proto::choria::Identity;
 
 use super::Outlook;
 use crate::model::PartChange;
 use crate::rollout::state::RolloutState;
-use crate::rollout::state::diffs::ReplyDiff;
 use crate::rollout::state::record::{LossInsight, RecordEvent, RecordPhase, ServerRecord};
 use crate::snapshot::SealedSnapshot;
 
 /// Maximum number of lost servers, and of serving ones, whose snapshots are opened in one round.
 const MAX_OPENED: usize = 256;
 
-/// Whether it was configured and has not come up, and nothing has ended its part in the brakes.
+/// Whether a new machine was configured and has not come up, and still counts against its revision.
 fn is_lost_with_reply(record: &ServerRecord) -> bool {
     record.phase() == RecordPhase::Lost
-        && record.change.is_some()
+        && record.change.as_ref().is_some_and(|change| !change.is_renewal)
         && !record.is_called()
         && record.corrected_at().is_none()
 }
@@ -39,17 +39,8 @@ impl Outlook {
                 return false;
             };
 
-            let has_same_rules = change.revision.starts_with(&digest);
-            if change.is_renewal {
-                // A helper may put a new value, such as the time, into each reply. That corrects nothing.
-                let diff = ReplyDiff::of(&found.changes);
-                let has_same_files = has_same_rules && rehearsals.edition_changed() <= change.started;
-                let may_be_noise =
-                    has_same_files && change.diff.as_ref().is_some_and(|lost| diff.is_part_of(lost));
-                return !diff.is_empty() && !may_be_noise;
-            }
             // New machines count for their revision, and do so again if the site goes back to it.
-            has_same_rules && found.changes.iter().any(PartChange::is_setting)
+            change.revision.starts_with(&digest) && found.changes.iter().any(PartChange::is_setting)
         };
 
         let lost = state.records.awaited_records().filter(|(_, record)| is_lost_with_reply(record));
@@ -97,8 +88,7 @@ fn snapshots_to_compare(state: &RolloutState) -> (Snapshots, Snapshots) {
         |(host, record): (&Identity, &ServerRecord)| Some((host.clone(), record.snapshot.clone()?));
 
     let unexplained = state.records.awaited_records().filter(|(host, record)| {
-        let is_counted = state.records.brakes().counts_loss(host) || record.is_in_renewal();
-        is_lost_with_reply(record) && record.insight().is_none() && is_counted
+        is_lost_with_reply(record) && record.insight().is_none() && state.records.brakes().counts_loss(host)
     });
     let mut lost: Snapshots = unexplained.filter_map(with_snapshot).collect();
     lost.sort_by(|(one, _), (other, _)| one.cmp(other));

@@ -3,6 +3,8 @@
 //! The *edition* stands for the site's rules, their table, our keys, the last restore, and whether this
 //! instance makes the calls. When it changes, all results are stale.
 
+mod fact_store;
+mod facts;
 mod host_keys;
 mod losses;
 pub(super) mod port;
@@ -22,6 +24,8 @@ use quartermaster_proto::internal::CallAuthority;
 use quartermaster_runtime::internal::{cores, spawn, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};
 
+use self::fact_store::FactStore;
+use self::facts::is_blocked_by_facts;
 use self::port::{Decider, RehearsalCase, RehearsalPort};
 use self::results::{FinishedBatch, Occasion};
 use self::summary::CachedOutlook;
@@ -54,16 +58,22 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(30);
 /// Beyond this size of all snapshots, new ones have no facts. In bytes.
 const MAX_SNAPSHOT_BYTES: usize = 256 << 20;
 
+/// Whether the result may change without a change of our files, and then allow a renewal.
+fn is_blocked(found: &Rehearsal) -> bool {
+    found.would_fail() || is_blocked_by_facts(found)
+}
+
 /// What would happen to the servers if they were called back.
 pub struct Outlook {
     pub(super) settings: Arc<RolloutSettings>,
     pub(super) records: Arc<Records>,
     summary: Mutex<Option<CachedOutlook>>,
+    facts: Mutex<FactStore>,
 }
 
 impl Outlook {
-    pub(super) const fn new(settings: Arc<RolloutSettings>, records: Arc<Records>) -> Self {
-        Self { settings, records, summary: Mutex::new(None) }
+    pub(super) fn new(settings: Arc<RolloutSettings>, records: Arc<Records>) -> Self {
+        Self { settings, records, summary: Mutex::new(None), facts: Mutex::default() }
     }
 
     /// Rehearses in the background: after a change, daily, and in between the failing servers and one other.
@@ -98,8 +108,8 @@ impl Outlook {
             if owes_sample && allowed > 0 {
                 let sample = {
                     let rehearsals = &self.records.read().records.rehearsals;
-                    let failing = rehearsals.in_turn(&mut last_failing, allowed, Rehearsal::would_fail);
-                    let good = rehearsals.in_turn(&mut last_good, 1, |found| !found.would_fail());
+                    let failing = rehearsals.in_turn(&mut last_failing, allowed, is_blocked);
+                    let good = rehearsals.in_turn(&mut last_good, 1, |found| !is_blocked(found));
                     [failing, good].concat()
                 };
                 let tally = self.rehearse_for(Occasion::Background, &sample).await;
@@ -115,6 +125,7 @@ impl Outlook {
                 }
                 self.explain_corrected();
                 self.explain_blameless();
+                self.prune_facts();
                 sampled_at = Instant::now();
             }
 
@@ -233,10 +244,7 @@ impl Outlook {
         let edition = self.records.read().records.rehearsals.edition().to_owned();
         let began = self.records.now_ms();
         let cases: Vec<_> = hosts.iter().filter_map(|host| self.case(host)).collect();
-        let found = match occasion {
-            Occasion::Call => rehearser.rehearse_calls(&cases).await,
-            Occasion::Background | Occasion::Question => rehearser.rehearse(&cases).await,
-        };
+        let found = self.check_cases(rehearser.as_ref(), occasion, &cases).await;
 
         let results = cases.into_iter().zip(found).collect();
         self.keep_batch(FinishedBatch { occasion, edition, began, results })

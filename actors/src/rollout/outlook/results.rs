@@ -54,16 +54,26 @@ enum News {
 impl News {
     fn of(old: &Rehearsal, new: &Rehearsal) -> Self {
         let is_same = old.reason == new.reason && old.changes == new.changes;
-        if new.checks.outage.is_some() {
+        // What a server's own facts cause says nothing about the others.
+        let has_other_facts = old.checks.facts_digest() != new.checks.facts_digest();
+        let is_caused_by_facts = [old.reason, new.reason].contains(&Some(RehearsalReason::FactsChanged));
+
+        if new.checks.outage.is_some() || is_caused_by_facts {
             Self::None
         } else if old.has_failed_program() && !new.has_failed_program() {
             Self::Recovery
-        } else if is_same {
+        } else if is_same || has_other_facts {
             Self::None
         } else {
             Self::Change
         }
     }
+}
+
+/// Whether `other` is from facts that were fetched while the check of `found` was running.
+fn has_overtaken(other: &Rehearsal, found: &Rehearsal, began: UnixMillis) -> bool {
+    let fetched = |result: &Rehearsal| result.checks.current_facts.map(|facts| UnixMillis(facts.fetched_ms));
+    fetched(other) > fetched(found) && fetched(other) >= Some(began)
 }
 
 const fn patience(outage: InventoryOutage) -> Duration {
@@ -89,6 +99,10 @@ impl Outlook {
             }
 
             let rehearsals = &mut state.records.rehearsals;
+            if rehearsals.get(&host).is_some_and(|other| has_overtaken(other, &found, batch.began)) {
+                continue;
+            }
+
             if let Some(outage) = found.checks.outage {
                 let lasted = now.since(rehearsals.note_unasked(&host, now));
                 tally.unasked += 1;

@@ -1,6 +1,6 @@
 //! What operators see of the rehearsals: for one server, in groups, and as counts for the whole fleet.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
@@ -8,19 +8,13 @@ use tokio::time::Instant;
 
 use super::Outlook;
 use super::port::Decider;
-use crate::model::conditions::{ConditionGap, ConditionStatus, RenewalCondition};
+use crate::model::conditions::RenewalCondition;
 use crate::model::rehearsal::policy_warnings;
-use crate::model::{FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult};
+use crate::model::{FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason};
 use crate::rollout::state::RolloutState;
-use crate::rollout::state::decision::diff_standing;
-use crate::rollout::state::diffs::DiffStanding;
+use crate::rollout::state::assessment::{Assessment, OutlookCounts};
 use crate::rollout::state::record::{RecordPhase, ServerRecord};
-use crate::rollout::time::UnixSeconds;
 
-/// Number of servers that a summary names for each reason.
-const NAMED: usize = 5;
-/// See [`FleetOutlook::blocked`].
-const BLOCKED_WITHIN: Duration = Duration::from_hours(30 * 24);
 /// How long a summary is reused while no record and no result changes.
 const SUMMARY_KEPT: Duration = Duration::from_secs(1);
 
@@ -69,9 +63,22 @@ impl Outlook {
         hosts.filter(|host| records.get(host).is_some_and(ServerRecord::is_configured)).cloned().collect()
     }
 
-    /// The servers that `diff` or the verdict shows with this reason. Unlike [`Self::with_reason`], it includes
-    /// what only a record says, such as a refused call.
-    pub(crate) fn shown_with_reason(&self, reason: RehearsalReason) -> BTreeSet<Identity> {
+    /// Shows the assessment of one of [`Self::servers`].
+    fn view<T>(&self, host: &Identity, show: impl FnOnce(&Assessment<'_>) -> T) -> Option<T> {
+        let state = self.records.read();
+        let record = state.records.get(host).filter(|record| record.is_configured())?;
+        Some(show(&state.assess(host, record, self.records.now_ms())))
+    }
+
+    /// The servers for which `host` shows this reason.
+    pub(crate) fn with_condition(&self, reason: &str) -> BTreeSet<Identity> {
+        let mut hosts = self.servers();
+        hosts.retain(|host| self.view(host, |assessment| assessment.has_reason(reason)) == Some(true));
+        hosts
+    }
+
+    /// The servers that `diff` or the health summary lists under this reason, which is their most serious one.
+    pub(crate) fn listed_under(&self, reason: RehearsalReason) -> BTreeSet<Identity> {
         let mut hosts = self.servers();
         hosts.retain(|host| {
             self.of(host).is_some_and(|found| {
@@ -83,44 +90,13 @@ impl Outlook {
 
     /// The latest rehearsal of one of [`Self::servers`].
     pub fn of(&self, host: &Identity) -> Option<Rehearsal> {
-        let state = self.records.read();
-        let record = state.records.get(host).filter(|record| record.is_configured())?;
-        let Some(found) = state.records.rehearsals.get(host) else { return Some(Rehearsal::not_yet()) };
-        Some(state.conditions_of(host, record, self.records.now_ms()).fold_into(found).into_owned())
+        self.view(host, |assessment| assessment.preflight().into_owned())
     }
 
     /// Empty unless it is one of [`Self::servers`], and we can call servers back.
     pub(crate) fn conditions(&self, host: &Identity) -> Vec<RenewalCondition> {
-        let digest = self.records.digest();
-        let now = self.records.now_ms();
-        let state = self.records.read();
-        let record =
-            state.records.get(host).filter(|record| record.is_configured() && self.records.sees_servers());
-        let Some(record) = record else { return Vec::new() };
-
-        let fleet = state.line_conditions(&digest, &state.latest_diffs(&digest));
-        let standing = diff_standing(&state.subject(host, record, now), &fleet);
-        let conditions = state.conditions_of(host, record, now).with_standing(&standing, now.seconds());
-        conditions.0.iter().map(|condition| condition.view(host)).collect()
-    }
-
-    /// Those of these servers whose renewal would bring a change that is held.
-    pub(crate) fn with_held_change<'a>(
-        &self,
-        hosts: impl IntoIterator<Item = &'a Identity>,
-    ) -> BTreeSet<Identity> {
-        let digest = self.records.digest();
-        let now = self.records.now_ms();
-        let state = self.records.read();
-        let fleet = state.line_conditions(&digest, &state.latest_diffs(&digest));
-
-        let is_held = |host: &&Identity| {
-            let record = state.records.get(host).filter(|record| record.is_configured());
-            record.is_some_and(|record| {
-                matches!(diff_standing(&state.subject(host, record, now), &fleet), DiffStanding::Held(_))
-            })
-        };
-        hosts.into_iter().filter(is_held).cloned().collect()
+        let conditions = self.view(host, |assessment| assessment.condition_views(host));
+        conditions.filter(|_| self.records.sees_servers()).unwrap_or_default()
     }
 
     pub(crate) fn policy_warnings<'a>(&self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {
@@ -147,143 +123,44 @@ impl Outlook {
             && cached.generation == generation
             && cached.made_at.elapsed() < SUMMARY_KEPT
         {
-            // The census, which asks all running servers to answer, is not part of the records' count of
-            // changes.
-            return FleetOutlook { has_census: state.census.was_taken(), ..cached.summary.clone() };
+            return self.with_present_figures(&state, cached.summary.clone());
         }
 
         let summary = self.summarize(&state);
         *last = Some(CachedOutlook { generation, made_at: Instant::now(), summary: summary.clone() });
-        summary
+        self.with_present_figures(&state, summary)
     }
 
-    fn summarize(&self, state: &RolloutState) -> FleetOutlook {
-        let now = self.records.now_ms();
-        let mut gaps = BTreeMap::new();
-        let mut reasons = BTreeMap::new();
-        let decider = self.settings.rehearser.as_ref().map(|rehearser| rehearser.decider());
-        let mut summary = FleetOutlook {
-            sees_servers: self.records.sees_servers(),
-            has_census: state.census.was_taken(),
-            renews: self.settings.renewal.enabled,
-            has_rules: matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp)),
-            ..FleetOutlook::default()
-        };
-
-        for (host, record) in state.records.all() {
-            self.count_record(&mut summary, state, host, record, now.seconds());
-            if !record.is_configured() {
-                continue;
-            }
-
-            if state.records.rehearsals.stale().contains(host) {
-                summary.unrehearsed += 1;
-            }
-            let conditions = state.conditions_of(host, record, now);
-            let is_serving = record.phase() == RecordPhase::Serving;
-            let blocked_by = conditions.gains_no_time().filter(|_| {
-                is_serving && state.subject(host, record, now).is_due(now.seconds() + BLOCKED_WITHIN)
-            });
-            if let Some(obstacle) = blocked_by {
-                summary.blocked += 1;
-                summary.blocked_by.get_or_insert_with(|| obstacle.to_string());
-            }
-
-            let Some(found) = state.records.rehearsals.get(host) else { continue };
-            let found = found.for_promise(host.as_str());
-            let found = conditions.fold_into(&found);
-            let is_shutdown_meant = record.request.is_some_and(|request| request.expects_shutdown);
-            let would_shut_down = found.shuts_down() && !is_shutdown_meant;
-            let is_counted = blocked_by.is_some() || found.would_fail() || would_shut_down;
-            if is_serving
-                && !state.is_silent(host)
-                && !is_counted
-                && let Some(weakest) = conditions.weakest()
-            {
-                // An unknown result is counted below, and a stale one above.
-                let is_unknown = found.reason.is_some() || state.records.rehearsals.predates_change(host);
-                if weakest.status() == ConditionStatus::False || !is_unknown {
-                    let first = || ConditionGap {
-                        hosts: 0,
-                        example: host.to_string(),
-                        condition: weakest.view(host),
-                    };
-                    gaps.entry((weakest.kind, weakest.reason())).or_insert_with(first).hosts += 1;
-                }
-            }
-
-            if found.is_outdated() {
-                summary.outdated += 1;
-            }
-
-            // An absent machine has been silent for long. It is often gone from the site's inventory too, so
-            // a failure of its rehearsal would be a false alarm.
-            if record.phase() == RecordPhase::Absent {
-                continue;
-            }
-            if would_shut_down {
-                summary.would_shut_down += 1;
-            }
-            match found.result {
-                RehearsalResult::Same => {
-                    summary.same += 1;
-                    summary.same_before_change += usize::from(state.records.rehearsals.predates_change(host));
-                }
-                RehearsalResult::WouldFail => summary.would_fail += 1,
-                RehearsalResult::Unknown => summary.unknown += 1,
-                // `outdated` has counted it above.
-                RehearsalResult::Differs => {}
-            }
-            count_reason(&mut reasons, host, &found);
-        }
-
+    /// Adds the figures that can change while all records stay the same.
+    fn with_present_figures(&self, state: &RolloutState, summary: FleetOutlook) -> FleetOutlook {
         FleetOutlook {
-            reasons: reasons.into_values().collect(),
-            gaps: Some(gaps.into_values().collect()),
+            has_census: state.census.was_taken(),
+            failed: state.renewal_tally().failed(),
+            is_stopped: state.reported_stop().is_some(),
+            awaiting_canary: state.queue.waiting_longer_than(self.settings.staging.confirm_within),
             ..summary
         }
     }
 
-    /// Adds what is known of a server without a rehearsal. It is retired if we have shut it down, locked out
-    /// if its certificate expired while it was away, and unbound if its name is tied to no host key.
-    fn count_record(
-        &self,
-        summary: &mut FleetOutlook,
-        state: &RolloutState,
-        host: &Identity,
-        record: &ServerRecord,
-        now: UnixSeconds,
-    ) {
-        if record.is_retired() {
-            summary.retired += 1;
-        }
-        if self.records.is_locked_out(state, record, now) {
-            summary.locked_out += 1;
-        }
-        if record.phase() != RecordPhase::Serving {
-            return;
+    fn summarize(&self, state: &RolloutState) -> FleetOutlook {
+        let now = self.records.now_ms();
+        let has_admission = self.records.admissions().is_some();
+        let mut counts = OutlookCounts::default();
+        let mut unbound = 0;
+
+        for (host, record) in state.records.all() {
+            counts.add(state, host, record, now);
+            let is_serving = record.phase() == RecordPhase::Serving;
+            unbound += usize::from(has_admission && is_serving && !self.records.is_bound(host));
         }
 
-        if state.census.silent.contains(host) {
-            summary.silent += 1;
+        let decider = self.settings.rehearser.as_ref().map(|rehearser| rehearser.decider());
+        FleetOutlook {
+            unbound,
+            sees_servers: self.records.sees_servers(),
+            renews: self.settings.renewal.enabled,
+            has_rules: matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp)),
+            ..counts.finish()
         }
-        if self.records.admissions().is_some() && !self.records.is_bound(host) {
-            summary.unbound += 1;
-        }
-    }
-}
-
-fn count_reason(reasons: &mut BTreeMap<RehearsalReason, RehearsalGroup>, host: &Identity, found: &Rehearsal) {
-    let Some(reason) = found.reason else { return };
-    let group = reasons.entry(reason).or_insert_with(|| RehearsalGroup {
-        rehearsal: Rehearsal { changes: Vec::new(), ..found.clone() },
-        hosts: 0,
-        names: Vec::new(),
-        remedy: reason.remedy(host.as_str()),
-    });
-
-    group.hosts += 1;
-    if group.names.len() < NAMED {
-        group.names.push(host.to_string());
     }
 }

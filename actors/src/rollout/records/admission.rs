@@ -3,6 +3,8 @@
 //! With a section `admission`, a name is bound to the key of one machine, until an operator removes it or
 //! gives it to another key. Without that section, no name is bound or removed.
 
+use std::collections::BTreeSet;
+
 use quartermaster_proto::choria::Identity;
 
 use super::Records;
@@ -28,6 +30,19 @@ impl Records {
 
     pub fn is_bound(&self, host: &Identity) -> bool {
         self.admissions().is_some_and(|admissions| admissions.binding(host).key.is_some())
+    }
+
+    /// Notes the names to which several machines answer. Admission tells apart those of a bound name.
+    pub fn note_clones(&self, state: &mut RolloutState, names: BTreeSet<Identity>) {
+        let ambiguous: BTreeSet<_> = names.iter().filter(|name| !self.is_bound(name)).cloned().collect();
+        state.census.cloned = names;
+
+        let earlier = std::mem::replace(&mut state.census.ambiguous, ambiguous);
+        let resolved: Vec<_> = earlier.difference(&state.census.ambiguous).cloned().collect();
+        for name in resolved {
+            let host = state.records.recorded_name(&name).clone();
+            state.plan_again(&host);
+        }
     }
 
     pub fn is_removed(&self, name: &Identity) -> bool {

@@ -13,6 +13,7 @@ pub(super) struct SharedState {
     staging: Notify,
     confirmation: Notify,
     renewal: Notify,
+    authorization: Notify,
     sharing: Notify,
     readers: watch::Sender<()>,
 }
@@ -24,6 +25,7 @@ impl SharedState {
             staging: Notify::new(),
             confirmation: Notify::new(),
             renewal: Notify::new(),
+            authorization: Notify::new(),
             sharing: Notify::new(),
             readers: watch::Sender::new(()),
         }
@@ -76,6 +78,7 @@ impl Drop for StateWriter<'_> {
                 Waiter::Staging => self.shared.staging.notify_one(),
                 Waiter::Confirmation => self.shared.confirmation.notify_one(),
                 Waiter::Renewal => self.shared.renewal.notify_one(),
+                Waiter::Authorization => self.shared.authorization.notify_one(),
                 Waiter::Sharing => self.shared.sharing.notify_one(),
                 Waiter::Readers => self.shared.readers.send_replace(()),
             }
@@ -92,7 +95,7 @@ impl Records {
         StateWriter { state: self.shared.lock(), shared: &self.shared }
     }
 
-    /// Each of these three has one waiter, and returns at once after a change since its last call.
+    /// Each of these four has one waiter, and returns at once after a change since its last call.
     pub async fn slots_changed(&self) {
         self.shared.staging.notified().await;
     }
@@ -103,6 +106,10 @@ impl Records {
 
     pub async fn schedule_changed(&self) {
         self.shared.renewal.notified().await;
+    }
+
+    pub async fn authorization_check_due(&self) {
+        self.shared.authorization.notified().await;
     }
 
     /// Tells of changes of any record after this call.

@@ -12,14 +12,12 @@ use std::time::Duration;
 use quartermaster_proto::choria::Identity;
 
 use super::Records;
-use crate::model::conditions::ConditionStatus;
 use crate::model::{CredentialView, HostState};
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::away::Away;
-use crate::rollout::state::decision::CallObstacle;
 use crate::rollout::state::failure::{NOT_SEEN, RecordFailureKind};
 use crate::rollout::state::record::{LossInsight, RecordPhase, ServerRecord};
-use crate::rollout::time::{UnixMillis, UnixSeconds};
+use crate::rollout::time::UnixSeconds;
 
 /// What the record of a server says. Times are Unix milliseconds.
 #[derive(Debug, Clone)]
@@ -156,15 +154,6 @@ impl Records {
         record.is_stranded(now) && !state.may_be_outdated(record)
     }
 
-    /// Whether its credentials have expired while it was absent, and it doesn't return by itself.
-    pub fn is_locked_out(&self, state: &RolloutState, record: &ServerRecord, now: UnixSeconds) -> bool {
-        let has_expired = record.credential.has_expired(now) && !state.may_be_outdated(record);
-        // A site that issues no tokens uses certificates.
-        let stays_out =
-            self.settings.token_validity.is_none() || record.credential.returns_by_itself == Some(false);
-        stays_out && has_expired && record.phase() == RecordPhase::Absent && !record.is_retired()
-    }
-
     /// What operators see of a server's record.
     pub fn record(&self, host: &Identity) -> Option<RecordView> {
         let state = self.read();
@@ -181,7 +170,7 @@ impl Records {
                 expires: expires.0,
                 renews: schedule.renews(host, &record.credential).map(|due| in_window(due).0),
                 stranded: record.is_stranded(now.seconds()),
-                problem: self.renewal_problem(&state, host, record, now),
+                problem: state.assess(host, record, now).problem().map(|problem| problem.to_string()),
             }
         });
 
@@ -193,41 +182,6 @@ impl Records {
             note: self.state_note(&state, host, record),
             credential,
         })
-    }
-
-    /// The most important reason why the server won't get new credentials when it is due.
-    fn renewal_problem(
-        &self,
-        state: &RolloutState,
-        host: &Identity,
-        record: &ServerRecord,
-        now: UnixMillis,
-    ) -> Option<String> {
-        if record.phase().is_stranded()
-            && let Some(why) = &record.failure
-        {
-            return Some(format!("it is not serving since it was configured or called back: {why}"));
-        }
-        if record.is_retired() {
-            return record.failure.clone();
-        }
-        if self.is_locked_out(state, record, now.seconds()) {
-            let credential = if self.settings.token_validity.is_some() { "token" } else { "certificate" };
-            return Some(format!("its {credential} expired while it was absent, so it cannot connect again"));
-        }
-
-        if !record.is_configured() {
-            return record.failure.clone();
-        }
-
-        let conditions = state.conditions_of(host, record, now);
-        let weakest = conditions.weakest()?;
-        if weakest.status() == ConditionStatus::False {
-            return Some(weakest.detail());
-        }
-
-        let needs_request = self.settings.renewal.enabled && state.has_unknown_token(host);
-        needs_request.then(|| CallObstacle::ProvisioningUnknown.to_string())
     }
 
     /// Adds to the note about a machine which missing server it is, if it is one.

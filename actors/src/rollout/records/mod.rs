@@ -88,6 +88,12 @@ impl Records {
         let mut record =
             state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, self.now_ms());
 
+        // A new failure comes after the last `resume`, even if our clock is behind.
+        let known_failure = state.records.get(host).and_then(ServerRecord::failed_at);
+        if let Some(record) = record.as_mut().filter(|record| record.failed_at != known_failure) {
+            record.failed_at = record.failed_at.map(|at| at.max(state.orders().resumed));
+        }
+
         // A single instance has those steps in its journal.
         record = record.filter(|record| self.is_shared() || !record.is_only_for_steps());
 

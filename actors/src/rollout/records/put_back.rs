@@ -80,11 +80,11 @@ impl Records {
     pub fn next_put_back(&self, host: &Identity, cause: String) -> PutBack {
         let digest = self.digest();
         let state = self.read();
-        let fleet = state.calm_conditions(&digest);
+        let revision = state.records.brakes().latest(&digest);
 
         let earlier = state.records.get(host).and_then(|record| record.before_cycle().put_back.as_ref());
-        let times = earlier.map_or(0, |earlier| earlier.failures(fleet.changes())) + 1;
-        PutBack { cause, at: self.now_ms(), revision: fleet.revision, times }
+        let times = earlier.map_or(0, |earlier| earlier.failures(state.site_changes(&revision))) + 1;
+        PutBack { cause, at: self.now_ms(), revision, times }
     }
 
     pub fn is_put_back(&self, host: &Identity) -> bool {

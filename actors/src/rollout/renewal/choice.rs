@@ -1,8 +1,8 @@
 //! Which server is called next.
 //!
 //! The servers that are in line for a call and expire first become *candidates*: a short list that `mod.rs`
-//! checks and calls in that order. After a loss, the probe is one that is about to expire, or else the one
-//! whose name differs most from that of the lost server.
+//! checks and calls in that order. A server that a hold keeps back leaves the list, so that it can't take
+//! the place of an emergency renewal.
 
 use std::collections::VecDeque;
 
@@ -10,11 +10,9 @@ use quartermaster_proto::choria::Identity;
 
 use super::Renewal;
 use crate::rollout::state::RolloutState;
-use crate::rollout::state::brake::common_prefix;
 use crate::rollout::state::credential::ServerCredential;
-use crate::rollout::state::decision::{CallConditions, CallDecision, WaitReason};
-use crate::rollout::state::pace::{RenewalHold, Urgency};
-use crate::rollout::time::{UnixMillis, UnixSeconds};
+use crate::rollout::state::decision::{CallDecision, FleetState, WaitReason};
+use crate::rollout::time::UnixSeconds;
 
 /// A list of candidates lasts for ten seconds of calls at `renewal.rate`.
 const LISTS_PER_MINUTE: u32 = 6;
@@ -22,25 +20,6 @@ const LISTS_PER_MINUTE: u32 = 6;
 const MIN_CANDIDATES: usize = 64;
 /// At most this many silent servers are pinged along with them. They take no other server's place.
 const MAX_SILENT: usize = 64;
-
-/// The position of the candidate that is to test renewal after a loss, if one may now. Broken machines tend to come in
-/// batches, and each lost probe holds the others up for minutes. So it is the first one that is about to expire, or
-/// else the one whose name is least like that of the lost server.
-fn best_probe(
-    state: &RolloutState,
-    fleet: &CallConditions<'_>,
-    candidates: &VecDeque<Identity>,
-    now: UnixMillis,
-) -> Option<usize> {
-    let Some(RenewalHold::Probing(lost)) = &fleet.pace.hold else { return None };
-
-    let ranked = candidates.iter().enumerate().filter_map(|(position, host)| {
-        let CallDecision::Call { urgency } = state.decision(host, fleet, now)? else { return None };
-        let likeness = (urgency < Urgency::Expiring).then(|| common_prefix(lost, host));
-        Some((likeness, position))
-    });
-    ranked.min().map(|(_, position)| position)
-}
 
 /// Those without a known expiry go last.
 fn sort_by_expiry(state: &RolloutState, hosts: &mut [Identity]) {
@@ -66,33 +45,52 @@ impl Renewal {
     }
 
     /// The state of the fleet, with this many candidates on the list.
-    pub(super) fn conditions<'a>(
+    pub(super) fn fleet_state<'a>(
         &self,
         state: &'a RolloutState,
         digest: &str,
         candidates: usize,
-    ) -> CallConditions<'a> {
+    ) -> FleetState<'a> {
         let is_paused = !self.settings.control.state().admits();
-        state.conditions(digest, is_paused, candidates, self.records.now_ms())
+        state.fleet_state(digest, is_paused, candidates, self.records.now_ms())
     }
 
-    /// Keeps those of these servers that nothing of their own holds back.
-    pub(super) fn in_line<'a>(&self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<Identity> {
+    /// Keeps those of these candidates that only wait for their turn.
+    pub(super) fn in_line(&self, hosts: impl IntoIterator<Item = Identity>) -> Vec<Identity> {
         let digest = self.records.digest();
-        self.select_in_line(&self.records.read(), &digest, hosts)
+        self.keep_in_line(&mut self.records.change(), &digest, hosts)
     }
 
-    fn select_in_line<'a>(
+    /// Candidates that a hold keeps back return to the schedule, which releases them when the hold ends.
+    fn keep_in_line(
         &self,
-        state: &RolloutState,
+        state: &mut RolloutState,
         digest: &str,
-        hosts: impl IntoIterator<Item = &'a Identity>,
+        hosts: impl IntoIterator<Item = Identity>,
     ) -> Vec<Identity> {
         let now = self.records.now_ms();
-        let fleet = state.line_conditions(digest, &state.latest_diffs(digest));
+        let fleet = self.fleet_state(state, digest, 0);
+        let (mut in_line, mut held) = (Vec::new(), Vec::new());
+        for host in hosts {
+            match state.decision(&host, &fleet, now) {
+                Some(decision) if decision.is_in_line() => in_line.push(host),
+                Some(decision) if decision.is_held() => held.push(host),
+                _ => {}
+            }
+        }
+
+        for host in &held {
+            state.plan_again(host);
+        }
+        in_line
+    }
+
+    fn requested_in_line(&self, state: &RolloutState, digest: &str) -> Vec<Identity> {
+        let now = self.records.now_ms();
+        let fleet = self.fleet_state(state, digest, 0);
         let is_in_line =
             |host: &&Identity| state.decision(host, &fleet, now).is_some_and(|found| found.is_in_line());
-        hosts.into_iter().filter(is_in_line).cloned().collect()
+        state.records.requested().iter().filter(is_in_line).cloned().collect()
     }
 
     /// Adds servers that are due or requested, and sorts them by expiry.
@@ -101,21 +99,19 @@ impl Renewal {
         let digest = self.records.digest();
         let now = self.records.now_ms();
         let state = &mut *self.records.change();
+        state.advance(now);
 
-        let kept = self.select_in_line(state, &digest, &*candidates);
+        let kept = self.keep_in_line(state, &digest, candidates.drain(..));
         let (mut silent, mut chosen): (Vec<_>, Vec<_>) =
             kept.into_iter().partition(|host| state.is_silent(host));
         let room = size.saturating_sub(chosen.len());
 
-        let diffs = state.latest_diffs(&digest);
-        while chosen.len() < size
-            && let Some(host) = state.take_due(&digest, &diffs, now)
-        {
+        for host in state.take_due(&digest, room, now) {
             if state.is_silent(&host) { &mut silent } else { &mut chosen }.push(host);
         }
 
         // Requested servers get as much room as the due ones had. All are then sorted by expiry.
-        let requested = self.select_in_line(state, &digest, state.records.requested());
+        let requested = self.requested_in_line(state, &digest);
         let (requested_silent, mut running): (Vec<_>, Vec<_>) =
             requested.into_iter().partition(|host| state.is_silent(host));
         sort_by_expiry(state, &mut running);
@@ -127,28 +123,29 @@ impl Renewal {
         *candidates = chosen.into();
     }
 
-    /// The position of the candidate to call now; `None` if too many servers are away or have failed.
-    pub(super) fn next_permitted(&self, candidates: &VecDeque<Identity>) -> Option<usize> {
+    /// Drops the candidates that are no longer in line, and returns the position of the one to reprovision now.
+    /// `None` if too many servers are in progress.
+    pub(super) fn next_permitted(&self, candidates: &mut VecDeque<Identity>) -> Option<usize> {
         let digest = self.records.digest();
         let now = self.records.now_ms();
         let state = &mut *self.records.change();
         state.advance(now);
-        let fleet = self.conditions(state, &digest, candidates.len());
-        if let Some(position) = best_probe(state, &fleet, candidates, now) {
-            return Some(position);
+        if !self.fleet_state(state, &digest, 0).pace.holds.is_empty() {
+            *candidates = self.keep_in_line(state, &digest, candidates.drain(..)).into();
         }
 
+        let fleet = self.fleet_state(state, &digest, candidates.len());
+        let mut is_another_waiting = false;
         for (position, host) in candidates.iter().enumerate() {
             match state.decision(host, &fleet, now) {
-                // Later ones must not overtake it, or hurried servers would keep all others waiting.
                 Some(CallDecision::Wait { because: WaitReason::Turn | WaitReason::Paused, .. }) => {
-                    return None;
+                    is_another_waiting = true;
                 }
-                Some(CallDecision::Wait {
-                    because: WaitReason::UnknownIsAway | WaitReason::DiffIsFull | WaitReason::Brake(_),
-                    ..
-                }) => {}
-                // It is called, or else it leaves the list.
+                Some(CallDecision::Wait { because: WaitReason::UnknownIsAway, .. }) => {}
+                Some(CallDecision::Call { urgency }) if urgency.is_emergency() => return Some(position),
+                // Only an emergency may overtake, or bulk renewal would keep all other servers waiting.
+                _ if is_another_waiting => {}
+                // It is reprovisioned, or else it leaves the list.
                 _ => return Some(position),
             }
         }

@@ -25,7 +25,6 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::internal::spawn;
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::census::CensusTaker;
@@ -36,7 +35,7 @@ use super::state::decision::{CallDecision, decide};
 use super::state::pace::Urgency;
 use super::time::UnixSeconds;
 use crate::discovery::SeenHost;
-use crate::model::RenewalResult;
+use crate::model::{Rehearsal, RenewalResult};
 use crate::rollout::state::record::{RecordEvent, ServerChange};
 use crate::rollout::wiring::RolloutSettings;
 use crate::vault::signing_ends;
@@ -65,7 +64,6 @@ pub struct Renewal {
     pub outlook: Arc<Outlook>,
     /// When silent candidates last caused a census.
     pub counted_at: Mutex<Option<Instant>>,
-    pub question_wanted: Notify,
 }
 
 enum CallAttempt {
@@ -97,7 +95,7 @@ impl Renewal {
             let lacks_signer = signer.is_err() && self.settings.rehearser.is_none();
             if !self.may_call() || servers.problem().is_some() || lacks_signer {
                 // After the interruption, begin with a single server again.
-                self.records.change().be_careful(self.records.now_ms());
+                self.records.change().restart_slow_start(self.records.now_ms());
                 checked_at = None;
                 sleep(POLL).await;
                 continue;
@@ -121,7 +119,7 @@ impl Renewal {
                 continue;
             }
             // No candidate is permitted while too many servers are away or have failed.
-            let Some(position) = self.next_permitted(&candidates) else {
+            let Some(position) = self.next_permitted(&mut candidates) else {
                 let _ = timeout(POLL, self.records.schedule_changed()).await;
                 continue;
             };
@@ -152,6 +150,11 @@ impl Renewal {
             }
         }
 
+        // Only a fleet scan shows the names to which several machines answer.
+        if self.records.read().census.is_first_pending {
+            return false;
+        }
+
         // This instance must be neither paused nor stopping, and be the one that makes the calls for all.
         self.settings.control.state().admits()
             && self.records.is_responsible()
@@ -178,7 +181,9 @@ impl Renewal {
     fn idle_time(&self) -> Duration {
         let records = &self.records.read().records;
         let until_due = records.schedule().next_due().map_or(MAX_IDLE, |at| at.since(self.records.now()));
-        let longest = if records.requested().is_empty() { MAX_IDLE } else { POLL };
+        // Nothing announces the end of a backoff.
+        let is_anybody_waiting = !records.requested().is_empty() || records.schedule().has_held();
+        let longest = if is_anybody_waiting { POLL } else { MAX_IDLE };
         until_due.clamp(POLL, longest)
     }
 
@@ -202,7 +207,7 @@ impl Renewal {
 
         let running: Vec<_> = checks.into_iter().flatten().collect();
         self.outlook.rehearse_candidates(running.clone()).await;
-        self.in_line(&running).into()
+        self.in_line(running).into()
     }
 
     /// Returns the server if it is running, and no other machine with its name waits in provisioning mode.
@@ -272,7 +277,7 @@ impl Renewal {
     ) -> CallAttempt {
         // The table in which the rules look the server up may have changed while it waited for its turn.
         let has_met_quota = self.outlook.rehearse_call(&host).await;
-        if self.in_line([&host]).is_empty() {
+        if self.in_line([host.clone()]).is_empty() {
             // Without a pause, all other candidates would meet the inventory's quota too.
             return if has_met_quota { CallAttempt::Made(Instant::now()) } else { CallAttempt::Skipped };
         }
@@ -336,29 +341,31 @@ impl Renewal {
         let Some(record) = state.records.get(host) else { return false };
 
         let server = state.subject(host, record, now);
-        let fleet = self.conditions(state, &digest, candidates);
+        let fleet = self.fleet_state(state, &digest, candidates);
         let CallDecision::Call { urgency } = decide(&server, &fleet, now) else {
             state.plan_again(host);
             return false;
         };
 
-        let is_last_call = urgency == Urgency::LastCall;
-        if is_last_call {
+        let is_expected_to_wait = urgency == Urgency::Emergency { is_expected_to_wait: true };
+        if is_expected_to_wait {
             self.settings.recorder.last_call(host.as_str());
         }
         let is_forced = server.is_forced(now.seconds());
         let has_way_back = fleet.schedule.puts_back()
-            && !is_last_call
+            && !urgency.is_emergency()
             && !is_forced
             && state.holds_its_reply(host, record, token);
 
+        let diff = server.diff();
         let change = ServerChange {
             started: now,
-            diff: server.diff(&fleet.revision),
+            has_dry_run: diff.is_some() && !server.rehearsal.is_some_and(Rehearsal::would_fail),
+            diff,
             revision: fleet.revision,
             by: self.settings.identity.clone(),
             is_renewal: true,
-            is_foreseen: is_last_call || server.is_meant_to_shut_down(),
+            is_foreseen: is_expected_to_wait || server.is_meant_to_shut_down(),
             way_back: has_way_back.then(|| host.clone()),
             ..ServerChange::default()
         };

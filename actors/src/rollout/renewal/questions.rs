@@ -1,4 +1,7 @@
-//! Asks running servers whether they would obey a call. An answer may be forged, so none holds a call back.
+//! Sends authorization checks, which ask running servers whether they would accept a reprovision request.
+//!
+//! An answer may be forged, so none blocks the renewal of its server. The first check after a renewal decides whether
+//! that renewal has succeeded, so a refusal then counts against the failure limit.
 
 use std::time::Duration;
 
@@ -52,26 +55,33 @@ impl Renewal {
             tokio::select! {
                 biased;
                 Some(()) = open.next() => {}
-                () = self.question_wanted.notified() => {}
+                () = self.records.authorization_check_due() => {}
                 () = sleep(wait) => {}
             }
         }
     }
 
-    pub(super) fn may_ask(&self) -> bool {
+    fn can_ask(&self) -> bool {
         let is_on = self.records.read().records.questions.asks_as().is_some();
-        // An automatic pause leaves some calls possible, but no question.
-        let is_paused = self.settings.control.state().paused.is_some();
         is_on
-            && !is_paused
             && self.may_call()
             && self.settings.servers.as_ref().is_some_and(|servers| servers.problem().is_none())
+    }
+
+    pub(super) fn may_ask(&self) -> bool {
+        self.can_ask() && self.settings.control.state().paused.is_none()
+    }
+
+    /// Renewal may continue during an automatic pause, and so do the checks that it waits for.
+    fn may_ask_server(&self, host: &Identity) -> bool {
+        let is_renewing = self.records.read().records.get(host).is_some_and(ServerRecord::awaits_check);
+        if is_renewing { self.can_ask() } else { self.may_ask() }
     }
 
     /// The server whose turn it is, and how long after the last question it may be asked.
     fn next_question(&self) -> Option<(Identity, Duration)> {
         let (host, is_urgent) = self.records.read().records.questions.next(self.records.now())?;
-        if !self.may_ask() {
+        if !self.may_ask_server(&host) {
             return None;
         }
         if is_urgent {
@@ -88,6 +98,7 @@ impl Renewal {
         let says = self.answer_of(questioner, &host, &record).await;
 
         let now = self.records.now();
+        let can_ask = self.can_ask();
         let state = &mut *self.records.change();
         state.records.questions.open.remove(&host);
         // A change of the server has given it a new turn.
@@ -98,7 +109,14 @@ impl Renewal {
 
         let says = match says {
             Ok(says) => says,
-            Err(delay) => return state.records.questions.move_to(&host, now + delay),
+            // The check keeps its turn. No server is reprovisioned meanwhile.
+            Err(_) if record.awaits_check() && !can_ask => return,
+            Err(delay) => {
+                if record.awaits_check() {
+                    self.records.apply(state, &host, RecordEvent::CheckTimedOut);
+                }
+                return state.records.questions.move_to(&host, now + delay);
+            }
         };
         let repeated = state.records.questions.answer(&record).filter(|old| old.says == says);
         if repeated.is_some_and(|old| now.since(old.at) < NEWS_AFTER) {
@@ -137,7 +155,7 @@ impl Renewal {
             let state = self.records.read();
             still_serves(&state, host, record) && state.holds_its_reply(host, record, token.as_deref())
         };
-        if !is_known || !self.may_ask() {
+        if !is_known || !self.may_ask_server(host) {
             return Err(self.records.census_interval());
         }
         questioner.ask(running, route, question).await.ok_or(RETRY_AFTER)
@@ -152,15 +170,14 @@ impl Renewal {
         let are_few = hosts.len() <= MAX_OPEN;
         let now = self.records.now();
         for host in hosts {
-            let records = &mut self.records.change().records;
-            let answer = records.get(host).and_then(|record| records.questions.answer(record));
+            let state = &mut *self.records.change();
+            let answer = state.records.get(host).and_then(|record| state.records.questions.answer(record));
             let has_agreed = answer
                 .is_some_and(|answer| answer.says == CallAnswer::Allows && now.since(answer.at) < RECENT);
             if are_few || !has_agreed {
-                records.questions.request(host, are_few);
+                state.request_authorization_check(host, are_few);
             }
         }
-        self.question_wanted.notify_one();
 
         let end = Instant::now() + timeout;
         let is_awaited = |host| self.records.read().records.questions.is_awaited(host);

@@ -15,9 +15,11 @@ use tokio::time::timeout;
 use utoipa::ToSchema;
 
 use super::Renewal;
-use crate::model::{Rehearsal, RehearsalGroup, RehearsalResult};
+use crate::model::RehearsalGroup;
 use crate::rollout::servers::PingResult;
-use crate::rollout::state::decision::{CallDecision, CallObstacle, CallSubject, WaitReason, decide};
+use crate::rollout::state::assessment::RequestOutcome;
+use crate::rollout::state::decision::{CallDecision, WaitReason};
+use crate::rollout::state::pace::RenewalHold;
 use crate::rollout::state::record::{CallRequest, RecordPhase, ServerRecord};
 use crate::rollout::time::UnixMillis;
 
@@ -29,7 +31,6 @@ const MAX_GROUPS: usize = 50;
 const MAX_PINGED: usize = 2048;
 /// The time for each of the two slow parts of a request. Both are shorter together than the timeout of the command line.
 const PART_WITHIN: Duration = Duration::from_millis(1200);
-const WOULD_FAIL: &str = "the call would fail, so it is made when the cause is gone, or with --force";
 
 /// Hosts that `reprovision` calls back.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -75,7 +76,7 @@ pub struct CallPlan {
     /// ID of the request, for `progress`. Null after a dry run.
     #[serde(default)]
     pub request: Option<i64>,
-    /// Number of hosts in `left_out` whose call would fail. The request holds for them too.
+    /// Number of hosts in `left_out` that are blocked for now. The request holds for them too.
     #[serde(default)]
     pub held: usize,
     /// Number of hosts in `left_out` that get no new decision, now or later.
@@ -195,53 +196,40 @@ impl Renewal {
             state.set_unknown_returned(false);
         }
 
+        let fleet = self.fleet_state(state, &digest, 0);
+        let unrecorded = ServerRecord::sighted(now);
+        let mut accepted = Vec::new();
         for host in hosts {
-            let found = state.records.rehearsals.get(host);
-            let would_fail = found.is_some_and(Rehearsal::would_fail);
-            let expects_shutdown = found.is_some_and(Rehearsal::shuts_down);
+            let record = state.records.get(host).unwrap_or(&unrecorded);
+            let assessment = state.assess(host, record, now);
+            let request = CallRequest { expects_shutdown: assessment.server.would_shut_down(), ..request };
 
-            // The configuration of a restarting server was decided before this request.
-            let phase = state.records.phase(host);
-            let is_up_to_date = found.is_some_and(|found| found.result == RehearsalResult::Same);
-            let is_put_back = state.records.get(host).is_some_and(ServerRecord::is_put_back);
-            let needs_another_call =
-                is_put_back || (phase == Some(RecordPhase::Restarting) && !is_up_to_date);
-
-            let request = CallRequest { expects_shutdown, ..request };
-            let unrecorded = ServerRecord::sighted(now);
-            let known = state.subject(host, state.records.get(host).unwrap_or(&unrecorded), now);
-            let server = CallSubject { request: Some(request), ..known };
-
-            match decide(&server, &state.calm_conditions(&digest), now) {
-                // A server that is on its way already gets what the operator wants, unless it is just being
-                // configured with an earlier decision.
-                CallDecision::Wait { because: because @ WaitReason::InProgress, .. }
-                    if !needs_another_call =>
-                {
-                    calls.refused += usize::from(phase == Some(RecordPhase::Configuring));
-                    left_out.add(host, &because.to_string());
+            match assessment.request_outcome(request, &fleet, now) {
+                RequestOutcome::Planned => {
+                    calls.plan.hosts += 1;
+                    calls.plan.unknown += usize::from(state.has_unknown_token(host));
+                }
+                RequestOutcome::Held(why) => {
+                    calls.held += 1;
+                    left_out.add(host, &why);
+                }
+                RequestOutcome::InProgress => {
+                    // The configuration of such a server was produced before this request.
+                    calls.refused += usize::from(record.phase() == RecordPhase::Configuring);
+                    left_out.add(host, &WaitReason::InProgress.to_string());
                     continue;
                 }
-                // A rehearsal's failure may pass, so that request is held. And a request renews the retries.
-                CallDecision::Blocked { because } if !would_fail && because != CallObstacle::OutOfRetries => {
+                RequestOutcome::Refused(why) => {
                     calls.refused += 1;
-                    left_out.add(host, &because.to_string());
+                    left_out.add(host, &why);
                     continue;
                 }
-                _ => {}
             }
+            accepted.push((host, request));
+        }
 
-            if would_fail && !is_forced {
-                calls.held += 1;
-                left_out.add(host, WOULD_FAIL);
-            } else {
-                calls.plan.hosts += 1;
-                if state.has_unknown_token(host) {
-                    calls.plan.unknown += 1;
-                }
-            }
-
-            if !dry_run {
+        if !dry_run {
+            for (host, request) in accepted {
                 self.records.request(state, host, request);
             }
         }
@@ -295,8 +283,9 @@ impl Renewal {
 
         let may_ask = self.may_ask();
         let state = self.records.read();
-        let fleet = self.conditions(&state, &digest, 0);
+        let fleet = self.fleet_state(&state, &digest, 0);
         let mut stuck = LeftOutGroups::default();
+        let mut stopped = 0;
 
         for (host, record) in state.records.all() {
             let is_open = record.request.is_some_and(|open| open.at == request);
@@ -321,14 +310,21 @@ impl Renewal {
                 stuck.add(host, "it serves again, but would refuse its next call; see `quartermaster diff`");
             } else if is_met {
                 progress.done += 1;
-            } else if let Some(why) = state.why_not_called(host, &fleet, now) {
+            } else if let Some(why) = state.assess(host, record, now).why_not_reprovisioned(&fleet, now) {
                 stuck.add(host, &why);
             } else {
                 progress.waiting += 1;
+                let decision = state.decision(host, &fleet, now);
+                stopped += usize::from(matches!(
+                    decision,
+                    Some(CallDecision::Wait { because: WaitReason::Hold(hold), .. }) if hold.needs_operator()
+                ));
             }
         }
 
-        progress.is_stopped = fleet.is_paused || fleet.pace.needs_operator;
+        // Emergency renewals and forced requests pass a stop.
+        let needs_operator = fleet.pace.holds.iter().any(RenewalHold::needs_operator);
+        progress.is_stopped = fleet.is_paused || (needs_operator && stopped == progress.waiting);
         progress.stuck = stuck.into_list();
         progress
     }

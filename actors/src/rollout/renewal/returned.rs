@@ -1,19 +1,23 @@
-//! Whether a called server may get the reply that its cycle has found. Without a dry run, or if the site has
-//! changed since the call, that is the first look at its diff.
+//! Decides whether a reprovisioned server may get the configuration that its cycle has produced.
+//!
+//! Only an emergency renewal can be refused here, because it has passed the failure limit. The server then waits in
+//! provisioning mode, where a correction can reach it.
 
 use quartermaster_proto::choria::Identity;
 
 use super::Renewal;
-use crate::rollout::state::diffs::{DiffStanding, HeldDiff, ReplyDiff};
+use crate::rollout::state::diffs::ReplyDiff;
+use crate::rollout::state::failure_limit::KnownBadChange;
 use crate::rollout::state::record::RecordEvent;
 use crate::snapshot::SentParts;
 
 #[derive(Debug, thiserror::Error)]
-pub enum DiffRefusal {
-    #[error("no server has come up yet with {0}, and enough are trying it")]
-    Full(ReplyDiff),
+pub enum ChangeRefusal {
+    /// Slow start also applies to servers that have been waiting in provisioning mode.
+    #[error("it waits for the result of other servers that are trying a new change, before it gets {0}")]
+    SlowStart(ReplyDiff),
     #[error(transparent)]
-    Held(HeldDiff),
+    KnownBad(KnownBadChange),
 }
 
 impl Renewal {
@@ -29,40 +33,35 @@ impl Renewal {
         // Without a snapshot, everything may be new.
         let diff = ReplyDiff::of(&old.unwrap_or_default().sent.changes_to(&new()));
 
-        // If it has not served with the reply in its snapshot, that is still to blame when it gets it again.
+        // If it has not served with the reply in its snapshot, it gets the same change again.
         if diff.is_empty() && !is_called { earlier } else { Some(diff) }
     }
 
-    /// Gives a called server one of the places of its diff. Its record says if there was none.
-    pub(crate) fn admit_diff(
+    /// Fails if the server must not get this change now. Its record then says so.
+    pub(crate) fn admit_change(
         &self,
         host: &Identity,
-        diff: &ReplyDiff,
+        change: &ReplyDiff,
         revision: &str,
-    ) -> Result<(), DiffRefusal> {
+    ) -> Result<(), ChangeRefusal> {
+        let now = self.records.now();
         let state = &mut *self.records.change();
         let Some(record) = state.records.get(host).filter(|record| record.is_called()) else { return Ok(()) };
-        let Some(call) = &record.change else { return Ok(()) };
 
-        let is_last_moment =
-            state.records.schedule().is_about_to_expire(&record.credential, self.records.now());
-        let standing = if diff.is_empty() {
-            DiffStanding::Open
-        } else {
-            state.diff_tallies(revision, Some(host)).standing(diff)
-        };
-        let admitted = match standing {
-            DiffStanding::Open => Ok(()),
-            DiffStanding::Held(held) if held.was_confirmed && is_last_moment => Ok(()),
-            DiffStanding::Held(held) => Err(DiffRefusal::Held(held)),
-            DiffStanding::Full => Err(DiffRefusal::Full(diff.clone())),
-        };
-
-        let is_withheld = admitted.is_err();
-        let has_same_diff = call.diff.as_ref().map_or(diff.is_empty(), |noted| noted == diff);
-        if !has_same_diff || call.is_withheld != is_withheld {
-            self.records.apply(state, host, RecordEvent::Decided { diff: diff.clone(), is_withheld });
+        let is_emergency = state.records.schedule().is_about_to_expire(&record.credential, now);
+        let is_forced = record.request.is_some_and(|request| request.forces(now));
+        if !is_emergency || is_forced || change.is_empty() {
+            return Ok(());
         }
-        admitted
+
+        let refusal = match state.renewal_tally().known_bad(change) {
+            Some(known_bad) => ChangeRefusal::KnownBad(known_bad),
+            None if state.has_room_for_change(revision, change) => return Ok(()),
+            None => ChangeRefusal::SlowStart(change.clone()),
+        };
+        if !record.is_withheld() {
+            self.records.apply(state, host, RecordEvent::Withheld(change.clone()));
+        }
+        Err(refusal)
     }
 }

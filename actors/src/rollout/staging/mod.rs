@@ -88,7 +88,14 @@ impl Staging {
         let needs_slot = self.settings.staging.has_brake() && slot.is_none() && !is_renewal;
 
         let (granted, grant) = oneshot::channel();
-        let request = SlotRequest { host: host.clone(), planned, is_outdated: false, issued, granted };
+        let request = SlotRequest {
+            host: host.clone(),
+            planned,
+            is_outdated: false,
+            issued,
+            since: Instant::now(),
+            granted,
+        };
         if needs_slot {
             state.wait_for_slot(request);
         } else {
@@ -97,11 +104,12 @@ impl Staging {
         grant
     }
 
-    /// Ends the losses whose cause this decision shows to be gone: they were lost with the settings that this
+    /// Ends the losses of new machines whose cause this decision shows to be gone: they were lost with the settings that this
     /// machine got before, and now it gets others. That reveals a correction of the helper's data.
     fn note_correction(&self, state: &mut RolloutState, host: &Identity, planned: &PlannedChange) {
         let lost_with = |record: &ServerRecord| {
-            let change = record.change.as_ref().filter(|change| change.revision == planned.revision)?;
+            let change = record.change.as_ref();
+            let change = change.filter(|change| !change.is_renewal && change.revision == planned.revision)?;
             change.settings.filter(|_| record.phase() == RecordPhase::Lost && record.corrected_at().is_none())
         };
 
@@ -191,11 +199,14 @@ impl Staging {
         // A renewal counts from its call. After a rescue, that attempt has failed and a new one begins.
         let continues_call = is_renewal && planned.rescue.is_none();
         let call = if continues_call { known.and_then(|known| known.change.as_ref()) } else { None };
-        // Only the call has the diff that a server is spared.
-        let withheld = known.and_then(ServerRecord::withheld_diff).filter(|_| planned.put_back.is_some());
+        let can_be_checked = planned.accepts_checks
+            && planned.snapshot.is_some()
+            && state.records.questions.asks_as().is_some();
         let change = ServerChange {
-            diff: withheld.cloned().or_else(|| planned.diff.take()),
-            is_withheld: withheld.is_some(),
+            diff: planned.diff.take(),
+            has_dry_run: call.is_some_and(|call| call.has_dry_run),
+            needs_check: is_renewal && can_be_checked && planned.put_back.is_none() && !planned.is_handover,
+            is_foreseen: planned.is_handover,
             started: call.map_or_else(|| self.records.now_ms(), |call| call.started),
             by: self.settings.identity.clone(),
             is_renewal,
@@ -321,17 +332,17 @@ impl Staging {
         Some(format!("{finding}. {}", brake.advice(staging)))
     }
 
-    /// Whether [`Self::resume`] would release anything: a pause, a hold on renewals, or a configuration that
+    /// Whether [`Self::resume`] would release anything: a pause, a hold, a failed renewal, or a configuration that
     /// is withheld because it has locked its server out twice.
     pub fn is_braked(&self) -> bool {
         let digest = self.records.digest();
         let state = self.records.read();
         let now = self.records.now_ms();
-        let fleet = state.conditions(&digest, false, 0, now);
+        let pace = state.fleet_state(&digest, false, 0, now).pace;
 
         state.inherited_pause().is_some()
-            || fleet.pace.hold.is_some()
-            || fleet.diffs.held().next().is_some()
+            || !pace.holds.is_empty()
+            || pace.tally.failed() > 0
             || state.records.awaited_records().any(|(_, record)| self.withholds_reply(&state, record))
             || state.applied_brake(&digest, now).is_some()
     }

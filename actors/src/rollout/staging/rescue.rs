@@ -1,8 +1,8 @@
 //! Counts a rescue against the revision that made it necessary, and keeps one reply from locking a server out
 //! again and again.
 //!
-//! If too many servers are lost, the revision's brake pauses new machines, and `pace` does the same for
-//! renewals, until an operator runs `resume`. A server's last reply is known from the snapshot in its record.
+//! If too many servers are lost, the revision's brake pauses new machines, and the failure limit stops
+//! renewal, until an operator runs `resume`. A server's last reply is known from the snapshot in its record.
 
 use std::time::Duration;
 
@@ -13,7 +13,6 @@ use crate::rollout::state::RolloutState;
 use crate::rollout::state::failure::{RecordFailure, RecordFailureKind};
 use crate::rollout::state::record::{PlannedChange, RecordEvent, ServerRecord};
 use crate::rollout::state::rescue::{RescueCause, ServerRescue};
-use crate::rollout::state::results::ChangeResult;
 use crate::snapshot::SealedSnapshot;
 
 /// How long a reply is withheld. The cause may lie elsewhere, and be repaired unnoticed.
@@ -58,8 +57,7 @@ impl Staging {
         // After `resume`, or after trial servers have ended the pause, earlier losses no longer count.
         let brake = state.records.brakes().get(&planned.revision);
         let is_lost_as_new = brake.is_some_and(|brake| brake.lost().any(|(lost, _)| lost == host));
-        let is_lost_in_renewal = ChangeResult::of(&record)
-            .is_some_and(|result| result.change.is_renewal && state.counts_as_lost(&result));
+        let is_lost_in_renewal = state.uncleared_failure(&record).is_some();
         Ok(Some(ServerRescue { cause, is_repetition, is_counted: is_lost_as_new || is_lost_in_renewal }))
     }
 

@@ -49,7 +49,7 @@ pub enum Clearance {
 }
 
 /// The number of bytes with which both names begin.
-pub fn common_prefix(one: &Identity, other: &Identity) -> usize {
+fn common_prefix(one: &Identity, other: &Identity) -> usize {
     let pairs = one.as_str().bytes().zip(other.as_str().bytes());
     pairs.take_while(|(a, b)| a == b).count()
 }
@@ -259,10 +259,6 @@ impl Brakes {
 
     pub fn of_digest(&self, digest: &str) -> impl Iterator<Item = &Brake> {
         self.all.iter().filter(move |brake| brake.revision.starts_with(digest))
-    }
-
-    pub fn is_any_proven(&self) -> bool {
-        self.all.iter().any(|brake| brake.is_proven)
     }
 
     /// Whether any revision counts this server as lost.

@@ -16,6 +16,10 @@ pub struct CensusState {
     pub silent: SilentServers,
     /// The names that several machines have answered to in the last census.
     pub cloned: BTreeSet<Identity>,
+    /// Those of `cloned` that admission has not bound to a host key, so that nothing tells their machines apart.
+    pub ambiguous: BTreeSet<Identity>,
+    /// The first fleet scan of this process has not ended yet, so clones are unknown.
+    pub is_first_pending: bool,
     /// The names under which a machine has answered in the last census although it was removed or replaced.
     pub ousted: BTreeSet<Identity>,
     /// Servers that are called back into provisioning mode although another machine waits there under their

@@ -1,9 +1,12 @@
-//! May we call this server? [`decide`] is the only answer: the loop acts on it, and `reprovision` shows it.
+//! Decides whether a server may be reprovisioned now. The renewal loop acts on this decision, and
+//! `reprovision --dry-run` displays it.
 //!
-//! It asks three things in turn. Is a call wanted? Would it do good? Is this the moment? An obstacle to the
-//! second needs a change at the site, while a reason to wait passes by itself or with its own brake.
+//! [`decide`] checks in turn whether a renewal is wanted, whether the server has an [`Obstacle`], and whether it
+//! has to wait. It doesn't read a server's answer to the authorization check, which could be forged.
 
-use super::diffs::{DiffStanding, DiffTallies, ReplyDiff};
+use super::assessment::Obstacle;
+use super::diffs::ReplyDiff;
+use super::failure_limit::RenewalTally;
 use super::pace::{Pace, RenewalHold, Urgency};
 use super::put_back::SiteChanges;
 use super::record::{CallRequest, RecordPhase, ServerRecord};
@@ -22,7 +25,7 @@ pub enum CallDecision<'a> {
         because: WaitReason,
     },
     Blocked {
-        because: CallObstacle<'a>,
+        because: Obstacle<'a>,
     },
 }
 
@@ -44,68 +47,25 @@ pub enum WaitReason {
     Paused,
     #[error("another server of which little is known goes first")]
     UnknownIsAway,
-    #[error("other servers are trying the change that it would get")]
-    DiffIsFull,
     #[error(transparent)]
-    Brake(RenewalHold),
+    Hold(RenewalHold),
     #[error("it waits for its turn")]
     Turn,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum CallObstacle<'a> {
-    #[error(
-        "its provisioning.jwt has expired or is about to, so it could not return; replace the file on the server"
-    )]
-    ProvisioningExpired,
-    #[error(
-        "the expiry of its provisioning.jwt is unknown; run `quartermaster reprovision NAME --why REASON` once"
-    )]
-    ProvisioningUnknown,
-    #[error(
-        "a new token would not last longer; check the expiry of `jwt_signing_token`, and `server_jwt_validity`"
-    )]
-    SignerEndsFirst,
-    #[error(
-        "a new certificate would not last longer, because the CA expires; replace the CA, see docs/rotation.md"
-    )]
-    CaEndsFirst,
-    #[error(
-        "its last renewal did not extend its credentials; correct its validity, then run `quartermaster reprovision NAME --why REASON`"
-    )]
-    NotExtended,
-    /// With what its rehearsal has found.
-    #[error("{0}")]
-    WouldFail(&'a str),
-    #[error(
-        "the rules would shut it down; if that is intended, run `quartermaster reprovision NAME --why REASON`"
-    )]
-    WouldShutDown,
-    #[error(
-        "it was put back each time; correct the cause, then run `quartermaster reprovision NAME --why REASON`"
-    )]
-    OutOfRetries,
-    #[error(
-        "other servers did not serve again with the change that it would get; see `quartermaster status`"
-    )]
-    DiffIsHeld,
-}
-
-impl CallObstacle<'_> {
-    /// Whether a call would work, but give the server no more time.
-    pub const fn gains_no_time(self) -> bool {
-        matches!(self, Self::SignerEndsFirst | Self::CaEndsFirst | Self::NotExtended)
-    }
-}
-
 impl CallDecision<'_> {
-    /// Whether nothing but the state of the fleet keeps the server from being called.
+    /// Whether the server is reprovisioned as soon as it is its turn.
     pub const fn is_in_line(&self) -> bool {
-        use WaitReason::{Brake, DiffIsFull, Paused, Turn, UnknownIsAway};
+        use WaitReason::{Paused, Turn, UnknownIsAway};
+        matches!(self, Self::Call { .. } | Self::Wait { because: Paused | UnknownIsAway | Turn, .. })
+    }
+
+    /// Whether the decision changes when a hold of the whole fleet ends.
+    pub const fn is_held(&self) -> bool {
         matches!(
             self,
-            Self::Call { .. }
-                | Self::Wait { because: Paused | UnknownIsAway | DiffIsFull | Brake(_) | Turn, .. }
+            Self::Wait { because: WaitReason::Hold(_), .. }
+                | Self::Blocked { because: Obstacle::ChangeIsKnownBad }
         )
     }
 }
@@ -122,6 +82,8 @@ pub struct CallSubject<'a> {
     pub may_be_outdated: bool,
     /// It did not answer when it was last asked.
     pub is_silent: bool,
+    /// Several machines answer to its name, and admission can't tell them apart.
+    pub is_ambiguous: bool,
     /// The end of the delay after an attempt that did not reach it, or that it has refused.
     pub rests_until: Option<UnixSeconds>,
 }
@@ -142,18 +104,17 @@ impl CallSubject<'_> {
             || self.rehearsal.is_some_and(Rehearsal::is_outdated)
     }
 
-    /// What a call would change, by its rehearsal or else by its last call under this revision.
-    pub fn diff(&self, revision: &str) -> Option<ReplyDiff> {
-        if let Some(found) = self.rehearsal.filter(|found| !found.lacks_reply()) {
-            return Some(ReplyDiff::of(&found.changes));
-        }
+    /// What a renewal would change. `None` if no preflight check has shown that.
+    pub fn diff(&self) -> Option<ReplyDiff> {
+        self.rehearsal.filter(|found| !found.lacks_reply()).map(|found| ReplyDiff::of(&found.changes))
+    }
 
-        let is_current = self.record.put_back.as_ref().is_some_and(|put_back| put_back.revision == revision);
-        self.record.withheld_diff().filter(|_| is_current).cloned()
+    pub fn has_known_bad_change(&self, tally: &RenewalTally) -> bool {
+        tally.has_known_bad_changes() && self.diff().is_some_and(|diff| tally.known_bad(&diff).is_some())
     }
 
     /// Old dates must not take a server down that may have plenty of time.
-    fn is_at_last_moment(&self, schedule: &RenewalSchedule, now: UnixSeconds) -> bool {
+    fn is_emergency(&self, schedule: &RenewalSchedule, now: UnixSeconds) -> bool {
         self.is_due(now) && !self.may_be_outdated && schedule.is_about_to_expire(&self.record.credential, now)
     }
 
@@ -177,7 +138,7 @@ impl CallSubject<'_> {
 
 /// All that is known of the fleet. It is the same for every server.
 #[derive(Debug, Clone)]
-pub struct CallConditions<'a> {
+pub struct FleetState<'a> {
     pub schedule: &'a RenewalSchedule,
     /// The latest revision.
     pub revision: String,
@@ -185,20 +146,19 @@ pub struct CallConditions<'a> {
     pub data_changed: UnixMillis,
     pub is_paused: bool,
     pub pace: Pace,
-    pub diffs: DiffTallies,
     /// A server of which little is known has been called, and has not returned yet.
     pub is_unknown_away: bool,
     /// Such a server has returned since the last request.
     pub has_unknown_returned: bool,
 }
 
-impl CallConditions<'_> {
+impl FleetState<'_> {
     pub fn changes(&self) -> SiteChanges<'_> {
         SiteChanges { revision: &self.revision, resumed: self.resumed, data_changed: self.data_changed }
     }
 }
 
-pub fn decide<'a>(server: &CallSubject<'a>, fleet: &CallConditions<'_>, now: UnixMillis) -> CallDecision<'a> {
+pub fn decide<'a>(server: &CallSubject<'a>, fleet: &FleetState<'_>, now: UnixMillis) -> CallDecision<'a> {
     let phase = server.record.phase();
     if phase.is_under_way() || phase == RecordPhase::Returned {
         return CallDecision::Wait { until: None, because: WaitReason::InProgress };
@@ -207,101 +167,109 @@ pub fn decide<'a>(server: &CallSubject<'a>, fleet: &CallConditions<'_>, now: Uni
         return CallDecision::Wait { until: server.renews, because: WaitReason::NotDue };
     }
 
-    let urgency = match weigh(server, fleet, now.seconds()) {
-        Ok(found) => found,
+    let now = now.seconds();
+    let urgency = match check_obstacles(server, fleet, now) {
+        Ok(urgency) => urgency,
         Err(because) => return CallDecision::Blocked { because },
     };
 
-    let standing = diff_standing(server, fleet);
-    let urgency = match &standing {
-        DiffStanding::Held(_) if !server.is_at_last_moment(fleet.schedule, now.seconds()) => {
-            return CallDecision::Blocked { because: CallObstacle::DiffIsHeld };
-        }
-        DiffStanding::Held(held) if !held.was_confirmed => Urgency::LastCall,
-        _ => urgency,
-    };
+    if !urgency.is_emergency()
+        && let Some(hold) = fleet.pace.hold_for(server.request, now)
+    {
+        let is_stopped = matches!(hold, RenewalHold::Stopped(_));
+        return if is_stopped && server.has_known_bad_change(&fleet.pace.tally) {
+            CallDecision::Blocked { because: Obstacle::ChangeIsKnownBad }
+        } else {
+            CallDecision::Wait { until: None, because: WaitReason::Hold(hold.clone()) }
+        };
+    }
 
-    if let Some((until, because)) = own_delay(server, fleet, urgency, now.seconds()) {
+    if let Some((until, because)) = own_delay(server, fleet, urgency, now) {
         return CallDecision::Wait { until: Some(until), because };
     }
     match fleet_delay(server, fleet, urgency, now) {
         Some(because) => CallDecision::Wait { until: None, because },
-        None if standing == DiffStanding::Full && urgency < Urgency::LastCall => {
-            CallDecision::Wait { until: None, because: WaitReason::DiffIsFull }
-        }
         None => CallDecision::Call { urgency },
     }
 }
 
-/// An unknown diff is judged in the server's cycle.
-pub fn diff_standing(server: &CallSubject<'_>, fleet: &CallConditions<'_>) -> DiffStanding {
-    if fleet.diffs.is_empty() {
-        return DiffStanding::Open;
-    }
-    server.diff(&fleet.revision).map_or(DiffStanding::Open, |diff| fleet.diffs.standing(&diff))
-}
-
-/// Whether a wanted call would do good, and how urgent it is.
-fn weigh<'a>(
+/// Whether a wanted renewal would do good, and how urgent it is.
+fn check_obstacles<'a>(
     server: &CallSubject<'a>,
-    fleet: &CallConditions<'_>,
+    fleet: &FleetState<'_>,
     now: UnixSeconds,
-) -> Result<Urgency, CallObstacle<'a>> {
+) -> Result<Urgency, Obstacle<'a>> {
     let schedule = fleet.schedule;
     let credential = &server.record.credential;
-    let is_requested = server.request.is_some();
+    let is_emergency = server.is_emergency(schedule, now);
 
-    let is_last_moment = server.is_at_last_moment(schedule, now);
-    // New credentials would end no later, and with expired ones it could not even be called.
-    let is_called_to_wait = is_last_moment
+    // New credentials would end no later, and with expired ones it could not even be reprovisioned.
+    let waits_for_signer = is_emergency
         && credential.provisioning_expires.is_some()
         && schedule.may_lock_out(credential)
-        && date_obstacle(server.record, schedule, false, now).is_some_and(CallObstacle::gains_no_time);
-    let urgency =
-        if is_called_to_wait { Urgency::LastCall } else { schedule.urgency(credential, is_requested, now) };
+        && date_obstacle(server.record, schedule, false, now).is_some_and(Obstacle::gains_no_time);
+    let urgency = if is_emergency {
+        let is_expected_to_wait = waits_for_signer
+            || server.rehearsal.is_some_and(Rehearsal::would_fail)
+            || server.record.put_back.is_some()
+            || server.has_known_bad_change(&fleet.pace.tally);
+        Urgency::Emergency { is_expected_to_wait: is_expected_to_wait && !server.is_forced(now) }
+    } else if server.request.is_some() || is_behind(server, fleet, now) {
+        Urgency::Bulk
+    } else {
+        Urgency::Due
+    };
     if server.is_forced(now) {
         return Ok(urgency);
     }
 
+    let is_requested = server.request.is_some();
     if let Some(obstacle) = date_obstacle(server.record, schedule, is_requested, now) {
-        let may_get_new_ca = obstacle == CallObstacle::CaEndsFirst && schedule.may_have_new_ca(now);
+        let may_get_new_ca = obstacle == Obstacle::CaEndsFirst && schedule.may_have_new_ca(now);
         let brings_a_change = is_requested && obstacle.gains_no_time() && server.gains_more_than_time();
-        if !(is_called_to_wait || may_get_new_ca || brings_a_change) {
+        if !(waits_for_signer || may_get_new_ca || brings_a_change) {
             return Err(obstacle);
         }
+    }
+    if server.is_ambiguous && !is_emergency {
+        return Err(Obstacle::Cloned);
     }
 
     if let Some(found) = server.rehearsal
         && let Some(reason) = found.reason.filter(|reason| reason.is_failure())
     {
-        let failure = CallObstacle::WouldFail(&found.detail);
-        // A server that refuses keeps serving, so it can be asked sooner. If it obeys, its cycle may fail for
-        // another reason, so this is an ordinary call, to which all brakes apply.
+        // A server that refuses stays in service, so it can be tried before the emergency.
         let is_worth_a_try = reason == RehearsalReason::CallerDenied
             && server.record.refusal.is_none()
             && server.is_due(now)
             && schedule.is_short_of_time(credential, now);
 
-        return if is_last_moment && !reason.forbids_last_call() {
-            Ok(Urgency::LastCall)
+        return if is_emergency && !reason.forbids_last_call() {
+            Ok(urgency)
         } else if is_worth_a_try {
-            Ok(Urgency::Hurried)
+            Ok(Urgency::Bulk)
         } else {
-            Err(failure)
+            Err(Obstacle::Preflight(reason, &found.detail))
         };
     }
 
     if schedule.puts_back() && server.would_shut_down() && !server.is_meant_to_shut_down() {
-        return Err(CallObstacle::WouldShutDown);
+        return Err(Obstacle::WouldShutDown);
     }
 
-    match &server.record.put_back {
-        Some(_) if is_last_moment => Ok(Urgency::LastCall),
-        Some(put_back) if put_back.retry_at(fleet.changes(), schedule.confirm_within).is_none() => {
-            Err(CallObstacle::OutOfRetries)
+    let rollback = server.record.put_back.as_ref().filter(|_| !is_emergency);
+    match rollback {
+        Some(rollback) if rollback.retry_at(fleet.changes(), schedule.confirm_within).is_none() => {
+            Err(Obstacle::RolledBack(&rollback.cause))
         }
         _ => Ok(urgency),
     }
+}
+
+/// Whether the backlog would take more than half of the time that this server has left.
+fn is_behind(server: &CallSubject<'_>, fleet: &FleetState<'_>, now: UnixSeconds) -> bool {
+    let expires = server.record.credential.expires;
+    expires.is_some_and(|expires| expires < now || expires.since(now) / 2 < fleet.pace.backlog_takes)
 }
 
 /// What the expiry dates of the server, our signer and the CA say against a call.
@@ -310,15 +278,15 @@ fn date_obstacle(
     schedule: &RenewalSchedule,
     is_requested: bool,
     now: UnixSeconds,
-) -> Option<CallObstacle<'static>> {
+) -> Option<Obstacle<'static>> {
     if !can_return(record, schedule, now) {
-        return Some(CallObstacle::ProvisioningExpired);
+        return Some(Obstacle::ProvisioningJwtEnds { is_now: true });
     }
 
     // Such a server may be unable to return, so only an operator can take that risk.
     let is_unknown = record.credential.provisioning_expires.is_none() && !is_requested;
     why_no_time_is_gained(record, schedule, is_requested, now)
-        .or_else(|| is_unknown.then_some(CallObstacle::ProvisioningUnknown))
+        .or_else(|| is_unknown.then_some(Obstacle::ProvisioningJwtUnknown))
 }
 
 /// Whether its provisioning.jwt would outlast a call at this time, as far as we know.
@@ -331,7 +299,7 @@ pub(super) fn why_no_time_is_gained(
     schedule: &RenewalSchedule,
     is_requested: bool,
     now: UnixSeconds,
-) -> Option<CallObstacle<'static>> {
+) -> Option<Obstacle<'static>> {
     let credential = &record.credential;
     let old_expiry = credential.expires.unwrap_or(now).max(now);
     let signer_ends = schedule.signer_expires.unwrap_or(UnixSeconds::END);
@@ -341,13 +309,13 @@ pub(super) fn why_no_time_is_gained(
         .map(|validity| if is_requested { signer_ends } else { signer_ends.min(now + validity) });
 
     if new_token_expiry.is_some_and(|expiry| expiry <= old_expiry) {
-        Some(CallObstacle::SignerEndsFirst)
+        Some(Obstacle::SignerEndsFirst)
     } else if credential.ca_expires.is_some()
         && schedule.ca.is_some_and(|ca| credential.ends_with(ca.expires))
     {
-        Some(CallObstacle::CaEndsFirst)
+        Some(Obstacle::CaEndsFirst)
     } else if credential.not_extended && !is_requested {
-        Some(CallObstacle::NotExtended)
+        Some(Obstacle::NotExtended)
     } else {
         None
     }
@@ -356,12 +324,12 @@ pub(super) fn why_no_time_is_gained(
 /// Until when this server waits, whatever the others do.
 fn own_delay(
     server: &CallSubject<'_>,
-    fleet: &CallConditions<'_>,
+    fleet: &FleetState<'_>,
     urgency: Urgency,
     now: UnixSeconds,
 ) -> Option<(UnixSeconds, WaitReason)> {
     let schedule = fleet.schedule;
-    let put_back = server.record.put_back.as_ref().filter(|_| urgency < Urgency::LastCall);
+    let put_back = server.record.put_back.as_ref().filter(|_| !urgency.is_emergency());
     let retry_at = put_back.and_then(|put_back| put_back.retry_at(fleet.changes(), schedule.confirm_within));
 
     let due = server.renews.filter(|_| server.request.is_none());
@@ -377,37 +345,26 @@ fn own_delay(
     delays.into_iter().find_map(|(until, because)| Some((until.filter(|until| now < *until)?, because)))
 }
 
-/// Why no server of this urgency may be taken out of service now.
+/// Why this server can't be the next one, although no hold applies to it.
 fn fleet_delay(
     server: &CallSubject<'_>,
-    fleet: &CallConditions<'_>,
+    fleet: &FleetState<'_>,
     urgency: Urgency,
-    now: UnixMillis,
+    now: UnixSeconds,
 ) -> Option<WaitReason> {
     if fleet.is_paused {
         return Some(WaitReason::Paused);
     }
 
-    // Hurry if the backlog would take more than half of the time that this server has left.
-    let expires = server.record.credential.expires;
-    let is_behind = expires.is_some_and(|expires| {
-        expires < now.seconds() || expires.since(now.seconds()) / 2 < fleet.pace.backlog_takes
-    });
-    let urgency = if is_behind { urgency.max(Urgency::Hurried) } else { urgency };
-
-    // Unknown servers may all be unable to return. Once one has, those in a hurry may follow together.
-    let may_follow = fleet.has_unknown_returned && urgency > Urgency::Due;
-    if server.is_unknown() && fleet.is_unknown_away && !may_follow {
+    // Unknown servers may all be unable to return. Once one has, bulk renewal may take the others together.
+    let goes_alone = match urgency {
+        Urgency::Due => true,
+        Urgency::Bulk => !fleet.has_unknown_returned,
+        Urgency::Emergency { .. } => false,
+    };
+    if server.is_unknown() && fleet.is_unknown_away && goes_alone {
         return Some(WaitReason::UnknownIsAway);
     }
 
-    let requested = server.request.map(|request| request.at);
-    // Only a server that is known to be spared can show that the shutdowns have ended.
-    let is_poor_probe = matches!(fleet.pace.hold, Some(RenewalHold::Retiring(..)))
-        && urgency < Urgency::Expiring
-        && !server.rehearsal.is_some_and(Rehearsal::is_known_to_stay);
-    if !is_poor_probe && fleet.pace.has_room(urgency, requested, now) {
-        return None;
-    }
-    Some(fleet.pace.hold.clone().map_or(WaitReason::Turn, WaitReason::Brake))
+    (!fleet.pace.has_room(urgency, server.request, now)).then_some(WaitReason::Turn)
 }

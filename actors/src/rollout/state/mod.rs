@@ -6,15 +6,16 @@
 //! A field that some task waits on is private. The methods that change it note whom that concerns, and
 //! `Records::change` wakes those tasks when its guard is dropped. So no caller can forget a waiter.
 
+pub(super) mod assessment;
 pub(super) mod away;
 pub(super) mod brake;
 pub(super) mod bucket;
 pub(super) mod census;
-pub(super) mod conditions;
 pub(super) mod credential;
 pub(super) mod decision;
 pub(super) mod diffs;
 pub(super) mod failure;
+pub(super) mod failure_limit;
 pub(super) mod governor;
 pub(super) mod once;
 pub(super) mod orders;
@@ -39,6 +40,7 @@ use tokio::time::Instant;
 use self::brake::AppliedBrake;
 use self::bucket::BucketState;
 use self::census::CensusState;
+use self::failure_limit::TallyCache;
 use self::governor::GovernorState;
 use self::orders::OperatorOrders;
 use self::queue::{SlotQueue, SlotRequest};
@@ -46,7 +48,7 @@ use self::record::{RecordPhase, ServerRecord};
 use self::renewal::RenewalState;
 use self::table::{Awaited, RecordTable};
 use super::settings::StagingSettings;
-use super::time::UnixMillis;
+use super::time::{UnixMillis, UnixSeconds};
 
 /// The tasks that wait for changes of the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +58,8 @@ pub enum Waiter {
     /// Pings the servers that are expected to answer.
     Confirmation,
     Renewal,
+    /// Sends authorization checks.
+    Authorization,
     /// Writes records and orders to the bucket.
     Sharing,
     /// Whoever lists the fleet.
@@ -76,6 +80,7 @@ pub struct RolloutState {
     /// The reason of an automatic pause that an earlier release has stored.
     inherited_pause: Option<String>,
     renewal: RenewalState,
+    tally_cache: TallyCache,
     to_wake: Vec<Waiter>,
 }
 
@@ -117,6 +122,9 @@ impl RolloutState {
             self.census.contested.remove(host);
         }
 
+        if self.records.get(host).is_some_and(ServerRecord::awaits_check) {
+            self.wake(&[Waiter::Authorization]);
+        }
         self.wake(&[Waiter::Staging, Waiter::Confirmation, Waiter::Renewal, Waiter::Readers]);
         old
     }
@@ -133,6 +141,12 @@ impl RolloutState {
             awaited.next_check = Some(Instant::now());
             self.wake(&[Waiter::Confirmation]);
         }
+    }
+
+    /// Has a server sent an authorization check soon. `is_urgent`: an operator waits for the answer.
+    pub fn request_authorization_check(&mut self, host: &Identity, is_urgent: bool) {
+        self.records.questions.request(host, is_urgent);
+        self.wake(&[Waiter::Authorization]);
     }
 
     /// Awaits a server that is absent, because there is news of it.
@@ -170,7 +184,7 @@ impl RolloutState {
         self.wake(&[Waiter::Staging]);
     }
 
-    /// Lets both brakes disregard all changes so far.
+    /// Clears all present failures of renewal, and lets the canary rollout disregard all changes so far.
     pub fn release_brakes(&mut self, now: UnixMillis) {
         // Changes that began in this very millisecond no longer count either.
         self.change_orders(|orders| orders.resumed = UnixMillis(now.0 + 1));
@@ -204,6 +218,15 @@ impl RolloutState {
             let brake = self.records.brakes.get(revision)?;
             Some(AppliedBrake { brake, finding: brake.finding(now, &self.staging)? })
         })
+    }
+
+    /// Whether the server's credentials have expired while it was absent, and it doesn't return by itself.
+    pub fn is_locked_out(&self, record: &ServerRecord, now: UnixSeconds) -> bool {
+        let has_expired = record.credential.has_expired(now) && !self.may_be_outdated(record);
+        // A deployment that issues no tokens uses certificates.
+        let stays_out = self.records.schedule.token_validity.is_none()
+            || record.credential.returns_by_itself == Some(false);
+        stays_out && has_expired && record.phase() == RecordPhase::Absent && !record.is_retired()
     }
 
     /// Whether the server may have been changed since its record was written, because the records were restored.

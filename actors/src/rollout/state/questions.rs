@@ -17,7 +17,8 @@ const SPREAD: Duration = Duration::from_hours(8);
 /// The interval for a server that has not agreed.
 const IN_DOUBT: Duration = Duration::from_hours(1);
 
-/// The turn of a question for which an operator waits, and that of a first one.
+/// The turn of a question for which renewal waits, of one for which an operator waits, and of a first one.
+const AFTER_RENEWAL: UnixSeconds = UnixSeconds(-1);
 const URGENT: UnixSeconds = UnixSeconds(0);
 const SOON: UnixSeconds = UnixSeconds(1);
 
@@ -66,6 +67,10 @@ impl QuestionSchedule {
         }
 
         self.remove(host);
+        if record.is_some_and(ServerRecord::awaits_check) {
+            return self.insert(host, AFTER_RENEWAL);
+        }
+
         // Only a snapshot has the server's version.
         let Some(record) =
             record.filter(|record| record.phase() == RecordPhase::Serving && record.snapshot.is_some())
@@ -110,13 +115,13 @@ impl QuestionSchedule {
 
     /// Whether the server's answer will be known in a moment.
     pub fn is_awaited(&self, host: &Identity) -> bool {
-        self.open.contains(host) || self.turn_of.get(host) == Some(&URGENT)
+        self.open.contains(host) || self.turn_of.get(host).is_some_and(|turn| *turn <= URGENT)
     }
 
-    /// The server whose turn it is, and whether an operator waits for it.
+    /// The server whose turn it is, and whether renewal or an operator waits for it.
     pub fn next(&self, now: UnixSeconds) -> Option<(Identity, bool)> {
         let mut due = self.turns.iter().take_while(|(turn, _)| *turn <= now);
-        due.find(|(_, host)| !self.open.contains(host)).map(|(turn, host)| (host.clone(), *turn == URGENT))
+        due.find(|(_, host)| !self.open.contains(host)).map(|(turn, host)| (host.clone(), *turn <= URGENT))
     }
 }
 

@@ -30,6 +30,8 @@ pub struct SlotRequest {
     pub is_outdated: bool,
     /// When the server had last got credentials at the time of the request.
     pub issued: Option<UnixSeconds>,
+    /// When the cycle began to wait.
+    pub since: Instant,
     /// Dropping it makes the cycle start over.
     pub granted: oneshot::Sender<()>,
 }
@@ -54,6 +56,12 @@ pub struct SlotQueue {
 impl SlotQueue {
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
+    }
+
+    /// The number of cycles that have waited for longer than this.
+    pub fn waiting_longer_than(&self, time: Duration) -> usize {
+        let is_open = |request: &&SlotRequest| !request.granted.is_closed();
+        self.waiting.iter().filter(is_open).filter(|request| request.since.elapsed() > time).count()
     }
 
     pub(super) fn push(&mut self, request: SlotRequest) {

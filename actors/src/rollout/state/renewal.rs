@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
 
-use super::decision::{CallConditions, CallDecision, CallSubject, WaitReason, decide};
-use super::diffs::DiffTallies;
+use super::decision::{CallDecision, CallSubject, FleetState, WaitReason, decide};
+use super::diffs::ReplyDiff;
 use super::failure::RecordFailureKind;
-use super::pace::{Pace, PaceInputs};
-use super::record::{CallRequest, RecordPhase, ServerRecord};
+use super::put_back::SiteChanges;
+use super::record::{RecordPhase, ServerRecord};
+use super::schedule::NextLook;
 use super::{RolloutState, Waiter};
 use crate::model::{OwnCredential, Rehearsal, RehearsalReason};
 use crate::rollout::time::{DAY, UnixMillis, UnixSeconds};
@@ -40,6 +41,20 @@ impl ServerRecord {
     }
 }
 
+/// When to look at a due server again after this decision. Emergency renewal begins at `emergency_from`.
+const fn next_look(decision: &CallDecision<'_>, emergency_from: Option<UnixSeconds>) -> NextLook {
+    let (longest, until, is_held) = match decision {
+        _ if decision.is_held() => (MAX_OBSTACLE_DELAY, emergency_from, true),
+        CallDecision::Blocked { .. } => (MAX_OBSTACLE_DELAY, emergency_from, false),
+        CallDecision::Wait { because: WaitReason::PutBack | WaitReason::Window, until } => {
+            (MAX_OBSTACLE_DELAY, *until, false)
+        }
+        // A silent server is planned again when it answers.
+        CallDecision::Wait { .. } | CallDecision::Call { .. } => (DAY, None, false),
+    };
+    NextLook { longest, until, is_held }
+}
+
 impl RolloutState {
     pub fn subject<'a>(
         &'a self,
@@ -57,79 +72,53 @@ impl RolloutState {
             renews: self.records.schedule.renews(host, &record.credential),
             may_be_outdated: self.may_be_outdated(record),
             is_silent: self.is_silent(host),
+            is_ambiguous: record
+                .serves_as
+                .iter()
+                .chain([host])
+                .any(|name| self.census.ambiguous.contains(name)),
             rests_until: rest.map(|(since, rest)| *since + *rest),
         }
     }
 
     /// The fleet as it is. `in_line` is the number of due servers that the schedule has already given out.
-    pub fn conditions(
+    pub fn fleet_state(
         &self,
         digest: &str,
         is_paused: bool,
         in_line: usize,
         now: UnixMillis,
-    ) -> CallConditions<'_> {
-        let calm = self.calm_conditions(digest);
+    ) -> FleetState<'_> {
+        let revision = self.records.brakes.latest(digest);
+        let SiteChanges { resumed, data_changed, .. } = self.site_changes(&revision);
         let is_unknown_away = self.records.called().iter().any(|host| {
             self.records.get(host).is_some_and(|record| {
                 record.phase().is_under_way() && record.is_unknown(self.records.rehearsals.get(host))
             })
         });
 
-        let refused = self.records.awaited_records().filter(|(_, record)| {
-            record.is_refused_its_name() && record.since >= self.orders.resumed && !record.is_foreseen()
-        });
-        let has_probe = self.records.pace.has_retired()
-            && self.records.rehearsals.iter().any(|(_, found)| found.is_known_to_stay());
-
-        let renewals: Vec<_> = self.open_renewals().collect();
-        let diffs = self.tally(&renewals, &calm.revision);
-        let losses: Vec<_> = renewals.into_iter().filter(|(_, result)| result.is_lost()).collect();
-        let inputs = PaceInputs {
-            losses: &losses,
-            diffs: &diffs,
-            revision: &calm.revision,
-            is_suspect: self.applied_brake(digest, now).is_some_and(|applied| !applied.brake.may_probe()),
-            has_proven_revision: self.records.brakes.is_any_proven(),
-            pending: refused.map(|(host, record)| (record.since, host)).max(),
-            data_changed: has_probe.then_some(calm.data_changed),
-            backlog: in_line + self.records.schedule.backlog(),
-        };
-
-        let pace = self.records.pace.at(&inputs, now, &self.staging);
-        CallConditions { is_paused, pace, diffs, is_unknown_away, ..calm }
-    }
-
-    /// The fleet as it is once pauses and brakes have ended, and no server is away.
-    pub fn calm_conditions(&self, digest: &str) -> CallConditions<'_> {
-        CallConditions {
+        FleetState {
             schedule: &self.records.schedule,
-            revision: self.records.brakes.latest(digest),
-            resumed: self.orders.resumed,
-            data_changed: self.records.rehearsals.edition_changed(),
-            is_paused: false,
-            pace: Pace::OPEN,
-            diffs: DiffTallies::default(),
-            is_unknown_away: false,
+            pace: self.pace(digest, &revision, in_line + self.records.schedule.backlog(), now),
+            revision,
+            resumed,
+            data_changed,
+            is_paused,
+            is_unknown_away,
             has_unknown_returned: self.renewal.has_unknown_returned,
         }
     }
 
-    /// The diffs under the latest revision.
-    pub fn latest_diffs(&self, digest: &str) -> DiffTallies {
-        self.diff_tallies(&self.records.brakes.latest(digest), None)
-    }
-
-    /// The fleet for the choice of candidates. Servers whose diff is held must not take the places of others.
-    pub fn line_conditions(&self, digest: &str, diffs: &DiffTallies) -> CallConditions<'_> {
-        CallConditions { diffs: diffs.clone(), ..self.calm_conditions(digest) }
+    pub const fn site_changes<'a>(&self, revision: &'a str) -> SiteChanges<'a> {
+        let data_changed = self.records.rehearsals.edition_changed();
+        SiteChanges { revision, resumed: self.orders.resumed, data_changed }
     }
 
     /// `None` if the server has no record.
     pub fn decision(
         &self,
         host: &Identity,
-        fleet: &CallConditions<'_>,
+        fleet: &FleetState<'_>,
         now: UnixMillis,
     ) -> Option<CallDecision<'_>> {
         Some(decide(&self.subject(host, self.records.get(host)?, now), fleet, now))
@@ -146,60 +135,45 @@ impl RolloutState {
         self.records.get(host).is_none_or(|known| known.credential.provisioning_expires.is_none())
     }
 
-    /// Why a wanted server is not simply waiting for its turn.
-    pub fn why_not_called(
-        &self,
-        host: &Identity,
-        fleet: &CallConditions<'_>,
-        now: UnixMillis,
-    ) -> Option<String> {
-        let record = self.records.get(host)?;
-        let server = self.subject(host, record, now);
-        // Only a request lets a server that is not due show what would stand in its way.
-        let server =
-            CallSubject { request: server.request.or_else(|| Some(CallRequest::default())), ..server };
-
-        match decide(&server, fleet, now) {
-            CallDecision::Blocked { .. }
-                if let Some(found) = server.rehearsal.filter(|found| found.would_fail()) =>
-            {
-                Some(found.detail.clone())
-            }
-            // A request since then has renewed its retries, and waits for its turn.
-            _ if record.put_back.as_ref().is_some_and(|put_back| put_back.times > 0) => {
-                record.put_back_failure()
-            }
-            CallDecision::Blocked { because } => Some(because.to_string()),
-            CallDecision::Wait { because: because @ WaitReason::InProgress, .. } => Some(because.to_string()),
-            // It stays so between the end of one rest and the next attempt.
-            _ if server.rests_until.is_none() => None,
-            _ if server.is_silent => Some(WaitReason::Silent.to_string()),
-            _ => record.failure.clone().or_else(|| record.refusal.clone()),
+    /// Gives out up to `count` due servers that are in line, those that expire first. Every server that is looked
+    /// at is planned again, in case it gets no new credentials. Silent servers are returned, but not counted.
+    pub fn take_due(&mut self, digest: &str, count: usize, now: UnixMillis) -> Vec<Identity> {
+        let pace = self.fleet_state(digest, false, 0, now).pace;
+        if pace.holds.is_empty() {
+            self.records.schedule.release_held();
         }
-    }
 
-    /// Gives out the due server that expires first, among those that are in line for a call. Every server that
-    /// is looked at is planned again, in case it gets no new credentials.
-    pub fn take_due(&mut self, digest: &str, diffs: &DiffTallies, now: UnixMillis) -> Option<Identity> {
-        loop {
-            let (host, expires) = self.records.pop_due(now.seconds())?;
-            let decision = self.decision(&host, &self.line_conditions(digest, diffs), now)?;
+        let revision = self.records.brakes.latest(digest);
+        let mut taken = Vec::new();
+        let mut answering = 0;
+        while answering < count
+            && let Some((host, expires)) = self.records.pop_due(now.seconds())
+        {
+            // Taking a server changes the schedule, which the state of the fleet borrows.
+            let SiteChanges { resumed, data_changed, .. } = self.site_changes(&revision);
+            let fleet = FleetState {
+                schedule: &self.records.schedule,
+                revision: revision.clone(),
+                resumed,
+                data_changed,
+                is_paused: false,
+                pace: pace.clone(),
+                is_unknown_away: false,
+                has_unknown_returned: false,
+            };
+            let Some(record) = self.records.get(&host) else { continue };
+            let decision = decide(&self.subject(&host, record, now), &fleet, now);
             let is_in_line = decision.is_in_line();
 
-            let (longest, until) = match decision {
-                CallDecision::Blocked { .. } => (MAX_OBSTACLE_DELAY, None),
-                CallDecision::Wait { because: WaitReason::PutBack | WaitReason::Window, until } => {
-                    (MAX_OBSTACLE_DELAY, until)
-                }
-                // A silent server is planned again when it answers.
-                CallDecision::Wait { .. } | CallDecision::Call { .. } => (DAY, None),
-            };
-            self.records.schedule.look_again(&host, expires, now.seconds(), longest, until);
+            let next = next_look(&decision, self.records.schedule.emergency_from(&record.credential));
+            self.records.schedule.look_again(&host, expires, now.seconds(), next);
 
             if is_in_line {
-                return Some(host);
+                answering += usize::from(!self.is_silent(&host));
+                taken.push(host);
             }
         }
+        taken
     }
 
     /// Has the loop look at a server again that it has passed over.
@@ -229,9 +203,16 @@ impl RolloutState {
         self.wake(&[Waiter::Renewal]);
     }
 
-    /// Begins with a single server again.
-    pub const fn be_careful(&mut self, now: UnixMillis) {
-        self.records.pace.be_careful(now);
+    /// Drops concurrency to one server. It grows again with each successful renewal.
+    pub const fn restart_slow_start(&mut self, now: UnixMillis) {
+        self.records.pace.restart_slow_start(now);
+    }
+
+    /// Whether slow start lets one more server receive this change in this revision.
+    pub fn has_room_for_change(&self, revision: &str, change: &ReplyDiff) -> bool {
+        let pace = &self.records.pace;
+        pace.has_worked(revision, change)
+            || self.renewal_tally().trying_new_change < pace.concurrency(revision)
     }
 
     /// Notes that the helper or our keys have failed for a server.

@@ -1,4 +1,5 @@
-//! A sliding window of the latest results of changes. If too many are bad, provisioning and renewal pause.
+//! A sliding window of the latest results of changes. The canary rollout pauses if too many are bad, and slow start
+//! grows with the good ones.
 //!
 //! Each server has at most one result. Results are ordered by the start of their changes. The order of their
 //! ends would mislead, because those of lost servers arrive last, and all together.
@@ -7,7 +8,6 @@ use std::collections::{BTreeMap, HashMap};
 
 use quartermaster_proto::choria::Identity;
 
-use super::diffs::ReplyDiff;
 use super::failure::RecordFailureKind;
 use super::record::{LossInsight, RecordPhase, ServerChange, ServerRecord};
 use crate::rollout::time::UnixMillis;
@@ -35,10 +35,8 @@ pub struct ChangeResult {
     pub outcome: ChangeOutcome,
     /// Since when it has this outcome.
     pub at: UnixMillis,
-    /// Its server was lost before it could use a reply, or with one that works elsewhere or has worked for it.
+    /// For the canary rollout: its server was lost before it could use a reply, or with one that works elsewhere.
     pub is_reply_blameless: bool,
-    /// Its server is back in provisioning mode after its call, and gets no reply.
-    pub is_waiting: bool,
 }
 
 impl ChangeResult {
@@ -69,6 +67,8 @@ impl ChangeResult {
             // by an instance that can't ping servers, which is no sign of a failure.
             RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => match &record.put_back {
                 Some(put_back) => ChangeOutcome::PutBack(put_back.cause.clone()),
+                None if record.awaits_check() => ChangeOutcome::UnderWay,
+                None if record.failed_at().is_some() => ChangeOutcome::Lost("it refuses requests".to_owned()),
                 None => ChangeOutcome::Confirmed,
             },
             // `Returned` is stuck in provisioning mode after we called it back; `Lost` did not come up.
@@ -78,12 +78,9 @@ impl ChangeResult {
         };
 
         let change = record.change.clone()?;
-        let is_waiting = record.phase() == RecordPhase::Returned;
-        let has_same_reply = !record.is_called() && change.diff.as_ref().is_some_and(ReplyDiff::is_empty);
-        let is_reply_blameless = has_same_reply
-            || record.failure_kind == Some(RecordFailureKind::NoReturn)
+        let is_reply_blameless = record.failure_kind == Some(RecordFailureKind::NoReturn)
             || matches!(change.insight, Some(LossInsight::ReplyWorks | LossInsight::NotRestarted));
-        Some(Self { change, outcome, at: record.since, is_reply_blameless, is_waiting })
+        Some(Self { change, outcome, at: record.since, is_reply_blameless })
     }
 
     /// The result of a server as a new machine, which is what limits the provisioning of other new ones. It
@@ -96,33 +93,7 @@ impl ChangeResult {
         }
 
         let (change, at) = record.admitted.clone()?;
-        Some(Self {
-            change,
-            outcome: ChangeOutcome::Confirmed,
-            at,
-            is_reply_blameless: false,
-            is_waiting: false,
-        })
-    }
-
-    /// The diff for which this result counts, if it says anything about one.
-    pub fn blamed_diff(&self) -> Option<&ReplyDiff> {
-        let is_about_diff = match self.outcome {
-            ChangeOutcome::UnderWay | ChangeOutcome::Confirmed => true,
-            ChangeOutcome::Lost(_) => !self.is_reply_blameless && !self.is_waiting,
-            ChangeOutcome::Retired | ChangeOutcome::PutBack(_) => false,
-        };
-        self.change.diff.as_ref().filter(|diff| is_about_diff && !self.change.is_withheld && !diff.is_empty())
-    }
-
-    /// Whether its server waits because its diff was withheld.
-    pub const fn waits_for_diff(&self) -> bool {
-        self.is_waiting && self.change.is_withheld
-    }
-
-    /// Whether it is a loss that no diff accounts for, so that it may befall any server.
-    pub fn is_general_loss(&self) -> bool {
-        self.is_lost() && self.blamed_diff().is_none() && !self.waits_for_diff()
+        Some(Self { change, outcome: ChangeOutcome::Confirmed, at, is_reply_blameless: false })
     }
 
     pub const fn is_lost(&self) -> bool {
@@ -162,10 +133,6 @@ impl ChangeResults {
 
     pub fn values(&self) -> impl DoubleEndedIterator<Item = &ChangeResult> + Clone {
         self.ordered.values()
-    }
-
-    pub const fn under_way(&self) -> usize {
-        self.under_way
     }
 
     pub const fn lost(&self) -> usize {

@@ -11,7 +11,6 @@ use aws_lc_rs::digest::{SHA256, digest};
 use quartermaster_proto::choria::Identity;
 
 use super::credential::ServerCredential;
-use super::pace::Urgency;
 use super::record::{RecordPhase, ServerRecord};
 use crate::rollout::settings::{Percent, RenewalSettings};
 use crate::rollout::time::{DAY, UnixSeconds};
@@ -37,11 +36,24 @@ struct OwnCa {
     expires: UnixSeconds,
 }
 
+/// When to look at a due server again.
+#[derive(Debug, Clone, Copy)]
+pub struct NextLook {
+    /// The longest delay.
+    pub longest: Duration,
+    /// A time at which the decision changes.
+    pub until: Option<UnixSeconds>,
+    /// It also changes when the present hold ends.
+    pub is_held: bool,
+}
+
 #[derive(Debug, Default)]
 pub struct RenewalSchedule {
     settings: RenewalSettings,
     /// When to consider each server. May contain outdated entries.
     planned: BTreeSet<(UnixSeconds, Identity)>,
+    /// Like `planned`, for due servers that a hold keeps back. They return at once when the hold ends.
+    held: BTreeSet<(UnixSeconds, Identity)>,
     /// Servers whose time has come, by expiry.
     due: BTreeSet<(UnixSeconds, Identity)>,
     /// The time of the last [`Self::pop_due`], by which a clock that was set back is noticed.
@@ -72,6 +84,14 @@ impl RenewalSchedule {
 
     pub const fn puts_back(&self) -> bool {
         self.settings.put_back
+    }
+
+    pub const fn renews_automatically(&self) -> bool {
+        self.settings.enabled
+    }
+
+    pub const fn max_failures(&self) -> Option<usize> {
+        self.settings.max_failures
     }
 
     /// Plans the renewal of a server whose record has changed.
@@ -146,8 +166,8 @@ impl RenewalSchedule {
 
         // A server that has missed a window may be switched off during all of them.
         let has_missed_one = self.window_for(credential, due).is_some_and(|first| first.end <= now);
-        if has_missed_one && let Some(expiring) = self.expiring_from(credential) {
-            until = until.min(expiring);
+        if has_missed_one && let Some(latest) = self.window_ignored_from(credential) {
+            until = until.min(latest);
         }
         (earliest < until).then_some(until)
     }
@@ -159,30 +179,22 @@ impl RenewalSchedule {
         credential.at(end).is_some_and(|at| at < now) && window().is_none_or(|open| open.end <= now)
     }
 
-    /// A server counts as expiring from halfway between the end of `renewal.between` and its expiry.
-    fn expiring_from(&self, credential: &ServerCredential) -> Option<UnixSeconds> {
+    /// Halfway between the end of `renewal.between` and the expiry.
+    fn window_ignored_from(&self, credential: &ServerCredential) -> Option<UnixSeconds> {
         let [_, end] = self.settings.between.0;
         credential.at(Percent(end.0.midpoint(100)))
     }
 
-    pub fn urgency(&self, credential: &ServerCredential, is_requested: bool, now: UnixSeconds) -> Urgency {
-        if self.expiring_from(credential).is_some_and(|at| at <= now) {
-            Urgency::Expiring
-        } else if is_requested {
-            Urgency::Hurried
-        } else {
-            Urgency::Due
-        }
+    /// When emergency renewal begins: in the last 2 % of a credential's life. That period is extended to the time
+    /// that a few renewals take, or to the lead time, but not beyond 10 %.
+    pub fn emergency_from(&self, credential: &ServerCredential) -> Option<UnixSeconds> {
+        let (expires, life) = credential.expires.zip(credential.life())?;
+        let period = (life / 50).max(3 * self.confirm_within).max(self.lead_time(expires)).min(life / 10);
+        Some(expires - period)
     }
 
-    /// Whether it is better to wait in provisioning mode than to serve on: in the last 2 % of a credential's
-    /// life. That is extended to the time that a few calls take, or to the lead time, but not beyond 10 %.
     pub fn is_about_to_expire(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
-        let Some((expires, life)) = credential.expires.zip(credential.life()) else { return false };
-        let last_stretch =
-            (life / 50).max(3 * self.confirm_within).max(self.lead_time(expires)).min(life / 10);
-
-        expires.since(now) <= last_stretch
+        self.emergency_from(credential).is_some_and(|from| from <= now)
     }
 
     /// Whether so many servers expire with this one or soon after it that their calls have to begin.
@@ -248,7 +260,7 @@ impl RenewalSchedule {
     /// When [`Self::pop_due`] may have another server.
     pub fn next_due(&self) -> Option<UnixSeconds> {
         if self.due.is_empty() {
-            self.planned.first().map(|(at, _)| *at)
+            self.planned.first().into_iter().chain(self.held.first()).map(|(at, _)| *at).min()
         } else {
             Some(UnixSeconds::default())
         }
@@ -265,16 +277,19 @@ impl RenewalSchedule {
         if was_clock_set_back {
             // Postponed servers may now be planned far too late.
             self.planned.clear();
+            self.held.clear();
             for (host, record) in servers {
                 self.add(host, record);
             }
         }
 
-        while self.planned.first().is_some_and(|(at, _)| *at <= now) {
-            let (_, host) = self.planned.pop_first()?;
-            let expires = servers.get(&host).and_then(|record| record.credential.expires);
-            if let Some(expires) = expires {
-                self.due.insert((expires, host));
+        for waiting in [&mut self.planned, &mut self.held] {
+            while waiting.first().is_some_and(|(at, _)| *at <= now) {
+                let (_, host) = waiting.pop_first()?;
+                let expires = servers.get(&host).and_then(|record| record.credential.expires);
+                if let Some(expires) = expires {
+                    self.due.insert((expires, host));
+                }
             }
         }
 
@@ -298,17 +313,27 @@ impl RenewalSchedule {
         }
     }
 
-    /// Plans the next look at a due server: after a delay of at most `longest`, and no later than `until`.
+    /// Plans the next look at a due server.
     pub fn look_again(
         &mut self,
         host: &Identity,
         expires: UnixSeconds,
         now: UnixSeconds,
-        longest: Duration,
-        until: Option<UnixSeconds>,
+        NextLook { longest, until, is_held }: NextLook,
     ) {
-        let at = (now + retry_delay(expires, now, longest)).min(until.unwrap_or(UnixSeconds::END));
-        self.planned.insert((at, host.clone()));
+        let until = until.filter(|until| *until > now).unwrap_or(UnixSeconds::END);
+        let at = (now + retry_delay(expires, now, longest)).min(until);
+        if is_held { &mut self.held } else { &mut self.planned }.insert((at, host.clone()));
+    }
+
+    pub fn has_held(&self) -> bool {
+        !self.held.is_empty()
+    }
+
+    /// Makes the servers due again that a hold has kept back.
+    pub fn release_held(&mut self) {
+        let held = std::mem::take(&mut self.held);
+        self.planned.extend(held.into_iter().map(|(_, host)| (UnixSeconds::default(), host)));
     }
 }
 

@@ -53,6 +53,8 @@ pub struct RecordTable {
     pub(super) requested: BTreeSet<Identity>,
     /// Servers that were called back, and have not been configured since.
     called: BTreeSet<Identity>,
+    /// Servers whose renewal is in progress or has failed.
+    open_renewals: BTreeSet<Identity>,
     /// Servers in service that owe a step with `once`.
     owing: BTreeSet<Identity>,
     /// The size of all snapshots.
@@ -128,6 +130,11 @@ impl RecordTable {
 
     pub fn awaited_records(&self) -> impl Iterator<Item = (&Identity, &ServerRecord)> {
         self.awaited.keys().filter_map(|host| Some((host, self.get(host)?)))
+    }
+
+    /// The servers whose renewal is in progress or has failed, by name.
+    pub fn open_renewals(&self) -> impl Iterator<Item = (&Identity, &ServerRecord)> {
+        self.open_renewals.iter().filter_map(|host| Some((host, self.get(host)?)))
     }
 
     pub fn awaited_since(&self, host: &Identity) -> Option<Instant> {
@@ -239,11 +246,8 @@ impl RecordTable {
         let awaited = self.awaited.remove(host);
 
         let corrected_at = |record: Option<&ServerRecord>| record.and_then(ServerRecord::corrected_at);
-        if corrected_at(old.as_ref()).is_none()
-            && let Some(at) = corrected_at(new.as_ref())
-        {
+        if corrected_at(old.as_ref()).is_none() && corrected_at(new.as_ref()).is_some() {
             self.brakes.note_correction(host);
-            self.pace.be_careful(at);
         }
 
         self.update_brakes(host, new.as_ref());
@@ -298,6 +302,10 @@ impl RecordTable {
     /// Gives `pace` the result of the server's renewal. The brakes learn of it too, because it may show that
     /// a revision works.
     fn update_pace(&mut self, host: &Identity, new: Option<&ServerRecord>) {
+        if let Some(at) = new.filter(|new| !new.is_foreseen()).and_then(ServerRecord::failed_at) {
+            self.pace.note_failure(at);
+        }
+
         let result = new.and_then(ChangeResult::of);
         if let Some(result) = &result {
             self.brakes.note(&result.change);
@@ -315,7 +323,7 @@ impl RecordTable {
         }
     }
 
-    /// Updates requests, debts and rehearsals for a record that is about to be replaced.
+    /// Updates the indexes and the preflight results for a record that is about to be replaced.
     fn index_calls(&mut self, host: &Identity, new: Option<&ServerRecord>) {
         let old = self.servers.get(host);
         let size = |record: Option<&ServerRecord>| {
@@ -345,6 +353,12 @@ impl RecordTable {
             self.owing.insert(host.clone());
         } else {
             self.owing.remove(host);
+        }
+
+        if new.is_some_and(|new| new.is_in_renewal() || new.awaits_check() || new.failed_at().is_some()) {
+            self.open_renewals.insert(host.clone());
+        } else {
+            self.open_renewals.remove(host);
         }
 
         if new.is_some_and(ServerRecord::is_called) {

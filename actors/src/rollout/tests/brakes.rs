@@ -170,12 +170,8 @@ fn calls_stop_long_before_the_limit_if_servers_do_not_return() {
         assert_eq!(site.world().calls.len(), 1);
         sleep(60 * MINUTE).await;
         let calls = site.world().calls.len();
-        assert_eq!(
-            (calls, site.is_paused()),
-            (7, false),
-            "only renewal stops, after `canary` servers and two probes"
-        );
-        assert!(site.rollout().view().renewal_held.unwrap().contains("7 servers did not serve again"));
+        assert_eq!((calls, site.is_paused()), (5, false), "only renewal stops, after `canary` servers");
+        assert!(site.rollout().view().renewal_held.unwrap().contains("5 servers failed"));
         assert!(site.rollout().cancel_requests());
         assert_eq!(site.rollout().view().requested, 0);
     });

@@ -3,9 +3,9 @@
 use quartermaster_proto::internal::CallAnswer;
 
 use super::*;
-use crate::model::conditions::{ConditionKind as Kind, ConditionStatus, RehearsalChecks};
+use crate::model::conditions::{CONDITION_REASONS, ConditionKind as Kind, ConditionStatus, RehearsalChecks};
 use crate::model::{OwnCredential, PartChange, Rehearsal};
-use crate::rollout::state::conditions::{Observations, conditions};
+use crate::rollout::state::assessment::{Condition, Observations, conditions};
 use crate::rollout::state::decision::CallSubject;
 use crate::rollout::state::put_back::PutBack;
 use crate::rollout::state::questions::ServerAnswer;
@@ -73,17 +73,24 @@ impl Case {
                 renews: Some(at(DUE)),
                 may_be_outdated: false,
                 is_silent: false,
+                is_ambiguous: false,
                 rests_until: None,
             },
             rehearsed: Some(at(NOW)),
             is_superseded: self.is_superseded,
+            is_change_stopped: false,
             asks_as: self.asks_as,
             logins: &self.logins,
             schedule: &self.schedule,
         };
 
         let all = conditions(&known, at(NOW));
-        let gaps = all.0.iter().filter(|condition| condition.status() != ConditionStatus::True);
+        for reason in all.iter().map(Condition::reason) {
+            let is_cause =
+                CONDITION_REASONS.contains(&reason) || RehearsalReason::from_name(reason).is_some();
+            assert!(is_cause, "`hosts --cause` would refuse {reason}");
+        }
+        let gaps = all.iter().filter(|condition| condition.status() != ConditionStatus::True);
         gaps.map(|condition| (condition.kind, condition.status(), condition.reason())).collect()
     }
 }

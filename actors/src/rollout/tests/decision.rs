@@ -2,10 +2,8 @@
 
 use super::*;
 use crate::model::{PartChange, Rehearsal};
-use crate::rollout::state::decision::{
-    CallConditions, CallDecision, CallObstacle, CallSubject, WaitReason, decide,
-};
-use crate::rollout::state::diffs::DiffTallies;
+use crate::rollout::state::assessment::Obstacle;
+use crate::rollout::state::decision::{CallDecision, CallSubject, FleetState, WaitReason, decide};
 use crate::rollout::state::pace::{Pace, Urgency};
 use crate::rollout::state::put_back::PutBack;
 use crate::rollout::state::record::CallRequest;
@@ -18,6 +16,9 @@ const DUE: i64 = START + 200 * DAY;
 /// Within the last 2 % of its credential's life.
 const LAST_DAY: i64 = START + YEAR - DAY;
 
+const EMERGENCY: Urgency = Urgency::Emergency { is_expected_to_wait: false };
+const EMERGENCY_WITH_WAIT: Urgency = Urgency::Emergency { is_expected_to_wait: true };
+
 fn record(credential: ServerCredential) -> ServerRecord {
     ServerRecord::default().after(RecordEvent::Discovered(credential), UnixMillis::default()).unwrap()
 }
@@ -29,6 +30,7 @@ struct Case {
     rehearsal: Option<Rehearsal>,
     request: Option<CallRequest>,
     may_be_outdated: bool,
+    is_ambiguous: bool,
     is_paused: bool,
     revision: &'static str,
     data_changed: i64,
@@ -43,6 +45,7 @@ impl Case {
             rehearsal: None,
             request: None,
             may_be_outdated: false,
+            is_ambiguous: false,
             is_paused: false,
             revision: "4f2a",
             data_changed: 0,
@@ -86,16 +89,23 @@ impl Case {
             renews: Some(at(DUE)),
             may_be_outdated: self.may_be_outdated,
             is_silent: false,
+            is_ambiguous: self.is_ambiguous,
             rests_until: None,
         };
-        let fleet = CallConditions {
+        let fleet = FleetState {
             schedule: &self.schedule,
             revision: self.revision.to_owned(),
             resumed: UnixMillis::default(),
             data_changed: at(self.data_changed).millis(),
             is_paused: self.is_paused,
-            pace: Pace::OPEN,
-            diffs: DiffTallies::default(),
+            pace: Pace {
+                holds: Vec::new(),
+                tally: Arc::default(),
+                backlog_takes: Duration::ZERO,
+                max_failures: 5,
+                concurrency: 1,
+                max_concurrency: 2000,
+            },
             is_unknown_away: false,
             has_unknown_returned: false,
         };
@@ -107,7 +117,7 @@ const fn call(urgency: Urgency) -> CallDecision<'static> {
     CallDecision::Call { urgency }
 }
 
-const fn obstacle<'a>(decision: &CallDecision<'a>) -> Option<CallObstacle<'a>> {
+const fn obstacle<'a>(decision: &CallDecision<'a>) -> Option<Obstacle<'a>> {
     if let CallDecision::Blocked { because } = decision { Some(*because) } else { None }
 }
 
@@ -115,7 +125,7 @@ const fn wait(until: i64, because: WaitReason) -> CallDecision<'static> {
     CallDecision::Wait { until: Some(at(until)), because }
 }
 
-const fn blocked(because: CallObstacle<'static>) -> CallDecision<'static> {
+const fn blocked(because: Obstacle<'static>) -> CallDecision<'static> {
     CallDecision::Blocked { because }
 }
 
@@ -123,8 +133,8 @@ const fn blocked(because: CallObstacle<'static>) -> CallDecision<'static> {
 fn server_is_called_when_it_is_due_or_requested() {
     assert_eq!(Case::plain().on(DUE - 1), wait(DUE, WaitReason::NotDue));
     assert_eq!(Case::plain().on(DUE), call(Urgency::Due));
-    assert_eq!(Case::plain().on(LAST_DAY), call(Urgency::Expiring));
-    assert_eq!(Case::plain().requested(false).on(DUE - 1), call(Urgency::Hurried));
+    assert_eq!(Case::plain().on(LAST_DAY), call(EMERGENCY));
+    assert_eq!(Case::plain().requested(false).on(DUE - 1), call(Urgency::Bulk));
 }
 
 #[test]
@@ -136,7 +146,8 @@ fn pause_holds_even_a_forced_call() {
 
 #[test]
 fn server_is_only_called_if_it_can_return_with_better_credentials() {
-    use CallObstacle::*;
+    use Obstacle::*;
+    let jwt_ends = ProvisioningJwtEnds { is_now: true };
     let old = credential(START);
     let token = |expires: Option<i64>| ServerCredential { provisioning_expires: expires.map(at), ..old };
     let ca = |expires| ServerCredential { ca_expires: Some(at(expires)), ..old };
@@ -144,8 +155,8 @@ fn server_is_only_called_if_it_can_return_with_better_credentials() {
     for (credential, signer, automatic, requested) in [
         (old, Some(START + YEAR + 1), None, None),
         (old, Some(START + YEAR), Some(SignerEndsFirst), Some(SignerEndsFirst)),
-        (token(Some(DUE + 100)), None, Some(ProvisioningExpired), Some(ProvisioningExpired)),
-        (token(None), None, Some(ProvisioningUnknown), None),
+        (token(Some(DUE + 100)), None, Some(jwt_ends), Some(jwt_ends)),
+        (token(None), None, Some(ProvisioningJwtUnknown), None),
         (ca(START + YEAR), None, Some(CaEndsFirst), Some(CaEndsFirst)),
         (ca(START + 2 * YEAR), None, None, None),
         (ServerCredential { not_extended: true, ..old }, None, Some(NotExtended), None),
@@ -170,7 +181,7 @@ fn new_signer_is_tried_once_below_ending_root() {
     case.schedule.add(&host(1), &case.record);
 
     case.schedule.note_own_ca(at(ends), at(DUE + DAY));
-    assert_eq!(case.on(DUE + DAY), blocked(CallObstacle::CaEndsFirst), "it lasts no longer");
+    assert_eq!(case.on(DUE + DAY), blocked(Obstacle::CaEndsFirst), "it lasts no longer");
 
     case.schedule.note_own_ca(at(ends + YEAR), at(DUE + 2 * DAY));
     assert!(case.on(DUE + 2 * DAY).is_in_line());
@@ -178,34 +189,45 @@ fn new_signer_is_tried_once_below_ending_root() {
 
     case.schedule.add(&host(2), &record(ServerCredential { issued: at(DUE + 3 * DAY), ..old }));
     case.schedule.note_own_ca(at(ends + YEAR), at(DUE + 4 * DAY));
-    assert_eq!(case.on(DUE + 4 * DAY), blocked(CallObstacle::CaEndsFirst), "the root still ends");
+    assert_eq!(case.on(DUE + 4 * DAY), blocked(Obstacle::CaEndsFirst), "the root still ends");
 }
 
 #[test]
 fn call_that_would_fail_needs_force_or_the_last_moment() {
-    let failure = CallObstacle::WouldFail("the cause");
+    let failure = Obstacle::Preflight(RehearsalReason::WouldDefer, "the cause");
     let deferred = || Case::finding(RehearsalReason::WouldDefer);
 
     assert_eq!(deferred().on(DUE), blocked(failure));
     assert_eq!(deferred().requested(false).on(DUE), blocked(failure));
-    assert_eq!(deferred().requested(true).on(DUE), call(Urgency::Hurried));
-    assert_eq!(deferred().on(LAST_DAY), call(Urgency::LastCall));
+    assert_eq!(deferred().requested(true).on(DUE), call(Urgency::Bulk));
+    assert_eq!(deferred().on(LAST_DAY), call(EMERGENCY_WITH_WAIT));
 
     assert_eq!(Case { may_be_outdated: true, ..deferred() }.on(LAST_DAY), blocked(failure));
     for reason in [RehearsalReason::BrokerGone, RehearsalReason::BrokerSilent, RehearsalReason::LabelsUnknown]
     {
+        let failure = Obstacle::Preflight(reason, "the cause");
         assert_eq!(Case::finding(reason).on(DUE), blocked(failure));
         assert_eq!(Case::finding(reason).on(LAST_DAY), blocked(failure));
     }
 }
 
 #[test]
+fn cloned_name_needs_force_or_an_emergency() {
+    let cloned = || Case { is_ambiguous: true, ..Case::plain() };
+
+    assert_eq!(cloned().on(DUE), blocked(Obstacle::Cloned));
+    assert_eq!(cloned().requested(false).on(DUE), blocked(Obstacle::Cloned));
+    assert_eq!(cloned().requested(true).on(DUE), call(Urgency::Bulk));
+    assert_eq!(cloned().on(LAST_DAY), call(EMERGENCY));
+}
+
+#[test]
 fn token_gets_a_last_call_unless_its_server_returns_by_itself() {
-    let obstacle = CallObstacle::SignerEndsFirst;
+    let obstacle = Obstacle::SignerEndsFirst;
     for (returns, expected) in [
         (Some(true), blocked(obstacle)),
-        (Some(false), call(Urgency::LastCall)),
-        (None, call(Urgency::LastCall)),
+        (Some(false), call(EMERGENCY_WITH_WAIT)),
+        (None, call(EMERGENCY_WITH_WAIT)),
     ] {
         let mut case = Case::plain();
         case.record.credential.returns_by_itself = returns;
@@ -224,9 +246,9 @@ fn shutdown_waits_for_a_request_with_put_back() {
     let informed = Some(CallRequest { at: at(DUE).millis(), is_forced: false, expects_shutdown: true });
 
     assert_eq!(case(false).on(DUE), call(Urgency::Due));
-    assert_eq!(case(true).on(DUE), blocked(CallObstacle::WouldShutDown));
-    assert_eq!(case(true).on(LAST_DAY), blocked(CallObstacle::WouldShutDown));
-    assert_eq!(Case { request: informed, ..case(true) }.on(DUE), call(Urgency::Hurried));
+    assert_eq!(case(true).on(DUE), blocked(Obstacle::WouldShutDown));
+    assert_eq!(case(true).on(LAST_DAY), blocked(Obstacle::WouldShutDown));
+    assert_eq!(Case { request: informed, ..case(true) }.on(DUE), call(Urgency::Bulk));
 }
 
 #[test]
@@ -238,10 +260,10 @@ fn put_back_server_gets_three_more_attempts() {
     }
 
     let later = DUE + DAY;
-    assert_eq!(Case::put_back(4).on(later), blocked(CallObstacle::OutOfRetries));
+    assert_eq!(Case::put_back(4).on(later), blocked(Obstacle::RolledBack("")));
     assert_eq!(Case { revision: "77aa", ..Case::put_back(4) }.on(later), call(Urgency::Due));
     assert_eq!(Case { data_changed: DUE + 1, ..Case::put_back(4) }.on(later), call(Urgency::Due));
-    assert_eq!(Case::put_back(4).on(LAST_DAY), call(Urgency::LastCall));
+    assert_eq!(Case::put_back(4).on(LAST_DAY), call(EMERGENCY_WITH_WAIT));
 }
 
 #[test]
@@ -252,10 +274,10 @@ fn only_due_servers_with_time_left_wait_for_the_window() {
     assert_eq!(case(&[]).on(DUE), wait(opens, WaitReason::Window));
     assert_eq!(case(&[]).on(opens), call(Urgency::Due));
     assert_eq!(case(&[]).on(opens + 2 * HOUR), wait(opens + DAY, WaitReason::Window));
-    assert_eq!(case(&[]).requested(false).on(DUE), call(Urgency::Hurried));
+    assert_eq!(case(&[]).requested(false).on(DUE), call(Urgency::Bulk));
 
     // It expires on a Saturday, and this is the Thursday of the week before.
-    assert_eq!(case(&["wed"]).on(START + YEAR - 9 * DAY), call(Urgency::Expiring));
+    assert_eq!(case(&["wed"]).on(START + YEAR - 9 * DAY), call(Urgency::Due));
 }
 
 #[test]
@@ -264,7 +286,7 @@ fn server_that_misses_its_windows_is_called_in_the_last_tenth_of_its_life() {
     let last_tenth = START + YEAR / 10 * 9;
 
     assert_eq!(case.on(last_tenth - HOUR), wait(last_tenth, WaitReason::Window));
-    assert_eq!(case.on(last_tenth), call(Urgency::Expiring));
+    assert_eq!(case.on(last_tenth), call(Urgency::Due));
 }
 
 #[test]

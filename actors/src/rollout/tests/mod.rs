@@ -9,11 +9,13 @@ mod brakes;
 mod conditions;
 mod decision;
 mod events;
+mod failure_limit;
 mod inventory;
 mod recovery;
 mod rehearsed;
 mod replayed;
 mod rescue;
+mod screens;
 
 use futures::future::BoxFuture;
 use quartermaster_kit::time::WallClock;
@@ -222,6 +224,16 @@ impl SimulatedRollout {
                 &CycleOutcome::Deferred { message: String::new() },
                 false,
             );
+        }
+        if rollout.records.is_in_renewal(&host) {
+            let diff = ReplyDiff::of(&self.world().changes);
+            if let Err(refusal) = rollout.renewal.admit_change(&host, &diff, &change.revision) {
+                let outcome = CycleOutcome::Failed(CycleError::UnfitReply(refusal.to_string()));
+                rollout.census.cycle_ended(&host, &outcome, false);
+                sleep(Duration::from_secs(30)).await;
+                return self.retry(host);
+            }
+            change.diff = Some(diff);
         }
         let is_granted = rollout.staging.take_slot(&host, change).await;
         self.world().waiting.remove(&host);

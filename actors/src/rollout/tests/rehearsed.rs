@@ -109,7 +109,7 @@ fn last_call_needs_a_way_back() {
         site.world().clock_jump = 359 * DAY;
         sleep(10 * MINUTE).await;
         assert_eq!(site.called(), (0..20).map(host).collect());
-        assert_eq!(site.rollout().view().renewal_held, None);
+        assert_eq!(site.rollout().outlook.summary().failed, 20, "they are stuck in provisioning mode");
     });
 }
 

@@ -166,3 +166,29 @@ fn clock_of_the_ca_may_be_ahead() {
     assert_eq!(problems_at(NOW - 20), ReplyProblems::default());
     assert!(problems_at(NOW - 3600).errors[0].contains("not valid yet"));
 }
+
+#[test]
+fn rego_without_its_files_prevents_renewal() {
+    let (policy, rego) = (json!({"a.policy": "allow\t*\t*\t*\t*\n"}), "default allow := true");
+
+    for (provider, action_policies, opa_policies, is_obstacle, refuses_all) in [
+        ("rego_policy", &policy, json!({}), true, true),
+        ("REGO_policy", &policy, json!({"default.rego": ""}), true, true),
+        ("rego_policy", &json!({}), json!({"rpcutil.rego": rego}), true, false),
+        ("rego_policy", &policy, json!({"default.rego": rego}), false, false),
+        ("rego_policy", &policy, json!({"choria_provision.rego": rego}), false, false),
+        ("rego_policy", &json!({}), json!({}), false, false),
+        ("aaasvc", &policy, json!({}), false, false),
+    ] {
+        let written = json!({
+            "configuration": {"rpcauthprovider": provider},
+            "action_policies": action_policies,
+            "opa_policies": opa_policies,
+        });
+        let reply = decode(&written);
+
+        let obstacle = call_back_obstacle(&reply, &ServerNetwork::default(), &[PolicyCaller::default()]);
+        let warnings = crate::internal::policy_findings(&reply);
+        assert_eq!((obstacle.is_some(), !warnings.is_empty()), (is_obstacle, refuses_all), "{written}");
+    }
+}

@@ -13,6 +13,11 @@ const MAX_NAME: usize = 80;
 
 /// They quote no line, because a policy may be secret.
 pub fn policy_findings(reply: &HelperReply) -> Vec<String> {
+    if reply.leaves_no_rego(|_| true) {
+        let finding = "the server will refuse every request, because it uses `rego_policy` and Choria deletes its Rego \
+                       files: send them in `opa_policies`, or keep them with `action_policies: null`";
+        return vec![finding.to_owned()];
+    }
     if reply.action_policies.is_empty() || !reply.uses_action_policies() {
         return Vec::new();
     }

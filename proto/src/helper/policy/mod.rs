@@ -46,7 +46,7 @@ impl CallAuthority {
             None => Self::Policy(OPEN.to_owned()),
             Some("aaasvc" | "aaasvc_policy") => Self::Token,
             Some("action_policy") if !reply.action_policies.is_empty() => {
-                Self::Policy(reply.policy_for_calls())
+                Self::Policy(reply.policy_in_force(CALL_BACK_POLICY))
             }
             Some("action_policy" | "rego_policy") => Self::Unknown,
             Some(_) => Self::Policy(String::new()),
@@ -93,7 +93,34 @@ pub fn denies_call_back(policy: &str, caller: Option<&str>) -> bool {
     file::allows(policy, &PolicyRequest { caller, action: "reprovision", has_groups: true }) == Some(false)
 }
 
+/// Whether a server with this reply's action policies lets the caller run an action. `None` if it has none, or if
+/// only the server can tell.
+pub fn action_policies_allow(reply: &HelperReply, caller: &str, agent: &str, action: &str) -> Option<bool> {
+    if !reply.uses_action_policies() || reply.action_policies.is_empty() {
+        return None;
+    }
+
+    let request = PolicyRequest { caller: Some(caller), action, has_groups: false };
+    file::allows(&reply.policy_in_force(&format!("{agent}.policy")), &request)
+}
+
 impl HelperReply {
+    /// Whether the server evaluates Rego, and will certainly have no file for which `is_needed` holds. Choria
+    /// deletes its Rego files before it writes policies of either kind.
+    fn leaves_no_rego(&self, is_needed: impl Fn(&str) -> bool) -> bool {
+        let deletes_files = !self.action_policies.is_empty() || !self.opa_policies.is_empty();
+        let sends_file = self.opa_policies.iter().any(|(name, text)| is_needed(name) && !text.is_empty());
+        self.authorization_provider().as_deref() == Some("rego_policy") && deletes_files && !sends_file
+    }
+
+    /// Why a server that evaluates Rego would refuse every `reprovision` request.
+    pub(super) fn missing_rego(&self) -> Option<&'static str> {
+        self.leaves_no_rego(|name| ["default.rego", "choria_provision.rego"].contains(&name)).then_some(
+            "it uses `rego_policy`, and Choria deletes its Rego files when it is sent any policy: add `default.rego` \
+             to `opa_policies`, or send no policies",
+        )
+    }
+
     /// Choria takes any other word for false.
     fn enables(&self, key: &str) -> bool {
         let value = self.configuration.get(key).map(|value| value.trim().to_ascii_lowercase());
@@ -120,12 +147,13 @@ impl HelperReply {
         format!("{}.policy", self.value_of("plugin.actionpolicy.default_name").unwrap_or("default"))
     }
 
-    fn policy_for_calls(&self) -> String {
+    /// The policy of the agent whose own file has this name.
+    fn policy_in_force(&self, file: &str) -> String {
         // Choria writes no empty file.
         let written = |file: &str| self.action_policies.get(file).filter(|policy| !policy.is_empty());
         let default = || written(&self.default_policy_file()).filter(|_| self.enables(ENABLE_DEFAULT));
 
-        match written(CALL_BACK_POLICY).or_else(default) {
+        match written(file).or_else(default) {
             Some(policy) if self.allows_unconfigured() => format!("{OPEN}{policy}"),
             policy => policy.cloned().unwrap_or_default(),
         }

@@ -1,5 +1,7 @@
 //! The state machine that changes a record: [`ServerRecord::after`].
 
+use quartermaster_proto::internal::CallAnswer;
+
 use super::{CallRequest, LossInsight, PlannedChange, RecordPhase, ServerChange, ServerRecord, StagingSlot};
 use crate::rollout::state::away::Away;
 use crate::rollout::state::credential::ServerCredential;
@@ -16,11 +18,8 @@ use crate::snapshot::SealedSnapshot;
 pub enum RecordEvent {
     /// `reprovision` is about to be sent.
     Calling(ServerChange),
-    /// The cycle of a called server has found what its new reply changes.
-    Decided {
-        diff: ReplyDiff,
-        is_withheld: bool,
-    },
+    /// An emergency renewal does not send this change now.
+    Withheld(ReplyDiff),
     /// `configure` is about to be sent.
     Configuring(ServerChange, Box<PlannedChange>, Option<StagingSlot>),
     /// The call or the cycle has changed nothing.
@@ -64,6 +63,8 @@ pub enum RecordEvent {
     Explained(LossInsight),
     /// It was asked whether it would obey a call.
     Asked(ServerAnswer),
+    /// The first authorization check after its renewal could not be sent, or got no answer.
+    CheckTimedOut,
     /// A step with `once` has become owed, or was done or undone.
     Steps(Box<OnceSteps>),
 }
@@ -85,6 +86,7 @@ impl ServerRecord {
 
         // What steps have done stays, even if the record goes back to an earlier one.
         let mut once = self.once.clone();
+        let failed_at = self.failed_at_after(&event, now);
 
         let (phase, record) = match event {
             RecordEvent::Steps(steps) => {
@@ -168,11 +170,15 @@ impl ServerRecord {
                 (self.phase(), Self { version, verified: now.seconds(), ..self.clone() })
             }
             RecordEvent::Asked(answer) => {
-                (self.phase(), Self { version, answer: Some(answer), ..self.clone() })
+                (self.phase(), Self { version, answer: Some(answer), ..self.after_check() })
             }
-            RecordEvent::Decided { diff, is_withheld } => {
-                let change =
-                    self.change.clone().map(|call| ServerChange { diff: Some(diff), is_withheld, ..call });
+            RecordEvent::CheckTimedOut => (self.phase(), Self { version, ..self.after_check() }),
+            RecordEvent::Withheld(diff) => {
+                let change = self.change.clone().map(|call| ServerChange {
+                    diff: Some(diff),
+                    is_withheld: true,
+                    ..call
+                });
                 (self.phase(), Self { version, change, ..self.clone() })
             }
             RecordEvent::WayBackClosed => (self.phase(), Self { version, ..self.without_way_back() }),
@@ -181,7 +187,48 @@ impl ServerRecord {
             }
         };
 
-        self.followed_by(Self { phase: Some(phase), once, ..record })
+        self.followed_by(Self { phase: Some(phase), once, failed_at, ..record })
+    }
+
+    /// The time of the server's failure after this event. All that counts against the failure limit is decided here.
+    fn failed_at_after(&self, event: &RecordEvent, now: UnixMillis) -> Option<UnixMillis> {
+        let earlier = self.failed_at();
+        let renewal = self.change.as_ref().filter(|change| change.is_renewal && !self.is_handed_over());
+        // One renewal fails only once, so a failure that `resume` has cleared doesn't return.
+        let failed = match renewal {
+            Some(renewal) => earlier.filter(|at| *at >= renewal.started).or(Some(now)),
+            None => earlier,
+        };
+
+        match event {
+            RecordEvent::Returned(_) if self.is_withheld() => earlier,
+            RecordEvent::Retired if self.is_foreseen() => earlier,
+            RecordEvent::Lost(_) | RecordEvent::Returned(_) | RecordEvent::Retired => failed,
+            RecordEvent::Asked(answer) => match answer.says {
+                CallAnswer::Refuses if self.awaits_check() => failed,
+                CallAnswer::Allows => None,
+                _ if self.awaits_check() => None,
+                _ => earlier,
+            },
+            RecordEvent::Answered => {
+                let needs_check = self.change.as_ref().is_some_and(|change| change.needs_check);
+                // A server that refuses requests is not repaired by being switched off and on.
+                let was_switched_off = self.phase() == RecordPhase::Absent && !self.is_retired();
+                earlier.filter(|_| needs_check || was_switched_off)
+            }
+            RecordEvent::CheckTimedOut | RecordEvent::Discovered(_) => None,
+            _ => earlier,
+        }
+    }
+
+    fn after_check(&self) -> Self {
+        let mut record = self.clone();
+        if self.awaits_check()
+            && let Some(change) = &mut record.change
+        {
+            change.needs_check = false;
+        }
+        record
     }
 
     /// Completes the next record with what follows from its phase.

@@ -102,8 +102,7 @@ pub struct ServerChange {
     pub is_probe: bool,
     /// Its revision had already worked for enough servers when it began.
     pub is_proven: bool,
-    /// It was called although it was not expected to serve again, so its failure says nothing about other
-    /// servers.
+    /// Its server is not expected to come back into service, so slow start ignores it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_foreseen: bool,
     /// The operator's request that this change fulfils, identified by its `CallRequest::at`.
@@ -124,9 +123,15 @@ pub struct ServerChange {
     /// What a renewal changes. Until its cycle has decided, it is that of the rehearsal. `None` if it is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub diff: Option<ReplyDiff>,
-    /// The server was not given that diff, so it waits or was put back.
+    /// A preflight check that passed has shown the server's change before it was reprovisioned.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_dry_run: bool,
+    /// An emergency renewal did not send that diff, so the server waits in provisioning mode.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_withheld: bool,
+    /// The renewal only succeeds when the server accepts an authorization check, or when that times out.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_check: bool,
     /// What is known about the cause, if its server is lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub insight: Option<LossInsight>,
@@ -178,6 +183,10 @@ pub struct PlannedChange {
     pub diff: Option<ReplyDiff>,
     /// Set if the server gets its last reply again.
     pub put_back: Option<PutBack>,
+    /// The server's version of Choria can be sent an authorization check.
+    pub accepts_checks: bool,
+    /// `--force` has let through a configuration that is known to take the server out of our reach.
+    pub is_handover: bool,
 }
 
 impl PlannedChange {
@@ -232,6 +241,9 @@ pub struct ServerRecord {
     pub failure: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure_kind: Option<RecordFailureKind>,
+    /// When a renewal left it out of working order. It stays until the server works again; see [`Self::failed_at`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failed_at: Option<UnixMillis>,
     /// What it reported in its last cycle, and what it was sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<SealedSnapshot>,
@@ -331,9 +343,33 @@ impl ServerRecord {
         Away::InCycle { before: Box::new(self.clone()), keeps_call: has_way_back && has_room }
     }
 
-    /// The diff that its last call has ended without.
-    pub fn withheld_diff(&self) -> Option<&ReplyDiff> {
-        self.change.as_ref().filter(|change| change.is_withheld)?.diff.as_ref()
+    /// Whether an emergency renewal keeps the server in provisioning mode, instead of sending its change.
+    pub fn is_withheld(&self) -> bool {
+        self.is_called() && self.change.as_ref().is_some_and(|change| change.is_withheld)
+    }
+
+    /// See [`PlannedChange::is_handover`].
+    pub fn is_handed_over(&self) -> bool {
+        !self.is_called() && self.change.as_ref().is_some_and(|change| change.is_forced && change.is_foreseen)
+    }
+
+    /// Whether the server is confirmed after its renewal, and its first authorization check has no result yet.
+    pub fn awaits_check(&self) -> bool {
+        self.phase() == RecordPhase::Serving && self.change.as_ref().is_some_and(|change| change.needs_check)
+    }
+
+    /// When the server failed its renewal. `None` if it has worked since.
+    ///
+    /// Releases up to 0.5.0 don't store that time. Their servers have failed if they are out of service after a
+    /// renewal, unless the loss is marked as corrected.
+    pub fn failed_at(&self) -> Option<UnixMillis> {
+        let is_waiting = self.phase() == RecordPhase::Returned && self.is_withheld();
+        let is_lost = self.phase().is_stranded()
+            && self.counts_as_renewal()
+            && self.corrected_at().is_none()
+            && !is_waiting
+            && !self.is_handed_over();
+        self.failed_at.or(is_lost.then_some(self.since))
     }
 
     pub fn insight(&self) -> Option<LossInsight> {

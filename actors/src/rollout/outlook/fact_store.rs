@@ -1,0 +1,163 @@
+//! Remembers what running servers have answered when they were asked for their facts. `facts.rs` fills it, and
+//! reads it for every preflight check, so that a later check doesn't go back to older, stored facts.
+//!
+//! It has at most one entry for each record, and is never written to disk. The facts in it are encrypted, and
+//! their total size is limited.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use quartermaster_proto::choria::Identity;
+
+use crate::model::conditions::FactsVersion;
+use crate::rollout::time::UnixMillis;
+
+/// Maximum size of the facts of all servers, in bytes. The largest batches that run at once need 24 MiB.
+const MAX_BYTES: usize = 64 << 20;
+
+/// The facts that a running server has reported.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct CurrentFacts {
+    pub version: FactsVersion,
+    /// Those that differ from the stored facts, encrypted. `None` if none does.
+    pub changed: Option<Arc<str>>,
+}
+
+/// The result of one request for facts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum FetchResult {
+    Facts(CurrentFacts),
+    /// The server has refused, or its facts can't be used. Asking again soon won't help.
+    Unavailable,
+    NoAnswer,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct FactEntry {
+    /// The time of the stored snapshot to which the entry applies, in Unix seconds.
+    pub stored_at: i64,
+    pub asked_at: UnixMillis,
+    pub last_fetch: LastFetch,
+    pub facts: Option<CurrentFacts>,
+    /// Its facts were dropped to make room, so the next check has to fetch them again.
+    pub is_evicted: bool,
+}
+
+/// A [`FetchResult`] without the facts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum LastFetch {
+    Answered,
+    Unavailable,
+    #[default]
+    NoAnswer,
+}
+
+impl FactEntry {
+    /// When its changed facts were fetched, and their size in bytes. `None` if it has none.
+    fn usage(&self) -> Option<(i64, usize)> {
+        let facts = self.facts.as_ref()?;
+        Some((facts.version.fetched_ms, facts.changed.as_ref()?.len()))
+    }
+}
+
+#[derive(Default)]
+pub(super) struct FactStore {
+    entries: HashMap<Identity, FactEntry>,
+    /// The entries with changed facts, the oldest first.
+    by_age: BTreeSet<(i64, Identity)>,
+    bytes: usize,
+}
+
+impl FactStore {
+    pub fn get(&self, host: &Identity) -> Option<&FactEntry> {
+        self.entries.get(host)
+    }
+
+    /// A lost reply says nothing new, so the server's earlier facts stay.
+    pub fn record(&mut self, host: &Identity, stored_at: i64, result: FetchResult, now: UnixMillis) {
+        let earlier = self.remove(host).filter(|earlier| earlier.stored_at == stored_at).unwrap_or_default();
+        let (last_fetch, facts, is_evicted) = match result {
+            FetchResult::Facts(facts) => (LastFetch::Answered, Some(facts), false),
+            FetchResult::Unavailable => (LastFetch::Unavailable, None, false),
+            FetchResult::NoAnswer => (LastFetch::NoAnswer, earlier.facts, earlier.is_evicted),
+        };
+
+        let entry = FactEntry { stored_at, asked_at: now, last_fetch, facts, is_evicted };
+        if let Some((fetched, size)) = entry.usage() {
+            self.by_age.insert((fetched, host.clone()));
+            self.bytes += size;
+        }
+        self.entries.insert(host.clone(), entry);
+
+        while self.bytes > MAX_BYTES
+            && let Some((_, oldest)) = self.by_age.pop_first()
+        {
+            if let Some(entry) = self.remove(&oldest) {
+                self.entries.insert(oldest, FactEntry { facts: None, is_evicted: true, ..entry });
+            }
+        }
+    }
+
+    pub fn remove(&mut self, host: &Identity) -> Option<FactEntry> {
+        let entry = self.entries.remove(host)?;
+        if let Some((fetched, size)) = entry.usage() {
+            self.by_age.remove(&(fetched, host.clone()));
+            self.bytes -= size;
+        }
+        Some(entry)
+    }
+
+    pub fn hosts(&self) -> Vec<Identity> {
+        self.entries.keys().cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn host(number: i64) -> Identity {
+        Identity::parse(&format!("web{number}")).unwrap()
+    }
+
+    fn facts(fetched_ms: i64, changed: &Arc<str>) -> CurrentFacts {
+        CurrentFacts { version: FactsVersion { fetched_ms, digest: 1 }, changed: Some(Arc::clone(changed)) }
+    }
+
+    #[test]
+    fn oldest_facts_make_room() {
+        let mebibyte = Arc::from("x".repeat(1 << 20));
+        let mut store = FactStore::default();
+
+        // Each server answers twice, and its facts must only count once.
+        for number in (0..100).flat_map(|number| [number, number]) {
+            store.record(&host(number), 5, FetchResult::Facts(facts(number, &mebibyte)), UnixMillis(number));
+        }
+
+        for number in 0..100 {
+            let entry = store.get(&host(number)).unwrap();
+            assert_eq!((entry.is_evicted, entry.facts.is_none()), (number < 36, number < 36), "{number}");
+        }
+        for host in store.hosts() {
+            store.remove(&host);
+        }
+        assert_eq!((store.bytes, store.by_age.len()), (0, 0));
+    }
+
+    #[test]
+    fn facts_outlast_a_lost_reply_but_no_refusal_or_new_snapshot() {
+        let first = facts(1, &Arc::from("x"));
+
+        for (stored_at, result, remain) in [
+            (5, FetchResult::NoAnswer, true),
+            (5, FetchResult::Unavailable, false),
+            (6, FetchResult::NoAnswer, false),
+        ] {
+            let mut store = FactStore::default();
+            store.record(&host(1), 5, FetchResult::Facts(first.clone()), UnixMillis(1));
+            store.record(&host(1), stored_at, result, UnixMillis(2));
+
+            assert_eq!(store.get(&host(1)).unwrap().facts, remain.then(|| first.clone()));
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! The six conditions for the renewal of a server, which `host` lists.
+//!
+//! A condition is unknown until there is evidence for it, or an obstacle, however far away that is.
+
+use std::time::Duration;
+
+use quartermaster_proto::internal::CallAnswer;
+
+use super::Obstacle;
+use crate::model::conditions::ConditionKind as Kind;
+use crate::model::{OwnCredential, RehearsalReason, VAULT_TOKEN};
+use crate::rollout::state::decision::{CallSubject, can_return, why_no_time_is_gained};
+use crate::rollout::state::questions::ServerAnswer;
+use crate::rollout::state::record::{RecordPhase, ServerRecord};
+use crate::rollout::state::schedule::RenewalSchedule;
+use crate::rollout::time::UnixSeconds;
+
+/// An older answer is no evidence.
+const ANSWER_LASTS: Duration = Duration::from_hours(3 * 24);
+
+#[derive(Debug, Clone, Copy)]
+pub struct Condition<'a> {
+    pub kind: Kind,
+    pub state: ConditionState<'a>,
+    pub observed: Option<UnixSeconds>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConditionState<'a> {
+    Met(Evidence),
+    Unknown(MissingEvidence<'a>),
+    Blocked(Obstacle<'a>),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Evidence {
+    /// The server has accepted an authorization check.
+    Answered,
+    SentPolicy,
+    Preflight,
+    Confirmed,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MissingEvidence<'a> {
+    /// The preflight check has no result, for this reason.
+    Preflight(RehearsalReason, &'a str),
+    NotAsked,
+    NoAnswer,
+    /// Authorization checks are off, and its last answer was a refusal or unclear.
+    DidNotAgree,
+    NotObserved,
+}
+
+/// All that the conditions of one server follow from.
+pub struct Observations<'a> {
+    pub server: CallSubject<'a>,
+    /// The time of its preflight check.
+    pub rehearsed: Option<UnixSeconds>,
+    /// The deployment's files have changed since.
+    pub is_superseded: bool,
+    /// Renewal is stopped, and the server's change is known bad.
+    pub is_change_stopped: bool,
+    /// A digest of our client identity, unless authorization checks are off.
+    pub asks_as: Option<u64>,
+    pub logins: &'a [OwnCredential],
+    pub schedule: &'a RenewalSchedule,
+}
+
+pub fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Condition<'a>; 6] {
+    let Observations { server, schedule, .. } = known;
+    let record = server.record;
+    let due = server.renews.filter(|_| !server.may_be_outdated).map(|due| due.max(now));
+
+    // We extend Vault's token ourselves.
+    let ending_login =
+        known.logins.iter().find(|login| login.key != VAULT_TOKEN && Some(UnixSeconds(login.expires)) <= due);
+    let ending_jwt = due
+        .filter(|due| !can_return(record, schedule, *due))
+        .map(|_| Obstacle::ProvisioningJwtEnds { is_now: !can_return(record, schedule, now) });
+    // A shorter validity only delays a renewal, so this is judged at the last moment.
+    let last_moment = due.and(record.credential.expires);
+    let no_gain = last_moment.and_then(|at| why_no_time_is_gained(record, schedule, false, at.max(now)));
+
+    [
+        known.accepts_requests(now).unless(server.is_ambiguous.then_some(Obstacle::Cloned), now),
+        known.preflight(Kind::Returns).unless(ending_jwt, now),
+        known
+            .preflight(Kind::Decided)
+            .unless(server.would_shut_down().then_some(Obstacle::WouldShutDown), now)
+            .unless(known.is_change_stopped.then_some(Obstacle::ChangeIsKnownBad), now),
+        known
+            .preflight(Kind::Signed)
+            .unless(no_gain, now)
+            .unless(ending_login.map(|login| Obstacle::LoginEnds(&login.key)), now),
+        known.preflight(Kind::Steps),
+        last_attempt(record),
+    ]
+}
+
+impl<'a> Observations<'a> {
+    /// What the preflight check says about one condition.
+    fn preflight(&self, kind: Kind) -> Condition<'a> {
+        let not_yet = ConditionState::Unknown(MissingEvidence::Preflight(
+            RehearsalReason::NotRehearsed,
+            "not rehearsed since the last change",
+        ));
+        let Some(found) = self.server.rehearsal else {
+            return Condition { kind, state: not_yet, observed: None };
+        };
+
+        let findings = found.checks.findings.iter().map(|(reason, detail)| (*reason, detail));
+        let findings = findings.chain(found.reason.map(|reason| (reason, &found.detail)));
+        let mut findings = findings.map(|(reason, detail)| (found.checks.for_promise(reason), detail));
+        let state = match findings.find(|(reason, _)| Kind::of(*reason) == kind) {
+            Some((reason, detail)) if reason.is_failure() => {
+                ConditionState::Blocked(Obstacle::Preflight(reason, detail))
+            }
+            Some((reason, detail)) => ConditionState::Unknown(MissingEvidence::Preflight(reason, detail)),
+            None if self.is_superseded => not_yet,
+            None if found.checks.observed.contains(&kind) => ConditionState::Met(Evidence::Preflight),
+            None => ConditionState::Unknown(MissingEvidence::NotObserved),
+        };
+        Condition { kind, state, observed: self.rehearsed }
+    }
+
+    /// The authorization check says nothing about the provisioning token, which the preflight check covers.
+    fn accepts_requests(&self, now: UnixSeconds) -> Condition<'a> {
+        use ConditionState::{Met, Unknown};
+
+        let preflight = self.preflight(Kind::Obeys);
+        let last = self.server.record.answer;
+        let answer = last.filter(|answer| Some(answer.login) == self.asks_as);
+        if let Some(refusal) = answer.filter(|answer| answer.says == CallAnswer::Refuses) {
+            return preflight.unless(Some(Obstacle::WouldRefuse), refusal.at);
+        }
+        let Some(found) = self.server.rehearsal.filter(|_| matches!(preflight.state, Met(_))) else {
+            return preflight;
+        };
+
+        let is_recent = |answer: &ServerAnswer| now.since(answer.at) < ANSWER_LASTS;
+        // Only the instance that renews asks, and it may have another identity.
+        let agrees_with_other =
+            answer.is_none() && last.filter(is_recent).is_some_and(|last| last.says == CallAnswer::Allows);
+        // Such an answer shows that the server may no longer have what it was sent.
+        let objection = last.filter(|last| matches!(last.says, CallAnswer::Refuses | CallAnswer::Unclear));
+
+        let is_asked = self.asks_as.is_some() && found.checks.is_askable && !agrees_with_other;
+        let (state, observed) = match answer.filter(is_recent) {
+            Some(answer) if answer.says == CallAnswer::Allows => (Met(Evidence::Answered), Some(answer.at)),
+            Some(answer) => (Unknown(MissingEvidence::NoAnswer), Some(answer.at)),
+            None if is_asked => (Unknown(MissingEvidence::NotAsked), None),
+            None if objection.is_some() => {
+                (Unknown(MissingEvidence::DidNotAgree), objection.map(|answer| answer.at))
+            }
+            None if found.checks.is_allowed => {
+                (Met(Evidence::SentPolicy), Some(self.server.record.credential.issued))
+            }
+            None => (Unknown(MissingEvidence::NotObserved), None),
+        };
+        Condition { kind: Kind::Obeys, state, observed }
+    }
+}
+
+fn last_attempt(record: &ServerRecord) -> Condition<'_> {
+    let state = if let Some(refusal) = &record.refusal {
+        ConditionState::Blocked(Obstacle::Refused(refusal))
+    } else if let Some(rollback) = record.put_back.as_ref().filter(|_| record.is_put_back()) {
+        ConditionState::Blocked(Obstacle::RolledBack(&rollback.cause))
+    } else if let Some(failure) = &record.failure {
+        ConditionState::Blocked(Obstacle::Failed(failure))
+    } else if matches!(record.phase(), RecordPhase::Serving | RecordPhase::Absent) {
+        ConditionState::Met(Evidence::Confirmed)
+    } else {
+        ConditionState::Unknown(MissingEvidence::NotObserved)
+    };
+    Condition { kind: Kind::LastAttempt, state, observed: Some(record.since.max(record.seen).seconds()) }
+}
+
+impl<'a> Condition<'a> {
+    pub const fn obstacle(&self) -> Option<Obstacle<'a>> {
+        if let ConditionState::Blocked(obstacle) = self.state { Some(obstacle) } else { None }
+    }
+
+    /// Adds an obstacle, unless the condition has one already.
+    fn unless(self, obstacle: Option<Obstacle<'a>>, observed: UnixSeconds) -> Self {
+        match obstacle.filter(|_| self.obstacle().is_none()) {
+            Some(obstacle) => {
+                Self { state: ConditionState::Blocked(obstacle), observed: Some(observed), ..self }
+            }
+            None => self,
+        }
+    }
+}

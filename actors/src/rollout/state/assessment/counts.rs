@@ -1,0 +1,123 @@
+//! Folds the assessments of all servers into the figures of the health summary. Each server is counted for at most
+//! one problem.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+
+use super::{Assessment, Condition, Obstacle};
+use crate::model::conditions::{ConditionGap, ConditionKind, ConditionStatus};
+use crate::model::{FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult};
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::record::{RecordPhase, ServerRecord};
+use crate::rollout::time::UnixMillis;
+
+/// Number of servers that a summary names for each reason.
+const NAMED: usize = 5;
+/// See [`FleetOutlook::blocked`].
+const BLOCKED_WITHIN: Duration = Duration::from_hours(30 * 24);
+
+#[derive(Default)]
+pub struct OutlookCounts {
+    summary: FleetOutlook,
+    reasons: BTreeMap<RehearsalReason, RehearsalGroup>,
+    gaps: BTreeMap<(ConditionKind, &'static str), ConditionGap>,
+}
+
+impl OutlookCounts {
+    pub fn add(&mut self, state: &RolloutState, host: &Identity, record: &ServerRecord, now: UnixMillis) {
+        let is_serving = record.phase() == RecordPhase::Serving;
+        self.summary.retired += usize::from(record.is_retired());
+        self.summary.locked_out += usize::from(state.is_locked_out(record, now.seconds()));
+        self.summary.silent += usize::from(is_serving && state.census.silent.contains(host));
+        if !record.is_configured() {
+            return;
+        }
+
+        let assessment = state.assess(host, record, now);
+        let is_superseded = state.records.rehearsals.predates_change(host);
+        self.summary.unrehearsed += usize::from(state.records.rehearsals.stale().contains(host));
+        let is_blocked = is_serving && self.count_blocked(&assessment, now);
+
+        let Some(found) = assessment.server.rehearsal else { return };
+        let found = found.for_promise(host.as_str());
+        let found = assessment.complete(&found);
+        let is_shutdown_meant = record.request.is_some_and(|request| request.expects_shutdown);
+        let would_shut_down = found.shuts_down() && !is_shutdown_meant;
+
+        let is_counted = is_blocked || found.would_fail() || would_shut_down;
+        if is_serving && !assessment.server.is_silent && !is_counted {
+            // An unknown result is counted with its reason, and a stale one above.
+            self.count_gap(host, &assessment, found.reason.is_some() || is_superseded);
+        }
+        self.summary.outdated += usize::from(found.is_outdated());
+
+        // An absent machine is often gone from the inventory too, so its preflight check would be a false alarm.
+        if record.phase() != RecordPhase::Absent {
+            self.summary.would_shut_down += usize::from(would_shut_down);
+            self.count_result(host, &found, is_superseded);
+        }
+    }
+
+    pub fn finish(self) -> FleetOutlook {
+        FleetOutlook {
+            reasons: self.reasons.into_values().collect(),
+            gaps: Some(self.gaps.into_values().collect()),
+            ..self.summary
+        }
+    }
+
+    /// Counts a server that is due soon and would gain no time. Returns whether this is one.
+    fn count_blocked(&mut self, assessment: &Assessment<'_>, now: UnixMillis) -> bool {
+        let mut obstacles = assessment.conditions.iter().filter_map(Condition::obstacle);
+        let is_due_soon = assessment.server.is_due(now.seconds() + BLOCKED_WITHIN);
+        let Some(obstacle) = obstacles.find(|obstacle| is_due_soon && obstacle.gains_no_time()) else {
+            return false;
+        };
+
+        self.summary.blocked += 1;
+        self.summary.blocked_by.get_or_insert_with(|| obstacle.to_string());
+        true
+    }
+
+    /// Counts the server's first false condition, or else its first unknown one.
+    fn count_gap(&mut self, host: &Identity, assessment: &Assessment<'_>, is_counted_as_unknown: bool) {
+        // The health summary reports a known bad change with the stop of renewal.
+        let is_gap = |condition: &&Condition<'_>| match condition.status() {
+            ConditionStatus::False => condition.obstacle() != Some(Obstacle::ChangeIsKnownBad),
+            ConditionStatus::Unknown => !is_counted_as_unknown,
+            ConditionStatus::True => false,
+        };
+        let weakest = assessment.conditions.iter().filter(is_gap).min_by_key(|condition| condition.status());
+        let Some(weakest) = weakest else { return };
+
+        let first = || ConditionGap { hosts: 0, example: host.to_string(), condition: weakest.view(host) };
+        self.gaps.entry((weakest.kind, weakest.reason())).or_insert_with(first).hosts += 1;
+    }
+
+    fn count_result(&mut self, host: &Identity, found: &Rehearsal, is_superseded: bool) {
+        match found.result {
+            RehearsalResult::Same => {
+                self.summary.same += 1;
+                self.summary.same_before_change += usize::from(is_superseded);
+            }
+            RehearsalResult::WouldFail => self.summary.would_fail += 1,
+            RehearsalResult::Unknown => self.summary.unknown += 1,
+            // `outdated` has counted it.
+            RehearsalResult::Differs => {}
+        }
+
+        let Some(reason) = found.reason else { return };
+        let group = self.reasons.entry(reason).or_insert_with(|| RehearsalGroup {
+            rehearsal: Rehearsal { changes: Vec::new(), ..found.clone() },
+            hosts: 0,
+            names: Vec::new(),
+            remedy: reason.remedy(host.as_str()),
+        });
+        group.hosts += 1;
+        if group.names.len() < NAMED {
+            group.names.push(host.to_string());
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Answers "will this server be renewed?" for every screen.
+//!
+//! [`RolloutState::assess`] makes one [`Assessment`] from a server's record, its preflight check and the failure
+//! limit. `views.rs` turns that into what each command shows, and `counts.rs` into the figures of the health
+//! summary, so the screens can't contradict each other. An assessment only informs: `decision.rs` decides when a
+//! server is reprovisioned, and shares only the type [`Obstacle`] with it.
+
+mod conditions;
+mod counts;
+mod obstacle;
+mod views;
+
+use quartermaster_proto::choria::Identity;
+
+pub use self::conditions::{Condition, Observations, conditions};
+pub use self::counts::OutlookCounts;
+pub use self::obstacle::Obstacle;
+pub use self::views::RequestOutcome;
+use super::RolloutState;
+use super::decision::{CallDecision, CallSubject, FleetState, decide};
+use super::record::{CallRequest, ServerRecord};
+use crate::rollout::time::UnixMillis;
+
+/// All that operators are told about the renewal of one server.
+pub struct Assessment<'a> {
+    pub server: CallSubject<'a>,
+    pub conditions: [Condition<'a>; 6],
+    /// Set if the server is not running with what we last sent it.
+    pub out_of_service: Option<Obstacle<'a>>,
+    /// Its provisioning.jwt is unknown, so only an operator's request renews it.
+    pub needs_request: bool,
+}
+
+impl<'a> Assessment<'a> {
+    /// What the renewal loop would do with this request.
+    pub fn if_requested(
+        &self,
+        request: CallRequest,
+        fleet: &FleetState<'_>,
+        now: UnixMillis,
+    ) -> CallDecision<'a> {
+        decide(&CallSubject { request: Some(request), ..self.server }, fleet, now)
+    }
+}
+
+impl RolloutState {
+    pub fn assess<'a>(
+        &'a self,
+        host: &Identity,
+        record: &'a ServerRecord,
+        now: UnixMillis,
+    ) -> Assessment<'a> {
+        let server = self.subject(host, record, now);
+        let rehearsals = &self.records.rehearsals;
+        let schedule = self.records.schedule();
+        let tally = self.renewal_tally();
+
+        let known = Observations {
+            server,
+            rehearsed: rehearsals.found_at(host).map(UnixMillis::seconds),
+            is_superseded: rehearsals.predates_change(host),
+            is_change_stopped: tally.stop.is_some() && server.has_known_bad_change(&tally),
+            asks_as: self.records.questions.asks_as(),
+            logins: self.logins(),
+            schedule,
+        };
+        Assessment {
+            server,
+            conditions: conditions(&known, now.seconds()),
+            out_of_service: self.why_out_of_service(record, now),
+            needs_request: schedule.renews_automatically()
+                && record.credential.provisioning_expires.is_none(),
+        }
+    }
+
+    fn why_out_of_service<'a>(&self, record: &'a ServerRecord, now: UnixMillis) -> Option<Obstacle<'a>> {
+        if self.is_locked_out(record, now.seconds()) {
+            return Some(Obstacle::LockedOut { has_token: self.records.schedule().token_validity.is_some() });
+        }
+
+        let why = record.failure.as_deref()?;
+        if record.phase().is_stranded() {
+            Some(Obstacle::OutOfService(why))
+        } else {
+            (!record.is_configured()).then_some(Obstacle::Failed(why))
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! The obstacles to the renewal of a server, with the name, the sentence and the fix that every screen shows for each.
+
+use std::fmt;
+
+use quartermaster_proto::choria::Identity;
+
+use crate::model::{RENEW_LOGIN, RehearsalReason, expiry_remedy};
+
+/// Something that must change before a server can be renewed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Obstacle<'a> {
+    /// Its preflight check fails, with this message.
+    Preflight(RehearsalReason, &'a str),
+    /// Its provisioning.jwt expires before its renewal.
+    ProvisioningJwtEnds {
+        is_now: bool,
+    },
+    ProvisioningJwtUnknown,
+    SignerEndsFirst,
+    CaEndsFirst,
+    NotExtended,
+    /// With the configuration key of our credentials that expire.
+    LoginEnds(&'a str),
+    WouldShutDown,
+    /// Renewal is stopped, and a failed server received the change that this one would get.
+    ChangeIsKnownBad,
+    Cloned,
+    WouldRefuse,
+    /// It refused its last reprovision request, with this message.
+    Refused(&'a str),
+    /// Its last renewal was rolled back, for this cause.
+    RolledBack(&'a str),
+    /// Its last attempt ended in another way, for example with a shutdown.
+    Failed(&'a str),
+    OutOfService(&'a str),
+    LockedOut {
+        has_token: bool,
+    },
+}
+
+impl Obstacle<'_> {
+    /// The `reason` in JSON, which `hosts --cause` accepts.
+    pub const fn name(self) -> &'static str {
+        if let Some(reason) = self.as_preflight_reason() {
+            return reason.name();
+        }
+
+        match self {
+            Self::ProvisioningJwtUnknown => "not_observed",
+            Self::SignerEndsFirst | Self::CaEndsFirst | Self::NotExtended => "gains_no_time",
+            Self::LoginEnds(_) => "login_ends",
+            Self::WouldShutDown => "shuts_down",
+            Self::ChangeIsKnownBad => "change_is_held",
+            _ => "failed",
+        }
+    }
+
+    /// The reason under which `diff` and the metrics list it. `None` if they have none for it.
+    pub const fn as_preflight_reason(self) -> Option<RehearsalReason> {
+        match self {
+            Self::Preflight(reason, _) => Some(reason),
+            Self::ProvisioningJwtEnds { .. } => Some(RehearsalReason::ProvisioningJwt),
+            Self::Cloned => Some(RehearsalReason::Cloned),
+            Self::WouldRefuse => Some(RehearsalReason::WouldRefuse),
+            Self::Refused(_) => Some(RehearsalReason::CallRefused),
+            Self::RolledBack(_) => Some(RehearsalReason::PutBack),
+            Self::ProvisioningJwtUnknown
+            | Self::SignerEndsFirst
+            | Self::CaEndsFirst
+            | Self::NotExtended
+            | Self::LoginEnds(_)
+            | Self::WouldShutDown
+            | Self::ChangeIsKnownBad
+            | Self::Failed(_)
+            | Self::OutOfService(_)
+            | Self::LockedOut { .. } => None,
+        }
+    }
+
+    /// Whether a renewal would work, but give the server no more time.
+    pub const fn gains_no_time(self) -> bool {
+        matches!(self, Self::SignerEndsFirst | Self::CaEndsFirst | Self::NotExtended)
+    }
+
+    pub fn remedy(self, host: &Identity) -> String {
+        if let Some(reason) = self.as_preflight_reason() {
+            return reason.remedy(host.as_str());
+        }
+
+        match self {
+            Self::SignerEndsFirst => format!("for `jwt_signing_token`: {RENEW_LOGIN}"),
+            Self::CaEndsFirst => "replace the CA, see docs/rotation.md".to_owned(),
+            Self::LoginEnds(key) => expiry_remedy(key).to_owned(),
+            Self::ChangeIsKnownBad => {
+                "correct the rules or the helper, then: quartermaster resume --why corrected".to_owned()
+            }
+            Self::WouldShutDown => {
+                format!("correct the rules or their table; see: quartermaster diff {host}")
+            }
+            _ => format!("correct the cause, then: quartermaster reprovision {host} --why corrected"),
+        }
+    }
+}
+
+impl fmt::Display for Obstacle<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = match *self {
+            Self::Preflight(_, text) | Self::Refused(text) | Self::Failed(text) => text,
+            Self::ProvisioningJwtEnds { is_now: true } => {
+                "its provisioning.jwt has expired or is about to, so it could not return; replace the file on the server"
+            }
+            Self::ProvisioningJwtEnds { is_now: false } => "its provisioning.jwt expires before its renewal",
+            Self::ProvisioningJwtUnknown => {
+                "the expiry of its provisioning.jwt is unknown; run `quartermaster reprovision NAME --why REASON` once"
+            }
+            Self::SignerEndsFirst => {
+                "a new token would not last longer; check the expiry of `jwt_signing_token`, and `server_jwt_validity`"
+            }
+            Self::CaEndsFirst => {
+                "a new certificate would not last longer, because the CA expires; replace the CA, see docs/rotation.md"
+            }
+            Self::NotExtended => {
+                "its last renewal did not extend its credentials; correct its validity, then run `quartermaster reprovision NAME --why REASON`"
+            }
+            Self::WouldShutDown => {
+                "the rules would shut it down; if that is intended, run `quartermaster reprovision NAME --why REASON`"
+            }
+            Self::ChangeIsKnownBad => {
+                "renewal is stopped, and other servers failed with the change that it would get; see `quartermaster status`"
+            }
+            Self::Cloned => "several running machines answer to its name",
+            Self::WouldRefuse => "it says that it would refuse its call",
+            Self::LoginEnds(key) => return write!(f, "`{key}` expires before its renewal"),
+            Self::RolledBack(cause) => return write!(f, "it was put back without being renewed: {cause}"),
+            Self::OutOfService(why) => {
+                return write!(f, "it is not serving since it was configured or called back: {why}");
+            }
+            Self::LockedOut { has_token } => {
+                let credential = if has_token { "token" } else { "certificate" };
+                return write!(f, "its {credential} expired while it was absent, so it cannot connect again");
+            }
+        };
+        f.write_str(text)
+    }
+}

@@ -1,0 +1,257 @@
+//! Turns an [`Assessment`] into what each command shows. All functions here are pure.
+
+use std::borrow::Cow;
+
+use quartermaster_proto::choria::Identity;
+
+use super::conditions::{ConditionState, Evidence, MissingEvidence};
+use super::{Assessment, Condition, Obstacle};
+use crate::model::conditions::{ConditionKind as Kind, ConditionStatus, RenewalCondition};
+use crate::model::{Rehearsal, RehearsalResult};
+use crate::rollout::state::decision::{CallDecision, FleetState, WaitReason};
+use crate::rollout::state::pace::RenewalHold;
+use crate::rollout::state::record::{CallRequest, RecordPhase};
+use crate::rollout::time::UnixMillis;
+
+const PREFLIGHT_FAILS: &str = "the call would fail, so it is made when the cause is gone, or with --force";
+const RENEWAL_STOPPED: &str = "renewal is stopped; see `quartermaster status`";
+
+/// What `reprovision` does with a server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RequestOutcome {
+    Planned,
+    /// The server is being provisioned already.
+    InProgress,
+    /// The request is stored, and waits until this cause is gone.
+    Held(String),
+    /// The request is not stored, for this reason.
+    Refused(String),
+}
+
+impl<'a> Assessment<'a> {
+    /// The first obstacle among the conditions.
+    fn obstacle(&self) -> Option<Obstacle<'a>> {
+        self.conditions.iter().find_map(Condition::obstacle)
+    }
+
+    /// For `hosts`: the most important reason why the server won't get new credentials when it is due.
+    pub fn problem(&self) -> Option<Obstacle<'a>> {
+        if self.out_of_service.is_some() || !self.server.record.is_configured() {
+            return self.out_of_service;
+        }
+        self.obstacle().or_else(|| self.needs_request.then_some(Obstacle::ProvisioningJwtUnknown))
+    }
+
+    /// For `host`.
+    pub fn condition_views(&self, host: &Identity) -> Vec<RenewalCondition> {
+        self.conditions.iter().map(|condition| condition.view(host)).collect()
+    }
+
+    /// For `diff`: the result of the preflight check, or else an obstacle that it can't see.
+    pub fn preflight(&self) -> Cow<'a, Rehearsal> {
+        self.server.rehearsal.map_or_else(|| Cow::Owned(Rehearsal::not_yet()), |found| self.complete(found))
+    }
+
+    /// Adds an obstacle to a result that has no failure. That of the last attempt says most.
+    pub(super) fn complete<'r>(&self, found: &'r Rehearsal) -> Cow<'r, Rehearsal> {
+        let mut obstacles = self.conditions.iter().rev().filter_map(Condition::obstacle);
+        let failure = obstacles.find_map(|obstacle| Some((obstacle.as_preflight_reason()?, obstacle)));
+
+        match failure.filter(|_| !found.would_fail()) {
+            Some((reason, obstacle)) => {
+                Cow::Owned(Rehearsal::new(Some((reason, obstacle.to_string())), found.changes.clone()))
+            }
+            None => Cow::Borrowed(found),
+        }
+    }
+
+    /// For `hosts --cause`: whether `host` shows this reason.
+    pub fn has_reason(&self, name: &str) -> bool {
+        self.conditions.iter().any(|condition| condition.reason() == name)
+            || self.preflight().reason.is_some_and(|reason| reason.name() == name)
+    }
+
+    /// For `reprovision`.
+    pub fn request_outcome(
+        &self,
+        request: CallRequest,
+        fleet: &FleetState<'_>,
+        now: UnixMillis,
+    ) -> RequestOutcome {
+        let would_fail = self.server.rehearsal.is_some_and(Rehearsal::would_fail) && !request.is_forced;
+        let decision = self.if_requested(request, fleet, now);
+        let is_stopped =
+            matches!(fleet.pace.hold_for(Some(request), now.seconds()), Some(RenewalHold::Stopped(_)));
+
+        match decision {
+            CallDecision::Wait { because: WaitReason::InProgress, .. } if !self.needs_another_attempt() => {
+                RequestOutcome::InProgress
+            }
+            _ if would_fail => RequestOutcome::Held(PREFLIGHT_FAILS.to_owned()),
+            CallDecision::Blocked { because: because @ (Obstacle::ChangeIsKnownBad | Obstacle::Cloned) } => {
+                RequestOutcome::Held(because.to_string())
+            }
+            // A request renews the retries after a rollback, so that obstacle ends.
+            CallDecision::Blocked { because: Obstacle::RolledBack(_) }
+            | CallDecision::Wait { because: WaitReason::Hold(_), .. }
+                if is_stopped =>
+            {
+                RequestOutcome::Held(RENEWAL_STOPPED.to_owned())
+            }
+            CallDecision::Blocked { because: Obstacle::RolledBack(_) }
+            | CallDecision::Wait { .. }
+            | CallDecision::Call { .. } => RequestOutcome::Planned,
+            CallDecision::Blocked { because } => RequestOutcome::Refused(because.to_string()),
+        }
+    }
+
+    /// Whether the provisioning that is in progress won't give the server what a request is for.
+    fn needs_another_attempt(&self) -> bool {
+        let record = self.server.record;
+        let is_up_to_date = self.server.rehearsal.is_some_and(|found| found.result == RehearsalResult::Same);
+        record.is_put_back() || (record.phase() == RecordPhase::Restarting && !is_up_to_date)
+    }
+
+    /// For `reprovision --wait` and `rotate`: why a requested server is not simply waiting for its turn.
+    pub fn why_not_reprovisioned(&self, fleet: &FleetState<'_>, now: UnixMillis) -> Option<String> {
+        let server = &self.server;
+        let record = server.record;
+        // A request since its last rollback has renewed its retries.
+        let rollback = record.put_back.as_ref().filter(|rollback| rollback.times > 0 && !record.is_called());
+
+        match (self.if_requested(server.request.unwrap_or_default(), fleet, now), rollback) {
+            (CallDecision::Blocked { .. }, _)
+                if let Some(found) = server.rehearsal.filter(|found| found.would_fail()) =>
+            {
+                Some(found.detail.clone())
+            }
+            (_, Some(rollback)) => Some(Obstacle::RolledBack(&rollback.cause).to_string()),
+            (CallDecision::Blocked { because }, _) => Some(because.to_string()),
+            (CallDecision::Wait { because: because @ WaitReason::InProgress, .. }, _) => {
+                Some(because.to_string())
+            }
+            // The reason stays between the end of one backoff and the next attempt.
+            _ if server.rests_until.is_none() => None,
+            _ if server.is_silent => Some(WaitReason::Silent.to_string()),
+            _ => record.failure.clone().or_else(|| record.refusal.clone()),
+        }
+    }
+}
+
+impl Condition<'_> {
+    pub fn view(&self, host: &Identity) -> RenewalCondition {
+        let (detail, remedy) = match self.state {
+            ConditionState::Met(evidence) => (evidence.detail().to_owned(), String::new()),
+            ConditionState::Unknown(missing) => {
+                (missing.detail(self.kind).to_owned(), missing.remedy(self.kind, host))
+            }
+            ConditionState::Blocked(obstacle) => (obstacle.to_string(), obstacle.remedy(host)),
+        };
+        RenewalCondition {
+            kind: self.kind,
+            status: self.status(),
+            reason: self.reason().to_owned(),
+            detail,
+            remedy,
+            observed: self.observed.map(|at| at.0),
+        }
+    }
+
+    pub const fn status(&self) -> ConditionStatus {
+        match self.state {
+            ConditionState::Met(_) => ConditionStatus::True,
+            ConditionState::Unknown(_) => ConditionStatus::Unknown,
+            ConditionState::Blocked(_) => ConditionStatus::False,
+        }
+    }
+
+    pub const fn reason(&self) -> &'static str {
+        match self.state {
+            ConditionState::Met(evidence) => evidence.name(),
+            ConditionState::Unknown(missing) => missing.name(),
+            ConditionState::Blocked(obstacle) => obstacle.name(),
+        }
+    }
+}
+
+impl Evidence {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Answered => "answered",
+            Self::SentPolicy => "sent_policy",
+            Self::Preflight => "rehearsed",
+            Self::Confirmed => "confirmed",
+        }
+    }
+
+    const fn detail(self) -> &'static str {
+        match self {
+            Self::Answered => "it has said so",
+            Self::SentPolicy => "the policy that it was sent allows that",
+            Self::Preflight => "rehearsed",
+            Self::Confirmed => "seen serving",
+        }
+    }
+}
+
+impl<'a> MissingEvidence<'a> {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Preflight(reason, _) => reason.name(),
+            Self::NotAsked => "not_asked",
+            Self::NoAnswer => "no_answer",
+            Self::DidNotAgree => "did_not_agree",
+            Self::NotObserved => "not_observed",
+        }
+    }
+
+    const fn detail(self, kind: Kind) -> &'a str {
+        match self {
+            Self::Preflight(_, detail) => detail,
+            Self::NotAsked => "it has not been asked lately whether it would obey a call",
+            Self::NoAnswer => "it runs, but does not say whether it would obey a call",
+            Self::DidNotAgree => "it did not agree to a call when it was last asked, and is no longer asked",
+            Self::NotObserved => not_observed(kind).0,
+        }
+    }
+
+    fn remedy(self, kind: Kind, host: &Identity) -> String {
+        let text = match self {
+            Self::Preflight(reason, _) => return reason.remedy(host.as_str()),
+            Self::NotAsked => "end any pause and switch off any clone, then: quartermaster diff {host}",
+            Self::NoAnswer => {
+                "give it its provisioning.jwt back and restart Choria there, then: quartermaster diff {host}"
+            }
+            Self::DidNotAgree => "correct the cause, then: quartermaster reprovision {host} --why corrected",
+            Self::NotObserved => not_observed(kind).1,
+        };
+        text.replace("{host}", host.as_str())
+    }
+}
+
+/// Which evidence is missing, and how to get it.
+const fn not_observed(kind: Kind) -> (&'static str, &'static str) {
+    match kind {
+        Kind::Obeys => (
+            "it cannot be asked, and its policy or its token is unknown",
+            "see docs/reference/renewal.md#the-question",
+        ),
+        Kind::Returns => (
+            "its provisioning.jwt is unknown, or was made without --default",
+            "give it one that was, then: quartermaster reprovision {host} --why replaced",
+        ),
+        Kind::Signed => (
+            "no rehearsal has signed for it",
+            "let the helper sign in dry runs too, then: quartermaster diff {host}",
+        ),
+        Kind::Steps => {
+            ("a step depends on a value that only a real run has", "see docs/renewal.md#can-it-be-renewed")
+        }
+        Kind::Decided => (
+            "its reply, or the upgrade that comes first, could not be checked",
+            "its next renewal shows it, or: quartermaster reprovision {host} --why check",
+        ),
+        Kind::Other => ("its reply could not be checked", "quartermaster diff {host}"),
+        Kind::LastAttempt => ("it has not been seen serving since", "quartermaster host {host}"),
+    }
+}

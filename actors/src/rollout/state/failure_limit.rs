@@ -1,0 +1,193 @@
+//! The failure limit: renewal stops when `renewal.max_failures` servers have failed.
+//!
+//! [`RenewalTally`] counts the failed servers and those in progress from their records, so it is the same after a
+//! restart or a failover. It never asks why a server has failed. A failure is cleared only when that server works
+//! again (`record/events.rs`), when its record is deleted, or by `resume`.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use quartermaster_proto::choria::Identity;
+
+use super::RolloutState;
+use super::diffs::ReplyDiff;
+use super::record::{LossInsight, ServerRecord};
+use crate::rollout::counted;
+use crate::rollout::time::UnixMillis;
+
+/// Number of failed servers that the message about a stop names.
+const NAMED: usize = 5;
+
+/// The servers that have failed or are in progress. Each server counts as at most one of the two.
+#[derive(Debug, Default)]
+pub struct RenewalTally {
+    /// When each uncleared failure happened.
+    failures: Vec<UnixMillis>,
+    pub in_progress: usize,
+    /// Of those in progress, the servers that bulk renewal counts: no dry run has shown their change to be safe.
+    pub in_progress_unproven: usize,
+    /// Of those in progress, the servers that slow start counts: they are expected to come back.
+    pub in_slow_start: usize,
+    /// The servers that have received a change which has not worked yet, and whose result is open.
+    pub trying_new_change: usize,
+    /// Each known bad change, with a failed server that received it.
+    known_bad: BTreeMap<ReplyDiff, Identity>,
+    pub stop: Option<RenewalStop>,
+}
+
+/// The failure limit has been reached.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RenewalStop {
+    failed: usize,
+    limit: usize,
+    examples: Vec<String>,
+    /// Set if all failed servers received the same change.
+    common_change: Option<ReplyDiff>,
+}
+
+/// A change that a failed server received, and with which no server came back in that server's revision.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{change} is known bad, because {failed_server} failed with it. Correct the rules or the helper, and run \
+     `quartermaster resume --why REASON`"
+)]
+pub struct KnownBadChange {
+    change: ReplyDiff,
+    failed_server: Identity,
+}
+
+/// The latest tally, with the generation of the records and the time of the last `resume` from which it was made.
+#[derive(Default)]
+pub(super) struct TallyCache(RefCell<Option<((u64, UnixMillis), Arc<RenewalTally>)>>);
+
+impl RenewalTally {
+    pub fn failed_since(&self, time: UnixMillis) -> usize {
+        self.failures.iter().filter(|at| **at >= time).count()
+    }
+
+    pub const fn failed(&self) -> usize {
+        self.failures.len()
+    }
+
+    pub fn known_bad(&self, change: &ReplyDiff) -> Option<KnownBadChange> {
+        let failed_server = self.known_bad.get(change)?.clone();
+        Some(KnownBadChange { change: change.clone(), failed_server })
+    }
+
+    pub fn has_known_bad_changes(&self) -> bool {
+        !self.known_bad.is_empty()
+    }
+}
+
+impl fmt::Display for RenewalStop {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let servers = counted(self.failed, "server", "servers");
+        let more = if self.failed > self.examples.len() { ", …" } else { "" };
+        write!(
+            f,
+            "renewal is stopped, because {servers} failed after reprovisioning (limit: {}): {}{more}.",
+            self.limit,
+            self.examples.join(", ")
+        )?;
+
+        if let Some(change) = &self.common_change {
+            write!(f, " {} received {change}.", if self.failed == 1 { "It" } else { "All of them" })?;
+        }
+        write!(
+            f,
+            " Renewal continues when a failed server works again, or after `quartermaster resume --why REASON`"
+        )
+    }
+}
+
+impl ServerRecord {
+    /// Whether we have reprovisioned the server, and the result is still open.
+    fn is_renewal_in_progress(&self, sends_checks: bool) -> bool {
+        let is_away = self.is_in_renewal() && self.phase().is_under_way();
+        (is_away && !self.is_handed_over()) || (sends_checks && self.awaits_check())
+    }
+
+    /// The change that the server is known to have received in its latest renewal. `None` if nothing changed.
+    fn received_change(&self) -> Option<&ReplyDiff> {
+        let renewal = self.change.as_ref().filter(|change| change.is_renewal)?;
+        let was_applied = !self.is_called()
+            && !self.is_retired()
+            && self.put_back.is_none()
+            && renewal.insight != Some(LossInsight::NotRestarted);
+        renewal.diff.as_ref().filter(|diff| was_applied && !diff.is_empty())
+    }
+}
+
+impl RolloutState {
+    /// When the server failed, unless `resume` has cleared that.
+    pub fn uncleared_failure(&self, record: &ServerRecord) -> Option<UnixMillis> {
+        record.failed_at().filter(|at| *at >= self.orders.resumed)
+    }
+
+    /// Counting visits every open renewal, so the result is reused until a record changes.
+    pub fn renewal_tally(&self) -> Arc<RenewalTally> {
+        let key = (self.records.generation(), self.orders.resumed);
+        let mut cached = self.tally_cache.0.borrow_mut();
+        match &*cached {
+            Some((known, tally)) if *known == key => Arc::clone(tally),
+            _ => Arc::clone(&cached.insert((key, Arc::new(self.count_renewals()))).1),
+        }
+    }
+
+    fn count_renewals(&self) -> RenewalTally {
+        let sends_checks = self.records.questions.asks_as().is_some();
+        let mut tally = RenewalTally::default();
+        let mut failed = Vec::new();
+
+        for (host, record) in self.records.open_renewals() {
+            let change = record.change.as_ref();
+            let has_worked = |diff: &ReplyDiff| {
+                change.is_some_and(|change| self.records.pace.has_worked(&change.revision, diff))
+            };
+            let is_in_progress = record.is_renewal_in_progress(sends_checks);
+            let new_change = record.received_change().filter(|diff| !has_worked(diff));
+            tally.trying_new_change += usize::from(is_in_progress && new_change.is_some());
+
+            if let Some(at) = self.uncleared_failure(record) {
+                tally.failures.push(at);
+                failed.push((host, record.received_change()));
+                if !is_in_progress && let Some(diff) = new_change {
+                    tally.known_bad.entry(diff.clone()).or_insert_with(|| host.clone());
+                }
+            } else if is_in_progress {
+                let predicted =
+                    change.filter(|change| change.has_dry_run).and_then(|change| change.diff.as_ref());
+                let is_proven = predicted.is_some_and(|diff| diff.is_empty() || has_worked(diff));
+                tally.in_progress += 1;
+                tally.in_progress_unproven += usize::from(!is_proven);
+                tally.in_slow_start += usize::from(!record.is_foreseen());
+            }
+        }
+
+        let limit = self.max_failures();
+        if failed.len() >= limit {
+            let first_change = failed.first().and_then(|(_, change)| *change);
+            let is_common = failed.iter().all(|(_, change)| *change == first_change);
+            tally.stop = Some(RenewalStop {
+                failed: failed.len(),
+                limit,
+                examples: failed.iter().take(NAMED).map(|(host, _)| host.to_string()).collect(),
+                common_change: first_change.filter(|_| is_common).cloned(),
+            });
+        }
+        tally
+    }
+
+    /// The stop to report. Without automatic renewal and without requests, it holds nothing back.
+    pub fn reported_stop(&self) -> Option<RenewalStop> {
+        let has_work = self.records.schedule.renews_automatically() || !self.records.requested().is_empty();
+        self.renewal_tally().stop.clone().filter(|_| has_work)
+    }
+
+    /// `renewal.max_failures`, or its default.
+    pub fn max_failures(&self) -> usize {
+        self.records.schedule.max_failures().unwrap_or(self.staging.canary)
+    }
+}
