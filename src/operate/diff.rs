@@ -205,7 +205,10 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
     let mut hosts: Vec<_> = rest.take(request.most.unwrap_or(MAX_PAGE)).cloned().collect();
 
     let fetched = if selection.hosts.len() <= MAX_FETCHED { hosts.as_slice() } else { &[] };
-    tokio::join!(internal::ask_again(rollout, &hosts, ANSWERS_WITHIN), internal::fetch_facts(rollout, fetched));
+    tokio::join!(
+        internal::ask_again(rollout, &hosts, ANSWERS_WITHIN),
+        internal::fetch_facts(rollout, fetched)
+    );
     let warns_of_stored_facts = !fetched.is_empty() && !request.names.is_empty();
 
     // `done` is the number of servers, from the first on, that were rehearsed in time.

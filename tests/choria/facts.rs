@@ -28,7 +28,8 @@ fn upgraded_system_keeps_server_in_service(option: &str, setting: &str) {
         folder.follow(command);
     }
     folder.answer("host web1.example.net", |host| host["now"]["state"] == "serving");
-    let configuration = || std::fs::read_to_string(folder.file(&format!("{SERVER}/server.conf"))).unwrap_or_default();
+    let configuration =
+        || std::fs::read_to_string(folder.file(&format!("{SERVER}/server.conf"))).unwrap_or_default();
     let before = configuration();
 
     folder.change(&format!("{SERVER}/facts.json"), "el8", "el9");
@@ -38,7 +39,11 @@ fn upgraded_system_keeps_server_in_service(option: &str, setting: &str) {
     assert!(shown.contains("its facts have changed") && !shown.contains("stored facts"), "{shown}");
     assert_eq!(configuration(), before);
 
-    folder.change(RULES, "enable_default: true", "enable_default: true\n    plugin.site.os: ${server.facts.os}");
+    folder.change(
+        RULES,
+        "enable_default: true",
+        "enable_default: true\n    plugin.site.os: ${server.facts.os}",
+    );
     folder.change(RULES, "el8", "el9");
     eventually_blocking_within(PATIENCE, "the renewal", || {
         configuration().contains("plugin.site.os=el9").then_some(())

@@ -375,20 +375,27 @@ impl Rehearsal {
 
     /// The result for the server with this name.
     pub(crate) fn of_checks(mut checks: RehearsalChecks, changes: Vec<PartChange>, name: &str) -> Self {
+        // The findings may be those of an earlier result, which has used other facts.
+        for (_, detail) in &mut checks.findings {
+            detail.truncate(detail.trim_end_matches(STORED_FACTS_NOTE).len());
+        }
+
         checks.findings.sort_by_key(|(reason, _)| reason.gravity());
         let gravest =
             checks.findings.first().map(|(reason, detail)| (*reason, escape_bounded(detail, usize::MAX)));
         let found = Self::new(gravest, changes).without_name(name);
 
         // Cutting them earlier would let the length of the name decide the group.
-        for (_, detail) in &mut checks.findings {
-            *detail = escape_bounded(detail, MAX_DETAIL);
-        }
+        let complete = |reason: Option<RehearsalReason>, detail: &str| {
+            let depends_on_facts = reason.is_some_and(|reason| checks.depends_on_facts(reason));
+            let note = if depends_on_facts && checks.uses_stored_facts() { STORED_FACTS_NOTE } else { "" };
+            escape_bounded(detail, MAX_DETAIL) + note
+        };
+        let detail = complete(found.reason, &found.detail);
+        let findings =
+            checks.findings.iter().map(|(reason, detail)| (*reason, complete(Some(*reason), detail)));
+        checks.findings = findings.collect();
 
-        let mut detail = escape_bounded(&found.detail, MAX_DETAIL);
-        if checks.uses_stored_facts() && found.reason.is_some_and(|reason| checks.depends_on_facts(reason)) {
-            detail.push_str(STORED_FACTS_NOTE);
-        }
         Self { detail, checks, ..found }
     }
 

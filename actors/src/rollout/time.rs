@@ -54,6 +54,12 @@ impl UnixSeconds {
     /// The expiry of what does not expire.
     pub const END: Self = Self(i64::MAX);
 
+    /// The day in UTC, such as `2026-12-23`.
+    pub(crate) fn date(self) -> String {
+        let time = quartermaster_runtime::clock::rfc3339(self.0);
+        time.split('T').next().unwrap_or_default().to_owned()
+    }
+
     pub const fn millis(self) -> UnixMillis {
         UnixMillis(self.0.saturating_mul(1000))
     }

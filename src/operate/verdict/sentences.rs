@@ -63,6 +63,7 @@ pub(super) const fn would_fail(reason: RehearsalReason) -> Option<&'static str> 
         Reason::HelperFails => "the helper fails",
         Reason::ProviderDown => "a provider cannot be started",
         Reason::StepFails => "a step would fail",
+        Reason::FactsChanged => "provisioning would fail with the current facts",
         Reason::WouldRefuse => "the call would be refused",
         Reason::Cloned => "several running machines answer to one name",
         Reason::WouldDefer => "provisioning would be deferred",

@@ -281,7 +281,8 @@ fn only_new_directories_let_quartermaster_read_facts() {
 fn rego_without_files_is_a_warning() {
     let folder = site("");
     let check = |opa_policies: &str| {
-        let all = format!("{{configuration: {{rpcauthprovider: rego_policy}}, opa_policies: {opa_policies}}}");
+        let all =
+            format!("{{configuration: {{rpcauthprovider: rego_policy}}, opa_policies: {opa_policies}}}");
         fs::write(folder.file(RULES), format!("all: {all}\nrules: [{{names: ['*.example.net']}}]")).unwrap();
         folder.run("quartermaster check 2>&1")
     };
@@ -289,7 +290,8 @@ fn rego_without_files_is_a_warning() {
     let warnings = check("null");
     has(&warnings, "cannot be renewed, because it uses `rego_policy`");
     has(&warnings, "will refuse every request");
-    for of_server in [r#"{default.rego: 'name := "${server.identity}"'}"#, "'${server.jwt.extensions.rego}'"] {
+    for of_server in [r#"{default.rego: 'name := "${server.identity}"'}"#, "'${server.jwt.extensions.rego}'"]
+    {
         lacks(&check(of_server), "rego_policy");
     }
 }

@@ -13,6 +13,7 @@ mod compared;
 mod deadline;
 mod dry_runs;
 mod duplicates;
+mod facts;
 mod failures;
 mod mistakes;
 mod once;

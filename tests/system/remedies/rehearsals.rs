@@ -75,7 +75,9 @@ pub async fn reply_unfit(scene: &mut Scene) {
 
 pub async fn facts_changed(scene: &mut Scene) {
     let all = r#"all: {action_policies: {rpcutil.policy: "allow\t*\tinventory\t*\t*\n"}}"#;
-    scene.use_rules(&format!("{all}\nrules: [{{names: ['*.example.net'], when: '${{server.facts.cores < 4}}'}}]"));
+    scene.use_rules(&format!(
+        "{all}\nrules: [{{names: ['*.example.net'], when: '${{server.facts.cores < 4}}'}}]"
+    ));
     scene.restart("").await;
     let machine = scene.serving().await;
 

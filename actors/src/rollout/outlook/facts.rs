@@ -23,6 +23,7 @@ use crate::model::conditions::{ConditionKind, FactsVersion, InventoryOutage};
 use crate::model::{Rehearsal, RehearsalReason};
 use crate::rollout::servers::{InventoryAnswer, PingResult};
 use crate::rollout::state::record::RecordPhase;
+use crate::rollout::time::UnixSeconds;
 use crate::snapshot::{SealedSnapshot, ServerSnapshot, SnapshotKeys};
 
 /// Maximum number of open requests. Each reply may have up to 1 MiB.
@@ -373,7 +374,7 @@ impl Outlook {
             let state = self.records.read();
             let checks = &state.records.rehearsals.get(host)?.checks;
             let stored_at = checks.stored_at.filter(|_| checks.uses_stored_facts())?;
-            let date = quartermaster_runtime::clock::rfc3339(stored_at);
+            let date = UnixSeconds(stored_at).date();
             Some(format!("{host} was checked with its stored facts of {date}, because {why}"))
         };
         hosts.iter().filter_map(warning).collect()

@@ -45,9 +45,10 @@ impl Outlook {
     /// The serving servers that may be out of date, because their rehearsal fails before it shows what they
     /// would get.
     pub fn uncompared(&self) -> BTreeSet<Identity> {
-        use RehearsalReason::{NotAdmitted, RulesFail, WouldDefer};
-        let has_no_reply =
-            |found: &Rehearsal| matches!(found.reason, Some(NotAdmitted | RulesFail | WouldDefer));
+        use RehearsalReason::{FactsChanged, NotAdmitted, RulesFail, WouldDefer};
+        let has_no_reply = |found: &Rehearsal| {
+            matches!(found.reason, Some(FactsChanged | NotAdmitted | RulesFail | WouldDefer))
+        };
 
         let records = &self.records.read().records;
         let failing = records.rehearsals.iter().filter(|(_, found)| has_no_reply(found));

@@ -195,7 +195,9 @@ impl Renewal {
     ) -> VecDeque<Identity> {
         let count_silent = || self.records.read().census.silent.all().len();
         let silent_before = count_silent();
-        let checks = join_all(hosts.into_iter().map(|host| self.check_candidate(servers, host))).await;
+        let checks = join_all(hosts.iter().map(|host| self.check_candidate(servers, host.clone())));
+        // The checks wait for duplicates to answer anyway, so fetching facts meanwhile takes no extra time.
+        let (checks, ()) = tokio::join!(checks, self.outlook.fetch_candidate_facts(&hosts));
 
         let counted_at = || self.counted_at.lock();
         let may_count = counted_at().is_none_or(|at| at.elapsed() >= CENSUS_EVERY);

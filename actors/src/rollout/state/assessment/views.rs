@@ -7,11 +7,11 @@ use quartermaster_proto::choria::Identity;
 use super::conditions::{ConditionState, Evidence, MissingEvidence};
 use super::{Assessment, Condition, Obstacle};
 use crate::model::conditions::{ConditionKind as Kind, ConditionStatus, RenewalCondition};
-use crate::model::{Rehearsal, RehearsalResult};
+use crate::model::{Rehearsal, RehearsalReason, RehearsalResult};
 use crate::rollout::state::decision::{CallDecision, FleetState, WaitReason};
 use crate::rollout::state::pace::RenewalHold;
 use crate::rollout::state::record::{CallRequest, RecordPhase};
-use crate::rollout::time::UnixMillis;
+use crate::rollout::time::{UnixMillis, UnixSeconds};
 
 const PREFLIGHT_FAILS: &str = "the call would fail, so it is made when the cause is gone, or with --force";
 const RENEWAL_STOPPED: &str = "renewal is stopped; see `quartermaster status`";
@@ -44,7 +44,30 @@ impl<'a> Assessment<'a> {
 
     /// For `host`.
     pub fn condition_views(&self, host: &Identity) -> Vec<RenewalCondition> {
-        self.conditions.iter().map(|condition| condition.view(host)).collect()
+        let view = |condition: &Condition<'_>| {
+            let mut view = condition.view(host);
+            if let Some((data, at)) = self.checked_data(condition) {
+                view.detail = format!("{}; according to {data} as of {}", view.detail, at.date());
+            }
+            view
+        };
+        self.conditions.iter().map(view).collect()
+    }
+
+    /// The server's own data on which a condition rests, and its time. It may be much older than the check.
+    fn checked_data(&self, condition: &Condition<'_>) -> Option<(&'static str, UnixSeconds)> {
+        let checks = &self.server.rehearsal?.checks;
+        let stored_at = UnixSeconds(checks.stored_at?);
+        let has_other_token =
+            matches!(condition.obstacle(), Some(Obstacle::Preflight(RehearsalReason::OtherToken, _)));
+
+        if condition.kind == Kind::Returns || has_other_token {
+            return Some(("provisioning.jwt", stored_at));
+        }
+        checks.reads_facts.contains(&condition.kind).then(|| match checks.current_facts {
+            Some(facts) => ("its facts", UnixMillis(facts.fetched_ms).seconds()),
+            None => ("stored facts", stored_at),
+        })
     }
 
     /// For `diff`: the result of the preflight check, or else an obstacle that it can't see.
