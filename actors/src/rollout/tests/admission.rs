@@ -73,17 +73,16 @@ async fn with_a_pending_server(day: i64) -> (SimulatedRollout, Identity) {
 }
 
 #[test]
-fn a_pending_server_stops_renewal_until_resume() {
+fn pending_server_counts_as_failed_until_resume() {
     simulate(async {
-        let (site, called) = with_a_pending_server(300).await;
+        let (site, _) = with_a_pending_server(300).await;
 
         let view = site.rollout().view();
-        assert_eq!((site.world().calls.len(), view.pending_after_call), (1, 1));
-        assert!(view.renewal_held.unwrap().contains(&format!("{called} is pending")));
+        assert_eq!((site.world().calls.len(), view.pending_after_call, view.renewal_held), (20, 1, None));
+        assert_eq!(site.rollout().outlook.summary().failed, 1);
 
         site.rollout().resume(false).await.unwrap();
-        sleep(30 * MINUTE).await;
-        assert_eq!(site.world().calls.len(), 20);
+        assert_eq!(site.rollout().outlook.summary().failed, 0);
     });
 }
 

@@ -239,8 +239,6 @@ fn calls_stop_if_the_helper_does_not_configure_returned_servers() {
         let site = SimulatedRollout::renewing(100);
         site.world().helper = Some(CycleOutcome::Deferred { message: String::new() });
         site.rollout().reprovision((0..100).map(host).collect(), false).await.unwrap();
-        sleep(MINUTE).await;
-        assert_eq!(site.world().calls.len(), 1);
         sleep(60 * MINUTE).await;
         assert_eq!(site.world().calls.len(), 5);
         assert_eq!(site.rollout().expiring(Duration::ZERO).len(), 5);

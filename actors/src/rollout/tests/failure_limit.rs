@@ -178,7 +178,8 @@ fn emergency_renewal_passes_a_stop() {
 
         site.world().clock_jump = 358 * DAY;
         sleep(15 * MINUTE).await;
-        assert_eq!((site.world().serving.len(), site.called().len(), site.is_stopped()), (295, 300, true));
+        assert_eq!(site.world().serving.len(), 295);
+        assert_eq!((site.called().len(), site.is_stopped()), (300, true));
     });
 }
 
@@ -188,7 +189,8 @@ fn emergency_renewal_withholds_a_known_bad_change() {
         let site = SimulatedRollout::stopped(30).await;
         site.world().clock_jump = 358 * DAY;
         sleep(15 * MINUTE).await;
-        assert_eq!((site.world().waiting.len(), site.world().configured.len(), site.failed()), (25, 5, 5));
+        assert_eq!(site.world().configured.len(), 5);
+        assert_eq!((site.world().waiting.len(), site.failed()), (25, 5));
 
         // The correction is wrong too, and reaches one of the waiting servers.
         site.world().changes = vec![setting("plugin.choria.middleware_hosts", "nats://londn.invalid:4222")];

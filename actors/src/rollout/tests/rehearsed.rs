@@ -281,7 +281,7 @@ fn only_shown_shutdowns_pass_the_brake() {
 }
 
 #[test]
-fn corrected_data_ends_the_brake_on_shutdowns() {
+fn unannounced_shutdowns_stop_renewal_until_resume() {
     simulate(async {
         let site = SimulatedRollout::rehearsing(20);
         let edit_table = |name: &str| site.world().table = name.to_owned();
@@ -299,6 +299,10 @@ fn corrected_data_ends_the_brake_on_shutdowns() {
         site.world().helper = None;
         edit_table("corrected");
         sleep(10 * MINUTE).await;
+        assert_eq!(site.called().len(), 5);
+
+        site.rollout().resume(true).await.unwrap();
+        sleep(MINUTE).await;
         assert_eq!(site.called().len(), 20);
     });
 }
