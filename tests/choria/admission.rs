@@ -266,17 +266,16 @@ fn known_names(option: &str) {
     eventually_blocking_within(2 * PATIENCE, "both renewals", || (site.renewals() == 2).then_some(()));
     assert_eq!([site.serves(&web1), site.serves(&web2)], [site.key_of(&web1).into(), Value::Null]);
 
-    // A server whose host key was replaced stops renewal.
+    // A server whose host key was replaced counts against the failure limit.
     site.folder.run(&format!("rm {0}/host; ssh-keygen -qt ed25519 -N '' -f {0}/host", web1.dir));
     site.order("quartermaster reprovision web1.example.net --why test");
     site.is_pending(&web1, "another host key");
     site.folder.answer("status", |status| {
-        status["rollout"]["pending_after_call"] == 1
-            && status["warnings"].to_string().contains("renewal has stopped, because web1")
+        status["rollout"]["pending_after_call"] == 1 && status["outlook"]["failed"] == 1
     });
     site.accept(&web1);
     assert_eq!(site.serves(&web1), site.key_of(&web1));
-    site.folder.answer("status", |status| status["rollout"]["renewal_held"].is_null());
+    site.folder.answer("status", |status| status["outlook"]["failed"] == 0);
 }
 
 macro_rules! in_both_networks {

@@ -79,11 +79,12 @@ drills! {
         names::unexpected_return => ["UnexpectedReturns", "PausedForLong"],
         names::conflict => ["conflict", "ReplyConflict"],
         names::duplicate => ["duplicate", "Duplicates"],
+        names::cloned => ["cloned"],
     }
     admission in tokens {
         names::pending => ["pending"],
         names::not_admitted => ["not_admitted"],
-        names::pending_after_call => ["PendingAfterCall", "RenewalHeld"],
+        names::pending_after_call => ["PendingAfterCall", "RenewalHeld", "RenewalStopped"],
     }
     forbidden_names in certificates {
         names::csr => ["csr"],

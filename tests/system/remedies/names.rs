@@ -63,6 +63,22 @@ pub async fn duplicate(scene: &mut Scene) {
     assert_eq!(clone.configures(), 0);
 }
 
+pub async fn cloned(scene: &mut Scene) {
+    scene.restart("duplicates: allow").await;
+    let machine = scene.serving().await;
+    let clone = scene.boot_as(&machine.name, |settings| settings.seed = 2).await;
+    scene.run("quartermaster discover --why drill").await;
+    scene.until("the clone is in service", || clone.is_serving()).await;
+
+    // Each start begins with a fleet scan.
+    scene.restart("").await;
+    is_spared(scene, &machine, "cloned").await.says("switch the clones off");
+
+    clone.fleet.stop().await;
+    scene.restart("").await;
+    scene.recovers(&machine, 2).await;
+}
+
 pub async fn pending(scene: &mut Scene) {
     scene.restart("admission: {new: invited}").await;
     let machine = scene.boot(showing(1, None)).await;
@@ -113,12 +129,15 @@ pub async fn labels_unknown(scene: &mut Scene) {
 pub async fn pending_after_call(scene: &mut Scene) {
     // No rehearsal can know that the machine has a new host key.
     let machine = admitted(scene).await;
+    scene.restart("renewal: {enabled: true, rate: 600, max_failures: 1}").await;
     machine.fleet.alter(|settings| settings.seed = 2);
     scene.run(&format!("quartermaster reprovision {} --why drill", machine.name)).await;
 
     scene.alerts("PendingAfterCall").await.says("admission.md#pending-machines");
-    let runbook = scene.alerts("RenewalHeld").await;
-    scene.run(&runbook.command("status")).await.says(&machine.name);
+    for alert in ["RenewalHeld", "RenewalStopped"] {
+        let runbook = scene.alerts(alert).await;
+        scene.run(&runbook.command("status")).await.says(&machine.name);
+    }
 
     let section = Advice::new(ADMISSION.split_once("## Pending machines").unwrap().1);
     let listed = scene.run(&section.command("hosts")).await;
