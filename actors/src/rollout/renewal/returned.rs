@@ -13,8 +13,8 @@ use crate::snapshot::SentParts;
 
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeRefusal {
-    /// Slow start also applies to servers that have been waiting in provisioning mode.
-    #[error("it waits for the result of other servers that are trying a new change, before it gets {0}")]
+    /// Each new change has its own slow start, also for servers that have been waiting in provisioning mode.
+    #[error("it waits for the result of another server that is trying {0}")]
     SlowStart(ReplyDiff),
     #[error(transparent)]
     KnownBad(KnownBadChange),

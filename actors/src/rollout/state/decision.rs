@@ -366,5 +366,12 @@ fn fleet_delay(
         return Some(WaitReason::UnknownIsAway);
     }
 
-    (!fleet.pace.has_room(urgency, server.request, now)).then_some(WaitReason::Turn)
+    let is_late =
+        urgency.is_emergency() && fleet.schedule.is_too_late_for_slow_start(&server.record.credential, now);
+    let has_room = if is_late {
+        fleet.pace.is_below_max_concurrency()
+    } else {
+        fleet.pace.has_room(urgency, server.request, now)
+    };
+    (!has_room).then_some(WaitReason::Turn)
 }

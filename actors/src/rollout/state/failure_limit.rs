@@ -5,7 +5,7 @@
 //! again (`record/events.rs`), when its record is deleted, or by `resume`.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -30,8 +30,8 @@ pub struct RenewalTally {
     pub in_progress_unproven: usize,
     /// Of those in progress, the servers that slow start counts: they are expected to come back.
     pub in_slow_start: usize,
-    /// The servers that have received a change which has not worked yet, and whose result is open.
-    pub trying_new_change: usize,
+    /// The changes that have not worked yet, and that a server in progress has received.
+    pub changes_on_trial: BTreeSet<ReplyDiff>,
     /// Each known bad change, with a failed server that received it.
     known_bad: BTreeMap<ReplyDiff, Identity>,
     pub stop: Option<RenewalStop>,
@@ -148,7 +148,7 @@ impl RolloutState {
             };
             let is_in_progress = record.is_renewal_in_progress(sends_checks);
             let new_change = record.received_change().filter(|diff| !has_worked(diff));
-            tally.trying_new_change += usize::from(is_in_progress && new_change.is_some());
+            tally.changes_on_trial.extend(new_change.filter(|_| is_in_progress).cloned());
 
             if let Some(at) = self.uncleared_failure(record) {
                 tally.failures.push(at);

@@ -101,13 +101,17 @@ impl Pace {
         })
     }
 
+    pub fn is_below_max_concurrency(&self) -> bool {
+        self.tally.in_progress < self.max_concurrency
+    }
+
     /// Whether few enough servers are in progress to add one.
     pub fn has_room(&self, urgency: Urgency, request: Option<CallRequest>, now: UnixSeconds) -> bool {
         let tally = &self.tally;
         let within_slow_start = tally.in_slow_start < self.concurrency;
         let within_limit = |in_progress| self.failures_for(request, now) + in_progress < self.max_failures;
 
-        tally.in_progress < self.max_concurrency
+        self.is_below_max_concurrency()
             && match urgency {
                 Urgency::Due => within_slow_start && within_limit(tally.in_progress),
                 Urgency::Bulk => within_slow_start && within_limit(tally.in_progress_unproven),

@@ -208,11 +208,10 @@ impl RolloutState {
         self.records.pace.restart_slow_start(now);
     }
 
-    /// Whether slow start lets one more server receive this change in this revision.
+    /// A change that has not worked in this revision goes to one server at a time. Other changes don't wait for it.
     pub fn has_room_for_change(&self, revision: &str, change: &ReplyDiff) -> bool {
-        let pace = &self.records.pace;
-        pace.has_worked(revision, change)
-            || self.renewal_tally().trying_new_change < pace.concurrency(revision)
+        self.records.pace.has_worked(revision, change)
+            || !self.renewal_tally().changes_on_trial.contains(change)
     }
 
     /// Notes that the helper or our keys have failed for a server.

@@ -197,6 +197,15 @@ impl RenewalSchedule {
         self.emergency_from(credential).is_some_and(|from| from <= now)
     }
 
+    /// Whether an emergency renewal can no longer wait for slow start, in which each lost server holds up all others
+    /// for `confirm_within`. That is so in the second half of its period, and within the lead time.
+    pub fn is_too_late_for_slow_start(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
+        let Some((from, expires)) = self.emergency_from(credential).zip(credential.expires) else {
+            return false;
+        };
+        expires.since(now) <= expires.since(from) / 2 || self.is_short_of_time(credential, now)
+    }
+
     /// Whether so many servers expire with this one or soon after it that their calls have to begin.
     pub fn is_short_of_time(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
         credential.expires.is_some_and(|expires| expires.since(now) <= self.lead_time(expires))
