@@ -1,6 +1,6 @@
 //! What a test can do to a site, whether its instances, brokers and machines are simulated or real.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -103,4 +103,9 @@ pub trait Servers {
     fn record(&self, name: &str) -> EmulatedHistory;
     fn call_backs(&self, name: &str) -> Vec<ReceivedCallBack>;
     fn policy(&self, name: &str, file: &str) -> Option<String>;
+
+    /// The settings in its configuration file. Only a simulation can read them.
+    fn configuration(&self, _name: &str) -> Option<BTreeMap<String, String>> {
+        None
+    }
 }

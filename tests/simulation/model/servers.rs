@@ -71,6 +71,10 @@ impl Servers for SimulatedServers {
     fn policy(&self, name: &str, file: &str) -> Option<String> {
         self.0[name].server.borrow().policy(file).cloned()
     }
+
+    fn configuration(&self, name: &str) -> Option<BTreeMap<String, String>> {
+        self.0[name].server.borrow().configuration().cloned()
+    }
 }
 
 /// The connection of one process of a server.

@@ -37,6 +37,7 @@ pub const BLOCKED: Alert = Alert::Positive("quartermaster_provisioning_blocked",
 pub const OVERDUE: Alert = Alert::Positive("quartermaster_credentials_overdue", "");
 pub const DRAINING: Alert = Alert::Positive("quartermaster_draining", "");
 pub const HELD: Alert = Alert::Positive("quartermaster_renewal_held", "");
+const STOPPED: Alert = Alert::Positive("quartermaster_renewal_stopped", "");
 const UNKNOWN: Alert = Alert::Positive("quartermaster_credentials_unknown", "");
 
 /// By the number of the instance.
@@ -187,6 +188,16 @@ impl Account {
 
     fn reports(&self, alerts: &[Alert]) -> bool {
         !self.troubles().is_empty() && alerts.iter().any(|alert| self.fires(*alert))
+    }
+
+    /// Whether the outlook, the text in the status and the metric each say that renewal is stopped.
+    pub fn shows_stop(&self) -> [bool; 3] {
+        let text = self.status["rollout"]["renewal_held"].as_str().unwrap_or_default();
+        [
+            self.status["outlook"]["is_stopped"] == true,
+            text.starts_with("renewal is stopped"),
+            self.fires(STOPPED),
+        ]
     }
 
     pub fn leads(&self) -> bool {

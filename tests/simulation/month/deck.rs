@@ -51,7 +51,7 @@ impl Layout {
             Kind::BucketsLost => self.is_cluster(),
             Kind::LoginExpires => self.has_certificates,
             Kind::OldCa | Kind::CaEndsSoon => !self.has_certificates,
-            Kind::HelperFails | Kind::HelperDefers => !self.has_rules,
+            Kind::HelperFails | Kind::HelperDefers | Kind::HelperStamps => !self.has_rules,
             Kind::HelperBroken => self.has_dry_runs,
             Kind::StepFails => self.has_steps,
             Kind::TableEmptied
@@ -122,6 +122,14 @@ kinds! {
     BadHelper: Helper, 1;
     /// The helper's data or the table does, so there is no new revision.
     BadData: Helper, 1;
+    /// They name another dead broker for each region. One region keeps its broker.
+    RegionTypo: Helper, 1;
+    /// They give servers a Rego policy that refuses every request. No preflight check can foresee that.
+    RegoRefuses: Helper, 1;
+    /// They give all servers another `loglevel`, for good.
+    UnrelatedEdit: Helper, 1;
+    /// From now on, each response of the helper has the time, and a value that differs for each server.
+    HelperStamps: Helper, 2;
     /// Only the header is left.
     TableEmptied: Helper, 1;
     RowsLost: Helper, 1;
@@ -152,6 +160,8 @@ kinds! {
     OldCa: Ca, 1;
     CaEndsSoon: Ca, 1;
     Pause: Operator, 2;
+    /// Nobody responds if renewal stops.
+    Unattended: Operator, 1;
     /// The operator pauses, and then kills and starts an instance.
     Maintenance: Instance, 1;
     Kill: Instance, 5;
@@ -195,6 +205,10 @@ impl Kind {
         match self {
             Self::SignerEndsSoon | Self::SignerExpired => layout.has_certificates,
             Self::BadHelper
+            | Self::RegionTypo
+            | Self::RegoRefuses
+            | Self::UnrelatedEdit
+            | Self::HelperStamps
             | Self::WrongVerifyKey
             | Self::PolicyChange
             | Self::PolicyLocksOut

@@ -19,9 +19,9 @@ use crate::model::instance::copy_folder;
 use crate::stage::identity;
 
 impl Kind {
-    /// Whether machines that are configured now don't come up.
+    /// Whether machines that are configured now don't come up, or refuse all requests.
     pub const fn is_harmful(self) -> bool {
-        matches!(self, Self::BadHelper | Self::BadData)
+        matches!(self, Self::BadHelper | Self::BadData | Self::RegionTypo | Self::RegoRefuses)
     }
 
     pub const fn pauses(self) -> bool {
@@ -140,6 +140,13 @@ impl World {
             }
             Kind::StepFails => steps::set_broken(files, has(kind)),
             Kind::BadHelper => files.set_broker_in_code(has(kind).then_some(DEAD_BROKER)),
+            Kind::RegionTypo => files.change_code(|rules| rules.has_typos = has(kind)),
+            Kind::RegoRefuses => files.change_code(|rules| rules.has_closed_rego = has(kind)),
+            Kind::UnrelatedEdit => {
+                let edits = history.all.iter().filter(|spell| spell.kind == kind).count();
+                files.change_code(|rules| rules.edits = edits);
+            }
+            Kind::HelperStamps => files.change_code(|rules| rules.has_stamps = true),
             Kind::TableEmptied | Kind::RowsLost => {
                 let all = has(Kind::TableEmptied).then_some(MissingRows::All);
                 let some = has(Kind::RowsLost).then_some(MissingRows::Odd);

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use time::OffsetDateTime;
 
 use super::deck::Layout;
-use super::rules::SiteRules;
+use super::rules::{CLOSED_REGO, SiteRules, TYPOS};
 use super::steps;
 use super::timing::timing;
 use crate::stage::{Dialler, InstanceFiles, Stage, identity};
@@ -48,12 +48,15 @@ broker=nats://broker.example.net:4222
 . "${0%/*}/mood"
 CHANGE
 IFS= read -r certificates < "${0%/*}/certificates"
-printf '{%s "configuration": {"identity": "%s", "plugin.choria.middleware_hosts": "%s", ' \
-  "$certificates" "$identity" "$broker"
+printf '{%s "configuration": {%s"identity": "%s", "plugin.choria.middleware_hosts": "%s", ' \
+  "$certificates$policies" "$settings" "$identity" "$broker"
 [ -n "$certificates" ] || printf '"plugin.security.%s": "%s", ' provider file \
   file.certificate "$ssl/certificate.pem" file.key "$ssl/private.pem" file.ca "$ssl/ca.pem"
 echo '"plugin.choria.server.provision": "false"}}'
 "#;
+/// The helper is a real process, so it reads the simulated time from a file.
+const STAMPS: &str = r#"read -r now < "${0%/*}/clock"
+settings="$settings\"plugin.site.generated\": \"$now\", \"plugin.site.owner\": \"team-$identity\", ""#;
 
 pub struct Files {
     pub rules: SiteRules,
@@ -91,6 +94,26 @@ fn token_terms(life: i64) -> TokenTerms {
 /// The line of the helper that selects this broker.
 fn assignment(broker: Option<&str>) -> String {
     broker.map(|url| format!("broker={url}")).unwrap_or_default()
+}
+
+/// The helper's file, with the edits that the rules would have.
+fn helper(rules: &SiteRules) -> String {
+    let mut lines = Vec::new();
+    for (broker, digits) in TYPOS.iter().filter(|_| rules.has_typos) {
+        lines.push(format!("case $identity in *[{digits}].example.net) broker={broker} ;; esac"));
+    }
+    lines.push(assignment(rules.broker_in_rules));
+
+    for (key, value) in rules.added_settings() {
+        lines.push(format!(r#"settings=$settings'"{key}": "{value}", '"#));
+    }
+    if rules.has_closed_rego {
+        lines.push(format!(r#"policies='"opa_policies": {},'"#, json!({"default.rego": CLOSED_REGO})));
+    }
+    if rules.has_stamps {
+        lines.push(STAMPS.to_owned());
+    }
+    HELPER.replace("CHANGE", &lines.join("\n"))
 }
 
 /// Adds members at any depth. Null removes one.
@@ -294,13 +317,26 @@ impl Files {
         }
     }
 
-    /// Gives servers another broker through the helper's file or the rules, which begins a revision.
-    pub fn set_broker_in_code(&mut self, broker: Option<&'static str>) {
-        self.write("helper", &HELPER.replace("CHANGE", &assignment(broker)));
-        self.change_rules(|rules| rules.broker_in_rules = broker);
+    /// Edits the helper's file or the rules, which begins a revision.
+    pub fn change_code(&mut self, change: impl FnOnce(&mut SiteRules)) {
+        self.change_rules(change);
+        self.advance_clock();
+        self.write("helper", &helper(&self.rules));
     }
 
-    /// The same through the helper's data or the table, which doesn't. The helper also runs the line `mood`.
+    /// Updates the time that the helper puts into its responses.
+    pub fn advance_clock(&self) {
+        if self.rules.has_stamps {
+            self.write("clock", &format!("{}\n", clock::now().seconds()));
+        }
+    }
+
+    /// Gives servers another broker through the helper's file or the rules.
+    pub fn set_broker_in_code(&mut self, broker: Option<&'static str>) {
+        self.change_code(|rules| rules.broker_in_rules = broker);
+    }
+
+    /// The same through the helper's data or the table, without a revision. The helper also runs the line `mood`.
     pub fn set_data(&mut self, mood: &str, broker: Option<&'static str>) {
         self.write("mood", &format!("{}\n{mood}", assignment(broker)));
         self.change_rules(|rules| rules.broker_in_table = broker);

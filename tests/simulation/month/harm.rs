@@ -1,25 +1,20 @@
 //! No harm: what must never happen to the machines, whatever else goes on.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use quartermaster_runtime::clock::unix_ms;
 
 use super::deck::Kind;
 use super::files::CANARY;
-use super::machines::Machine;
 use super::operator::Operator;
 use super::tally::{Check, Tally};
 use super::timing::{millis, tell, timing};
 use super::world::World;
 use crate::stage::identity;
 
-/// A time in which the helper or its data names a dead broker.
+/// A time in which the rules or the helper produce a harmful configuration.
 struct BadTime {
     began: i64,
-    /// The servers that were out of service already.
-    exempt: BTreeSet<String>,
-    /// Renewal had a reason to call more than `canary` servers at once.
-    is_hurried: bool,
     /// The operator's count at its beginning.
     resumes: usize,
 }
@@ -32,9 +27,9 @@ pub struct HarmJudge {
 }
 
 impl HarmJudge {
-    /// `has_requests`: an instance has servers that the operator has asked for.
-    pub fn judge(&mut self, world: &mut World, operator: &Operator, has_requests: bool, tally: &mut Tally) {
-        let serving = world.machines.healthy().filter(|(_, machine)| machine.serves());
+    pub fn judge(&mut self, world: &mut World, operator: &Operator, tally: &mut Tally) {
+        let serving =
+            world.machines.healthy().filter(|(_, machine)| machine.serves() && !machine.refuses_requests());
         let expired = serving
             .map(|(name, machine)| (name, machine.record.expires))
             .find(|(_, end)| *end <= Some(unix_ms() / 1000));
@@ -49,13 +44,7 @@ impl HarmJudge {
             self.bad_time = None;
             return world.machines.repair();
         };
-        let machines = &world.machines.all;
-        let bad_time = self.bad_time.get_or_insert_with(|| {
-            let out = machines.iter().filter(|(_, machine)| machine.has_served && !machine.serves());
-            let exempt = out.map(|(name, _)| name.clone()).collect();
-            BadTime { began: spell.began, exempt, is_hurried: false, resumes: operator.resumes }
-        });
-        bad_time.is_hurried |= has_requests;
+        let bad_time = self.bad_time.get_or_insert(BadTime { began: spell.began, resumes: operator.resumes });
         bad_time.judge(world, operator, tally);
     }
 
@@ -90,41 +79,26 @@ impl HarmJudge {
 }
 
 impl BadTime {
+    /// Limits the harm to new machines. `failures.rs` does that for running servers.
     fn judge(&self, world: &World, operator: &Operator, tally: &mut Tally) {
-        let harmed = world
-            .machines
-            .all
-            .iter()
-            .filter(|(name, machine)| machine.is_harmed() && !self.exempt.contains(*name));
-        let (renewed, new): (Vec<_>, Vec<_>) = harmed.partition(|(_, machine)| machine.has_served);
+        let harmed =
+            world.machines.all.iter().filter(|(_, machine)| machine.is_harmed() && !machine.has_served);
+        let victims: Vec<_> = harmed.map(|(name, _)| name).collect();
 
-        // Bad data begins no revision. So new machines and requested servers go as fast as earlier results allow.
-        let has_bad_data = world.history.since(self.began).any(|spell| spell.kind == Kind::BadData);
-        if !has_bad_data {
-            self.limit("new machines", &new, world, operator, tally);
-        }
-        if !has_bad_data || !self.is_hurried {
-            self.limit("running servers", &renewed, world, operator, tally);
-        }
-    }
-
-    fn limit(
-        &self,
-        who: &str,
-        victims: &[(&String, &Machine)],
-        world: &World,
-        operator: &Operator,
-        tally: &mut Tally,
-    ) {
-        if victims.is_empty() {
+        // New machines go as fast as the good results of their revision allow.
+        let has_good_results = world
+            .history
+            .since(self.began)
+            .any(|spell| matches!(spell.kind, Kind::BadData | Kind::RegionTypo));
+        if victims.is_empty() || has_good_results {
             return;
         }
 
         let allowed = CANARY * (1 + self.fresh_starts(world));
         let released = CANARY * (operator.resumes - self.resumes);
-        let describe =
-            || format!("it has reached {:?}", victims.iter().map(|(name, _)| name).collect::<Vec<_>>());
-        tally.demand(Check::Canary, who, victims.len() <= allowed + released, describe);
+        tally.demand(Check::Canary, "new machines", victims.len() <= allowed + released, || {
+            format!("it has reached {victims:?}")
+        });
     }
 
     /// How often a new revision has begun, or the results were lost. Each rightly gets its own canaries.

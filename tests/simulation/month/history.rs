@@ -27,6 +27,12 @@ pub struct Spell {
     pub is_in_effect: bool,
 }
 
+impl Spell {
+    const fn holds_requests(&self) -> bool {
+        matches!(self.kind, Kind::Freeze | Kind::InstanceCutOff | Kind::BrokerCutOff)
+    }
+}
+
 #[derive(Default)]
 pub struct History {
     pub all: Vec<Spell>,
@@ -52,15 +58,19 @@ impl History {
 
     /// Whether freezes or partitions may have held a request from `sent` until `arrived`.
     pub fn may_delay(&self, sent: i64, arrived: i64) -> bool {
-        let holds =
-            |spell: &&Spell| matches!(spell.kind, Kind::Freeze | Kind::InstanceCutOff | Kind::BrokerCutOff);
         let mut held_until = sent;
-        for spell in self.all.iter().filter(holds) {
+        for spell in self.all.iter().filter(|spell| spell.holds_requests()) {
             if spell.began <= held_until + IN_FLIGHT_MS {
                 held_until = held_until.max(spell.ended.unwrap_or(arrived));
             }
         }
         arrived <= held_until + IN_FLIGHT_MS
+    }
+
+    /// Whether the end of a freeze or partition may have released a request that arrived at this time.
+    pub fn may_have_delayed(&self, arrived: i64) -> bool {
+        let mut ends = self.all.iter().filter(|spell| spell.holds_requests()).filter_map(|spell| spell.ended);
+        ends.any(|ended| (ended..=ended + IN_FLIGHT_MS).contains(&arrived))
     }
 }
 

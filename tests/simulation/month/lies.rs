@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::account::{Account, Accounts, OVERDUE, STATES};
 use super::deck::Kind;
+use super::failures::FailureJudge;
 use super::machines::Machine;
 use super::operator::Operator;
 use super::tally::{Check, Tally};
@@ -18,7 +19,13 @@ use crate::stage::identity;
 
 const OF_STATES: [Check; 4] = [Check::Serving, Check::Found, Check::Waiting, Check::Absent];
 
-pub fn judge(world: &World, accounts: &Accounts, operator: &Operator, tally: &mut Tally) {
+pub fn judge(
+    world: &World,
+    accounts: &Accounts,
+    operator: &Operator,
+    failures: &FailureJudge,
+    tally: &mut Tally,
+) {
     for instance in world.awake() {
         let answers = accounts.contains_key(&instance);
         tally.demand(Check::Answers, &identity(instance), answers, || "a page is not served".to_owned());
@@ -59,7 +66,7 @@ pub fn judge(world: &World, accounts: &Accounts, operator: &Operator, tally: &mu
             }
         }
     }
-    judge_standstill(world, accounts, tally);
+    judge_standstill(world, accounts, failures, tally);
 }
 
 /// No outage excuses these.
@@ -80,7 +87,7 @@ fn judge_instance(world: &World, instance: usize, account: Option<&Account>, tal
 }
 
 /// While an instance could work, each machine makes progress, or somebody says why it doesn't.
-fn judge_standstill(world: &World, accounts: &Accounts, tally: &mut Tally) {
+fn judge_standstill(world: &World, accounts: &Accounts, failures: &FailureJudge, tally: &mut Tally) {
     let can_work =
         accounts.iter().any(|(instance, account)| !world.is_cut_off(*instance) && !account.is_unable());
 
@@ -89,6 +96,10 @@ fn judge_standstill(world: &World, accounts: &Accounts, tally: &mut Tally) {
         let is_known = world.memory.has(machine, unix_ms())
             || accounts.values().any(|account| account.host(name).is_some());
         let waits = machine.record.phase == ServerPhase::Provisioning || (machine.is_overdue() && is_known);
+        if waits && machine.serves() && failures.is_renewal_slowed(world) {
+            continue;
+        }
+
         if waits && can_work && !world.is_out_of_reach(name) {
             let is_explained = accounts.values().any(|account| account.explains_wait(name));
             let listed = accounts.values().find_map(|account| account.host(name)).unwrap_or(&Value::Null);

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::deck::Layout;
 use super::files::{Files, OVERDUE_AT};
-use super::rules::{ADMIN_ONLY, ADMIN_POLICY};
+use super::rules::{ADMIN_ONLY, ADMIN_POLICY, USE_REGO};
 use super::timing::timing;
 use crate::stage::{Dialler, Power, Servers, Stage};
 
@@ -89,6 +89,8 @@ pub fn all_names() -> impl Iterator<Item = (Group, String)> {
 pub struct Machine {
     pub group: Group,
     pub record: EmulatedHistory,
+    /// The settings that it has received last. They are empty with real programs.
+    pub settings: BTreeMap<String, String>,
     /// When it was first seen in this phase with this configuration.
     pub since: Instant,
     pub has_served: bool,
@@ -133,6 +135,11 @@ impl Machine {
     /// Whether it has got the address of a dead broker.
     pub fn is_harmed(&self) -> bool {
         self.record.phase == ServerPhase::Vanished && !self.is_dead()
+    }
+
+    /// Whether it runs with a configuration that refuses every request.
+    pub fn refuses_requests(&self) -> bool {
+        self.serves() && self.settings.get(USE_REGO.0).is_some_and(|provider| provider == USE_REGO.1)
     }
 
     /// Whether it has not come back from our restart.
@@ -241,6 +248,7 @@ impl Machines {
             let machine = Machine {
                 group,
                 record: fleet.record(name),
+                settings: BTreeMap::new(),
                 since: Instant::now(),
                 has_served: false,
                 is_ambiguous: false,
@@ -316,9 +324,11 @@ impl Machines {
             .map(|(name, _)| name)
     }
 
-    /// What a site's configuration management does for machines that can't reach their broker.
+    /// What a site's configuration management does for machines that can't reach their broker or refuse requests.
     pub fn repair(&self) {
-        for (name, _) in self.all.iter().filter(|(_, machine)| machine.is_harmed()) {
+        for (name, _) in
+            self.all.iter().filter(|(_, machine)| machine.is_harmed() || machine.refuses_requests())
+        {
             self.switch(name, Power::Reset);
         }
     }
@@ -353,7 +363,11 @@ impl Machines {
 
         for (name, machine) in &mut self.all {
             let fleet = &self.fleets[&machine.group].0;
-            machine.follow(fleet.record(name));
+            let record = fleet.record(name);
+            if record.configures > machine.record.configures {
+                machine.settings = fleet.configuration(name).unwrap_or_default();
+            }
+            machine.follow(record);
 
             if machine.group == Group::Doomed && machine.has_served && machine.record.resets > 0 {
                 machine.is_retired = true;

@@ -5,6 +5,7 @@
 mod account;
 pub mod deck;
 mod events;
+mod failures;
 pub mod files;
 mod harm;
 mod hazards;
@@ -36,7 +37,8 @@ use tokio::time::{Instant, sleep};
 
 use self::account::{Account, Accounts, BRAKED, HELD, ask_all};
 use self::deck::{Kind, Subject};
-use self::files::{DUE_FROM, Files, OVERDUE_AT};
+use self::failures::FailureJudge;
+use self::files::{CANARY, DUE_FROM, Files, OVERDUE_AT};
 use self::harm::HarmJudge;
 use self::machines::{BRANCH, Group, Machine};
 use self::operator::Operator;
@@ -52,11 +54,16 @@ const FIRST_MACHINES: [(Group, usize); 4] =
     [(Group::Web, 22), (Group::Retiring, 3), (Group::Renamed, 2), (Group::Branch, BRANCH)];
 
 /// Panics at the first check that fails.
-pub async fn live(plan: &Plan, files: Files, stage: Box<dyn Stage>) {
+pub async fn live(plan: &Plan, mut files: Files, stage: Box<dyn Stage>) {
+    if let Some(limit) = plan.max_failures {
+        files.settings["renewal"]["max_failures"] = limit.into();
+    }
+
     let mut month = Month {
         world: World::start(plan.seed, plan.layout, files, stage).await,
         operator: Operator::default(),
         harm: HarmJudge::default(),
+        failures: FailureJudge::new(plan.max_failures.unwrap_or(CANARY)),
         owed: OwedRenewals::default(),
         probes: Probes::default(),
         tally: Tally::default(),
@@ -79,6 +86,7 @@ struct Month {
     world: World,
     operator: Operator,
     harm: HarmJudge,
+    failures: FailureJudge,
     owed: OwedRenewals,
     probes: Probes,
     tally: Tally,
@@ -234,14 +242,15 @@ impl Month {
         self.probes.note_pause(self.accounts.values().any(|account| account.fires(BRAKED)));
         Box::pin(async {
             sleep(timing().tick).await;
-            let has_requests = self.lists_requests() || self.operator.has_requests();
-            let Self { world, operator, harm, tally, .. } = self;
+            let Self { world, operator, harm, failures, tally, .. } = self;
+            world.files.advance_clock();
             world.arrange();
             world.machines.observe();
             put_back::note_failures(world);
             operator.follow_losses(world);
             hazards::judge_calls(world, &operator.requested, tally);
-            harm.judge(world, operator, has_requests, tally);
+            failures.judge_requests(world, operator, tally);
+            harm.judge(world, operator, tally);
 
             let wants_pause = world.history.present().any(|spell| spell.kind.pauses());
             operator.set_pause(world, tally, wants_pause).await;
@@ -260,11 +269,13 @@ impl Month {
         // The truth is read last, so that it is never older than a statement.
         self.world.machines.observe();
         self.note_confirmed();
-        let Self { world, operator, owed, tally, accounts, .. } = self;
+        let Self { world, operator, failures, owed, tally, accounts, .. } = self;
         tally.next_round();
-        lies::judge(world, accounts, operator, tally);
+        lies::judge(world, accounts, operator, failures, tally);
         operator.judge(world, tally, accounts, can_renew);
         owed.judge(world, can_renew, tally);
+        failures.judge_waiting(world, operator, tally);
+        failures.judge_stop(world, operator, accounts, tally);
         hazards::judge_verdicts(world, accounts, tally);
         promise::judge(world, accounts, tally);
         steps::judge(world, operator.is_steady, tally);
@@ -272,6 +283,7 @@ impl Month {
 
         if self.is_clear() {
             self.operator.decide(&self.world, &mut self.tally, &self.accounts).await;
+            self.respond_to_stop().await;
         }
     }
 
@@ -321,7 +333,7 @@ impl Month {
     /// A brake has to be shown, and `Recovery` limits it.
     fn can_renew(&self) -> bool {
         let is_braked = self.accounts.values().any(|account| account.fires(HELD) || account.fires(BRAKED));
-        self.is_clear() && self.is_ca_known() && !is_braked
+        self.is_clear() && self.is_ca_known() && !is_braked && !self.failures.is_renewal_slowed(&self.world)
     }
 
     /// Why a request for any server would not be carried out at once.

@@ -32,6 +32,13 @@ enum RunState {
     Unknown,
 }
 
+/// A `reprovision`, whatever its result was.
+struct Request {
+    /// A name, a pattern, or a flag that may select any server.
+    selector: String,
+    ended_ms: i64,
+}
+
 #[derive(Default)]
 pub struct Operator {
     /// No outage is under way and all instances are ready, so a command has to succeed.
@@ -41,6 +48,9 @@ pub struct Operator {
     run_state: RunState,
     /// How often it has run `resume` without being sure that there was a pause to end.
     pub resumes: usize,
+    /// When it last gave a `resume` that may have cleared failures, in Unix milliseconds.
+    resumed_ms: i64,
+    requests: Vec<Request>,
     pub forgotten: BTreeSet<String>,
     /// Machines that a `forget` may have reached.
     pub written_off: BTreeSet<String>,
@@ -58,13 +68,13 @@ fn is_certain(answers: &[Value]) -> bool {
 
 impl Operator {
     /// Runs a command once. Returns the answers of the instances if it exits with 0.
-    pub async fn order(&self, world: &World, tally: &mut Tally, command: &[&str]) -> Option<Vec<Value>> {
+    pub async fn order(&mut self, world: &World, tally: &mut Tally, command: &[&str]) -> Option<Vec<Value>> {
         self.run(world, tally, command, 0).await
     }
 
     /// The same for a command that should exit with `expected`.
     async fn run(
-        &self,
+        &mut self,
         world: &World,
         tally: &mut Tally,
         command: &[&str],
@@ -77,6 +87,17 @@ impl Operator {
         let options = ["--why", WHY, "--json", "--server", &brokers, "--timeout", timeout];
         let (code, output) =
             world.stage.command(command.iter().chain(&options).map(ToString::to_string).collect()).await;
+
+        match command {
+            ["reprovision", selector, ..] => {
+                self.requests.push(Request { selector: (*selector).to_owned(), ended_ms: unix_ms() });
+            }
+            ["resume"] if !self.has_paused() => {
+                self.resumes += 1;
+                self.resumed_ms = unix_ms();
+            }
+            _ => {}
+        }
 
         let command = command.join(" ");
         let answers = serde_json::from_str::<Value>(&output).unwrap()["answers"].as_array().unwrap().clone();
@@ -96,6 +117,19 @@ impl Operator {
         matches!(self.run_state, RunState::Working)
     }
 
+    /// The latest time at which a `resume` may have cleared failures. One without a certain result may arrive later.
+    pub fn last_resume(&self) -> i64 {
+        let may_be_under_way = matches!(self.run_state, RunState::Unknown) && self.resumes > 0;
+        if may_be_under_way { unix_ms() } else { self.resumed_ms }
+    }
+
+    /// Whether a `reprovision` since this time may have selected this server.
+    pub fn may_have_requested(&self, name: &str, since_ms: i64) -> bool {
+        self.requests.iter().filter(|request| request.ended_ms >= since_ms).any(|request| {
+            request.selector.starts_with("--") || name.starts_with(request.selector.trim_end_matches('*'))
+        })
+    }
+
     /// Begins or ends the operator's own pause.
     pub async fn set_pause(&mut self, world: &mut World, tally: &mut Tally, wants_pause: bool) {
         let is_due = match self.run_state {
@@ -107,7 +141,6 @@ impl Operator {
             return;
         }
 
-        self.resumes += usize::from(!wants_pause && !self.has_paused());
         let answers = self.order(world, tally, &[if wants_pause { "pause" } else { "resume" }]).await;
         self.run_state = match answers.filter(|answers| is_certain(answers)) {
             None => RunState::Unknown,

@@ -1,12 +1,12 @@
-//! How long the manual lets an automatic pause last when its probes meet broken machines.
+//! How long the canary rollout may stay paused when its probes meet broken machines. Renewal has no probes.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::machines::{Group, Machines};
+use super::timing::timing;
 
-const CONFIRM_WITHIN: Duration = Duration::from_mins(2);
 const LONGEST_WAIT: Duration = Duration::from_hours(1);
 
 #[derive(Default)]
@@ -28,7 +28,8 @@ impl Probes {
             .filter(|machine| machine.is_broken() && machine.is_dead() && machine.group != Group::Visitor);
         let deaths: Vec<_> = dead.map(|machine| machine.since).filter(|at| *at > paused_since).collect();
 
-        let wait = deaths.iter().fold(CONFIRM_WITHIN, |wait, _| (2 * wait).min(LONGEST_WAIT));
-        deaths.iter().max().is_some_and(|last| last.elapsed() < CONFIRM_WITHIN + wait)
+        let confirm_within = timing().confirm_within;
+        let wait = deaths.iter().fold(confirm_within, |wait, _| (2 * wait).min(LONGEST_WAIT));
+        deaths.iter().max().is_some_and(|last| last.elapsed() < confirm_within + wait)
     }
 }

@@ -31,6 +31,7 @@ pub fn judge(world: &World, accounts: &Accounts, tally: &mut Tally) {
             promised.find(|(name, machine)| {
                 hazards(world).any(|hazard| hazard.kind.threatens(name, machine))
                     || world.machines.refuses_calls(name)
+                    || machine.refuses_requests()
             })
         });
         tally.judge(

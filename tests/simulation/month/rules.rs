@@ -13,6 +13,22 @@ pub const ADMIN_POLICY: &str = "rpcutil.policy";
 pub const ADMIN_ONLY: (&str, &str) =
     ("choria_provision.policy", "policy default deny\nallow\tchoria=admin0\t*\t*\t*\n");
 
+/// A Rego policy that allows nothing, and the setting that selects it.
+pub const CLOSED_REGO: &str = "package io.choria.mcorpc.authpolicy\n\ndefault allow := false\n";
+pub const USE_REGO: (&str, &str) = ("rpcauthprovider", "rego_policy");
+/// The regions whose broker can be misspelt, with the last digits of their machines' numbers.
+pub const TYPOS: [(&str, &str); 3] = [
+    ("nats://paris.invalid:4222", "159"),
+    ("nats://london.invalid:4222", "26"),
+    ("nats://madrid.invalid:4222", "37"),
+];
+
+/// The misspelt broker of this machine's region. `None` in the region that has no typo.
+pub fn typo_for(name: &str) -> Option<&'static str> {
+    let digit = name.trim_end_matches(".example.net").chars().next_back()?;
+    TYPOS.iter().find(|(_, digits)| digits.contains(digit)).map(|(broker, _)| *broker)
+}
+
 /// The machines that have no row.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum MissingRows {
@@ -33,14 +49,23 @@ impl MissingRows {
     }
 }
 
-/// What the two files say.
+/// What the two files say. The helper's file follows some of these fields too.
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the edits are independent of each other")]
 pub struct SiteRules {
     pub missing: MissingRows,
     /// The table marks the machines of [`Group::Leaving`] as retired.
     pub has_retired: bool,
     /// Replaces the broker of the table.
     pub broker_in_rules: Option<&'static str>,
+    /// Machines get the broker of [`typo_for`], unless `broker_in_rules` replaces it.
+    pub has_typos: bool,
+    /// All machines get [`CLOSED_REGO`].
+    pub has_closed_rego: bool,
+    /// How often `loglevel` was changed.
+    pub edits: usize,
+    /// The helper adds the time and the server's name to each response.
+    pub has_stamps: bool,
     /// Replaces [`BROKER`].
     pub broker_in_table: Option<&'static str>,
     /// How many administrators have left.
@@ -61,10 +86,29 @@ impl SiteRules {
         policy
     }
 
+    /// The broker that this machine would get now.
+    pub fn broker_for(&self, name: &str) -> &'static str {
+        let typo = typo_for(name).filter(|_| self.has_typos);
+        self.broker_in_rules.or(typo).or(self.broker_in_table).unwrap_or(BROKER)
+    }
+
+    /// The settings that edits have added for all machines.
+    pub fn added_settings(&self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        let loglevel = (self.edits > 0).then(|| ("loglevel", ["debug", "warn", "error"][self.edits % 3]));
+        loglevel.into_iter().chain(self.has_closed_rego.then_some(USE_REGO))
+    }
+
     pub fn rules(&self) -> String {
+        let column = if self.has_typos { "${row.regional_broker}" } else { "${row.broker}" };
         let mut all = json!({
-            "configuration": {"plugin.choria.middleware_hosts": self.broker_in_rules.unwrap_or("${row.broker}")},
+            "configuration": {"plugin.choria.middleware_hosts": self.broker_in_rules.unwrap_or(column)},
         });
+        for (key, value) in self.added_settings() {
+            all["configuration"][key] = json!(value);
+        }
+        if self.has_closed_rego {
+            all["opa_policies"] = json!({"default.rego": CLOSED_REGO});
+        }
         if !self.certificate.is_empty() {
             all["ssldir"] = json!("/etc/choria/ssl");
             all["certificate"] = json!(self.certificate);
@@ -89,13 +133,14 @@ impl SiteRules {
 
     pub fn table(&self) -> String {
         let broker = self.broker_in_table.unwrap_or(BROKER);
-        let mut table = "identity,retired,broker,ca\n".to_owned();
+        let mut table = "identity,retired,broker,regional_broker,ca\n".to_owned();
         for (group, name) in all_names().filter(|(_, name)| !self.missing.contains(name)) {
             let retired = if self.has_retired && group == Group::Leaving { "yes" } else { "no" };
-            writeln!(table, "{name},{retired},{broker},\"{}\"", self.ca).unwrap();
+            let regional = typo_for(&name).unwrap_or(broker);
+            writeln!(table, "{name},{retired},{broker},{regional},\"{}\"", self.ca).unwrap();
             // An instance that has lost its records only knows the name under which a server runs.
             if group == Group::Renamed {
-                writeln!(table, "ams-{name},{retired},{broker},\"{}\"", self.ca).unwrap();
+                writeln!(table, "ams-{name},{retired},{broker},{regional},\"{}\"", self.ca).unwrap();
             }
         }
         table

@@ -36,6 +36,7 @@ impl Month {
         match kind {
             _ if kind.is_latent() => self.tempt(kind).await,
             Kind::HelperFails | Kind::HelperDefers | Kind::FactsGrow => self.call_into_failure(kind).await,
+            Kind::RegionTypo | Kind::RegoRefuses => self.run_into_stop().await,
             Kind::Drain if self.world.layout.is_cluster() => {
                 self.insist(Check::Handover, "the new machines", Self::unserved).await;
             }
@@ -71,6 +72,32 @@ impl Month {
                 }
                 None => self.world.awake().any(|awake| awake == *instance),
             });
+        }
+    }
+
+    /// The operator reprovisions all web servers, and notices the mistake when renewal has stopped.
+    async fn run_into_stop(&mut self) {
+        self.operator.order(&self.world, &mut self.tally, &["reprovision", "web*"]).await;
+        self.wait("the stop", |month| {
+            let is_shown = month.accounts.values().all(|account| account.shows_stop() == [true; 3]);
+            (!is_shown).then(|| "renewal is not stopped".to_owned())
+        })
+        .await;
+    }
+
+    /// Ends a stop that dead machines have caused, with `resume` or `forget`. Any other stop has to end when its
+    /// servers work again.
+    pub(super) async fn respond_to_stop(&mut self) {
+        let Self { world, operator, failures, tally, accounts, .. } = self;
+        let is_shown = accounts.values().all(|account| account.shows_stop() == [true; 3]);
+        if !is_shown || !failures.needs_operator(world) {
+            return;
+        }
+
+        if world.history.all.last().is_some_and(|spell| spell.pick % 2 == 0) {
+            operator.forget_dead(world, tally).await;
+        } else if operator.order(world, tally, &["resume"]).await.is_some() {
+            failures.note_resume();
         }
     }
 

@@ -28,6 +28,8 @@ macro_rules! checks {
 
 checks! {
     Expiry: 0, 0;
+    FailureLimit: 0, 0;
+    KnownBad: 0, 0;
     Knowable: 0, 0;
     Canary: 0, 0;
     Clone: 0, 0;
@@ -38,6 +40,10 @@ checks! {
     StepsKept: 0, 0;
     // The restart after the call, the put-back itself, and the restart after that.
     PutBack: PUT_BACK_WITHIN + 30, 60;
+    // A failover, the lock of a server, and the longest delay between two attempts for a reprovisioned server.
+    LeftWaiting: 240, 110;
+    // The time in which the instances of a cluster read each other's records.
+    Stop: 45, 30;
     Answers: 20, 45;
     // A failover of 1 min, and a cycle that waits 2 min for a lost reply.
     Serving: 200, 60;

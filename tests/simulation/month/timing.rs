@@ -12,6 +12,8 @@ pub struct Timing {
     /// Time between two looks at the machines, and between two visits to the instances.
     pub tick: Duration,
     pub visit_every: Duration,
+    /// `staging.confirm_within`
+    pub confirm_within: Duration,
     /// `None` for that of Choria.
     pub restart: Option<Duration>,
     /// Longer than `confirm_within`.
@@ -24,6 +26,7 @@ const SHIPPED: Timing = Timing {
     round_trip: Duration::from_secs(20),
     tick: Duration::from_secs(1),
     visit_every: Duration::from_secs(15),
+    confirm_within: Duration::from_mins(2),
     restart: None,
     slow_restart: Duration::from_secs(150),
     lock_time: Duration::from_mins(2),
@@ -34,6 +37,7 @@ const SHORTENED: Timing = Timing {
     round_trip: Duration::from_secs(10),
     tick: Duration::from_millis(500),
     visit_every: Duration::from_secs(2),
+    confirm_within: Duration::from_secs(6),
     restart: Some(Duration::from_millis(300)),
     slow_restart: Duration::from_secs(8),
     // An instance that meets a lock waits two minutes, which no setting shortens.

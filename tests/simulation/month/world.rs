@@ -12,7 +12,7 @@ use super::machines::Machines;
 use crate::stage::{Fault, Stage, identity};
 
 /// With that of a machine, it stays below the minute for which a request is valid.
-const SKEW_SECONDS: i64 = 25;
+pub const SKEW_SECONDS: i64 = 25;
 /// How long an instance needs to read the shared records, in milliseconds.
 const READ_MS: i64 = 10_000;
 

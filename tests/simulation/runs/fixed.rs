@@ -23,7 +23,14 @@ plans! {
     end_of_a_pause_leaves_the_brake_on: "0 off 1 BadHelper:0+200@0 Pause:0+5@150",
     corrected_data_releases_the_brake_slow: "0 off 1 rules PolicyChange:0+1@0 BadData:0+200@2",
     dead_machines_keep_no_brake_on_slow: "0 off 1 rules PolicyChange:0+1@0 BadBatch:0+150@2",
-    dead_machines_stop_no_renewal: "0 off 1 DieInRenewal:0+20@0 Reprovision:0+1@600",
+    resume_ends_a_stop_by_dead_machines: "0 off 1 max_failures=3 DieInRenewal:1+20@0",
+    forget_ends_a_stop_by_dead_machines_slow: "0 off 1 DieInRenewal:0+20@0 Reprovision:0+1@600",
+    refused_requests_stop_bulk_renewal: "0 off 1 rules RegoRefuses:0+1",
+    stop_outlasts_timestamps_edits_and_restarts: "0 off 1 dry_runs max_failures=2 HelperStamps:0+1@0 \
+        BadHelper:0+600@0 UnrelatedEdit:0+1@380 Kill:0+5@440",
+    stop_by_refusals_outlasts_a_failover_slow: "0 election 1 rules max_failures=2 RegoRefuses:0+360@0 LoseDisk:0+100@200",
+    lost_servers_let_no_healthy_one_expire_slow: "0 off 1 rules max_failures=3 RegionTypo:0+3200@0 \
+        UnrelatedEdit:0+1@900 Kill:0+5@1000",
     unrestarted_machines_keep_no_brake_on_slow: "111 off 3 rules admission put_back Maintenance:4+181 \
         BrokerCutOff:2+139@88 LoseDisk:12+33@183 DieInCycle:5+9@246 BrokerDown:10+108@248",
     dying_batch_holds_no_other_renewal_up_slow: "135 off 3 admission put_back FillDisk:18+84 HelperFails:5+27 \

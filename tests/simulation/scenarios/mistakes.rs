@@ -1,4 +1,5 @@
-//! A mistake hits a part of the fleet while nobody watches. The bounds are those of docs/reference/renewal.md#held-changes.
+//! A mistake hits a part of the fleet while nobody watches. The failure limit bounds the number of servers that
+//! it locks out.
 
 use std::time::Duration;
 
@@ -13,11 +14,14 @@ use crate::model::launch::simulate;
 use crate::month::deck::Layout;
 use crate::month::files::{CANARY, merge};
 use crate::month::rules::BROKER;
+use crate::stage::Power;
 
 const RULES: Layout = Layout { has_rules: true, ..HELPER };
 const HELPER: Layout = Layout { puts_back: true, ..PLAIN };
 
-const PROBES: usize = 2;
+/// The default of `renewal.max_failures`.
+const MAX_FAILURES: usize = CANARY;
+const STOPPED: &str = "renewal is stopped";
 const MISSPELT: &str = "nats://london.invalid:4222";
 const PUT_BACK_WITHIN_MS: i64 = 90_000;
 /// With credentials of an hour, all servers are due by then, and have had the time for their calls.
@@ -83,6 +87,27 @@ impl Locations {
         until(ALL_DUE, text, async || self.hold().await.contains(text)).await;
     }
 
+    /// The number of reprovision requests that all servers have accepted.
+    fn reprovisioned(&self) -> u32 {
+        self.amsterdam.records().chain(self.london.records()).map(|record| record.resets).sum()
+    }
+
+    /// Renewal is stopped with so many servers locked out, and stays so.
+    async fn stops_at(&self, locked_out: usize) {
+        until_equal(LATER, "servers that are locked out", locked_out, async || self.locked_out()).await;
+        self.holds(STOPPED).await;
+        let before = self.reprovisioned();
+
+        sleep(4 * SOON).await;
+        assert_eq!((self.locked_out(), self.reprovisioned()), (locked_out, before));
+        assert!(self.hold().await.starts_with(STOPPED));
+    }
+
+    fn lost_server(&self) -> &String {
+        let is_lost = |name: &&String| self.london.servers.record(name).phase == ServerPhase::Vanished;
+        self.london.names.iter().find(is_lost).unwrap()
+    }
+
     /// Unless it is locked out, no server has waited longer for a configuration than `put_back_within`.
     fn outages_were_short(&self) {
         for fleet in [&self.amsterdam, &self.london] {
@@ -139,29 +164,33 @@ async fn misspelt_broker(layout: Layout, hit: usize, all: usize, calls: Calls) {
     locations.call().await;
 
     locations.holds(&format!("plugin.choria.middleware_hosts (new brokers: {MISSPELT})")).await;
-    are_renewed(&locations.amsterdam, all - hit).await;
-    sleep(Duration::from_mins(4)).await;
-
-    let locked_out = locations.locked_out();
-    assert!(locked_out <= CANARY + PROBES && locked_out < hit, "{locked_out} are locked out");
-    locations.outages_were_short();
-    if !layout.has_rules {
-        return;
+    locations.stops_at(MAX_FAILURES).await;
+    if layout.has_rules {
+        shows_known_bad_change(&locations).await;
     }
 
-    assert_eq!(locations.london.records().filter(|record| record.resets > 0).count(), locked_out);
-    let is_spared = |name: &&String| locations.london.servers.record(name).resets == 0;
-    let spared = locations.site.host(0, locations.london.names.iter().find(is_spared).unwrap()).await;
-    assert!(spared["conditions"].to_string().contains("change_is_held"), "{spared}");
-    let name = spared["host"].as_str().unwrap();
-    let listed = locations.site.command(&format!("hosts {name} ams1.example.net")).await.out;
-    let (other, held) = listed.split_once('\n').unwrap();
-    assert!(held.contains("\tits change is held, because") && held.ends_with("\tblocked\n"), "{listed}");
-    assert!(!other.contains("held") && !other.contains("blocked"), "{listed}");
-
+    // The correction alone clears no failure.
     locations.set_broker(BROKER);
-    until(LATER, "the end of the hold", async || locations.hold().await.is_empty()).await;
-    until(LATER, "the next renewal there", async || renewed(&locations.london) > 0).await;
+    locations.stops_at(MAX_FAILURES).await;
+
+    locations.site.order("resume").await;
+    are_renewed(&locations.amsterdam, all - hit).await;
+    are_renewed(&locations.london, hit - MAX_FAILURES).await;
+    locations.outages_were_short();
+}
+
+/// Only the servers that would get the misspelt broker have the reason `change_is_held`.
+async fn shows_known_bad_change(locations: &Locations) {
+    let Locations { site, amsterdam, london, .. } = locations;
+    assert_eq!(london.records().filter(|record| record.resets > 0).count(), MAX_FAILURES);
+
+    let spared = london.names.iter().find(|name| london.servers.record(name).resets == 0).unwrap();
+    let [spared_host, other_host] = [site.host(0, spared).await, site.host(0, &amsterdam.names[0]).await];
+    assert!(spared_host["conditions"].to_string().contains("change_is_held"), "{spared_host}");
+    assert!(!other_host["conditions"].to_string().contains("change_is_held"), "{other_host}");
+
+    let listed = site.command(&format!("hosts {spared}")).await.out;
+    assert!(listed.contains("known bad") && listed.ends_with("\tblocked\n"), "{listed}");
 }
 
 macro_rules! misspelt_brokers {
@@ -175,7 +204,7 @@ macro_rules! misspelt_brokers {
 }
 
 misspelt_brokers! {
-    one_location_costs_the_canaries: RULES, 10 of 20, AtOnce;
+    one_location_costs_the_failure_limit: RULES, 10 of 20, AtOnce;
     #[ignore = "long: 300 servers"]
     two_percent_when_due_slow: RULES, 6 of 300, WhenDue;
     #[ignore = "long: 300 servers"]
@@ -186,13 +215,13 @@ misspelt_brokers! {
     #[ignore = "long: 300 servers"]
     half_when_due_slow: RULES, 150 of 300, WhenDue;
     half_at_once_slow: RULES, 150 of 300, AtOnce;
-    helper_without_dry_runs_puts_the_others_back: HELPER, 10 of 20, AtOnce;
+    helper_without_dry_runs_costs_the_failure_limit: HELPER, 10 of 20, AtOnce;
     #[ignore = "long: 300 servers"]
     helper_hits_half_when_due_slow: HELPER, 150 of 300, WhenDue;
 }
 
 #[test]
-fn change_that_works_for_some_is_held_slow() {
+fn change_that_works_for_some_stops_bulk_renewal_slow() {
     simulate(async {
         // So 12 servers are called within `confirm_within`.
         let locations =
@@ -209,115 +238,104 @@ fn change_that_works_for_some_is_held_slow() {
             sleep(Duration::from_secs(1)).await;
         }
 
-        assert!(locations.hold().await.contains("the change of loglevel is held"));
+        assert!(locations.hold().await.starts_with(STOPPED));
         let locked_out = london.names.iter().filter(has_new_value).count();
-        assert!(locked_out <= CANARY + PROBES + 12, "{locked_out} are locked out");
+        assert!(locked_out <= MAX_FAILURES + 12, "{locked_out} are locked out");
     });
 }
 
+/// A limit of two, which is reached quickly.
+fn low_limit() -> Value {
+    json!({"renewal": {"max_failures": 2}, "staging": {"confirm_within": "20s"}})
+}
+
 #[test]
-fn loss_counts_until_its_server_is_forgotten_or_an_operator_resumes() {
+fn failure_counts_until_its_server_is_forgotten_or_an_operator_resumes() {
     simulate(async {
-        let settings = json!({"staging": {"canary": 2, "confirm_within": "20s"}});
-        let mut locations = Locations::serving(RULES, [1, 8], Calls::AtOnce, settings).await;
+        let mut locations = Locations::serving(RULES, [1, 8], Calls::AtOnce, low_limit()).await;
         locations.set_broker(MISSPELT);
         locations.call().await;
-        let stops_at = async |locations: &Locations, count: usize| {
-            sleep(4 * SOON).await;
-            assert_eq!(locations.locked_out(), count);
-            assert!(locations.hold().await.contains(MISSPELT));
-        };
-        stops_at(&locations, 2).await;
+        locations.stops_at(2).await;
 
         locations.site.restart(0).await;
-        stops_at(&locations, 2).await;
+        locations.stops_at(2).await;
 
-        let is_lost = |name: &&String| locations.london.servers.record(name).phase == ServerPhase::Vanished;
-        let lost = locations.london.names.iter().find(is_lost).unwrap();
-        locations.site.order(&format!("forget {lost}")).await;
-        stops_at(&locations, 3).await;
+        locations.site.order(&format!("forget {}", locations.lost_server())).await;
+        locations.stops_at(3).await;
 
         locations.site.order("resume").await;
-        stops_at(&locations, 5).await;
+        locations.stops_at(5).await;
     });
 }
 
 #[test]
-fn new_value_in_each_reply_corrects_nothing() {
+fn new_value_in_each_response_clears_no_failure() {
     simulate(async {
-        let settings = json!({"staging": {"canary": 2, "confirm_within": "20s"}});
         let layout = Layout { has_dry_runs: true, ..HELPER };
-        let locations = Locations::serving(layout, [1, 6], Calls::AtOnce, settings).await;
+        let locations = Locations::serving(layout, [1, 6], Calls::AtOnce, low_limit()).await;
         // The helper puts this variable between quotes.
         locations.site.set_helper_line(&format!(r#"broker='{MISSPELT}", "plugin.site.run": "'$$"#));
         locations.site.order("reprovision 'lon*'").await;
 
-        sleep(6 * SOON).await;
-        assert_eq!(locations.locked_out(), 2);
+        locations.stops_at(2).await;
     });
 }
 
 #[test]
-fn waiting_server_holds_all_and_a_new_revision_gets_two_probes() {
+fn new_revision_clears_no_failure_but_a_working_server_does() {
     simulate(async {
-        let settings = json!({"staging": {"confirm_within": "20s"}});
-        let locations = Locations::serving(PLAIN, [2, 12], Calls::AtOnce, settings).await;
+        let locations = Locations::serving(PLAIN, [2, 6], Calls::AtOnce, low_limit()).await;
         locations.set_broker(MISSPELT);
         locations.site.order("reprovision 'lon*'").await;
-        locations.holds("waits in provisioning mode and must not get the change").await;
-
-        locations.site.order("reprovision 'ams*'").await;
-        sleep(4 * SOON).await;
-        assert_eq!((locations.locked_out(), locations.amsterdam.configures()), (CANARY, 2));
-        assert_eq!(locations.london.count(ServerPhase::Provisioning), 1);
+        locations.stops_at(2).await;
 
         let helper = std::fs::read_to_string(locations.site.files.path("helper")).unwrap();
         locations.site.files.write("helper", &format!("{helper}# reviewed\n"));
-        sleep(LATER).await;
-        assert_eq!(locations.locked_out(), CANARY + PROBES);
-
         locations.set_broker(BROKER);
-        are_renewed(&locations.london, 12 - CANARY - PROBES).await;
-        are_renewed(&locations.amsterdam, 2).await;
+        locations.stops_at(2).await;
+
+        locations.london.servers.switch(locations.lost_server(), Power::Reset);
+        are_renewed(&locations.london, 5).await;
     });
 }
 
 #[test]
-fn closed_firewall_holds_all_renewal_despite_good_renewals() {
+fn successes_elsewhere_clear_no_failure() {
     simulate(async {
-        let settings = json!({"staging": {"canary": 1, "confirm_within": "20s"}});
-        let locations = Locations::serving(RULES, [6, 6], Calls::AtOnce, settings).await;
-        locations
-            .london
-            .servers
-            .alter(&|settings| settings.faults = FaultPlan::parse("no_return=all").unwrap());
+        let locations = Locations::serving(RULES, [4, 4], Calls::AtOnce, low_limit()).await;
+        let Locations { site, amsterdam, london, .. } = &locations;
+        london.servers.alter(&|settings| settings.faults = FaultPlan::parse("no_return=all").unwrap());
 
-        for name in locations.amsterdam.names.iter().zip(&locations.london.names).flat_map(<[_; 2]>::from) {
-            locations.site.order(&format!("reprovision {name}")).await;
+        // The later commands may report the stop.
+        for name in amsterdam.names.iter().zip(&london.names).flat_map(<[_; 2]>::from) {
+            site.command(&format!("reprovision {name} --why 'a test'")).await;
             sleep(2 * SOON).await;
         }
 
-        assert_eq!((locations.locked_out(), renewed(&locations.amsterdam)), (4, 4));
-        assert!(locations.hold().await.contains("4 servers did not serve again"));
+        locations.stops_at(2).await;
+        assert_eq!(renewed(amsterdam), 2);
     });
 }
 
 #[test]
-fn held_servers_wait_in_provisioning_mode_instead_of_expiring() {
+fn emergency_renewal_withholds_only_the_known_bad_change() {
     simulate(async {
-        let settings =
-            json!({"server_jwt_validity": "20m", "staging": {"canary": 2, "confirm_within": "20s"}});
-        let locations = Locations::serving(RULES, [1, 5], Calls::WhenDue, settings).await;
+        let mut settings = low_limit();
+        settings["server_jwt_validity"] = json!("20m");
+        let locations = Locations::serving(RULES, [3, 5], Calls::WhenDue, settings).await;
+        let Locations { site, amsterdam, london, .. } = &locations;
         locations.set_broker(MISSPELT);
+        site.order("reprovision 'lon*'").await;
 
         sleep(Duration::from_mins(17)).await;
-        assert_eq!((locations.locked_out(), locations.london.serving()), (2, 3));
+        assert_eq!((locations.locked_out(), london.serving(), renewed(amsterdam)), (2, 3, 0));
 
-        locations.london.reaches(Duration::from_secs(140), ServerPhase::Provisioning, 3).await;
+        london.reaches(Duration::from_secs(140), ServerPhase::Provisioning, 3).await;
         sleep(4 * SOON).await;
-        assert_eq!(locations.locked_out(), 2);
+        assert_eq!((locations.locked_out(), renewed(amsterdam)), (2, 3));
+        assert_eq!(site.status(0).await["outlook"]["failed"], 2);
 
         locations.set_broker(BROKER);
-        are_renewed(&locations.london, 3).await;
+        are_renewed(london, 3).await;
     });
 }

@@ -21,6 +21,7 @@ use tokio::task::{block_in_place, spawn_blocking};
 use self::network::{Network, Node};
 use super::files::Files;
 use super::plan::Plan;
+use super::timing::timing;
 use crate::stage::{CALLER, Dialler, Fault, InstanceFiles, Power, Servers, Stage};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_quartermaster");
@@ -101,7 +102,7 @@ impl Stage for RealStage {
         json!({
             "listen": format!("127.0.0.1:{}", self.ports[instance]),
             "renewal": {"rate": 1200},
-            "staging": {"confirm_within": "6s"},
+            "staging": {"confirm_within": format!("{}s", timing().confirm_within.as_secs())},
             "retry": {"first": "3s", "cap": "12s"},
             "cluster": {"ttl": "6s"},
         })
