@@ -219,9 +219,11 @@ impl RenewalPace {
         (self.results.values().filter(is_new_success).count() * GROWTH_PER_SUCCESS).max(1)
     }
 
-    /// About how long this many renewals take, `at_once` at a time.
+    /// About how long this many renewals take, `at_once` at a time. Only the present slow start is a measure:
+    /// an earlier renewal may have failed, and then includes the time until its server was repaired.
     fn time_for(&self, servers: usize, at_once: usize) -> Duration {
-        let confirmed = self.results.values().filter(|result| result.is_confirmed());
+        let is_recent = |result: &&ChangeResult| result.change.started >= self.slow_start_since;
+        let confirmed = self.results.values().filter(|result| result.is_confirmed()).filter(is_recent);
         let mut times: Vec<_> = confirmed.map(|result| result.at.since(result.change.started)).collect();
         times.sort_unstable();
 
