@@ -5,6 +5,7 @@
 //! `renewal.max_failures`, and those that *may*. The first bound never depends on what an instance reports.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use quartermaster_lab::emulate::{ReceivedCallBack, ServerPhase};
 use quartermaster_runtime::clock::unix_ms;
@@ -74,6 +75,8 @@ struct Renewal {
     /// What it has received last, and when.
     received: Option<(Change, i64)>,
     standing: Standing,
+    /// It has been lost, shut down or refusing requests, or has been out of service for `confirm_within`.
+    was_broken: bool,
 }
 
 pub struct FailureJudge {
@@ -83,6 +86,8 @@ pub struct FailureJudge {
     last_requests: BTreeMap<String, i64>,
     /// The same for requests that have led to new credentials. They complete the operator's earlier requests.
     last_successes: BTreeMap<String, i64>,
+    /// From request to confirmation, for the renewals that have not failed.
+    durations: Vec<Range<i64>>,
     /// The settings and the number of resets of each server at the last tick.
     seen: BTreeMap<String, (u32, BTreeMap<String, String>)>,
     /// When an instance was last unable to watch the servers.
@@ -139,6 +144,7 @@ impl FailureJudge {
             renewals: BTreeMap::new(),
             last_requests: BTreeMap::new(),
             last_successes: BTreeMap::new(),
+            durations: Vec::new(),
             seen: BTreeMap::new(),
             last_outage: 0,
             last_pause: 0,
@@ -180,7 +186,13 @@ impl FailureJudge {
                 && self.last_requests.insert(name.clone(), request.at_ms) != Some(request.at_ms)
             {
                 let old_settings = settings.clone();
-                let renewal = Renewal { request, old_settings, received: None, standing: Standing::Open };
+                let renewal = Renewal {
+                    request,
+                    old_settings,
+                    received: None,
+                    standing: Standing::Open,
+                    was_broken: false,
+                };
                 begun.push((name.clone(), renewal));
             }
             if *settings != machine.settings {
@@ -210,8 +222,15 @@ impl FailureJudge {
             if works && machine.record.expires > renewal.request.expires {
                 self.last_successes.insert(name.clone(), renewal.request.at_ms);
             }
-            let is_over = (works && machine.is_confirmed) || operator.forgotten.contains(&name);
-            if !is_over {
+            renewal.was_broken |= machine.refuses_requests()
+                || matches!(machine.record.phase, ServerPhase::Vanished | ServerPhase::Stopped)
+                || (!machine.serves() && machine.since.elapsed() > timing().confirm_within);
+
+            let is_back = works && machine.is_confirmed;
+            if is_back && !renewal.was_broken {
+                self.durations.push(renewal.request.at_ms..unix_ms());
+            }
+            if !is_back && !operator.forgotten.contains(&name) {
                 self.renewals.insert(name, renewal);
             }
         }
@@ -292,9 +311,15 @@ impl FailureJudge {
     /// Whether it may have been requested, or the backlog may take more than half of its remaining time.
     fn may_be_bulk(&self, name: &str, renewal: &Renewal, world: &World, operator: &Operator) -> bool {
         let due = world.machines.healthy().filter(|(_, machine)| machine.age() >= DUE_FROM);
-        let rounds = i64::try_from(due.count().div_ceil(self.max_failures)).unwrap();
+        let may_have_failed = self.renewals.values().filter(|other| other.was_broken).count();
+        let room = self.max_failures.saturating_sub(may_have_failed).max(1);
+        let rounds = i64::try_from(due.count().div_ceil(room)).unwrap();
+
+        let recent =
+            self.durations.iter().filter(|time| unix_ms() - time.end < 2 * millis(timing().confirm_within));
+        let round_ms = recent.map(|time| time.end - time.start).fold(millis(timing().round_trip), i64::max);
         let left_ms = renewal.request.expires.map_or(0, |expires| expires * 1000 - renewal.request.at_ms);
-        let is_behind = rounds * millis(timing().round_trip) > left_ms / 2;
+        let is_behind = rounds * round_ms > left_ms / 2;
 
         is_behind
             || operator.may_have_requested(name, self.last_successes.get(name).copied().unwrap_or_default())
