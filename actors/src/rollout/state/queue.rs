@@ -49,6 +49,8 @@ pub struct SlotQueue {
     waiting: VecDeque<SlotRequest>,
     /// When a request that a pause holds was last sent back to the helper.
     last_refresh: Option<Instant>,
+    /// The server of that request, until its cycle asks for a slot again.
+    refreshing: Option<Identity>,
     /// The digest of the settings in the last decision of each machine that was sent back to the helper.
     earlier_settings: HashMap<Identity, u64>,
 }
@@ -65,6 +67,7 @@ impl SlotQueue {
     }
 
     pub(super) fn push(&mut self, request: SlotRequest) {
+        self.refreshing.take_if(|host| *host == request.host);
         self.waiting.push_back(request);
     }
 
@@ -131,7 +134,7 @@ impl RolloutState {
         now: UnixMillis,
     ) -> BTreeMap<String, Clearance> {
         let Self { records, queue, inherited_pause, staging, .. } = self;
-        let SlotQueue { waiting, last_refresh, earlier_settings } = queue;
+        let SlotQueue { waiting, last_refresh, refreshing, earlier_settings } = queue;
         let clearance_of = |revision: &str| match records.brakes.get(revision) {
             _ if inherited_pause.is_some() => Clearance::Paused,
             Some(brake) => brake.clearance(now, staging),
@@ -174,10 +177,11 @@ impl RolloutState {
                 request.is_outdated = true;
             }
 
-            let every = refresh_interval(clearance, is_draining, is_latest_open);
+            let every = refresh_interval(clearance, is_draining, is_latest_open, refreshing.is_some());
             let is_refreshed = was_outdated && last_refresh.is_none_or(|last| last.elapsed() >= every);
             if is_refreshed {
                 *last_refresh = Some(Instant::now());
+                *refreshing = Some(request.host.clone());
                 if earlier_settings.len() >= MAX_EARLIER {
                     earlier_settings.clear();
                 }
@@ -191,7 +195,12 @@ impl RolloutState {
 }
 
 /// The shortest time between two outdated requests that are sent back to the helper.
-fn refresh_interval(clearance: Clearance, is_draining: bool, is_latest_open: bool) -> Duration {
+fn refresh_interval(
+    clearance: Clearance,
+    is_draining: bool,
+    is_latest_open: bool,
+    is_refreshing: bool,
+) -> Duration {
     match clearance {
         // The pause is over, so all may get a new decision at once.
         Clearance::Open(_) => Duration::ZERO,
@@ -199,7 +208,9 @@ fn refresh_interval(clearance: Clearance, is_draining: bool, is_latest_open: boo
         _ if is_draining => Duration::ZERO,
         // If the helper names several revisions, one may be paused while the latest is not.
         Clearance::Paused if is_latest_open => QUICK_REFRESH_EVERY,
-        Clearance::Probe => PROBE_REFRESH_EVERY,
-        Clearance::Paused => REFRESH_EVERY,
+        // The best probe may need some seconds to return, for example to rule out a duplicate. A worse one must
+        // not overtake it.
+        Clearance::Probe if !is_refreshing => PROBE_REFRESH_EVERY,
+        Clearance::Probe | Clearance::Paused => REFRESH_EVERY,
     }
 }
