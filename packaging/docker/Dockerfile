@@ -27,6 +27,7 @@ EXPOSE 8322
 # Stops cleanly: no server is left between configure and restart.
 STOPSIGNAL SIGTERM
 # Checks that the process makes progress. /readyz also checks the connection to the broker.
-HEALTHCHECK --interval=30s --timeout=5s --start-period=20s CMD ["/usr/lib/quartermaster/healthcheck"]
+# Neither answers until the whole journal is loaded. The start period ends with the first success.
+HEALTHCHECK --interval=30s --timeout=5s --start-period=30m CMD ["/usr/lib/quartermaster/healthcheck"]
 ENTRYPOINT ["/usr/bin/quartermaster"]
 CMD ["run", "--config", "/etc/quartermaster/provisioner.yaml", "--choria-config", "/etc/quartermaster/choria.cfg"]

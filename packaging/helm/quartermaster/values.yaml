@@ -33,6 +33,13 @@ envFrom: []
 extraVolumes: []
 extraVolumeMounts: []
 
+# For a helper or provider that calls the Kubernetes API. With either key set, the pods get the account's token.
+# The chart grants the account no permissions, so bind your own role to it.
+serviceAccount:
+  create: false
+  # With `create`, the release's name if empty. Without `create`, an account that already exists.
+  name: ""
+
 # Where the pods run.
 affinity: {}
 nodeSelector: {}

@@ -59,6 +59,8 @@ for unit in systemd-sysctl systemd-modules-load systemd-udevd systemd-remount-fs
 done
 # Otherwise, each installation rebuilds the index of all man pages.
 rm -f "$root/var/lib/man-db/auto-update"
+# Container images come with a policy that keeps packages from restarting services. A normal machine has none.
+rm -f "$root/usr/sbin/policy-rc.d"
 : > "$root/etc/fstab"
 # Like on a normal machine. systemd needs it to pass credentials.
 mount --make-rshared "$root"

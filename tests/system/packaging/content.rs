@@ -8,7 +8,7 @@ use std::path::Path;
 use quartermaster_lab::emulate::{PrepareSettings, prepare};
 use quartermaster_testkit::require;
 
-use super::shipped::{PROGRAMS, REPOSITORY, package, run, text_of, unpacked};
+use super::shipped::{PROGRAMS, REPOSITORY, package, rpm_package, run, text_of, unpacked};
 use crate::support::{BrokerOptions, Daemon, append, eventually};
 
 fn read(path: impl AsRef<Path>) -> String {
@@ -66,6 +66,8 @@ fn the_package_holds_program_units_pages_and_completions() {
         ("usr/share/doc/quartermaster/examples/helpers/shell/simple.sh", 0o755),
         ("usr/share/doc/quartermaster/monitoring/alerts.yaml", 0o644),
         ("usr/share/doc/quartermaster/copyright", 0o644),
+        ("usr/share/doc/quartermaster/LICENSE", 0o644),
+        ("usr/share/doc/quartermaster/changelog.gz", 0o644),
         ("DEBIAN/postinst", 0o755),
         ("DEBIAN/prerm", 0o755),
         ("DEBIAN/postrm", 0o755),
@@ -91,6 +93,46 @@ fn the_package_holds_program_units_pages_and_completions() {
     );
     let listed = text_of(&run("dpkg-deb", &["-c", package().to_str().unwrap()]));
     assert!(listed.lines().all(|line| line.split_whitespace().nth(1) == Some("root/root")), "{listed}");
+}
+
+#[test]
+fn rpm_marks_documents_and_manual_pages() {
+    let package = rpm_package();
+    let format = "[%{FILEMODES:perms} %{FILENAMES} %{FILEFLAGS:fflags}\\n]";
+    let listed =
+        text_of(&run("rpm", &["--query", "--queryformat", format, "--package", package.to_str().unwrap()]));
+
+    for expected in [
+        "-rw-r--r-- /usr/share/man/man1/quartermaster.1.gz d",
+        "-rw-r--r-- /usr/share/doc/quartermaster/production.md d",
+        "-rwxr-xr-x /usr/share/doc/quartermaster/examples/helpers/shell/simple.sh d",
+        // `--excludedocs` keeps a license.
+        "-rw-r--r-- /usr/share/doc/quartermaster/copyright l",
+    ] {
+        assert!(listed.lines().any(|line| line == expected), "{expected}: {listed}");
+    }
+
+    for file in listed.lines().filter(|line| line.starts_with('-') && !line.contains("/copyright ")) {
+        let is_document = file.contains(" /usr/share/doc/") || file.contains(" /usr/share/man/");
+        assert_eq!(file.ends_with(" d"), is_document, "{file}");
+    }
+}
+
+#[test]
+#[ignore = "long: lintian reads the unoptimized binaries"]
+fn lintian_finds_no_new_errors() {
+    require::programs(&["lintian"]);
+    let accepted = [
+        // The project has no mail address.
+        "bogus-mail-host",
+        "bogus-mail-host-in-debian-changelog",
+        // Only in the package of the tests. A release is static and compressed.
+        "missing-dependency-on-libc",
+        "uses-no-compression-for-data-tarball",
+    ];
+
+    let accepted = format!("--suppress-tags={}", accepted.join(","));
+    text_of(&run("lintian", &["--allow-root", "--fail-on=error", &accepted, package().to_str().unwrap()]));
 }
 
 #[test]

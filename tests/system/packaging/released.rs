@@ -154,27 +154,65 @@ async fn the_image_provisions() {
     all.unwrap();
 }
 
+const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/packaging/helm/quartermaster");
+
+/// Runs the `helm` in the `PATH`, or else builds one.
+fn helm(arguments: &[&str]) -> String {
+    let built = || run("go", &[&["run", "helm.sh/helm/v4/cmd/helm@v4.3.2"], arguments].concat());
+    text_of(&Command::new("helm").args(arguments).output().unwrap_or_else(|_| built()))
+}
+
+#[test]
+#[ignore = "long: builds helm"]
+fn helm_renders_a_service_account_only_on_request() {
+    let with = |values| helm(&["template", "site", CHART, "--set", values]);
+
+    // `helm upgrade --reuse-values` from an earlier chart lacks the key.
+    for unset in [helm(&["template", "site", CHART]), with("serviceAccount=null")] {
+        assert!(unset.contains("\n      automountServiceAccountToken: false\n"), "{unset}");
+        assert!(!unset.contains("kind: ServiceAccount") && !unset.contains("serviceAccountName"), "{unset}");
+    }
+
+    for (values, name, is_created) in [
+        ("serviceAccount.create=true", "site", true),
+        ("serviceAccount.create=true,serviceAccount.name=signer", "signer", true),
+        ("serviceAccount.name=20261231", "\"20261231\"", false),
+    ] {
+        let rendered = with(values);
+        let pod = format!("\n      serviceAccountName: {name}\n      automountServiceAccountToken: true\n");
+        let account = format!("\nkind: ServiceAccount\nmetadata:\n  name: {name}\n");
+
+        assert!(rendered.contains(&pod), "{values}: {rendered}");
+        assert_eq!(rendered.contains(&account), is_created, "{values}: {rendered}");
+        assert!(!rendered.contains("rbac.authorization.k8s.io"), "{values}: {rendered}");
+    }
+}
+
+#[test]
+#[ignore = "long: builds helm"]
+fn helm_renders_a_startup_probe_of_thirty_minutes() {
+    let rendered = helm(&["template", "site", CHART]);
+
+    let (_, probe) = rendered.split_once("\n          startupProbe:\n").expect(&rendered);
+    let probe: Vec<_> = probe.lines().take(3).map(str::trim).collect();
+    assert_eq!(probe, ["httpGet: {path: /healthz, port: http}", "periodSeconds: 5", "failureThreshold: 360"]);
+}
+
 #[test]
 #[ignore = "long: builds helm"]
 fn helm_accepts_the_chart() {
-    let helm = |arguments: &[&str]| {
-        let tool = ["run", "helm.sh/helm/v4/cmd/helm@v4.3.2"];
-        text_of(&run("go", &[&tool, arguments].concat()))
-    };
-    let chart = Path::new(REPOSITORY).join("packaging/helm/quartermaster");
-    let chart = chart.to_str().unwrap();
-    helm(&["lint", "--strict", chart]);
-    let rendered = helm(&["template", "site", chart, "--set", "storage.class=fast,secret=files"]);
+    helm(&["lint", "--strict", CHART]);
+    let rendered = helm(&["template", "site", CHART, "--set", "storage.class=fast,secret=files"]);
     let image = concat!("image: \"quartermaster:", env!("CARGO_PKG_VERSION"), "\"");
     for expected in [image, "storageClassName: fast", "secretName: files", "podManagementPolicy: Parallel"] {
         assert!(rendered.contains(expected), "{expected}: {rendered}");
     }
 
-    let ordered = helm(&["template", "site", chart, "--set", "podManagementPolicy=OrderedReady"]);
+    let ordered = helm(&["template", "site", CHART, "--set", "podManagementPolicy=OrderedReady"]);
     assert!(ordered.contains("\n  podManagementPolicy: OrderedReady\n"), "{ordered}");
 
     // An earlier chart's values lack the key. A second budget beside the operator's own would block evictions.
-    let with = |values| helm(&["template", "site", chart, "--set", values]);
+    let with = |values| helm(&["template", "site", CHART, "--set", values]);
     assert!(!rendered.contains("PodDisruptionBudget"), "{rendered}");
     assert_eq!(with("storage.class=fast,secret=files,podDisruptionBudget=null"), rendered);
 
@@ -196,7 +234,7 @@ fn helm_accepts_the_chart() {
         ("storage.class=\"no\"", "storageClassName: \"no\""),
         ("storage.size=2000000000", "storage: 2000000000"),
     ] {
-        assert!(helm(&["template", "site", chart, "--set-json", value]).contains(expected), "{value}");
+        assert!(helm(&["template", "site", CHART, "--set-json", value]).contains(expected), "{value}");
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quartermaster_lab::emulate::Fleet;
 
 use super::machine::Machine;
-use super::shipped::REPOSITORY;
+use super::shipped::{REPOSITORY, rpm_package};
 use crate::support::site::{PATIENCE, Site};
 
 /// Number of concurrent helpers.
@@ -356,4 +356,51 @@ fn the_package_goes_and_takes_what_a_purge_may_take() {
     machine.must("test -e /etc/quartermaster/provisioner.yaml && test -e /var/lib/quartermaster");
     machine.must("dpkg --purge quartermaster");
     machine.must("! test -e /etc/quartermaster/provisioner.yaml && ! test -e /var/lib/quartermaster && ! test -e /var/log/quartermaster");
+}
+
+#[test]
+fn deb_obeys_policy_rc_d() {
+    let installed = Installed::new();
+    let machine = &installed.machine;
+    machine.must("systemctl enable --now quartermaster.service quartermaster-join.path");
+
+    let first = machine.property("MainPID");
+    machine.install();
+    let second = machine.property("MainPID");
+    assert_ne!(second, first, "without a policy, an upgrade restarts the service");
+    assert_eq!(machine.property("ActiveState"), "active");
+
+    machine.put("/usr/sbin/policy-rc.d", "#!/bin/sh\n[ \"$1\" != quartermaster.service ] || exit 101\n");
+    machine.must("chmod 755 /usr/sbin/policy-rc.d");
+    machine.install();
+    assert_eq!(machine.property("MainPID"), second, "the policy forbids the restart");
+
+    machine.must("dpkg --remove quartermaster");
+    assert_eq!(machine.property("MainPID"), second, "the policy forbids the stop");
+    let unprotected = machine.must("systemctl show --value --property=ActiveState quartermaster-join.path");
+    assert_eq!(unprotected, "inactive\n");
+    assert_eq!(machine.must("find /etc/systemd/system -name 'quartermaster*'"), "", "all units are disabled");
+}
+
+#[test]
+fn rpm_restarts_and_stops_the_service_without_debian_tools() {
+    let package = rpm_package();
+    let machine = Machine::boot();
+    machine.must("rm /usr/bin/deb-systemd-invoke");
+    // Debian's rpm has no database of installed packages, so dependencies can't be checked.
+    let rpm = "rpm --force-debian --nodeps";
+    let install = format!("{rpm} --upgrade --replacepkgs {}", machine.bring(package));
+    machine.must(&install);
+
+    let installed = Installed::on(machine);
+    let machine = &installed.machine;
+    machine.must("systemctl enable --now quartermaster");
+    let before = machine.property("MainPID");
+    machine.must(&install);
+    assert_ne!(machine.property("MainPID"), before);
+    assert_eq!(machine.property("ActiveState"), "active");
+
+    machine.must(&format!("{rpm} --erase quartermaster"));
+    assert_eq!(machine.property("ActiveState"), "inactive");
+    assert_eq!(machine.must("find /etc/systemd/system /usr/share/doc -name 'quartermaster*'"), "");
 }

@@ -59,6 +59,12 @@ pub fn package() -> &'static Path {
     })
 }
 
+/// The .rpm with the tested programs.
+pub fn rpm_package() -> PathBuf {
+    require::programs(&["rpm"]);
+    only_file(package().parent().unwrap(), "rpm")
+}
+
 /// The only file in a directory with this extension.
 pub fn only_file(folder: &Path, extension: &str) -> PathBuf {
     let mut files = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());

@@ -1,4 +1,16 @@
 {{- $labels := dict "app.kubernetes.io/name" "quartermaster" "app.kubernetes.io/instance" .Release.Name }}
+{{- /* After `helm upgrade --reuse-values`, the defaults of values.yaml are those of the earlier chart. */}}
+{{- $account := .Values.serviceAccount | default dict }}
+{{- $accountName := include "quartermaster.text" (list "serviceAccount.name" $account.name) }}
+{{- if $account.create }}
+{{- $accountName = $accountName | default .Release.Name }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ toYaml $accountName }}
+  labels: {{- toYaml $labels | nindent 4 }}
+---
+{{- end }}
 apiVersion: v1
 kind: Service
 metadata:
@@ -31,7 +43,10 @@ spec:
     metadata:
       labels: {{- toYaml $labels | nindent 8 }}
     spec:
-      automountServiceAccountToken: false
+      {{- with $accountName }}
+      serviceAccountName: {{ toYaml . }}
+      {{- end }}
+      automountServiceAccountToken: {{ not (empty $accountName) }}
       enableServiceLinks: false
       # A server that is being configured is restarted before the process ends.
       terminationGracePeriodSeconds: 240
@@ -64,6 +79,11 @@ spec:
           {{- end }}
           ports:
             - {name: http, containerPort: 8322}
+          # /healthz only answers once the whole journal is loaded or converted. This allows 30 minutes for that.
+          startupProbe:
+            httpGet: {path: /healthz, port: http}
+            periodSeconds: 5
+            failureThreshold: 360
           livenessProbe:
             httpGet: {path: /healthz, port: http}
             initialDelaySeconds: 20
