@@ -279,13 +279,20 @@ fn known_names(option: &str) {
     site.folder.answer("status", |status| status["rollout"]["renewal_held"].is_null());
 }
 
+/// Defines each test for both kinds of network. With certificates, CI runs only the first.
 macro_rules! in_both_networks {
-    ($($test:ident),*) => {
+    ($first:ident, $($test:ident),*) => {
         mod tokens {
+            #[test] fn $first() { super::$first(""); }
             $(#[test] fn $test() { super::$test(""); })*
         }
         mod certificates {
-            $(#[test] fn $test() { super::$test("--certificates"); })*
+            #[test] fn $first() { super::$first("--certificates"); }
+            $(
+                #[test]
+                #[ignore = "long: the other kind of network"]
+                fn $test() { super::$test("--certificates"); }
+            )*
         }
     };
 }

@@ -127,6 +127,7 @@ fn restore(option: &str, instances: usize) {
 }
 
 #[test]
+#[ignore = "long: a second restore with real servers"]
 fn one_instance_is_restored() {
     restore("--certificates", 1);
 }

@@ -153,6 +153,7 @@ fn shared_token_keeps_replies_apart_in_fips_mode() {
 }
 
 #[test]
+#[ignore = "long: the other kind of network"]
 fn own_certificate_renews() {
     let mut folder = two_instances("--certificates");
     certify_second(&folder, &["second.mcollective"]);

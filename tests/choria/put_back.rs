@@ -66,6 +66,7 @@ fn with_tokens() {
 }
 
 #[test]
+#[ignore = "long: a third kind of signing key"]
 fn with_the_local_ca() {
     is_put_back_and_renewed_later(Network::start(CERTIFICATES, &[]), 0);
 }

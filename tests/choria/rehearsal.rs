@@ -366,6 +366,7 @@ fn question_restarts_nobody_with_tokens_slow() {
 }
 
 #[test]
+#[ignore = "long: the other kind of network"]
 fn question_restarts_nobody_with_certificates_slow() {
     question_restarts_nobody("--certificates");
 }

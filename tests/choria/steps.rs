@@ -1,6 +1,8 @@
-//! The sample steps and the manual's first example, with a real server that is renewed ten times.
+//! The sample steps and the manual's first example, with a real server that is renewed twice, or ten
+//! times in `make test-long`.
 use std::fs;
 
+use quartermaster_testkit::sized;
 use serde_json::{Value, json};
 
 use super::rotation::network::{Network, TOKENS};
@@ -10,7 +12,7 @@ const CONFIG: &str = "provisioner/provisioner.yaml";
 const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/examples");
 
 /// Leaves the key `once` out, so that each renewal runs all steps.
-fn renew_ten_times(steps: &str) -> Network {
+fn renew_repeatedly(steps: &str) -> Network {
     let mut network = Network::start(TOKENS, &[]);
     let lines: String = steps.split_inclusive('\n').filter(|line| !line.contains("once:")).collect();
     let lines = lines.replace("HOME", network.folder.file("").to_str().unwrap());
@@ -20,7 +22,7 @@ fn renew_ten_times(steps: &str) -> Network {
     network.restart_instance();
     network.serve(&["web1"]);
 
-    for _ in 0..10 {
+    for _ in 0..sized(2, 10) {
         network.folder.run("quartermaster reprovision web1.example.net --wait --why test");
     }
     network.answers("client", &["web1"]);
@@ -39,7 +41,7 @@ fn stored(network: &Network, file: &str) -> Value {
 fn first_example_of_the_manual() {
     let steps =
         block("providers/index", "providers:").replace("/usr/share/doc/quartermaster/examples", EXAMPLES);
-    let network = renew_ten_times(&steps.replace("/var/lib/quartermaster", "HOME"));
+    let network = renew_repeatedly(&steps.replace("/var/lib/quartermaster", "HOME"));
 
     assert_eq!(stored(&network, "dns.json"), json!({"web1.example.net": 300}));
     assert_eq!(network.folder.text("built.txt"), "web1.example.net\n");
@@ -53,14 +55,14 @@ fn records() {
         .replace("server.facts.hostname", "server.identity")
         .replace("server.facts.role", "server.version");
 
-    let records = stored(&renew_ten_times(&steps), "records.json");
+    let records = stored(&renew_repeatedly(&steps), "records.json");
     assert_eq!(records.as_object().unwrap().len(), 2, "{records}");
 }
 
 #[test]
 fn registry() {
     let steps = sample("steps.yaml").replace("exec:", &format!("exec:{EXAMPLES}/steps/"));
-    let network = renew_ten_times(&steps.replace("/var/lib/registry", "HOME"));
+    let network = renew_repeatedly(&steps.replace("/var/lib/registry", "HOME"));
 
     for file in ["dns.json", "ca.json", "cmdb.json"] {
         assert_eq!(stored(&network, file).as_object().unwrap().len(), 1, "{file}");

@@ -116,6 +116,7 @@ fn values_of_a_schema_are_limited() {
 }
 
 #[test]
+#[ignore = "long: large input"]
 fn many_mistakes_are_reported_quickly_slow() {
     let lines = |form: &str, count| {
         (0..count).map(|number: usize| form.replace('N', &number.to_string())).collect::<String>()

@@ -37,6 +37,7 @@ fn restart_brokers(network: &mut Network, ports: &[u16]) {
 }
 
 #[test]
+#[ignore = "long: several rotations"]
 fn service_rotates_all_keys() {
     // The port of its peers follows from that of its clients, which is reserved like `free_port` does it.
     let reserve =

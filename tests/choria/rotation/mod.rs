@@ -44,6 +44,7 @@ fn signer_with_tokens() {
 }
 
 #[test]
+#[ignore = "long: the other kind of network"]
 fn signer_with_certificates() {
     signer(CERTIFICATES);
 }
@@ -87,11 +88,13 @@ fn token_with_tokens() {
 }
 
 #[test]
+#[ignore = "long: the other kind of network"]
 fn token_with_certificates() {
     token(CERTIFICATES);
 }
 
 #[test]
+#[ignore = "long: several rotations"]
 fn token_is_forced_and_rolled_back() {
     let mut network = Network::start(TOKENS, &["web1"]);
     network.rotate("token");
@@ -209,6 +212,7 @@ fn has_old_ca(network: &Network, servers: &[&str]) {
 }
 
 #[test]
+#[ignore = "long: several rotations"]
 fn ca_is_rolled_back_early() {
     let mut network = Network::start(CERTIFICATES, &["web1"]);
     for phases in [&[][..], &["reissue"], &["reissue", "switch"]] {

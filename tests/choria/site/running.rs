@@ -116,6 +116,7 @@ fn operators(option: &str, collective: &str) {
 }
 
 #[test]
+#[ignore = "long: the other kind of network"]
 fn operators_with_tokens() {
     operators("", "choria");
 }
@@ -215,6 +216,7 @@ fn growth_with_tokens() {
 }
 
 #[test]
+#[ignore = "long: the other kind of network"]
 fn growth_with_certificates() {
     growth("--certificates");
 }

@@ -65,6 +65,7 @@ fn our_verdicts(case: &Hierarchy) -> Vec<Verdict> {
 }
 
 #[test]
+#[ignore = "long: many generated certificates"]
 fn verdicts_agree_with_go() {
     let folder = Folder::new();
     let count = std::env::var("QM_CA_SEEDS").map_or(600, |count| count.parse::<u32>().unwrap());

@@ -94,6 +94,7 @@ fn setup_keeps_to_its_own_mount() {
 }
 
 #[test]
+#[ignore = "long: many roles"]
 fn roles_are_judged_as_vault_does() {
     let network = with_broker();
     let folder = &network.folder;

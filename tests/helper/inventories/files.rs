@@ -172,6 +172,7 @@ fn windows_1252_keeps_its_letters() {
 }
 
 #[test]
+#[ignore = "long: a large table"]
 fn large_table_is_read_once_in_little_memory_slow() {
     let run = Command::new(require::python())
         .args([

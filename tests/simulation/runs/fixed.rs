@@ -3,8 +3,9 @@
 use super::{Plan, assert_passes};
 
 macro_rules! plans {
-    ($($name:ident: $plan:literal,)*) => {
+    ($($(#[$attribute:meta])* $name:ident: $plan:literal,)*) => {
         $(#[test]
+        $(#[$attribute])*
         fn $name() {
             assert_passes(&Plan::parse($plan));
         })*
@@ -18,6 +19,7 @@ plans! {
     kill_after_a_full_disk_loses_nothing: "0 off 1 FillDisk:0+30@0 Kill:0+1@33",
     start_on_a_full_disk_keeps_the_records: "0 off 1 Kill:0+10@0 FillDisk:0+40@5",
     restart_on_a_full_disk_keeps_the_records: "0 off 1 FillDisk:0+300@0 Kill:0+1@10",
+    #[ignore = "long: many events"]
     server_that_two_instances_try_counts_once_slow: "89 shared 1 admission DieInCycle:3+16@181 \
         CaEndsSoon:6+1@374 SignerEndsSoon:6+1@375 Burst:13+1@564 Scale:8+135@577 Drain:6+26@599",
     end_of_a_pause_leaves_the_brake_on: "0 off 1 BadHelper:0+200@0 Pause:0+5@150",
@@ -26,9 +28,11 @@ plans! {
     dead_machines_stop_no_renewal: "0 off 1 DieInRenewal:0+20@0 Reprovision:0+1@600",
     unrestarted_machines_keep_no_brake_on_slow: "111 off 3 rules admission put_back Maintenance:4+181 \
         BrokerCutOff:2+139@88 LoseDisk:12+33@183 DieInCycle:5+9@246 BrokerDown:10+108@248",
+    #[ignore = "long: many events"]
     dying_batch_holds_no_other_renewal_up_slow: "135 off 3 admission put_back FillDisk:18+84 HelperFails:5+27 \
         BrokerDown:11+12@31 RepliesLost:15+27@78 DieInRenewal:18+20@80 Kill:5+38@389 Scale:1+21@516",
     dead_machines_hold_no_slots_slow: "0 off 1 rules PolicyChange:0+1@0 DieInCycle:0+400@2 Kill:0+1@200",
+    #[ignore = "long: many events"]
     renamed_server_is_not_sighted_twice_slow: "101 shared 1 certificates rules admission put_back Retire:5+207 \
         LoginExpires:3+156 DieInCycle:5+54@23 Pause:11+9@43 Kill:8+122@60 BucketsLost:6+14@183",
     edited_policy_ends_the_promise: "0 off 1 rules PolicyEdited:3+1",
@@ -41,9 +45,11 @@ plans! {
     policy_locks_no_instance_out: "0 off 1 rules admission PolicyLocksOut:0+5",
     broken_helper_is_foreseen: "0 off 1 dry_runs HelperBroken:0+5",
     failing_step_takes_nothing_from_a_server: "0 off 1 steps StepFails:0+100",
+    #[ignore = "long: many events"]
     server_with_steps_on_two_instances_counts_once_slow: "41 shared 1 rules admission put_back steps \
         AddressReused:7+10 AddressRetired:14+17 Freeze:16+9@68 BadData:1+189@70 Kill:12+15@218 Drain:8+26@251 \
         OtherHostKey:19+47@294 SignerExpired:19+116@309 BrokerDown:13+43@309 BadBatch:17+139@439",
+    #[ignore = "long: many events"]
     lost_claim_ends_the_wait_for_a_slot_slow: "41 shared 1 rules admission put_back steps AddressReused:7+10 \
         AddressRetired:14+17 Freeze:16+9@68 BadData:1+189@70 Kill:12+15@218 Drain:8+26@251 OtherHostKey:19+47@294 \
         SignerExpired:19+116@309 BrokerDown:13+43@309 BadBatch:17+139@439 BrokerDown:15+210@586 InstanceCutOff:7+14@597",

@@ -83,6 +83,7 @@ fn month_with_election() {
 }
 
 #[test]
+#[ignore = "long: a month of three instances"]
 fn month_with_shared_work_slow() {
     assert_passes(&Plan::of(2));
 }

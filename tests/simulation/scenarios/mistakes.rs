@@ -180,11 +180,13 @@ misspelt_brokers! {
     two_percent_when_due_slow: RULES, 6 of 300, WhenDue;
     #[ignore = "long: 300 servers"]
     two_percent_at_once_slow: RULES, 6 of 300, AtOnce;
+    #[ignore = "long: 300 servers"]
     ten_percent_when_due_slow: RULES, 30 of 300, WhenDue;
     #[ignore = "long: 300 servers"]
     ten_percent_at_once_slow: RULES, 30 of 300, AtOnce;
     #[ignore = "long: 300 servers"]
     half_when_due_slow: RULES, 150 of 300, WhenDue;
+    #[ignore = "long: 300 servers"]
     half_at_once_slow: RULES, 150 of 300, AtOnce;
     helper_without_dry_runs_puts_the_others_back: HELPER, 10 of 20, AtOnce;
     #[ignore = "long: 300 servers"]

@@ -66,6 +66,7 @@ fn shutdowns_are_named_and_listed_across_a_restart() {
 }
 
 #[test]
+#[ignore = "long: simulates a whole day"]
 fn shutdown_ends_by_return_by_forget_or_after_a_day_slow() {
     simulate(async {
         let (mut site, _) = Site::running(json!({}), 1, |_| ()).await;

@@ -107,6 +107,7 @@ fn with_tokens() {
 }
 
 #[test]
+#[ignore = "long: the other kind of network"]
 fn with_certificates() {
     from_power_on_to_files("--certificates");
 }

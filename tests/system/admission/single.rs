@@ -65,6 +65,7 @@ pub async fn serve(fleet: &Fleet) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "long: 1,000 machines"]
 async fn a_thousand_impostors_neither_get_names_nor_pause() {
     let site = Site::new();
     site.helper_also("echo \"$identity\" >> \"$0.runs\"");

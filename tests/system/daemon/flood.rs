@@ -246,6 +246,7 @@ async fn forge_answers(client: async_nats::Client) {
 
 // Reading the status blocks its thread, and a discovery ends when the forged answers pause.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: needs the machine to itself"]
 async fn servers_are_provisioned_while_one_connection_answers_for_thousands_of_others() {
     let site = Site::new();
     // Start before the first discovery, so that it finds them.

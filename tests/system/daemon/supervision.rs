@@ -85,6 +85,7 @@ where
 }
 
 #[tokio::test]
+#[ignore = "long: ends each actor in each way"]
 async fn every_server_is_provisioned_however_any_actor_ends() {
     // Run them concurrently, because they mostly wait for restarts and timeouts.
     tokio::join!(

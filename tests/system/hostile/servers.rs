@@ -73,6 +73,7 @@ const ROWS: &[Row] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: needs the machine to itself"]
 async fn in_a_plain_network_each_hostile_server_fails_alone() {
     let rows = ROWS;
     let field = Field::start(Kind::Plain, rows, &[], |_| {}).await;
@@ -80,6 +81,7 @@ async fn in_a_plain_network_each_hostile_server_fails_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long: needs the machine to itself"]
 async fn in_an_issuer_network_over_tls_each_hostile_server_fails_alone() {
     let rows = ROWS;
     let field = Field::start(Kind::Issuer, rows, &[], |_| {}).await;

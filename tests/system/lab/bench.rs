@@ -276,6 +276,7 @@ fn preloaded_helper_is_measured_with_its_processor_time() {
 }
 
 #[test]
+#[ignore = "long: waits until the benchmark gives up"]
 fn hopeless_helper_ends_the_run_with_the_reason() {
     let cases = [
         (r#"echo '{"configuration":{"plugin.choria.server.provision":"false"}}'"#, "servers do not start"),

@@ -54,6 +54,7 @@ fn recipes_guard_real_programs() {
 }
 
 #[test]
+#[ignore = "long: many rollouts with nginx"]
 fn services_are_guarded() {
     run_steps(&[
         "set_up",

@@ -32,11 +32,13 @@ fn sequences() {
 }
 
 #[test]
+#[ignore = "long: runs the script once for each of its commands"]
 fn interruptions() {
     passes(&mut model("Interruptions"));
 }
 
 #[test]
+#[ignore = "long: runs the script once for each of its commands"]
 fn failing_commands() {
     passes(&mut model("FailingCommands"));
 }

@@ -173,6 +173,7 @@ fn wrong_port(init: &str, collective: &str) {
 }
 
 #[test]
+#[ignore = "long: the other kind of network"]
 fn wrong_port_with_tokens() {
     wrong_port("", "choria");
 }
@@ -215,6 +216,7 @@ fn expired_token() {
 }
 
 #[test]
+#[ignore = "long: the other kind of network"]
 fn expired_certificate() {
     expiry("--certificates");
 }

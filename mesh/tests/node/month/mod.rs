@@ -168,6 +168,7 @@ impl Month {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "long: minutes in real time, with little else running"]
 async fn changes_and_faults_match_the_model() {
     let seed =
         std::env::var("QM_NODE_SEED").map_or_else(|_| sized(1, rand::random()), |seed| seed.parse().unwrap());

@@ -29,6 +29,7 @@ const PLAN: &str = "0 shared 3 certificates rules admission put_back BadHelper:0
     InstanceCutOff:3+20@50 Retire:0+8@75";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "long: minutes in real time, with little else running"]
 async fn programs_survive_a_month_slow() {
     let plan = Plan::parse(PLAN);
     let folder = tempfile::tempdir().unwrap().keep();

@@ -179,6 +179,7 @@ fn large_values_are_refused() {
 }
 
 #[test]
+#[ignore = "long: templates at the limits"]
 fn templates_within_the_limits_are_filled_slow() {
     let longest = format!("{{{{ {}1 }}}}", "- ".repeat(9_998));
     let chain_of_lists = "{% set n = namespace(a=[]) %}{% set top = n.a %}{% for i in range(50000) %}\
