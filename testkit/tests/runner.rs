@@ -78,6 +78,28 @@ fn last_lines_repeat_the_panic() {
 }
 
 #[test]
+fn report_lists_the_thirty_slowest_tests() {
+    require::programs(&["python3"]);
+    require::fetched("nextest");
+    let package = package();
+    let quick: Vec<_> = (0..30).map(|number| format!("#[test] fn quick_{number}() {{}}")).collect();
+    let waiting = "#[test] fn waiting() { std::thread::sleep(std::time::Duration::from_secs(3)) }";
+    fs::write(package.path().join("lib.rs"), format!("{}{waiting}", quick.concat())).unwrap();
+
+    let (_, printed) = run(&package, &[], "");
+
+    let (_, end) = printed.split_once("\nslowest tests:\n").expect(&printed);
+    let (list, last_line) = end.split_once("\n\n").unwrap();
+    assert_eq!(last_line, "31 passed, 0 failed, 0 skipped\n");
+
+    let rows = list.lines().map(|line| line.trim().split_once(" s  ").unwrap());
+    let rows: Vec<(f64, _)> = rows.map(|(seconds, name)| (seconds.parse().unwrap(), name)).collect();
+    assert_eq!(rows.len(), 30, "{list}");
+    assert!(rows.is_sorted_by(|first, second| first.0 >= second.0), "{list}");
+    assert!(rows.iter().any(|(seconds, name)| *name == "small waiting" && *seconds >= 3.0), "{list}");
+}
+
+#[test]
 fn long_run_shows_failures_before_its_report() {
     require::programs(&["python3"]);
     require::fetched("nextest");
@@ -97,10 +119,12 @@ fn tests_at_once_follow_the_cores() {
     require::fetched("nextest");
     let package = package();
 
-    let (succeeded, printed) = run(&package, &["threads"], "");
+    for (arguments, expected) in [(&["threads"][..], "5"), (&["threads", "--ignore-default-filter"], "7")] {
+        let (succeeded, printed) = run(&package, arguments, "");
 
-    assert!(succeeded, "{printed}");
-    assert_eq!(fs::read_to_string(package.path().join("threads")).unwrap(), "5");
+        assert!(succeeded, "{printed}");
+        assert_eq!(fs::read_to_string(package.path().join("threads")).unwrap(), expected);
+    }
 }
 
 #[test]
