@@ -90,7 +90,8 @@ simulate:
 # The same tests with many more rounds and servers, and tests that are ignored because they are long. Failures print the seed of their run.
 test-long: $(if $(TEST_ARGS),,simulate)
 	$(CARGO) check --quiet --locked --manifest-path fuzz/Cargo.toml --target-dir target/fuzz
-	@QM_LONG=1 QM_NODE_KILLS=200 $(MAKE) test TEST_ARGS="--profile long --all-targets --run-ignored all $(TEST_ARGS)"
+	@export PROPTEST_RNG_SEED="$${PROPTEST_RNG_SEED:-$$(date +%s)}"; echo "PROPTEST_RNG_SEED=$$PROPTEST_RNG_SEED"; \
+	  QM_LONG=1 QM_NODE_KILLS=200 $(MAKE) test TEST_ARGS="--profile long --all-targets --run-ignored all $(TEST_ARGS)"
 
 # What a change must pass before it is read: format, lints, documentation, licences and advisories.
 check:
