@@ -81,6 +81,12 @@ fn judge_instance(world: &World, instance: usize, account: Option<&Account>, tal
 
 /// While an instance could work, each machine makes progress, or somebody says why it doesn't.
 fn judge_standstill(world: &World, accounts: &Accounts, tally: &mut Tally) {
+    // Machines that died in a killed leader's cycles hold their canary slots until they count as stranded.
+    let held_for = Check::Stranded.patience();
+    let may_hold_slots = world.leader_died.is_some_and(|at| at.elapsed() < held_for + timing().visit_every);
+    let extension = may_hold_slots.then(|| held_for.saturating_sub(Check::Standstill.patience()));
+    tally.extend(Check::Standstill, extension.unwrap_or_default());
+
     let can_work =
         accounts.iter().any(|(instance, account)| !world.is_cut_off(*instance) && !account.is_unable());
 

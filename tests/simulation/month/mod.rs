@@ -254,6 +254,8 @@ impl Month {
     async fn visit(&mut self) {
         self.visited = Instant::now();
         self.accounts = ask_all(&self.world).await;
+        let leading = self.accounts.iter().filter(|(_, account)| account.leads());
+        self.world.leaders = leading.map(|(instance, _)| *instance).collect();
         self.operator.is_steady = self.is_steady();
         let can_renew = self.can_renew();
 

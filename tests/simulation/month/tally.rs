@@ -52,8 +52,8 @@ checks! {
     Figures: 90, 90;
     // A bad revision shows after `confirm_within`, and a failed cycle is retried after 1 min.
     Reason: 200, 75;
-    // A failover, and twice `confirm_within` for dead machines that count against the limit of staging.
-    Standstill: 330, 110;
+    // A failover, a discovery, and the lock of a server. `lies.rs` extends it after a leader has died.
+    Standstill: 270, 110;
     BadVerdict: 45, 30;
     // Rehearsals take a sample every 30 s.
     Foresight: 60, 30;
@@ -88,6 +88,8 @@ pub struct Tally {
     /// The number of judgements, and the longest time for which something was wrong.
     judged: BTreeMap<Check, (usize, Duration)>,
     open: BTreeMap<(Check, String), Finding>,
+    /// How much longer than usual something may be wrong at present.
+    extensions: BTreeMap<Check, Duration>,
     round_began: Option<Instant>,
     round: Duration,
 }
@@ -110,12 +112,18 @@ impl Tally {
 
         let lasted = self.open.get(&key).map_or(Duration::ZERO, |finding| finding.lasted + self.round);
         *longest = lasted.max(*longest);
-        assert!(lasted < check.patience(), "check {check:?} fails after {lasted:.0?}: {subject}: {what}");
+        let patience = check.patience() + self.extensions.get(&check).copied().unwrap_or_default();
+        assert!(lasted < patience, "check {check:?} fails after {lasted:.0?}: {subject}: {what}");
         self.open.insert(key, Finding { lasted, what });
     }
 
     pub fn demand(&mut self, check: Check, subject: &str, holds: bool, otherwise: impl FnOnce() -> String) {
         self.judge(check, subject, (!holds).then(otherwise));
+    }
+
+    /// Replaces the time by which this check's patience is extended.
+    pub fn extend(&mut self, check: Check, extension: Duration) {
+        self.extensions.insert(check, extension);
     }
 
     /// Drops a finding, because the truth has changed.

@@ -50,6 +50,10 @@ pub struct World {
     pub draining: BTreeSet<usize>,
     /// When an instance was last started or killed, or a fault began or ended.
     pub disturbed: Instant,
+    /// The instances that were leading at the last visit.
+    pub leaders: BTreeSet<usize>,
+    /// When the leader of a cluster last ended without handing over.
+    pub leader_died: Option<Instant>,
     /// The instances that run, and since when each has been able to read the shared records.
     running: BTreeMap<usize, Option<i64>>,
     faults: BTreeSet<Fault>,
@@ -68,6 +72,8 @@ impl World {
             memory: Memory::default(),
             draining: BTreeSet::new(),
             disturbed: Instant::now(),
+            leaders: BTreeSet::new(),
+            leader_died: None,
             running: BTreeMap::new(),
             faults: BTreeSet::new(),
             isolated: BTreeSet::new(),
@@ -141,6 +147,7 @@ impl World {
     fn keep_running(&mut self, instance: usize) {
         if let Some(is_success) = self.stage.exited(instance) {
             assert!(is_success && self.draining.contains(&instance), "{} has exited", identity(instance));
+            self.leaders.remove(&instance);
             self.kill(instance);
         }
 
@@ -161,6 +168,9 @@ impl World {
         self.disturbed = Instant::now();
         self.draining.remove(&instance);
         self.memory.lose_process(instance);
+        if self.leaders.remove(&instance) && self.layout.is_cluster() {
+            self.leader_died = Some(Instant::now());
+        }
 
         // No program can save anything while its disk is full, or while it is frozen afterwards.
         let is_frozen = self.faults.contains(&Fault::Frozen(instance));
