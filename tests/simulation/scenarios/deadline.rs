@@ -152,6 +152,40 @@ fn all_time_counts_for_a_proven_machine() {
     simulate(async { assert!(!slow_machine_is_renewed(PROVEN).await) });
 }
 
+#[test]
+fn attempts_before_the_request_do_not_count() {
+    simulate(async {
+        let mut site = Site::of(PROVEN);
+        let fleet = serve(&mut site).await;
+        site.set_helper_line(TAKE_A_MINUTE);
+
+        // The first provisioning, and then the first renewal too, began longer ago than `put_back_within`.
+        for _ in 0..2 {
+            sleep(seconds(120)).await;
+            call(&site, &fleet, "").await;
+            assert!(is_renewed(&fleet, LATER).await);
+        }
+    });
+}
+
+#[test]
+fn attempts_since_the_request_count_after_a_restart() {
+    simulate(async {
+        let mut site = Site::of(PROVEN);
+        let fleet = serve(&mut site).await;
+
+        site.set_helper_line(HANG);
+        call(&site, &fleet, "").await;
+        sleep(seconds(60)).await;
+        site.restart(0).await;
+
+        // By itself, the second attempt would reach the deadline 90 seconds from now.
+        sleep(seconds(20)).await;
+        assert_eq!(fleet.serving(), 0);
+        assert!(!is_renewed(&fleet, SOON).await);
+    });
+}
+
 /// Sends SIGTERM to the instance that waits for the site, and demands that the server is put back before it ends.
 async fn stop_puts_back(site: &mut Site, fleet: &Fleet) {
     let calls_of_first = async || site.metric(0, "choria_provisioner_rpc_time_count", "#jwt").await;
