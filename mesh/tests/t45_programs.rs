@@ -14,6 +14,7 @@ use quartermaster_mesh::wire::report::{Action, ProgramResult};
 use quartermaster_testkit::files::{set_mode, write_script};
 use quartermaster_testkit::require;
 use rustix::process::Signal;
+use serde_json::json;
 
 use crate::support::child;
 use crate::support::engine::{Engine, eventually_blocking};
@@ -158,6 +159,14 @@ fn units_run_with_their_changes_or_the_module_fails() {
     beside_systemd();
 }
 
+#[test]
+fn health_follows_what_systemd_reports() {
+    if let Some(dir) = env::var_os(UNITS) {
+        return observe_a_unit(dir.as_ref());
+    }
+    beside_systemd();
+}
+
 /// Runs the current test again, beside its own systemd.
 fn beside_systemd() {
     let skip = |why: &str| require::skip(&format!("needs a service manager ({why})"));
@@ -247,12 +256,60 @@ async fn tell_units(dir: &Path) {
     assert!(matches!(unknown, Err(ActionError::Failed(_))), "{unknown:?}");
 }
 
+fn systemctl(arguments: &str) -> String {
+    let done = Command::new("systemctl").arg("--user").args(arguments.split(' ')).output().unwrap();
+    String::from_utf8_lossy(&done.stdout).trim().to_owned()
+}
+
+/// An engine that may not reload systemd reports the condition of a unit.
+fn observe_a_unit(dir: &Path) {
+    let mut engine = Engine::new();
+    let unit_file = dir.join("config/systemd/user/qm-app.service");
+    let unit = "[Unit]\nStartLimitIntervalSec=0\n[Service]\nExecStart=/bin/sleep 1000\nRestart=on-abort\n";
+    fs::write(&unit_file, unit).unwrap();
+    systemctl("daemon-reload");
+
+    let file = engine.file("a", r#""owner-at-runtime":"owned","on-change":{"restart":"qm-app.service"}"#);
+    let plan = engine.declare("app", &file);
+    engine.start_unprivileged();
+    let set =
+        |content: &[u8]| engine.write("app", plan, vec![engine.filled("a", content)]).programs[0].result;
+    let condition = || engine.check("app")["ok"]["observed"]["units"]["qm-app.service"].clone();
+    let invocation = || systemctl("show qm-app --value --property=InvocationID");
+
+    assert_eq!(set(b"1"), Done);
+    assert_eq!(condition(), "stopped");
+
+    systemctl("start qm-app");
+    assert_eq!(set(b"2"), Done);
+    let restarted = invocation();
+    assert_eq!(condition(), json!({"running": restarted}));
+
+    // The restart is skipped, so the running process says nothing about the change.
+    fs::write(&unit_file, format!("{unit}Environment=WORKERS=2\n")).unwrap();
+    assert_eq!(set(b"3"), ProgramResult::Skipped);
+    assert_eq!(invocation(), restarted);
+    assert_eq!(condition(), json!({"unknown": "its file has changed, and only root may reload systemd"}));
+
+    systemctl("daemon-reload");
+    assert_eq!(set(b"4"), Done);
+    let reloaded = invocation();
+    assert_ne!(reloaded, restarted);
+    assert_eq!(condition(), json!({"running": reloaded}));
+
+    // After a crash it runs again, and only systemd's count of restarts shows what has happened.
+    systemctl("kill qm-app --signal=KILL");
+    eventually_blocking("systemd restarts it", || {
+        invocation() != reloaded && systemctl("is-active qm-app") == "active"
+    });
+    assert!(condition()["died"].is_string(), "{}", condition());
+
+    assert_eq!(set(b"5"), Done);
+    assert_eq!(condition(), json!({"running": invocation()}));
+}
+
 /// The engine changes a drop-in of a unit with systemd's default limits.
 fn change_a_unit(dir: &Path) {
-    let systemctl = |arguments: &str| {
-        let done = Command::new("systemctl").arg("--user").args(arguments.split(' ')).output().unwrap();
-        String::from_utf8_lossy(&done.stdout).trim().to_owned()
-    };
     let (mut engine, units) = (Engine::new(), dir.join("config/systemd/user"));
     let (seen, drop_in) = (dir.join("seen"), "systemd/user/qm-app.service.d/a.conf");
     let unit = format!(

@@ -8,13 +8,15 @@ use std::{
     io::{BufRead as _, BufReader, Write as _},
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
-    process::{Child, ExitStatus, Stdio},
+    process::{Child, Command, ExitStatus, Stdio},
     time::{Duration, Instant},
 };
 
 use quartermaster_mesh::engine::service::{DeclarationSource, EngineConfig, EngineOptions, run};
 use quartermaster_mesh::wire::fill::{Body, FillFile, Op, Reply, Request, Write, Written};
 use quartermaster_mesh::wire::plan::Digest;
+use quartermaster_testkit::files::write_script;
+use quartermaster_testkit::require;
 use zeroize::Zeroizing;
 
 use super::child;
@@ -23,6 +25,8 @@ use super::child;
 const PAGE: usize = 4096;
 /// User ID that may connect, if it isn't our own.
 const CLIENT: &str = "QM_TEST_ENGINE_CLIENT";
+/// Set if the engine is to use the system's service manager.
+const SYSTEM_UNITS: &str = "QM_TEST_ENGINE_SYSTEM_UNITS";
 const FOLDER: &str = "QM_TEST_ENGINE";
 
 /// The configuration of an engine in this directory.
@@ -36,7 +40,7 @@ pub fn config(folder: &Path) -> EngineConfig {
             roots: vec![folder.join("root").to_str().unwrap().to_owned()],
             commands: Some(folder.join("commands")),
             client: env::var(CLIENT).unwrap_or_else(|_| rustix::process::geteuid().as_raw().to_string()),
-            user_units: true,
+            user_units: env::var_os(SYSTEM_UNITS).is_none(),
         },
         source: DeclarationSource::Folder {
             folder: folder.join("declared"),
@@ -78,8 +82,31 @@ impl Engine {
 
     /// Starts the process.
     pub fn start(&mut self) {
+        self.spawn(child::this_test());
+    }
+
+    /// Starts an engine for system units that doesn't run as root. Its `systemctl` is the real one, but talks to
+    /// the test's own service manager.
+    pub fn start_unprivileged(&mut self) {
+        let unshare = || {
+            let mut command = Command::new("unshare");
+            command.args(["--map-user=1000", "--map-group=1000"]);
+            command
+        };
+        require::success("a user namespace", unshare().arg("true"));
+
+        fs::create_dir(self.at("bin")).unwrap();
+        write_script(self.at("bin/systemctl"), r#"PATH=${PATH#*:}; exec systemctl --user "$@""#);
+        let path = format!("{}:{}", self.at("bin").display(), env::var("PATH").unwrap());
+
+        let test = child::this_test();
+        let mut command = unshare();
+        command.arg(test.get_program()).args(test.get_args()).env("PATH", path).env(SYSTEM_UNITS, "1");
+        self.spawn(command);
+    }
+
+    fn spawn(&mut self, mut command: Command) {
         let _ = fs::remove_file(self.folder.join("fill.sock"));
-        let mut command = child::this_test();
         if let Some(client) = self.client {
             command.env(CLIENT, client.to_string());
         }
@@ -158,6 +185,16 @@ impl Engine {
         let mut line = String::new();
         BufReader::new(self.send(module, plan, files)).read_line(&mut line).unwrap();
         Reply::read(line.trim_end().as_bytes()).unwrap().body
+    }
+
+    /// Sends a health check request, and returns the reply as it is sent.
+    pub fn check(&self, module: &str) -> serde_json::Value {
+        let mut stream = UnixStream::connect(self.at("fill.sock")).unwrap();
+        stream.write_all(&Request { id: 5, op: Op::Check { module: module.to_owned() } }.encode()).unwrap();
+
+        let mut line = String::new();
+        BufReader::new(stream).read_line(&mut line).unwrap();
+        serde_json::from_str(&line).unwrap()
     }
 
     /// Writes files. Panics if the request is rejected.
