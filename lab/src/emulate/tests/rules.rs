@@ -235,27 +235,56 @@ fn configure_announces_before_it_replies_and_counts_lines() {
     assert_eq!(bench.server.record().duplicate_configures(), 1);
 }
 
+/// An Ed25519 key in PKCS #8. It is fixed, because one random key in 256 has valid padding after it was decrypted
+/// with the wrong secret.
+const PRIVATE_KEY: &[u8] =
+    b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20thirty-two bytes for a test key!";
+
+fn provisioner_pair() -> KeyPair {
+    KeyPair::generate([9; 32])
+}
+
+/// The secret that follows from this reply to `jwt`.
+fn shared_secret(reply: &Value) -> [u8; 32] {
+    *provisioner_pair().shared_secret(reply["ecdh_public"].as_str().unwrap()).unwrap()
+}
+
+/// The arguments of `configure`, with this encrypted form of [`PRIVATE_KEY`] and a certificate for it.
+fn with_key(encrypted: &str) -> Value {
+    let key = rcgen::KeyPair::try_from(PRIVATE_KEY).unwrap();
+    let certificate =
+        rcgen::CertificateParams::new([NAME.to_owned()]).unwrap().self_signed(&key).unwrap().pem();
+    json!({"config": plain_config().to_string(), "certificate": certificate, "ca": certificate,
+           "ssldir": "/etc/choria/ssl", "key": encrypted, "ecdh_public": provisioner_pair().public_hex()})
+}
+
 #[test]
 fn a_private_key_is_decrypted_with_the_latest_pair() {
-    let certified = rcgen::generate_simple_self_signed(vec![NAME.to_owned()]).unwrap();
-    let (certificate, clear) = (certified.cert.pem(), certified.signing_key.serialize_pem());
-    let own = KeyPair::generate([9; 32]);
-    let seal = |peer: &Value| {
-        let shared = own.shared_secret(peer.as_str().unwrap()).unwrap();
-        pem::encrypt_private_key(&clear, &shared, [1; 16]).unwrap()
-    };
-    let data = |key: String| {
-        json!({"config": plain_config().to_string(), "certificate": certificate, "ca": certificate,
-               "ssldir": "/etc/choria/ssl", "key": key, "ecdh_public": own.public_hex()})
-    };
     let mut bench = ServerDriver::v1();
-    let old = bench.done("jwt", json!({}));
-    let new = bench.done("jwt", json!({}));
-    let (code, text, _) = bench.provision("configure", data(seal(&old["ecdh_public"]))).unwrap();
+    let old = shared_secret(&bench.done("jwt", json!({})));
+    let new = shared_secret(&bench.done("jwt", json!({})));
+
+    let outdated = with_key(&pem::encrypt_der(PRIVATE_KEY, &old, [1; 16]));
+    let (code, text, _) = bench.provision("configure", outdated).unwrap();
     assert_eq!(code, 1);
     assert!(text.starts_with("TLS Setup Failed: could not decrypt private key: "), "{text}");
-    bench.done("configure", data(seal(&new["ecdh_public"])));
+
+    bench.done("configure", with_key(&pem::encrypt_der(PRIVATE_KEY, &new, [1; 16])));
     assert_eq!(bench.server.record().complaints, 0);
+}
+
+/// The format has no checksum, so a real server accepts such a key too.
+#[test]
+fn wrong_secret_with_valid_padding_is_a_complaint() {
+    let mut bench = ServerDriver::v1();
+    let old = shared_secret(&bench.done("jwt", json!({})));
+    let new = shared_secret(&bench.done("jwt", json!({})));
+
+    let mut candidates = (0..10_000_u128).map(|iv| pem::encrypt_der(PRIVATE_KEY, &old, iv.to_le_bytes()));
+    let unlucky = candidates.find(|encrypted| pem::decrypt_der(encrypted, &new).is_ok()).unwrap();
+
+    bench.done("configure", with_key(&unlucky));
+    assert_eq!(bench.server.record().complaints, 1);
 }
 
 #[test]
