@@ -12,6 +12,7 @@ use super::support::lab::lab;
 use super::support::network::{Kind, Network};
 use super::support::provisioner::Provisioner;
 use super::support::site::Site;
+use super::support::{PATIENCE, eventually_blocking_within};
 
 const SIMPLE: &str = "simple.example.net";
 const DECIDE: &str = "decide.example.net";
@@ -85,7 +86,7 @@ fn serve_and_renew(
     for server in renewed {
         provisioner.says(&["Confirmed", server]);
     }
-    let rehearsed = answered(network, &[&["reprovision", "--dry-run"], renewed].concat());
+    let rehearsed = finished_dry_run(network, renewed);
     let first = &rehearsed["reprovision"]["rehearsal"][0];
     assert!(first["result"] == "same" && first["hosts"] == renewed.len(), "{rehearsed}");
     answered(network, &[&["reprovision", "--why", "a test"], renewed].concat());
@@ -94,6 +95,16 @@ fn serve_and_renew(
         network.tap().startup(server, "server", 2);
     }
     provisioner
+}
+
+/// A dry run waits only about a second for its preflight checks, which then continue in the background. Returns the
+/// first answer that has a result for every server, whatever that result is.
+fn finished_dry_run(network: &Network, servers: &[&str]) -> Value {
+    eventually_blocking_within(PATIENCE, "a preflight check of each server", || {
+        let answer = answered(network, &[&["reprovision", "--dry-run"], servers].concat());
+        let groups = answer["reprovision"]["rehearsal"].as_array().unwrap();
+        groups.iter().all(|group| group["reason"] != "not_rehearsed").then_some(answer)
+    })
 }
 
 fn start(network: &mut Network, site: &Site, commands: &[(&'static str, String)]) {
