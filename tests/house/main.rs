@@ -133,6 +133,12 @@ fn the_packages_depend_on_one_another_as_the_table_says() {
 }
 
 #[test]
+fn tests_run_with_the_packaged_features() {
+    let differences = packages::feature_differences(Tree::of_this_repository());
+    assert!(differences.is_empty(), "{differences:#?}");
+}
+
+#[test]
 fn kit_is_small_and_has_no_c_code() {
     let tree = packages::tree_of_kit();
     assert!((2..=25).contains(&tree.len()), "{tree:?}");

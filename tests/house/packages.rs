@@ -89,6 +89,99 @@ pub fn tree_of_kit() -> BTreeSet<String> {
         .collect()
 }
 
+/// The features that only the test build has, as package, feature, and why it changes nothing that we ship.
+///
+/// Cargo gives a package the features that any dev-dependency asks for, also in the binaries that the tests start.
+/// Before you add a line, read the code behind the feature. Otherwise replace the dependency that enables it.
+const TEST_ONLY_FEATURES: [(&str, &str, &str); 9] = [
+    ("either", "use_std", "it is another name for `std`, which the packaged build has"),
+    ("quartermaster", "otel", "it only enables `quartermaster-runtime/otel`"),
+    ("quartermaster-actors", "testing", "it adds fakes, and messages that only tests send"),
+    ("quartermaster-runtime", "otel", "it adds no tracing layer unless the environment names a collector"),
+    ("quartermaster-runtime", "testing", "it adds messages that only tests send"),
+    ("reqwest", "blocking", "it adds the module `blocking`, which only the export of traces uses"),
+    ("serde_json", "unbounded_depth", "the depth stays limited unless `disable_recursion_limit` is called"),
+    ("zerocopy", "derive", "it only re-exports derive macros"),
+    ("zerocopy", "zerocopy-derive", "it only re-exports derive macros"),
+];
+
+/// The enabled features, by the name and version of each package.
+type Features = BTreeMap<(String, String), BTreeSet<String>>;
+
+/// The options that select packages and features, from the first line of this file that contains `marker`.
+fn build_options<'a>(tree: &'a Tree, file: &str, marker: &str) -> Vec<&'a str> {
+    let mut lines = tree.get(file).unwrap().lines().filter(|line| !line.trim_start().starts_with('#'));
+    let mut words = lines.find(|line| line.contains(marker)).unwrap().split_whitespace();
+
+    let mut options = Vec::new();
+    while let Some(word) = words.next() {
+        let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
+        match name {
+            "--workspace" | "--all-features" | "--no-default-features" => options.push(name),
+            "--features" | "-F" | "--package" | "-p" | "--exclude" => {
+                options.extend([name, value.or_else(|| words.next()).unwrap()]);
+            }
+            _ => {}
+        }
+    }
+    options
+}
+
+/// Like `cargo build`, `cargo tree` only resolves the features of dev-dependencies if `edges` has `dev`. Build
+/// scripts and macros are left out, because their dependencies are compiled separately.
+fn features_of(options: &[&str], edges: &str) -> Features {
+    let mut cargo = Command::new(env!("CARGO"));
+    cargo.args(["tree", "--offline", "--color=never", "--prefix=none", "--format={p}|{f}|"]).args(options);
+    let output = cargo.arg(format!("--edges={edges},no-proc-macro")).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let mut features = Features::new();
+    for line in String::from_utf8_lossy(&output.stdout).lines().filter(|line| !line.is_empty()) {
+        let mut fields = line.rsplitn(3, '|').skip(1);
+        let enabled = fields.next().unwrap().split_terminator(',').map(str::to_owned);
+        let mut package = fields.next().unwrap().split(' ').map(str::to_owned);
+        features.entry((package.next().unwrap(), package.next().unwrap())).or_default().extend(enabled);
+    }
+    features
+}
+
+/// Returns a message for each unreviewed difference between the packaged build and the test build.
+///
+/// tokio's `test-util` is no difference: async-nats enables it in both builds, through tryhard.
+pub fn feature_differences(tree: &Tree) -> Vec<String> {
+    let packaged = features_of(&build_options(tree, "tools/make-packages", "cargo build "), "normal");
+    let tested = features_of(&build_options(tree, "Makefile", "WORKSPACE = "), "normal,dev");
+
+    let mut unused = BTreeSet::from(TEST_ONLY_FEATURES.map(|(package, feature, _)| (package, feature)));
+    let reviewed = unused.clone();
+    let mut messages = Vec::new();
+    for (package @ (name, _), shipped) in &packaged {
+        let Some(in_tests) = tested.get(package) else {
+            messages.push(format!("{name} is only in the packaged build"));
+            continue;
+        };
+
+        for feature in shipped.difference(in_tests) {
+            messages.push(format!("{name}/{feature} is only enabled in the packaged build"));
+        }
+        for feature in in_tests.difference(shipped) {
+            unused.retain(|entry| *entry != (name.as_str(), feature.as_str()));
+            if !reviewed.contains(&(name.as_str(), feature.as_str())) {
+                messages.push(format!(
+                    "{name}/{feature} is only enabled in the test build: find the cause with \
+                     `cargo tree --workspace --edges features --invert {name}`, and see TEST_ONLY_FEATURES"
+                ));
+            }
+        }
+    }
+
+    for (name, feature) in unused {
+        messages
+            .push(format!("{name}/{feature} is no longer a difference: remove it from TEST_ONLY_FEATURES"));
+    }
+    messages
+}
+
 pub fn versions_stand_once(tree: &Tree) -> Vec<Offence> {
     let rule = "versions are only set in [workspace.dependencies] of the root's Cargo.toml";
     let mut offences = Vec::new();
