@@ -79,11 +79,12 @@ drills! {
         names::unexpected_return => ["UnexpectedReturns", "PausedForLong"],
         names::conflict => ["conflict", "ReplyConflict"],
         names::duplicate => ["duplicate", "Duplicates"],
+        names::cloned => ["cloned"],
     }
     admission in tokens {
         names::pending => ["pending"],
         names::not_admitted => ["not_admitted"],
-        names::pending_after_call => ["PendingAfterCall", "RenewalHeld"],
+        names::pending_after_call => ["PendingAfterCall", "RenewalHeld", "RenewalStopped"],
     }
     forbidden_names in certificates {
         names::csr => ["csr"],
@@ -93,6 +94,7 @@ drills! {
         rehearsals::would_defer => ["would_defer", "RenewalWouldFail"],
         rehearsals::rules_fail => ["rules_fail"],
         rehearsals::reply_unfit => ["reply_unfit"],
+        rehearsals::facts_changed => ["facts_changed"],
     }
     failed_decisions in tokens {
         rehearsals::lookup_failed => ["lookup_failed"],
