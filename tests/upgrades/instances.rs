@@ -1,46 +1,124 @@
-//! Starts today's program in the unchanged folders of releases, at their own path and without a broker.
+//! Starts today's program in the unchanged directories of releases, at their own path.
+//!
+//! No server runs, so whatever the instance reports comes from the stored data. Only a cluster gets a broker.
 
+use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
 
 use quartermaster_testkit::internal::clock_of_samples;
 use quartermaster_testkit::process::Ran;
 use quartermaster_testkit::{require, samples};
-use serde_json::Value;
+use serde_json::{Value, json};
+use tempfile::TempDir;
 
-/// The program is opened first, because it may lie below /tmp.
+use crate::corpus::differences;
+
+/// The arguments are the name of the sample, and then pairs of a route and the words to wait for in its answer.
+/// The programs are opened first, because they may lie below /tmp.
 const SCRIPT: &str = r#"
-exec 3<"$0"
+exec 3<"$0" 4<"${BROKER:-/dev/null}"
 ip link set lo up
 mount -t tmpfs none /tmp
 cp -a . /tmp/qm-sample
 install /dev/fd/3 /tmp/quartermaster
 cd "/tmp/qm-sample/$1"
+shift
+
+if [ -n "${BROKER:-}" ]; then
+  install /dev/fd/4 /tmp/nats-server
+  /tmp/nats-server -c broker/nats.conf &
+fi
 
 # The default was that of a machine with two cores.
 echo 'workers: 2' >>provisioner/provisioner.yaml
 LD_PRELOAD=/tmp/qm-sample/date.so /tmp/quartermaster run &
-for _ in $(seq 300); do
-  curl -sf --noproxy '*' "http://127.0.0.1:8322/api/v1/$2" | grep -F "$3" && exit
-  sleep 0.2
+
+ask() {
+  for _ in $(seq 300); do
+    curl -sf --noproxy '*' "http://127.0.0.1:8322/api/v1/$1" | grep -F "$2" && return
+    sleep 0.2
+  done
+  curl -s --noproxy '*' "http://127.0.0.1:8322/api/v1/$1"
+  exit 1
+}
+while [ $# -gt 0 ]; do
+  ask "$1" "$2"
+  shift 2
 done
-curl -s --noproxy '*' "http://127.0.0.1:8322/api/v1/$2"
-exit 1
 "#;
 
-/// The first answer of this route that contains `words`.
-fn answer(release: &str, name: &str, route: &str, words: &str) -> Value {
-    require::programs(&["curl", "ip"]);
-    require::pid_namespace();
-    let sample = samples::unpack(release, name);
-    clock_of_samples(sample.path());
+/// Serves the store of a Choria broker. It checks no credentials, so all clients are in the global account.
+const BROKER_CONFIG: &str = r#"
+listen: "127.0.0.1:4222"
+tls: {cert_file: broker/broker.pem, key_file: broker/broker.key}
+jetstream: {store_dir: broker/streams}
+"#;
 
-    let mut command = Command::new("unshare");
-    command.args(["--net", "--pid", "--fork", "--mount-proc", "--kill-child", "sh", "-ec", SCRIPT]);
-    command.args([env!("CARGO_BIN_EXE_quartermaster"), name, route, words]);
-    let ran = Ran::of(command.current_dir(sample.path()));
+struct Sample {
+    release: &'static str,
+    name: &'static str,
+    directory: TempDir,
+}
 
-    assert_eq!(ran.code, Some(0), "{release}: {ran:?}");
-    serde_json::from_str(&ran.out).unwrap()
+impl Sample {
+    fn unpack(release: &'static str, name: &'static str) -> Self {
+        require::programs(&["curl", "ip"]);
+        require::pid_namespace();
+        let directory = samples::unpack(release, name);
+        clock_of_samples(directory.path());
+        Self { release, name, directory }
+    }
+
+    fn path(&self, file: &str) -> PathBuf {
+        self.directory.path().join(self.name).join(file)
+    }
+
+    /// What the release answered to a command before it was stopped.
+    fn seen(&self, command: &str) -> Value {
+        let output = fs::read(self.path(&format!("seen/{command}.json"))).unwrap();
+        serde_json::from_slice::<Value>(&output).unwrap()["answers"][0].take()
+    }
+
+    /// Starts one instance. For each route, returns the first answer that contains the given words.
+    fn answers<const N: usize>(&self, questions: [(&str, &str); N]) -> [Value; N] {
+        let mut command = Command::new("unshare");
+        command.args(["--net", "--pid", "--fork", "--mount-proc", "--kill-child", "sh", "-ec", SCRIPT]);
+        command.args([env!("CARGO_BIN_EXE_quartermaster"), self.name]);
+        command.args(questions.into_iter().flat_map(<[&str; 2]>::from)).env_remove("BROKER");
+        if self.path("broker/nats.conf").exists() {
+            command.env("BROKER", require::nats_server());
+        }
+        let ran = Ran::of(command.current_dir(self.directory.path()));
+
+        assert_eq!(ran.code, Some(0), "{}: {ran:?}", self.release);
+        let answers: Vec<Value> = ran.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        answers.try_into().unwrap()
+    }
+}
+
+fn answer(release: &'static str, name: &'static str, route: &str, words: &str) -> Value {
+    let [answer] = Sample::unpack(release, name).answers([(route, words)]);
+    answer
+}
+
+/// The entry of a server in an answer to `hosts`.
+fn entry<'a>(hosts: &'a Value, name: &str) -> &'a Value {
+    let mut all = hosts["hosts"].as_array().unwrap().iter();
+    all.find(|host| host["identity"] == format!("{name}.example.net")).unwrap()
+}
+
+/// Compares the state, the dates and the bound host key of each server with what the release showed.
+#[track_caller]
+fn assert_servers_as_seen(sample: &Sample, hosts: &Value, names: &[&str]) {
+    for name in names {
+        let seen = &sample.seen(&format!("host-{name}"))["now"];
+        assert!(seen["credential"]["expires"].is_number(), "{name}: {seen}");
+
+        for field in ["/state", "/credential/issued", "/credential/expires", "/machine/key"] {
+            assert_eq!(entry(hosts, name).pointer(field), seen.pointer(field), "{name}: {field}");
+        }
+    }
 }
 
 #[test]
@@ -58,14 +136,13 @@ fn automatic_pause_is_kept() {
 /// The expected values are those in the description of the sample.
 #[test]
 fn put_back_and_failed_step_are_kept() {
-    let hosts = answer("626db1af", "renewal", "hosts", "web3.example.net");
-    let of = |name: &str| {
-        let mut all = hosts["hosts"].as_array().unwrap().iter();
-        all.find(|host| host["identity"] == format!("{name}.example.net")).unwrap().to_string()
-    };
+    for release in ["626db1af", "83087a68"] {
+        let hosts = answer(release, "renewal", "hosts", "web3.example.net");
+        let of = |name: &str| entry(&hosts, name).to_string();
 
-    assert!(of("web2").contains("put back without being renewed"), "{hosts}");
-    assert!(of("web3").contains("step last failed"), "{hosts}");
+        assert!(of("web2").contains("put back without being renewed"), "{release}: {hosts}");
+        assert!(of("web3").contains("step last failed"), "{release}: {hosts}");
+    }
 }
 
 #[test]
@@ -77,10 +154,64 @@ fn sealed_cause_and_debt_open() {
     assert_eq!(hosts[2]["failure"]["detail"], "step last is not done");
 }
 
+/// Whether renewal stops for these losses is a decision, not stored data, so it is not compared.
 #[test]
-fn held_change_is_kept() {
-    let status = answer("next", "held", "status", "londn.example.net");
-    let hold = status["rollout"]["renewal_held"].to_string();
+fn losses_requests_answers_keys_and_shutdown_are_kept() {
+    let sample = Sample::unpack("83087a68", "held");
+    let [hosts, shut_down, status, ams1, ams2] = sample.answers([
+        ("hosts", "lon3.example.net"),
+        ("hosts?cause=shut_down", "old1.example.net"),
+        ("status", "requested"),
+        ("hosts/ams1.example.net", r#""reason":"answered""#),
+        ("hosts/ams2.example.net", r#""reason":"would_refuse""#),
+    ]);
 
-    assert!(hold.contains("2 servers did not serve again with it, such as lon1.example.net"), "{status}");
+    assert_servers_as_seen(&sample, &hosts, &["ams1", "ams2", "lon1", "lon2", "lon3"]);
+    assert_eq!(entry(&shut_down, "old1")["note"], entry(&sample.seen("shut-down"), "old1")["note"]);
+    assert_eq!(status["rollout"]["requested"], 1, "{status}");
+
+    for (name, host, answer) in [("ams1", ams1, "answered"), ("ams2", ams2, "would_refuse")] {
+        let seen = sample.seen(&format!("host-{name}"));
+        assert!(seen["proven_key"].is_string(), "{name}");
+        assert_eq!(host["proven_key"], seen["proven_key"], "{name}");
+
+        let check = host["conditions"].as_array().unwrap().iter().find(|one| one["kind"] == "obeys");
+        assert_eq!(check.unwrap()["reason"], answer, "{host}");
+    }
+}
+
+/// The instance has an empty state directory, so it can only know what the buckets have.
+#[test]
+fn buckets_of_a_cluster_open_without_a_journal() {
+    require::programs(&["python3"]);
+    let sample = Sample::unpack("83087a68", "cluster");
+    fs::write(sample.path("broker/nats.conf"), BROKER_CONFIG).unwrap();
+    let accounts = sample.path("broker/streams/jetstream");
+    fs::rename(accounts.join("choria"), accounts.join("$G")).unwrap();
+
+    fs::remove_dir_all(sample.path("state-a")).unwrap();
+    let files = sample.path("provisioner");
+    fs::rename(files.join("a.yaml"), files.join("provisioner.yaml")).unwrap();
+    fs::rename(files.join("a.cfg"), files.join("choria.cfg")).unwrap();
+
+    let [hosts, status, invitations, web1] = sample.answers([
+        ("hosts", "step last is not done"),
+        ("status", "paused for the sample"),
+        ("invitations", "web*.example.net"),
+        ("hosts/web1.example.net", r#""result":"same""#),
+    ]);
+
+    assert_servers_as_seen(&sample, &hosts, &["web1", "web2", "web3"]);
+    assert!(entry(&hosts, "web2").to_string().contains("the desk is closed"), "{hosts}");
+    assert_eq!(entry(&hosts, "web3")["failure"]["detail"], "step last is not done");
+
+    let seen = sample.seen("status");
+    assert_eq!(status["run_state"]["paused"], seen["run_state"]["paused"]);
+    assert_eq!(status["rollout"]["requested"], 1, "{status}");
+    let kept = differences("", &sample.seen("invitations")["invitations"], &invitations["invitations"]);
+    assert_eq!(kept, [""; 0]);
+
+    // Both are in the encrypted part of the record.
+    assert_eq!(web1["proven_key"], sample.seen("host-web1")["proven_key"]);
+    assert_eq!(web1["rehearsal"]["changes"], json!([]));
 }

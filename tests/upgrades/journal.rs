@@ -19,7 +19,7 @@ use quartermaster_testkit::samples;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const RELEASES: [&str; 5] = ["929d29f", "313d80b9", "0152f7e9", "4bc09311", "626db1af"];
+const RELEASES: [&str; 6] = ["929d29f", "313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68"];
 /// The releases whose journal has an earlier format.
 const CONVERTED: [&str; 3] = ["929d29f", "313d80b9", "0152f7e9"];
 const MINUTE: Duration = Duration::from_mins(1);
@@ -245,7 +245,7 @@ fn pause_and_history_are_kept() {
 
 #[test]
 fn expiry_dates_are_kept() {
-    for release in ["313d80b9", "0152f7e9", "4bc09311", "626db1af"] {
+    for release in ["313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68"] {
         let sample = Sample::of(release);
         let values = sample.open().0.values::<Value>("");
         for number in [1, 8] {

@@ -17,8 +17,12 @@ use crate::corpus::differences;
 use crate::interface::CommandFolder;
 
 /// Each release, and about when its output in `seen` ends, in seconds since 1970.
-const RELEASES: [(&str, i64); 3] =
-    [("0152f7e9", 1_798_493_350), ("4bc09311", 1_798_759_425), ("626db1af", 1_798_914_190)];
+const RELEASES: [(&str, i64); 4] = [
+    ("0152f7e9", 1_798_493_350),
+    ("4bc09311", 1_798_759_425),
+    ("626db1af", 1_798_914_190),
+    ("83087a68", 1_799_065_601),
+];
 
 fn sample(release: &str) -> CommandFolder {
     CommandFolder::in_folder(samples::unpack(release, "network"))

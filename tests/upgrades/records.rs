@@ -120,12 +120,12 @@ fn removals_and_ephemeral_names_are_kept() {
 /// The expected values are those in the description of the sample.
 #[test]
 fn facts_of_a_cluster_open_without_its_configuration() {
-    let sample = samples::unpack("next", "cluster");
-    let folder = sample.path().join("cluster/state");
+    let sample = samples::unpack("83087a68", "cluster");
+    let folder = sample.path().join("cluster/state-a");
     let (journal, _) = JournalHandle::open(&folder, HistoryLimits::STANDARD, 0).unwrap();
 
-    for number in 2..=4 {
-        let details = journal.details(&Identity::parse(&format!("node{number}.example.net")).unwrap());
-        assert_eq!(json!(details.unwrap().facts), json!({"cores": "2", "role": "web"}));
+    for number in 1..=3 {
+        let details = journal.details(&Identity::parse(&format!("web{number}.example.net")).unwrap());
+        assert_eq!(json!(details.unwrap().facts), json!({"role": "web"}));
     }
 }

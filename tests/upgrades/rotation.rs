@@ -18,7 +18,8 @@ use crate::corpus::differences;
 use crate::interface::CommandFolder;
 
 /// Each release, and about when its instance was killed, in seconds since 1970.
-const RELEASES: [(&str, i64); 2] = [("4bc09311", 1_798_759_257), ("626db1af", 1_798_914_258)];
+const RELEASES: [(&str, i64); 3] =
+    [("4bc09311", 1_798_759_257), ("626db1af", 1_798_914_258), ("83087a68", 1_799_065_689)];
 
 fn sample(release: &str) -> CommandFolder {
     CommandFolder::in_folder(samples::unpack(release, "rotation"))
@@ -31,28 +32,34 @@ fn seen(site: &CommandFolder, name: &str) -> Value {
 
 #[test]
 fn folder_keeps_phase_keys_edits_and_operators() {
-    check_folder(&sample("4bc09311"), false);
-    check_folder(&sample("626db1af"), true);
+    check_folder(&sample("4bc09311"), "{enabled: true}");
+    check_folder(&sample("626db1af"), "{enabled: true, put_back: true}");
+    check_folder(&sample("83087a68"), "{enabled: true, put_back: true, put_back_within: 90s}");
 }
 
-fn check_folder(site: &CommandFolder, puts_back: bool) {
+/// `renewal` is the section that the release wrote. An upgrade must not enable anything in it.
+fn check_folder(site: &CommandFolder, renewal: &str) {
     let clock = clock_of_samples(&site.path(""));
     let run = |arguments: &str| {
         let mut command = site.command(&format!("quartermaster {arguments}"));
         Ran::of(command.current_dir(site.path("rotation")).env("LD_PRELOAD", &clock))
     };
-    let kept = ["ca.pem", "signer.key", "signer.pem", "provisioner.key", "operators.json", "rules.yaml"];
+    let kept = ["ca.pem", "signer.key", "signer.pem", "provisioner.key", "rules.yaml"];
     let contents = || kept.map(|name| fs::read(site.path("rotation/provisioner").join(name)).unwrap());
     let before = contents();
+    // The samples come from test builds that kept JSON fields in insertion order. Packaged builds sort them.
+    let operators =
+        || serde_json::from_str::<Value>(&site.read("rotation/provisioner/operators.json")).unwrap();
+    let operators_before = operators();
 
     // The folder has moved, so this writes its files again.
     run("site apply").ended(0);
 
     assert!(contents() == before);
+    assert_eq!(operators(), operators_before);
     let configuration = site.read("rotation/provisioner/provisioner.yaml");
     assert!(configuration.contains("validity: 8y"), "{configuration}");
-    assert_eq!(configuration.contains("put_back"), puts_back, "{configuration}");
-    assert!(!configuration.contains("put_back_within"), "{configuration}");
+    assert!(configuration.contains(&format!("\nrenewal: {renewal}\n")), "{configuration}");
     run("check").ended(0);
     run("site show").says(&["phase `reissue`", "admins: [admin, oncall]", "readers: [monitoring]"]);
     run("site add admin left --dry-run").says(&["was removed"]);

@@ -8,7 +8,7 @@ use quartermaster_testkit::{require, samples};
 
 use crate::steps_folder::StepsFolder;
 
-const RELEASES: [&str; 5] = ["929d29f", "313d80b9", "0152f7e9", "4bc09311", "626db1af"];
+const RELEASES: [&str; 6] = ["929d29f", "313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68"];
 const COMMANDS: [&[&str]; 2] = [&["undo"], &["steps", "undo"]];
 const RUNS: [&str; 3] = ["done", "halfway", "killed"];
 

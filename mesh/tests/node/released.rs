@@ -104,29 +104,3 @@ async fn format_4_keeps_layers_of_progress() {
     team.wait_for(Ready::Brokers).await;
     assert_eq!(team.json("rollout status app").await, on_broker);
 }
-
-#[tokio::test]
-async fn restore_is_remembered() {
-    let mut team = unpack("next/restored");
-    // The ledger names the folder in which the sample was made, where this engine may not write.
-    std::fs::remove_file(team.at("machines/web1/engine/ledger")).unwrap();
-    team.start_brokers();
-    team.start("serve", "serve");
-    team.start("vault", "vault");
-    team.logged("serve", "machines can join").await;
-    let machine = team.machines_in("machines", "web1", "").await;
-    let shows =
-        async |text: &str| Fleet::until(true, async || team.run("status").await.out.contains(text)).await;
-
-    shows("it withholds secrets").await;
-    shows("a restore has lost newer secrets").await;
-
-    // A machine that is added later would get the newer secret with the value of the backup.
-    team.fails("vault set own/app/key < new", "a restore has lost the newer values").await;
-    shows("a restore has lost newer secrets").await;
-    assert_eq!(machine.files(), ["new new"]);
-
-    std::fs::write(team.at("new"), "new").unwrap();
-    team.ok("apply site --now --secret own/app/key=new --wait").await;
-    assert_eq!(machine.files(), ["new new"]);
-}

@@ -25,12 +25,14 @@ pub const SECOND: &str = "313d80b9";
 pub const THIRD: &str = "0152f7e9";
 pub const FOURTH: &str = "4bc09311";
 pub const FIFTH: &str = "626db1af";
-pub const RELEASES: [&str; 5] = [FIRST, SECOND, THIRD, FOURTH, FIFTH];
+pub const SIXTH: &str = "83087a68";
+pub const RELEASES: [&str; 6] = [FIRST, SECOND, THIRD, FOURTH, FIFTH, SIXTH];
 
 pub const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 pub const FILES: TableDefinition<'_, &str, &str> = TableDefinition::new("files");
 pub const OWED: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("owed");
 const HISTORIES: TableDefinition<'_, &str, &str> = TableDefinition::new("histories");
+const CHANGES: TableDefinition<'_, &str, &str> = TableDefinition::new("changes");
 const FOLDERS: TableDefinition<'_, &str, ()> = TableDefinition::new("folders");
 const TAKEN: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("taken");
 
@@ -45,7 +47,7 @@ pub fn move_ledger(transaction: &WriteTransaction, moved: impl Fn(&str) -> Strin
     let tables: Vec<_> = transaction.list_tables().unwrap().map(|table| table.name().to_owned()).collect();
     let exists = |name: &str| tables.iter().any(|table| table == name);
 
-    for table in [FILES, HISTORIES].into_iter().filter(|table| exists(table.name())) {
+    for table in [FILES, HISTORIES, CHANGES].into_iter().filter(|table| exists(table.name())) {
         let mut table = transaction.open_table(table).unwrap();
         let rows = table.extract_if(|_, _| true).unwrap().map(Result::unwrap);
         let rows: Vec<_> = rows.map(|(path, row)| (moved(path.value()), moved(row.value()))).collect();

@@ -18,7 +18,7 @@ use rustix::process::geteuid;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::sample::{FIFTH, FOURTH, PROGRAM, THIRD, move_ledger};
+use super::sample::{FIFTH, FOURTH, PROGRAM, SIXTH, THIRD, move_ledger};
 
 const MEMBERS: [&str; 3] = ["web1", "web2", "web3"];
 
@@ -60,8 +60,8 @@ impl Team {
     }
 
     /// Gives the stored invitation this broker's address, which its signature doesn't cover, and no end.
-    fn move_invitation(&self) {
-        let stored = URL_SAFE_NO_PAD.decode(self.read("invitation-web5").trim()).unwrap();
+    fn move_invitation(&self, file: &str) {
+        let stored = URL_SAFE_NO_PAD.decode(self.read(file).trim()).unwrap();
         let mut token: Value =
             serde_json::from_str(&self.moved(&String::from_utf8(stored).unwrap())).unwrap();
         let controller = Site::open(&self.root.join("keys")).unwrap().signer().unwrap();
@@ -76,7 +76,18 @@ impl Team {
         invitation.expires = 9_000_000_000;
         token["signature"] = controller.sign(0, "invite", &serde_json::to_vec(&invitation).unwrap()).into();
         token["invitation"] = json!(invitation);
-        fs::write(self.root.join("invitation-web5"), URL_SAFE_NO_PAD.encode(token.to_string())).unwrap();
+        fs::write(self.root.join(file), URL_SAFE_NO_PAD.encode(token.to_string())).unwrap();
+    }
+
+    /// Joins a new machine with its stored invitation, and starts it.
+    fn join(&mut self, machine: &str) {
+        let invitation = format!("invitation-{machine}");
+        self.move_invitation(&invitation);
+
+        let mut join = self.command(&format!("join --dir machines/{machine} --timeout 1m"));
+        let joined = join.stdin(File::open(self.root.join(invitation)).unwrap()).output().unwrap();
+        assert!(joined.status.success(), "{joined:?}");
+        self.boot(machine);
     }
 
     /// The content of a file; empty if it doesn't exist.
@@ -122,10 +133,19 @@ impl Team {
     }
 
     fn boot(&mut self, machine: &str) {
-        let folder = format!("machines/{machine}");
-        let settings = self.read(&format!("{folder}/mesh.env"));
+        self.start_engine(machine);
+        self.start_client(machine);
+    }
+
+    /// The options that a machine's engine and client have in common.
+    fn machine_options(&self, machine: &str) -> String {
+        let settings = self.read(&format!("machines/{machine}/mesh.env"));
         let pin = settings.lines().find_map(|line| line.strip_prefix("PIN=")).unwrap();
-        let common = format!("--node {machine} --socket {machine}.sock --server {} --pin {pin}", self.server);
+        format!("--node {machine} --socket {machine}.sock --server {} --pin {pin}", self.server)
+    }
+
+    fn start_engine(&mut self, machine: &str) {
+        let (folder, common) = (format!("machines/{machine}"), self.machine_options(machine));
 
         let files = self.root.join(&folder).join("root");
         fs::create_dir_all(&files).unwrap();
@@ -133,8 +153,14 @@ impl Team {
             .command(&format!("engine {common} --state-dir {folder}/engine --creds {folder}/engine.creds"));
         engine.arg("--root").arg(&files).arg("--prefix").arg(&files);
         engine.arg("--client").arg(geteuid().as_raw().to_string());
+        if self.root.join("commands").exists() {
+            engine.arg("--commands").arg(self.root.join("commands"));
+        }
         self.programs.push(KillOnDrop(engine.spawn().unwrap()));
+    }
 
+    fn start_client(&mut self, machine: &str) {
+        let (folder, common) = (format!("machines/{machine}"), self.machine_options(machine));
         self.start(&format!(
             "node {common} --allow-root --state-dir {folder}/client --creds {folder}/provisioner-broker"
         ));
@@ -179,6 +205,11 @@ fn mesh_of_0_4_is_kept_and_continues_slow() {
     check_mesh(FIFTH);
 }
 
+#[test]
+fn mesh_of_0_5_is_kept_and_continues_slow() {
+    check_mesh(SIXTH);
+}
+
 fn check_mesh(release: &str) {
     let mut team = Team::open(release, "team");
     check_declaration_members_and_secrets(&mut team);
@@ -197,6 +228,11 @@ fn originals_types_and_emptied_secret_are_kept() {
 #[test]
 fn originals_of_0_4_are_kept_slow() {
     check_originals(FIFTH);
+}
+
+#[test]
+fn originals_of_0_5_are_kept_slow() {
+    check_originals(SIXTH);
 }
 
 fn check_originals(release: &str) {
@@ -239,9 +275,18 @@ fn kept_original_and_staged_deletion_continue() {
 
 #[test]
 fn staged_secrets_of_0_4_continue_slow() {
+    check_staged_secrets(FIFTH);
+}
+
+#[test]
+fn staged_secrets_of_0_5_continue_slow() {
+    check_staged_secrets(SIXTH);
+}
+
+fn check_staged_secrets(release: &str) {
     // The original belongs to another user.
     require::root();
-    let mut team = Team::open(FIFTH, "staged");
+    let mut team = Team::open(release, "staged");
     team.start("serve --site serve --state-dir serve/state");
     team.start_vault();
     team.boot("web1");
@@ -260,18 +305,75 @@ fn staged_secrets_of_0_4_continue_slow() {
 }
 
 #[test]
-fn declaration_of_format_5_is_kept_slow() {
-    let team = Team::open("next", "validated");
+fn unfinished_change_is_undone_and_repeated_slow() {
+    // The original belongs to another user.
+    require::root();
+    let mut team = Team::open(SIXTH, "unfinished");
+    let etc = team.root.join("machines/web1/root/etc");
+    for file in ["third", ".third.qm-03ec430a.old"] {
+        std::os::unix::fs::chown(etc.join(file), Some(1), Some(2)).unwrap();
+    }
+    assert_eq!(listing(&etc), team.read("seen/killed.txt"));
 
-    team.output("export exported");
+    // Without its client, the engine can only undo the change.
+    team.start("serve --site serve --state-dir serve/state");
+    team.start_engine("web1");
+    eventually_blocking("the change is undone", || listing(&etc) == team.read("seen/old.txt"));
 
-    assert!(team.read("exported/modules/checked/module.json").contains("check-key"));
+    team.start_vault();
+    team.start_client("web1");
+    eventually_blocking("the change is made, and leaves no backup", || {
+        let is_new = |name: &&str| team.file("web1", name).trim_end().ends_with("new");
+        ["first", "folder/second", "third", "last", "key"].iter().all(is_new)
+            && listing(&etc).lines().count() == 6
+    });
+
+    fs::write(team.root.join("secret"), "bad").unwrap();
+    let mut set = team.command("vault set own/checked/key --wait");
+    let set = set.stdin(File::open(team.root.join("secret")).unwrap()).output().unwrap();
+    assert!(!set.status.success() && format!("{set:?}").contains("check-key"), "{set:?}");
+    assert_eq!(team.file("web1", "checked"), "test-old");
+
+    team.output("unassign web1 tls --restore");
+    team.output("unassign web1 checked --restore");
+    eventually_blocking("the original returns", || listing(&etc) == team.read("seen/before.txt"));
+}
+
+#[test]
+fn restore_is_remembered() {
+    const NEW: [&str; 2] = ["new test-new\n", "new\n"];
+    let mut team = Team::open(SIXTH, "restored");
+    team.start("serve --site serve --state-dir serve/state");
+    team.start_vault();
+    team.boot("web1");
+    team.join("web2");
+    let files = |machine| ["app", "motd"].map(|name| team.file(machine, name));
+
+    // The new machine never had anything newer, so it gets the backup's module that has no secret.
+    eventually_blocking("the new machine gets a file", || team.file("web2", "motd") == "old\n");
+    eventually_blocking("the status has both problems", || {
+        let status = String::from_utf8(team.command("status").output().unwrap().stdout).unwrap();
+        status.contains("it withholds secrets") && status.contains("a restore has lost newer secrets")
+    });
+
+    // Setting only the secret would give the new machine the newer secret with the value from the backup.
+    fs::write(team.root.join("secret"), "test-new").unwrap();
+    let mut set = team.command("vault set own/app/password");
+    let set = set.stdin(File::open(team.root.join("secret")).unwrap()).output().unwrap();
+    let is_refused = format!("{set:?}").contains("a restore has lost the newer values");
+    assert!(!set.status.success() && is_refused, "{set:?}");
+    assert_eq!(files("web1"), NEW);
+    assert_eq!(files("web2"), ["", "old\n"]);
+
+    team.output("apply site --now --wait --secret own/app/password=secret");
+    assert_eq!([files("web1"), files("web2")], [NEW; 2]);
 }
 
 /// Path, mode, owner, group and digest of each file.
 fn listing(etc: &Path) -> String {
-    let script =
-        r#"for f in *; do echo "./etc/$(stat -c '%n %a %u %g' $f) $(sha256sum $f | cut -c1-16)"; done"#;
+    let script = r#"for f in $(find . -type f -printf '%P\n' | LC_ALL=C sort); do
+        echo "./etc/$(stat -c '%n %a %u %g' $f) $(sha256sum $f | cut -c1-16)"
+    done"#;
     let output = Command::new("sh").args(["-c", script]).current_dir(etc).output().unwrap();
     String::from_utf8(output.stdout).unwrap()
 }
@@ -310,11 +412,7 @@ fn check_machines_rollout_and_invitation(team: &mut Team) {
     team.output("rollout resume app");
     team.wait_for_title("web3", "second");
 
-    team.move_invitation();
-    let mut join = team.command("join --dir machines/web5 --timeout 1m");
-    let joined = join.stdin(File::open(team.root.join("invitation-web5")).unwrap()).output().unwrap();
-    assert!(joined.status.success(), "{joined:?}");
-    team.boot("web5");
+    team.join("web5");
     team.wait_for_title("web5", "second");
     assert_eq!(team.json("machine list")[3]["state"], "removed");
 

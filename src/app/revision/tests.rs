@@ -142,6 +142,9 @@ fn revisions_of_releases_are_recognised() {
         ("626db1af", "network"),
         ("626db1af", "rotation"),
         ("626db1af", "renewal"),
+        ("83087a68", "network"),
+        ("83087a68", "rotation"),
+        ("83087a68", "renewal"),
     ] {
         let sample = samples::unpack(release, name);
         let folder = sample.path().to_str().unwrap();
@@ -160,6 +163,6 @@ fn revisions_of_releases_are_recognised() {
 
         let status: Value = serde_json::from_str(&read("seen/status.json")).unwrap();
         let stored = status["answers"][0]["rollout"]["revision"].as_str().unwrap().to_owned();
-        assert!(digest.earlier().contains(&stored), "{release} {name}: {:#?}", digest.settings);
+        assert!(digest.all().contains(&stored), "{release} {name}: {:#?}", digest.settings);
     }
 }

@@ -5,8 +5,8 @@ use std::process::Command;
 
 use crate::{repository, require};
 
-/// 2027-01-03 at 10:00 UTC, just after the newest sample was made, in Unix seconds.
-const DATE: i64 = 1_798_970_400;
+/// 2027-01-04 at 13:00 UTC, just after the newest sample was made, in Unix seconds.
+const DATE: i64 = 1_799_067_600;
 
 /// Builds a library for `LD_PRELOAD` in this folder. It stops the wall clock, except in programs written in Go.
 pub fn clock_of_samples(folder: &Path) -> PathBuf {

@@ -188,7 +188,7 @@ async fn old_labels_and_events_are_served() {
 
 #[tokio::test]
 async fn pause_and_audit_log_are_continued() {
-    for release in ["929d29f", "313d80b9", "0152f7e9", "4bc09311", "626db1af"] {
+    for release in ["929d29f", "313d80b9", "0152f7e9", "4bc09311", "626db1af", "83087a68"] {
         let (site, sample) = (Site::new(), samples::unpack(release, "provisioner"));
         let state = sample.path().join("provisioner/state");
         let before = std::fs::read_to_string(state.join("audit.log")).unwrap();
