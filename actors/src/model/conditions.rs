@@ -132,6 +132,8 @@ pub struct RehearsalChecks {
     /// The policy that the server was sent allows our call.
     pub is_allowed: bool,
     pub is_askable: bool,
+    /// The server could be rolled back in more cases if it had a verified host key.
+    pub has_limited_rollback: bool,
     /// About the policies that it would get.
     pub warnings: Vec<String>,
     /// Set if that is why the look-up has failed.

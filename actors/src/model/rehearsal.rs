@@ -552,6 +552,13 @@ pub struct FleetOutlook {
     pub would_shut_down: usize,
     /// With admission, the number of serving hosts whose name is bound to no machine.
     pub unbound: usize,
+    /// With `renewal.put_back`, the number of hosts in service whose rollback is limited, because they have no verified
+    /// SSH host key.
+    #[serde(default)]
+    pub limited_rollback: usize,
+    /// The name of the first of those hosts. Null if there is none.
+    #[serde(default)]
+    pub limited_rollback_example: Option<String>,
     /// Number of hosts that count as serving, but did not answer when they were last asked.
     pub silent: usize,
     /// True if this instance has the login `fleet`, with which it sees running hosts and calls them back.

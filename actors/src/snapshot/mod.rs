@@ -95,6 +95,12 @@ impl ServerSnapshot {
         self.policy = if let CallAuthority::Policy(policy) = authority { Some(policy) } else { None };
     }
 
+    /// Whether the server has a configuration to roll back to, but no verified host key. Its rollback is then
+    /// refused after any failure that the machine itself could have caused.
+    pub(crate) fn has_limited_rollback(&self) -> bool {
+        self.reply.is_some() && self.input.machine.as_ref().is_none_or(|machine| machine.key.is_none())
+    }
+
     pub(crate) const fn has_facts(&self) -> bool {
         !self.input.inventory.is_empty()
     }

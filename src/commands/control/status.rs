@@ -53,7 +53,10 @@ fn text_for_programs(replies: &InstanceReplies, sites: &[JudgedSite]) -> String 
 }
 
 /// The end of the text for other programs. The verdict is its last line.
-fn verdict_lines(JudgedSite { name, overview, verdict, .. }: &JudgedSite, names_site: bool) -> String {
+fn verdict_lines(
+    JudgedSite { name, replies, overview, verdict, .. }: &JudgedSite,
+    names_site: bool,
+) -> String {
     let mut lines = Vec::new();
     for Problem { hosts, example, advice, .. } in &overview.problems {
         let who = format!("{} with reason `{}`, such as {example}", servers(*hosts), advice.reason);
@@ -63,6 +66,9 @@ fn verdict_lines(JudgedSite { name, overview, verdict, .. }: &JudgedSite, names_
     for finding in verdict.findings.iter().filter(|finding| finding.kind != FindingKind::Failing) {
         lines.push(format!("finding: {} → {}\n", finding.text, finding.remedy));
     }
+    // The advice of an instance is among that instance's lines.
+    let is_about_fleet = |advice: &&String| replies.iter().all(|reply| !reply.status.advice.contains(advice));
+    lines.extend(verdict.advice.iter().filter(is_about_fleet).map(|advice| format!("advice: {advice}\n")));
 
     let site = if names_site { format!(" (site {name})") } else { String::new() };
     lines.push(format!("verdict: {} {}{site}\n", verdict.mark().sign(), verdict.headline));

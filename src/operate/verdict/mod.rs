@@ -49,7 +49,7 @@ pub struct FleetVerdict {
     pub headline: String,
     /// All that it names. The root cause comes first.
     pub findings: Vec<Finding>,
-    /// The advice of the instances that `findings` does not repeat.
+    /// The advice of the instances that `findings` does not repeat, and advice about the whole fleet.
     pub advice: Vec<String>,
 }
 
@@ -83,7 +83,7 @@ impl FleetVerdict {
             is_good: level == FindingLevel::Note,
             is_bad: level == FindingLevel::Bad,
             headline: headline(&findings, &figures) + doubt,
-            advice: distinct(advice.cloned()),
+            advice: distinct(advice.cloned().chain(figures.limited_rollback())),
             findings,
         }
     }

@@ -340,6 +340,20 @@ impl<'a> ServerFigures<'a> {
         })
     }
 
+    /// Advice about the servers that are only rolled back after some failures. It is not a finding, because these
+    /// servers work and can be renewed, and some systems can't attest a host key at all.
+    pub fn limited_rollback(&self) -> Option<String> {
+        let example =
+            self.outlooks().filter_map(|outlook| outlook.limited_rollback_example.as_ref()).min()?;
+        let count = servers(self.count(|outlook| outlook.limited_rollback));
+
+        Some(format!(
+            "rollback is limited for {count} without a verified SSH host key, such as {example}. Install \
+             quartermaster-evidence if it is missing, then run `quartermaster reprovision {example} --why attestation`; \
+             see docs/reference/renewal.md#the-host-key"
+        ))
+    }
+
     /// The faults of renewal itself. It is *held* while an instance slows or stops its calls, and *overdue*
     /// for a server that is past the part of its credentials' life in which it should have been renewed.
     fn renewal(&self) -> Vec<Finding> {

@@ -63,6 +63,23 @@ async fn reason_of_a_pause_is_said_once() {
 }
 
 #[actix::test]
+async fn limited_rollback_is_one_line_of_advice_for_a_cluster() {
+    let instance = |name: &str, count: usize, example: &str| {
+        let outlook = json!({"limited_rollback": count, "limited_rollback_example": example});
+        report(&json!({"instance": name, "cluster": "shared", "outlook": outlook}))
+    };
+
+    // The second instance has not checked all of the shared records yet.
+    let verdict = judge(&[&instance("p1", 3, "web1"), &instance("p2", 2, "web2")], true);
+
+    assert!(verdict.is_good && verdict.findings.is_empty(), "{verdict:?}");
+    let [advice] = verdict.advice.as_slice() else { panic!("{verdict:?}") };
+    assert!(advice.starts_with("rollback is limited for 3 servers"), "{advice}");
+    assert!(advice.contains("quartermaster reprovision web1 --why"), "{advice}");
+    assert_eq!(judge(&[&report(&json!({}))], true).advice, [""; 0]);
+}
+
+#[actix::test]
 async fn hold_of_renewal_is_said_once() {
     let verdict = |hold: &str| judge(&[&report(&json!({"rollout": {"renewal_held": hold}}))], true);
 

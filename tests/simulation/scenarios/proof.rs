@@ -185,6 +185,55 @@ fn machine_without_evidence_does_not_wait() {
     });
 }
 
+/// The lines of `status` about limited rollback. The health summary must be good.
+async fn rollback_advice(site: &Site) -> Vec<String> {
+    sleep(SOON).await;
+    let said = site.command("status").await.out;
+
+    assert!(said.contains("verdict: ✓"), "{said}");
+    said.lines().filter(|line| line.contains("host key")).map(str::to_owned).collect()
+}
+
+#[test]
+fn status_counts_servers_without_a_host_key_until_they_are_fixed() {
+    simulate(async {
+        let mut site = with_rule(RULES, BY_NAME);
+        let fleet = serve(&mut site, None).await;
+        let _attested = site.servers_with("db", 2, |settings| settings.evidence = SLOW_SCRIPT).await;
+        site.counts(0, "serving", 3).await;
+
+        let [advice] = rollback_advice(&site).await.try_into().unwrap();
+        assert!(advice.starts_with("advice: rollback is limited for 1 server without"), "{advice}");
+
+        fleet.servers.alter(&|settings| settings.evidence = SLOW_SCRIPT);
+        let fix = advice.split('`').nth(1).unwrap().strip_prefix("quartermaster ").unwrap();
+        assert_eq!(site.command(&format!("{fix} --wait")).await.code, 0, "{fix}");
+        assert_eq!(rollback_advice(&site).await, [""; 0]);
+    });
+}
+
+#[test]
+fn status_ignores_host_keys_where_nothing_is_rolled_back() {
+    simulate(async {
+        let mut site = with_rule(RULES, BY_NAME);
+        let _fleet = serve(&mut site, None).await;
+        assert_eq!(rollback_advice(&site).await.len(), 1);
+
+        // The first server still has its stored configuration.
+        site.files.settings["renewal"] = json!({"enabled": true});
+        site.restart(0).await;
+        let _later = site.servers("db", 1).await;
+        site.counts(0, "serving", 2).await;
+        assert_eq!(rollback_advice(&site).await, [""; 0]);
+
+        // The second server has none, so a host key would not help it.
+        site.files.settings["renewal"]["put_back"] = json!(true);
+        site.restart(0).await;
+        let [advice] = rollback_advice(&site).await.try_into().unwrap();
+        assert!(advice.contains("for 1 server without") && advice.contains(WEB1), "{advice}");
+    });
+}
+
 /// web1.example.net is called, and a machine with this seed appears as web1. Returns the notes on both names.
 async fn return_without_domain(seed: Option<u64>) -> [String; 2] {
     let mut site = with_rule(RULES, BY_NAME);

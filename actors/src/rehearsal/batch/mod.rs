@@ -151,6 +151,8 @@ impl<'a> RehearsalBatch<'a> {
 
         server.checks.findings = findings.into_iter().flatten().collect();
         server.checks.warnings = server.policy_warnings();
+        server.checks.has_limited_rollback =
+            server.snapshot.as_ref().is_some_and(ServerSnapshot::has_limited_rollback);
         Rehearsal::of_checks(server.checks, server.changes, server.name.as_str())
     }
 

@@ -244,8 +244,9 @@ impl Outlook {
         }
     }
 
-    /// Adds what is known of a server without a rehearsal. It is retired if we have shut it down, locked out
-    /// if its certificate expired while it was away, and unbound if its name is tied to no host key.
+    /// Adds the counts that don't depend on a preflight result. A server is retired if we have shut it
+    /// down, locked out if its certificate expired while it was away, and unbound if its name is tied to no
+    /// host key.
     fn count_record(
         &self,
         summary: &mut FleetOutlook,
@@ -269,6 +270,14 @@ impl Outlook {
         }
         if self.records.admissions().is_some() && !self.records.is_bound(host) {
             summary.unbound += 1;
+        }
+
+        // Opening every snapshot for each summary would be too slow, so the preflight check notes this.
+        let preflight = state.records.rehearsals.get(host);
+        let rolls_back = state.records.schedule().puts_back();
+        if rolls_back && preflight.is_some_and(|found| found.checks.has_limited_rollback) {
+            summary.limited_rollback += 1;
+            summary.limited_rollback_example.get_or_insert_with(|| host.to_string());
         }
     }
 }
