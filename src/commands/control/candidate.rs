@@ -9,6 +9,7 @@ use quartermaster_actors::control::RunState;
 use quartermaster_actors::helper::{HelperHandle, HelperParts};
 use quartermaster_actors::internal::{HelperWords, HelperWrapper, SitePrograms};
 use quartermaster_actors::metrics::Recorder;
+use quartermaster_actors::model::{Rehearsal, RehearsalReason};
 use quartermaster_actors::rules::Rules;
 use quartermaster_providers::provider::{ProviderHandle, ProviderSource};
 use quartermaster_runtime::child::{Orphans, find_program};
@@ -28,12 +29,19 @@ use crate::config::{HelperProtocol, SystemContext};
 /// Bytes that Linux reads of a program's first line.
 const FIRST_LINE: u64 = 256;
 
+const PROVIDER_NEEDS_CONFIG: &str = "the helper failed for every server that it was tried for. Like the helper in \
+    use, it was run once for each server, and not as a provider. If it is a provider, copy provisioner.yaml, name it \
+    in `helper` without a wrapper, set `helper_protocol: provider`, and repeat this command with `--config COPY`";
+
 pub(super) struct Candidate {
     pub config: Arc<Config>,
     rules: Option<Arc<Rules>>,
     helper: Option<HelperHandle>,
     /// The helper's process, if it is a provider.
     provider: Option<ProviderHandle>,
+    /// The helper is run once for each server because the configuration says so, and not because its own
+    /// command names a wrapper.
+    is_assumed_exec: bool,
 }
 
 impl Candidate {
@@ -56,7 +64,13 @@ impl Candidate {
 
         let rules =
             rules.ok_or_else(|| format!("the rules in {} or their table have errors", path.display()))?;
-        Ok(Self { config, rules: Some(Arc::new(rules)), helper: None, provider: None })
+        Ok(Self {
+            config,
+            rules: Some(Arc::new(rules)),
+            helper: None,
+            provider: None,
+            is_assumed_exec: false,
+        })
     }
 
     /// `command` is written like the key `helper`. All other settings of the helper are those of the site,
@@ -74,7 +88,13 @@ impl Candidate {
         }
 
         let words = shell::split(command).map_err(|error| format!("--helper cannot be read: {error}"))?;
-        let (HelperWords(words), protocol) = as_on_site(HelperWords(words), &config);
+        let given = HelperWords(words);
+        let names_wrapper = given.wrapper().is_some();
+        let (whole, protocol) = as_on_site(given, &config);
+        let is_assumed_exec =
+            !names_wrapper && (protocol == HelperProtocol::Exec || whole.wrapper().is_some());
+
+        let HelperWords(words) = whole;
         let (program, arguments) = words.split_first().ok_or("--helper has no program")?;
 
         let mut runs = settings::helper(&config);
@@ -90,7 +110,24 @@ impl Candidate {
         if let Some(provider) = &provider {
             parts = parts.provided(provider.clone());
         }
-        Ok(Self { config, rules: None, helper: Some(HelperHandle::start_alone(parts)), provider })
+        let helper = Some(HelperHandle::start_alone(parts));
+        Ok(Self { config, rules: None, helper, provider, is_assumed_exec })
+    }
+
+    /// How to try a provider, if these results are what one would give when it is run as an ordinary helper.
+    ///
+    /// The helper itself can't be asked what it is: an ordinary one would take that for a real run.
+    pub fn provider_hint<'a>(&self, results: impl Iterator<Item = &'a Rehearsal>) -> Option<&'static str> {
+        let mut has_failed = false;
+        for found in results {
+            match found.reason {
+                Some(RehearsalReason::HelperFails | RehearsalReason::ReplyUnfit) => has_failed = true,
+                // The helper has responded in its own protocol.
+                None | Some(RehearsalReason::WouldDefer) => return None,
+                Some(_) => {}
+            }
+        }
+        (self.is_assumed_exec && has_failed).then_some(PROVIDER_NEEDS_CONFIG)
     }
 
     pub fn decider(&self) -> SiteDecider {

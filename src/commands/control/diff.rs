@@ -183,6 +183,9 @@ impl FleetDiff {
                 None => diff.fetch(&instance, fields, instances).await?,
             }
         }
+
+        let hint = candidate.and_then(|candidate| candidate.provider_hint(diff.found.values()));
+        diff.warnings.extend(hint.map(str::to_owned));
         Ok(diff)
     }
 

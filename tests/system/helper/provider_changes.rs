@@ -132,6 +132,36 @@ async fn candidate_runs_in_the_wrapper() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn provider_as_candidate_is_told_to_use_a_copy_of_the_configuration() {
+    const ONCE: &str = "print(json.dumps(decide(json.load(sys.stdin))))";
+    const HINT: &str = "`--config COPY`";
+    let python = require::python().display();
+    let wrapper = format!("{python} {}/packaging/preload.py", env!("CARGO_MANIFEST_DIR"));
+    let mut scene = scene_with(&format!("{wrapper} DIR/old.py"));
+    install(&scene, "old.py", "warn", ONCE);
+    install_provider(&scene, "debug", SIGN);
+    let _machine = scene.serving().await;
+    let [old, provider] = ["old.py", "site.py"].map(|name| scene.path(name).display().to_string());
+
+    // The first runs in the wrapper, and the second without it.
+    for candidate in [provider.clone(), format!("{python} {provider}")] {
+        scene.run(&format!("quartermaster diff --helper '{candidate}'")).await.says(HINT);
+    }
+    for candidate in [old.clone(), format!("{wrapper} {provider}")] {
+        assert!(!scene.run(&format!("quartermaster diff --helper '{candidate}'")).await.has(HINT));
+    }
+
+    let in_use = scene.read("../provisioner/provisioner.yaml");
+    scene.write("copy.yaml", &in_use.replace(&format!("{wrapper} {old}"), &provider));
+    let copy = scene.path("copy.yaml");
+    let said =
+        scene.run(&format!("quartermaster diff --helper {provider} --config {}", copy.display())).await;
+    said.says("loglevel");
+    assert!(!said.has(HINT));
+    assert_eq!(scene.read("runs").matches("real").count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn dry_test_has_a_throwaway_key() {
     let mut scene = scene_with("DIR/site.py");
     install_provider(&scene, "warn", SIGN);
