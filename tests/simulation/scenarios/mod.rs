@@ -7,6 +7,7 @@ mod site;
 mod wait;
 
 mod admission;
+mod authorization;
 mod away;
 mod claims;
 mod compared;
