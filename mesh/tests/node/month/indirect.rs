@@ -83,7 +83,13 @@ impl Month {
     /// The module `port` has no files and no policy. Both belong to `wall`, which collects its item.
     async fn change_item(&mut self, is_bad: bool) {
         self.write_item_folder();
-        self.carry_out(Command::patient("apply items --wait", ITEMS_MAY_BE_LOST)).await;
+        let line = "apply items --wait";
+        let apply = if self.model.last_loss.is_some() {
+            Command::patient(line, ITEMS_MAY_BE_LOST)
+        } else {
+            Command::plain(line.to_owned())
+        };
+        self.carry_out(apply).await;
 
         let watcher = FileWatcher::start(RULES);
         for machine in self.machines.running.values() {
