@@ -180,6 +180,18 @@ fn losses_requests_answers_keys_and_shutdown_are_kept() {
     }
 }
 
+/// 0.5.0 stored no time of failure. Refusals only count if they have one.
+#[test]
+fn failed_renewals_keep_renewal_stopped() {
+    for (release, name) in [("83087a68", "held"), ("next", "stopped")] {
+        let status = answer(release, name, "status", "renewal is stopped");
+        let stop = status["rollout"]["renewal_held"].to_string();
+
+        assert_eq!(status["outlook"]["failed"], 2, "{release}: {status}");
+        assert!(stop.contains("lon1.example.net, lon2.example.net"), "{release}: {stop}");
+    }
+}
+
 /// The instance has an empty state directory, so it can only know what the buckets have.
 #[test]
 fn buckets_of_a_cluster_open_without_a_journal() {

@@ -1,6 +1,8 @@
 //! The authorization check is only sent to the machine whose Choria version is known. Another machine with that
 //! name may take the check for a reprovision request, and discard its configuration.
 
+use std::time::Duration;
+
 use std::fs;
 
 use quartermaster_lab::emulate::FaultPlan;
@@ -107,5 +109,43 @@ fn machine_replaced_since_the_backup_is_not_checked() {
         sleep(SOON).await;
         site.order("resume").await;
         assert_eq!(resets_after_check(&site, &[&successor]).await, 0);
+    });
+}
+
+#[test]
+fn clone_is_not_checked_after_a_restart() {
+    simulate(async {
+        let (mut site, original) = checked_server(TOKENS).await;
+        misread_checks(&original);
+        let clone = second_machine(&mut site).await;
+        misread_checks(&clone);
+        assert_eq!(resets_after_check(&site, &[&original, &clone]).await, 0);
+
+        site.restart(0).await;
+        assert_eq!(resets_after_check(&site, &[&original, &clone]).await, 0);
+    });
+}
+
+#[test]
+fn replaced_machine_that_still_runs_is_not_checked() {
+    simulate(async {
+        let (mut site, former) = checked_server(Layout { has_admission: true, ..TOKENS }).await;
+        misread_checks(&former);
+
+        let evidence = Some(Duration::ZERO);
+        let successor =
+            site.servers_with("web", 1, |settings| (settings.seed, settings.evidence) = (2, evidence)).await;
+        site.order("discover").await;
+        site.counts(0, "pending", 1).await;
+        let host = site.command(&format!("host {WEB1}")).await.out;
+        let (_, accept) = host.split_once("quartermaster accept ").unwrap_or_else(|| panic!("{host}"));
+        let output = site.command(&format!("accept {}", accept.lines().next().unwrap())).await;
+        assert_eq!(output.code, 0, "{output:?}");
+        successor.serves(LATER).await;
+        site.counts(0, "serving", 1).await;
+        assert_eq!(resets_after_check(&site, &[&former]).await, 0);
+
+        successor.power_off(WEB1);
+        assert_eq!(resets_after_check(&site, &[&former]).await, 0);
     });
 }

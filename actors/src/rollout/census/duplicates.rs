@@ -190,7 +190,7 @@ impl CensusTaker {
 
     /// Pings the machine that has the name. An answer that may come from a former one counts as silence, or
     /// the rightful machine would be taken for its duplicate.
-    async fn ping_owner(&self, servers: &dyn RunningServers, running: &Identity) -> PingResult {
+    pub async fn ping_owner(&self, servers: &dyn RunningServers, running: &Identity) -> PingResult {
         if self.records.is_vacant(running) {
             return PingResult::Silent;
         }

@@ -394,7 +394,7 @@ mod tests {
 
         let changed = changed_facts(stored, RawValue::from_string(current.to_owned()).unwrap()).unwrap();
 
-        assert_eq!(Vec::from_iter(changed.keys()), ["os", "rack"]);
+        assert_eq!(changed.keys().collect::<Vec<_>>(), ["os", "rack"]);
         assert_eq!(
             overlay(stored, changed).unwrap(),
             r#"{"collectives":["provisioning"],"facts":{"id":1.50,"os":{"major":9},"rack":"r12","zone":"a"}}"#

@@ -146,7 +146,7 @@ impl Renewal {
 
         let running = record.serves_as.as_ref().unwrap_or(host);
         let servers = self.settings.servers.as_deref().ok_or(DAY)?;
-        let PingResult::Answered { route, token } = self.records.ping(servers, running).await else {
+        let PingResult::Answered { route, token } = self.census.ping_owner(servers, running).await else {
             return Err(RETRY_AFTER);
         };
 

@@ -58,9 +58,12 @@ pub struct KnownBadChange {
     failed_server: Identity,
 }
 
-/// The latest tally, with the generation of the records and the time of the last `resume` from which it was made.
+/// The generation of the records, and the time of the last `resume`.
+type TallyInputs = (u64, UnixMillis);
+
+/// The latest tally, and what it was made from.
 #[derive(Default)]
-pub(super) struct TallyCache(RefCell<Option<((u64, UnixMillis), Arc<RenewalTally>)>>);
+pub(super) struct TallyCache(RefCell<Option<(TallyInputs, Arc<RenewalTally>)>>);
 
 impl RenewalTally {
     pub fn failed_since(&self, time: UnixMillis) -> usize {

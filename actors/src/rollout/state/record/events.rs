@@ -155,13 +155,7 @@ impl ServerRecord {
                 let version = version.max(now.0);
                 (self.phase(), Self { version, request: Some(request), put_back, ..self.clone() })
             }
-            RecordEvent::Cancelled => {
-                let mut record = Self { version, request: None, ..self.clone() };
-                if let Some(before) = record.away.before_mut() {
-                    before.request = None;
-                }
-                (self.phase(), record)
-            }
+            RecordEvent::Cancelled => (self.phase(), Self { version, ..self.without_request() }),
             RecordEvent::Refused(why) => (self.phase(), Self { version, refusal: Some(why), ..self.clone() }),
             RecordEvent::Resealed(new) => {
                 (self.phase(), Self { version, snapshot: Some(new), ..self.clone() })
@@ -404,6 +398,14 @@ impl ServerRecord {
 
     fn failed(self, failure: RecordFailure) -> Self {
         Self { failure: Some(failure.text), failure_kind: Some(failure.kind), ..self }
+    }
+
+    fn without_request(&self) -> Self {
+        let mut record = Self { request: None, ..self.clone() };
+        if let Some(before) = record.away.before_mut() {
+            before.request = None;
+        }
+        record
     }
 
     fn without_way_back(&self) -> Self {
