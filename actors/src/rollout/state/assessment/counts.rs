@@ -41,6 +41,12 @@ impl OutlookCounts {
         let is_blocked = is_serving && self.count_blocked(&assessment, now);
 
         let Some(found) = assessment.server.rehearsal else { return };
+        // Opening every snapshot for each summary would be too slow, so the preflight check notes this.
+        if is_serving && found.checks.has_limited_rollback && state.records.schedule().puts_back() {
+            self.summary.limited_rollback += 1;
+            self.summary.limited_rollback_example.get_or_insert_with(|| host.to_string());
+        }
+
         let found = found.for_promise(host.as_str());
         let found = assessment.complete(&found);
         let is_shutdown_meant = record.request.is_some_and(|request| request.expects_shutdown);
