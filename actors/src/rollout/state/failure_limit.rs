@@ -100,7 +100,7 @@ impl fmt::Display for RenewalStop {
         }
         write!(
             f,
-            " Renewal continues when a failed server works again, or after `quartermaster resume --why REASON`"
+            " Renewal continues when these servers work again, or after `quartermaster resume --why REASON`"
         )
     }
 }
