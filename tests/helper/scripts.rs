@@ -26,11 +26,11 @@ read -r count _ <"$HOME/calls"
 count=$((count + 1))
 echo $count >"$HOME/calls"
 if [ $count = "$FAIL_AT" ]; then echo "$name $*" >"$HOME/failed"; echo "out of order" >&2; exit 1; fi
-case $name in system*) exit ;; choria) echo --config=FILE; exit ;; hostname | uname) echo web1; exit ;; esac
+case $name in system* | deb-systemd-invoke) exit ;; choria) echo --config=FILE; exit ;; hostname | uname) echo web1; exit ;; esac
 PATH=$REAL_PATH exec "$name" "$@"
 "#;
-const PROGRAMS: &str = "cat choria dirname hostname jq ln ls mkdir mv openssl readlink rm rmdir sha256sum \
-                        ssh-keygen systemctl systemd-sysusers systemd-tmpfiles uname";
+const PROGRAMS: &str = "cat choria deb-systemd-invoke dirname hostname jq ln ls mkdir mv openssl readlink rm rmdir \
+                        sha256sum ssh-keygen systemctl systemd-sysusers systemd-tmpfiles uname";
 
 struct Machine(TempDir);
 
@@ -202,7 +202,7 @@ fn packages_fail_loudly() {
         ("postremove", EMPTY, "purge"),
     ] {
         let machine = in_folder(&shipped(&format!("packaging/{name}")));
-        machine.fail_each(prepare, arguments, &["systemctl try-restart", "rmdir"], || ());
+        machine.fail_each(prepare, arguments, &["deb-systemd-invoke try-restart", "rmdir"], || ());
     }
 
     for rest in shipped("packaging/logrotate").split("postrotate").skip(1) {

@@ -69,7 +69,7 @@ section! {
         /// Servers that are called back in a minute, including those of `quartermaster reprovision`.
         rate: u32 = 60, in 1..=6000;
         /// Stop renewal when this many servers have failed after reprovisioning. Default: the value of `staging.canary`.
-        max_failures: Option<usize> = None;
+        max_failures: Option<usize> = None, example "10";
         /// If a server that was called back gets no new configuration, give it its last one again, with credentials that end when
         /// the old ones did. Read SECURITY.md first if the site has neither rules nor `admission`.
         put_back: bool = false;

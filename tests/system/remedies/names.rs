@@ -68,7 +68,7 @@ pub async fn cloned(scene: &mut Scene) {
     let machine = scene.serving().await;
     let clone = scene.boot_as(&machine.name, |settings| settings.seed = 2).await;
     scene.run("quartermaster discover --why drill").await;
-    scene.until("the clone is in service", || clone.is_serving()).await;
+    scene.serves(&clone, 1).await;
 
     // Each start begins with a fleet scan.
     scene.restart("").await;

@@ -190,12 +190,14 @@ fn emergency_renewal_withholds_a_known_bad_change() {
         site.world().clock_jump = 358 * DAY;
         sleep(15 * MINUTE).await;
         assert_eq!(site.world().configured.len(), 5);
-        assert_eq!((site.world().waiting.len(), site.failed()), (25, 5));
+        assert_eq!(site.world().waiting.len(), 25);
+        assert_eq!(site.failed(), 5);
 
         // The correction is wrong too, and reaches one of the waiting servers.
         site.world().changes = vec![setting("plugin.choria.middleware_hosts", "nats://londn.invalid:4222")];
         sleep(15 * MINUTE).await;
-        assert_eq!((site.world().waiting.len(), site.failed()), (24, 6));
+        assert_eq!(site.world().waiting.len(), 24);
+        assert_eq!(site.failed(), 6);
 
         site.world().changes.clear();
         site.world().broken = None;

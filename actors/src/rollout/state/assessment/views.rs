@@ -110,6 +110,11 @@ impl<'a> Assessment<'a> {
             CallDecision::Wait { because: WaitReason::InProgress, .. } if !self.needs_another_attempt() => {
                 RequestOutcome::InProgress
             }
+            CallDecision::Wait { because: WaitReason::InProgress, .. }
+                if self.server.is_ambiguous && !request.is_forced =>
+            {
+                RequestOutcome::Held(Obstacle::Cloned.to_string())
+            }
             _ if would_fail => RequestOutcome::Held(PREFLIGHT_FAILS.to_owned()),
             CallDecision::Blocked { because: because @ (Obstacle::ChangeIsKnownBad | Obstacle::Cloned) } => {
                 RequestOutcome::Held(because.to_string())
