@@ -166,6 +166,9 @@ impl Statement<'_> {
             ServerPhase::Restarting => None,
             ServerPhase::Provisioned if lacks_record && state != "serving" => Some((Check::Found, false)),
             ServerPhase::Provisioned => Some((Check::Serving, self.is_listed_as_serving(state))),
+            ServerPhase::Provisioning if state == "serving" && self.is_unknowably_waiting() => {
+                Some((Check::Waiting, self.account.is_bad()))
+            }
             ServerPhase::Provisioning => Some((Check::Waiting, !["serving", "absent"].contains(&state))),
             _ => Some((Check::Absent, !["serving", "restarting"].contains(&state))),
         };
@@ -178,6 +181,14 @@ impl Statement<'_> {
                 _ => tally.dismiss(check, self.subject),
             }
         }
+    }
+
+    /// A restore has lost the record of its reprovision request, and the pause after it prevents discovery.
+    fn is_unknowably_waiting(&self) -> bool {
+        let request = self.world.machines.call_backs(self.name).into_iter().rfind(|call| call.is_obeyed);
+        let gaps = &self.world.memory.gaps;
+        let is_lost = request.is_some_and(|request| gaps.iter().any(|gap| gap.contains(&request.at_ms)));
+        is_lost && self.account.status["run_state"]["paused"].is_object()
     }
 
     fn is_listed_as_serving(&self, state: &str) -> bool {

@@ -81,7 +81,8 @@ impl Operator {
         expected: i32,
     ) -> Option<Vec<Value>> {
         let may_be_refused = self.expects_refusals && command[0] == "reprovision";
-        let must_succeed = self.is_steady && !world.has_outage() && !may_be_refused;
+        let must_succeed =
+            self.is_steady && !world.has_outage() && !world.is_jetstream_electing() && !may_be_refused;
         let timeout = if must_succeed { "20s" } else { "5s" };
         let brokers = world.stage.urls(Dialler::Anybody).join(",");
         let options = ["--why", WHY, "--json", "--server", &brokers, "--timeout", timeout];
@@ -259,7 +260,9 @@ impl Operator {
     /// known.
     pub async fn decide(&mut self, world: &World, tally: &mut Tally, accounts: &Accounts) {
         if let Some(key) = self.real_key.take() {
-            self.order(world, tally, &["accept", &replaced_machine(), "--key", &key]).await;
+            // A command that JetStream has failed is repeated at the next visit.
+            let answers = self.order(world, tally, &["accept", &replaced_machine(), "--key", &key]).await;
+            self.real_key = answers.is_none().then_some(key);
         }
 
         let mut accounts = accounts.values();

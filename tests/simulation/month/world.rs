@@ -9,6 +9,8 @@ use super::deck::{Kind, Layout, Subject};
 use super::files::Files;
 use super::history::{History, Memory, Spell};
 use super::machines::Machines;
+use super::timing::millis;
+use crate::model::broker::ELECTION;
 use crate::stage::{Fault, Stage, identity};
 
 /// With that of a machine, it stays below the minute for which a request is valid.
@@ -89,6 +91,13 @@ impl World {
     pub fn has_outage(&self) -> bool {
         let is_outage = |spell: &Spell| matches!(spell.kind.subject(), Subject::Instance | Subject::Broker);
         self.history.present().any(is_outage) || self.history.has(Kind::LoginExpires)
+    }
+
+    /// Whether the streams are electing their leaders, as they do after a broker of a cluster has left or joined.
+    pub fn is_jetstream_electing(&self) -> bool {
+        let changes_cluster =
+            |spell: &Spell| matches!(spell.fault(), Some(Fault::BrokerDown(_) | Fault::BrokerCutOff(_)));
+        self.layout.brokers > 1 && self.history.since(unix_ms() - millis(ELECTION)).any(changes_cluster)
     }
 
     /// Whether this instance can't hear all machines, or its shared records.

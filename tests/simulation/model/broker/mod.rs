@@ -30,7 +30,7 @@ use crate::stage::{Fault, identity};
 /// After a partition, older data doesn't arrive: its connection has been given up by then.
 const HELD_FOR: Duration = Duration::from_secs(90);
 /// How long JetStream is silent after a broker has come or gone.
-const ELECTION: Duration = Duration::from_secs(5);
+pub const ELECTION: Duration = Duration::from_secs(5);
 /// A watch fails after two missing heartbeats.
 const STALE_FOR: Duration = Duration::from_secs(10);
 
