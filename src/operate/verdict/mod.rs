@@ -117,12 +117,17 @@ fn headline(findings: &[Finding], figures: &ServerFigures<'_>) -> String {
     // A fault displaces the other notes. Shutdowns stay, because they continue unseen until somebody looks.
     let shutdowns = figures.shut_down().map(|finding| finding.summary);
 
+    // A stop of renewal stays too: it outlasts the correction of its cause until the operator acts.
+    let is_stopped = figures.any(|outlook| outlook.is_stopped);
+    let stop = findings.first().filter(|root| is_stopped && root.kind != FindingKind::Renewal);
+    let lasting = stop.map(|_| "renewal is stopped".to_owned()).into_iter().chain(shutdowns);
+
     let (start, rest) = match findings.first() {
         Some(root) if root.kind == FindingKind::Failing && figures.has_one_reason() => {
-            (root.summary.clone(), shutdowns.into_iter().collect())
+            (root.summary.clone(), lasting.collect())
         }
         Some(root) if root.level == FindingLevel::Bad => {
-            (root.summary.clone(), figures.need_attention().into_iter().chain(shutdowns).collect())
+            (root.summary.clone(), figures.need_attention().into_iter().chain(lasting).collect())
         }
         Some(root) if root.level == FindingLevel::Unproven => (root.summary.clone(), notes),
         _ => (evidence::summary(figures, findings), notes),

@@ -200,6 +200,18 @@ async fn headline_names_the_cause() {
 }
 
 #[actix::test]
+async fn headline_names_a_stop_of_renewal_once() {
+    let stopped = |stranded: usize| {
+        let rollout =
+            json!({"renewal_held": "renewal is stopped, because …", "credentials": {"stranded": stranded}});
+        json!({"rollout": rollout, "outlook": {"is_stopped": true}})
+    };
+
+    check(&stopped(0), "✗ renewal is stopped, because …");
+    check(&stopped(5), "✗ 5 servers are stranded: expired, or not back from a restart; renewal is stopped");
+}
+
+#[actix::test]
 async fn shutdowns_are_named_and_keep_the_mark() {
     let latest = json!([{"name": "db7", "at_ms": 0, "message": "not on the list"}]);
 

@@ -166,6 +166,32 @@ fn next_leader_frees_the_slots() {
 }
 
 #[test]
+fn long_wait_for_the_canary_rollout_is_in_the_health_summary() {
+    const NOTE: &str = "waiting for the canary rollout";
+    simulate(async {
+        let staging = json!({"canary": 1, "max_unconfirmed": 1, "confirm_within": "1m"});
+        let mut site = Site::new(json!({"staging": staging}));
+        site.start(0).await;
+
+        // One server is confirmed every 40 seconds, so the third waits for 80.
+        let restart = Some(Duration::from_secs(40));
+        let fleet = site.servers_with("web", 4, |settings| settings.restart_delay = restart).await;
+        fleet.reaches(SOON, ServerPhase::Restarting, 1).await;
+        sleep(Duration::from_secs(30)).await;
+        let early = site.command("status").await.out;
+        assert!(!early.contains(NOTE), "{early}");
+
+        sleep(Duration::from_secs(40)).await;
+        let late = site.command("status").await.out;
+        assert!(late.contains(&format!("2 servers have been {NOTE}")), "{late}");
+
+        fleet.serves(LATER).await;
+        let done = site.command("status").await.out;
+        assert!(!done.contains(NOTE), "{done}");
+    });
+}
+
+#[test]
 fn without_fleet_staging_only_warns() {
     simulate(async {
         let mut site = Site::new(json!({"fleet": null}));
