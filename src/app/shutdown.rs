@@ -16,9 +16,7 @@ use std::time::Duration;
 
 use quartermaster_actors::election::ElectionHandle;
 use quartermaster_actors::fleet::FleetSnapshot;
-use quartermaster_actors::internal::{
-    FleetQueries, HostQuery, HostView, has_successor, has_way_back, stop_waiting_for_site,
-};
+use quartermaster_actors::internal::{FleetQueries, HostQuery, HostView, RolloutOperations, has_successor};
 use quartermaster_actors::model::{HostState, Step};
 use quartermaster_runtime::cli::out::{same_file, say};
 use quartermaster_runtime::exit::Exit;
@@ -140,10 +138,11 @@ impl Shutdown<'_> {
     /// Gives the running cycles of called servers the time to finish, or else to put them back.
     async fn put_back_called(&self) {
         let rollout = &self.parts.rollout;
-        stop_waiting_for_site(rollout);
+        RolloutOperations(rollout).stop_waiting_for_site();
 
-        let is_awaited =
-            |host: &HostView| may_soon_be_configured(host) && has_way_back(rollout, &host.identity);
+        let is_awaited = |host: &HostView| {
+            may_soon_be_configured(host) && RolloutOperations(rollout).has_way_back(&host.identity)
+        };
         let all_are_back = async {
             while self.hosts_in_cycle().await.is_some_and(|hosts| hosts.iter().any(is_awaited)) {
                 tokio::time::sleep(POLL_EVERY).await;

@@ -337,7 +337,7 @@ async fn accept(
     // A server that has got credentials under this name may keep running after it has lost the name.
     order.is_in_use = operator.rollout.state(&name).is_some();
     let has_changed = admissions.accept_machine(&name, order).await?;
-    quartermaster_actors::internal::discard_reply(&operator.rollout, &name);
+    operator.running().discard_reply(&name);
     let mut effect = saved(admissions, has_changed).await;
     if only_labels {
         return Ok(effect);

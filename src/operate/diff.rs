@@ -10,7 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::admission::NameBinding;
-use quartermaster_actors::internal;
 use quartermaster_actors::model::{RehearsalGroup, RehearsalReason};
 use quartermaster_actors::snapshot::SealedSnapshot;
 use quartermaster_proto::choria::Identity;
@@ -206,8 +205,8 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
 
     let fetched = if selection.hosts.len() <= MAX_FETCHED { hosts.as_slice() } else { &[] };
     tokio::join!(
-        internal::ask_again(rollout, &hosts, ANSWERS_WITHIN),
-        internal::fetch_facts(rollout, fetched)
+        operator.running().ask_again(&hosts, ANSWERS_WITHIN),
+        operator.running().fetch_facts(fetched)
     );
     let warns_of_stored_facts = !fetched.is_empty() && !request.names.is_empty();
 
@@ -229,9 +228,9 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
         groups = rollout.outlook.groups(&hosts, usize::MAX);
     }
 
-    let mut warnings = [(operator.warnings)(), internal::policy_warnings_of(rollout, &hosts)].concat();
+    let mut warnings = [(operator.warnings)(), operator.running().policy_warnings_of(&hosts)].concat();
     if warns_of_stored_facts {
-        warnings.extend(internal::stored_facts_warnings(rollout, &hosts));
+        warnings.extend(operator.running().stored_facts_warnings(&hosts));
     }
 
     Ok(DiffPage {
@@ -304,7 +303,7 @@ pub(super) async fn outdated(
     if outdated.is_empty() {
         require_applied(operator).await?;
         for (reason, why) in UNCOMPARED.into_iter().chain([WITHOUT_DRY_RUNS]) {
-            if !internal::servers_with_reason(&operator.rollout, reason).is_empty() {
+            if !operator.running().servers_with_reason(reason).is_empty() {
                 return Err(unable_to_tell(&format!("{why}; see `quartermaster diff`")));
             }
         }

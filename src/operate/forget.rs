@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quartermaster_actors::fleet::ForgetOutcome;
-use quartermaster_actors::internal::servers_listed_under;
 use quartermaster_actors::internal::{HostPage, HostQuery};
 use quartermaster_actors::model::HostState;
 use quartermaster_actors::model::RehearsalReason;
@@ -100,7 +99,7 @@ pub(super) async fn forget(
     // another one, without listing them, and would otherwise take them over later.
     // A running server is only selected by its most serious reason, as `diff` lists it.
     let reason = cause.as_deref().and_then(RehearsalReason::from_name);
-    let listed = reason.map(|reason| servers_listed_under(&operator.rollout, reason)).unwrap_or_default();
+    let listed = reason.map(|reason| operator.running().servers_listed_under(reason)).unwrap_or_default();
     let query = HostQuery { state, cause, rehearsed_with_cause: Arc::new(listed), ..named };
     let effect =
         if dry_run { preview_all(&operator, query).await? } else { forget_all(&operator, query).await? };

@@ -129,7 +129,7 @@ async fn holders(operator: Arc<Operator>, request: HoldersRequest) -> Result<Hol
     operator.rollout.wait_for_records().await.map_err(OperateError::not_now)?;
 
     if request.fresh {
-        let counted = quartermaster_actors::internal::count_running(&operator.rollout).await;
+        let counted = operator.running().count_running().await;
         counted
             .map_err(|why| OperateError::not_now(format!("unable to count the running servers: {why}")))?;
     }

@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 
 use quartermaster_actors::control::ControlHandle;
 use quartermaster_actors::fleet::FleetHandle;
-use quartermaster_actors::internal::{FleetQueries, HostQuery};
+use quartermaster_actors::internal::{FleetQueries, HostQuery, RolloutOperations};
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::LinkSnapshot;
 use quartermaster_actors::model::HostState;
@@ -114,6 +114,10 @@ pub struct Operator {
 impl Operator {
     const fn servers(&self) -> FleetQueries<'_> {
         FleetQueries(&self.fleet)
+    }
+
+    fn running(&self) -> RolloutOperations<'_> {
+        RolloutOperations(&self.rollout)
     }
 
     /// Live means that the supervisor makes progress.

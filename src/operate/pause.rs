@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quartermaster_actors::internal;
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -50,7 +49,7 @@ pub(super) async fn pause(
     let mut warning = None;
     if changed {
         let is_saved = operator.control.pause(who, why, quartermaster_runtime::clock::now().seconds()).await;
-        internal::note_pause(&operator.rollout);
+        operator.running().note_pause();
         if !is_saved {
             warning = Some("the pause is not saved on disk and ends when this instance restarts".to_owned());
         }
@@ -72,7 +71,7 @@ pub(super) async fn resume(
 ) -> Result<ChangeEffect, OperateError> {
     request.refuse_if_late(&operator, &reason.who)?;
 
-    let (changed, stored) = internal::resume(&operator.rollout, reason.is_for_all, request.sent_ms).await;
+    let (changed, stored) = operator.running().resume(reason.is_for_all, request.sent_ms).await;
     let warning = stored
         .err()
         .map(|error| format!("other instances only learn of this when JetStream can be used: {error}"));

@@ -8,7 +8,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quartermaster_actors::internal;
 use quartermaster_actors::internal::FailureReason;
 use quartermaster_actors::rollout::{CallOptions, CallPlan, CallProgress, LeftOut};
 use quartermaster_proto::choria::Identity;
@@ -117,7 +116,7 @@ pub(super) async fn reprovision(
 /// Such a server is not known to be out of date, so it is not called. Nor is it known to be up to date.
 fn leave_out_uncompared(operator: &Operator, calls: &mut CallPlan) {
     for (reason, why) in super::diff::UNCOMPARED {
-        let hosts = internal::servers_with_reason(&operator.rollout, reason);
+        let hosts = operator.running().servers_with_reason(reason);
         if hosts.is_empty() {
             continue;
         }
@@ -143,7 +142,7 @@ async fn select_outdated(
     let max_age_ms = MAX_RESULT_AGE_MS + SLOW_REHEARSAL_MS * i64::try_from(servers.len()).unwrap_or_default();
     let since_ms = since_ms.unwrap_or_else(|| quartermaster_runtime::clock::unix_ms() - max_age_ms);
 
-    let left = internal::rehearse_since(rollout, &servers, since_ms, REHEARSE_FOR).await;
+    let left = operator.running().rehearse_since(&servers, since_ms, REHEARSE_FOR).await;
     if left > 0 {
         return Err(still_rehearsing(left));
     }

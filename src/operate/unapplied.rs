@@ -4,7 +4,6 @@
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{Context, SHA256};
-use quartermaster_actors::internal::unapplied_rules;
 use quartermaster_providers::internal::changed_code;
 use quartermaster_providers::provider::ProviderHandle;
 use quartermaster_runtime::file::{SMALL_FILE, read_bytes};
@@ -51,7 +50,7 @@ impl Operator {
 
         let mut unapplied: Vec<_> =
             changed.map(|found| format!("{}: {}", found.text, found.remedy)).collect();
-        unapplied.extend(unapplied_rules(&self.rollout).await);
+        unapplied.extend(self.running().unapplied_rules().await);
         unapplied
     }
 }

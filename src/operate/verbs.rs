@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use quartermaster_actors::internal::{
     CONDITION_REASONS, FailureReason, FleetOverview, HostPage, HostQuery, HostView, RenewalCondition,
-    conditions_of, has_rules, protection_of, servers_with_condition,
 };
 use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
 use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal, RehearsalReason};
@@ -327,7 +326,7 @@ fn with_conditions(operator: &Operator, query: HostQuery) -> HostQuery {
         |cause: &&str| CONDITION_REASONS.contains(cause) || RehearsalReason::from_name(cause).is_some();
     let Some(reason) = query.cause.as_deref().filter(is_of_condition) else { return query };
 
-    let rehearsed_with_cause = Arc::new(servers_with_condition(&operator.rollout, reason));
+    let rehearsed_with_cause = Arc::new(operator.running().servers_with_condition(reason));
     HostQuery { rehearsed_with_cause, ..query }
 }
 
@@ -406,7 +405,7 @@ async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport,
         instance: operator.instance.clone(),
         page,
         removed,
-        has_rules: has_rules(&operator.rollout),
+        has_rules: operator.running().has_rules(),
     })
 }
 
@@ -437,7 +436,7 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
 
     let details = operator.journal.details(&identity);
     let rehearsal = operator.rollout.outlook.of(&identity);
-    let (proven_key, protection) = protection_of(&operator.rollout, &identity);
+    let (proven_key, protection) = operator.running().protection_of(&identity);
     Ok(HostReport {
         instance: operator.instance.clone(),
         host: name,
@@ -447,10 +446,10 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
         history,
         details,
         rehearsal,
-        conditions: conditions_of(&operator.rollout, &identity),
+        conditions: operator.running().conditions_of(&identity),
         proven_key,
         protection,
-        has_rules: has_rules(&operator.rollout),
+        has_rules: operator.running().has_rules(),
     })
 }
 

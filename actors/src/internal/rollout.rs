@@ -1,0 +1,111 @@
+//! What the daemon and the operator's commands ask of the records, preflight checks and renewal. [`Rollout`] is a
+//! released type, so a public method on it could never change again.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+
+use crate::model::RehearsalReason;
+use crate::model::conditions::RenewalCondition;
+use crate::rollout::{Decider, RehearsalPort, Rollout, UnixMillis};
+
+#[derive(Clone, Copy)]
+pub struct RolloutOperations<'r>(pub &'r Rollout);
+
+impl RolloutOperations<'_> {
+    /// Makes the cycles of called servers put them back instead of waiting for the site, because the instance stops.
+    pub fn stop_waiting_for_site(self) {
+        self.0.begin_stop();
+    }
+
+    /// Whether this server was called back, and its record allows putting it back.
+    pub fn has_way_back(self, host: &Identity) -> bool {
+        self.0.records.way_back(host).is_some()
+    }
+
+    /// Notes that an operator has paused this instance.
+    pub fn note_pause(self) {
+        self.0.staging.note_pause();
+    }
+
+    /// Ends an operator's pause or, without one, releases the brakes. `sent_ms` identifies the command. Returns whether
+    /// it has changed anything, and whether the other instances can learn of it.
+    pub async fn resume(self, is_for_all: bool, sent_ms: Option<u64>) -> (bool, Result<(), String>) {
+        self.0.staging.follow_resume(is_for_all, sent_ms).await
+    }
+
+    /// Keeps the server of this name from being put back with its present reply.
+    pub fn discard_reply(self, name: &Identity) {
+        self.0.outlook.discard_reply(name);
+    }
+
+    /// Asks all running servers to answer now.
+    pub async fn count_running(self) -> Result<(), String> {
+        self.0.count_running().await
+    }
+
+    /// Rehearses the servers whose result may be out of date, and returns how many are left when the time is over. A
+    /// helper or an inventory behind HTTP changes unnoticed, so its results must be later than `since_ms`, in Unix milliseconds.
+    pub async fn rehearse_since(self, hosts: &BTreeSet<Identity>, since_ms: i64, time: Duration) -> usize {
+        let since =
+            if self.0.outlook.asks_another_program() { UnixMillis(since_ms) } else { UnixMillis::default() };
+        self.0.outlook.refresh_older(hosts, since, time).await
+    }
+
+    /// The servers whose rehearsal has this reason.
+    pub fn servers_with_reason(self, reason: RehearsalReason) -> Vec<Identity> {
+        self.0.outlook.with_reason(reason)
+    }
+
+    /// The servers that `diff` or the health summary lists under this reason.
+    pub fn servers_listed_under(self, reason: RehearsalReason) -> BTreeSet<Identity> {
+        self.0.outlook.listed_under(reason)
+    }
+
+    /// The servers for which `host` shows this reason.
+    pub fn servers_with_condition(self, reason: &str) -> BTreeSet<Identity> {
+        self.0.outlook.with_condition(reason)
+    }
+
+    /// Why the rules in use are not those in the files.
+    pub async fn unapplied_rules(self) -> Option<String> {
+        self.0.outlook.rehearser_for_records()?.unapplied_rules().await
+    }
+
+    /// Whether rules decide what servers get, and not a helper.
+    pub fn has_rules(self) -> bool {
+        let decider = self.0.outlook.rehearser_for_records().map(RehearsalPort::decider);
+        matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp))
+    }
+
+    /// The host key that a server has proven, and what a put-back can do for it.
+    pub fn protection_of(self, host: &Identity) -> (Option<String>, Option<String>) {
+        let key = self.0.outlook.proven_key(host).map(|key| key.to_string());
+        (key, self.0.outlook.protection(host))
+    }
+
+    pub fn conditions_of(self, host: &Identity) -> Vec<RenewalCondition> {
+        self.0.outlook.conditions(host)
+    }
+
+    /// What the latest rehearsals of these servers have found about their policies.
+    pub fn policy_warnings_of<'a>(self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {
+        self.0.outlook.policy_warnings(hosts)
+    }
+
+    /// Fetches the current facts of these servers, for their next preflight checks.
+    pub async fn fetch_facts(self, hosts: &[Identity]) {
+        self.0.outlook.fetch_facts(hosts).await;
+    }
+
+    /// A warning for each of these servers whose current facts were needed, but could not be read.
+    pub fn stored_facts_warnings(self, hosts: &[Identity]) -> Vec<String> {
+        self.0.outlook.stored_facts_warnings(hosts)
+    }
+
+    /// Asks these servers again whether they would obey a call.
+    pub async fn ask_again(self, hosts: &[Identity], timeout: Duration) {
+        self.0.renewal.ask_again(hosts, timeout).await;
+    }
+}
