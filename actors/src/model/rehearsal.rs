@@ -303,10 +303,6 @@ impl PartChange {
     pub(crate) const VERSION: &str = "(version)";
     const STATE: &str = "(state)";
 
-    pub(crate) fn is_setting(&self) -> bool {
-        !self.name.starts_with('(')
-    }
-
     /// False for an upgrade and a shutdown.
     pub(crate) fn is_of_reply(&self) -> bool {
         ![Self::VERSION, Self::STATE].contains(&self.name.as_str())

@@ -5,6 +5,7 @@
 use quartermaster_proto::choria::Identity;
 
 use super::Outlook;
+use crate::journal::is_open_setting;
 use crate::model::PartChange;
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::record::{LossInsight, RecordEvent, RecordPhase, ServerRecord};
@@ -22,7 +23,8 @@ fn is_lost_with_reply(record: &ServerRecord) -> bool {
 }
 
 impl Outlook {
-    /// Ends the losses of the servers to which the site would give another reply now.
+    /// Ends the losses of the servers that would now get other values for Choria's own settings, such as their brokers.
+    /// Other settings don't count, because a helper may put the time into one.
     pub(super) fn explain_corrected(&self) {
         if !self.records.is_responsible() {
             return;
@@ -39,8 +41,10 @@ impl Outlook {
                 return false;
             };
 
+            let is_correction =
+                |part: &PartChange| is_open_setting(&part.name, part.to.as_deref().unwrap_or_default());
             // New machines count for their revision, and do so again if the site goes back to it.
-            change.revision.starts_with(&digest) && found.changes.iter().any(PartChange::is_setting)
+            change.revision.starts_with(&digest) && found.changes.iter().any(is_correction)
         };
 
         let lost = state.records.awaited_records().filter(|(_, record)| is_lost_with_reply(record));
