@@ -200,6 +200,11 @@ impl Account {
         ]
     }
 
+    /// Whether an automatic pause has no probes, and so lasts until an operator acts.
+    pub fn asks_to_resume_revision(&self) -> bool {
+        self.status["rollout"]["renewal_held"] == "renewal waits while this revision is paused"
+    }
+
     pub fn leads(&self) -> bool {
         self.status["run_state"]["leading"] == true
     }

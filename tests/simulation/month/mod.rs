@@ -287,6 +287,7 @@ impl Month {
             self.operator.decide(&self.world, &mut self.tally, &self.accounts).await;
             self.respond_to_stop().await;
         }
+        self.respond_to_pause().await;
     }
 
     fn note_confirmed(&mut self) {

@@ -19,6 +19,10 @@ impl Probes {
         self.paused_since = is_paused.then(|| self.paused_since.unwrap_or_else(Instant::now));
     }
 
+    pub fn has_paused_for(&self, time: Duration) -> bool {
+        self.paused_since.is_some_and(|since| since.elapsed() > time)
+    }
+
     /// Whether a probe has died, and the wait that doubles with each of them is not over.
     pub fn are_backing_off(&self, machines: &Machines) -> bool {
         let Some(paused_since) = self.paused_since else { return false };

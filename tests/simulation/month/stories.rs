@@ -101,6 +101,23 @@ impl Month {
         }
     }
 
+    /// Ends an automatic pause that dead machines have caused after a restore. Restored records can't show that other
+    /// servers work with the same configuration, so the instances try no probes, and ask for `resume`.
+    pub(super) async fn respond_to_pause(&mut self) {
+        let Self { world, operator, failures, probes, tally, accounts, .. } = self;
+        let is_asked = accounts.values().any(Account::asks_to_resume_revision);
+        let is_after_restore =
+            world.history.has_had(&[Kind::Restore]) && world.history.present().next().is_none();
+
+        if is_asked
+            && is_after_restore
+            && probes.has_paused_for(3 * timing().confirm_within)
+            && operator.order(world, tally, &["resume"]).await.is_some()
+        {
+            failures.note_resume();
+        }
+    }
+
     /// The operator asks for a server that a latent fault threatens, and for one that it doesn't.
     async fn tempt(&mut self, kind: Kind) {
         self.wait("the instances", |month| (!month.is_steady()).then(|| "they are not ready".to_owned()))
