@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
 """Runs an unchanged Python helper without starting Python for each server. It needs Python 3.6 or later.
 
-    helper: /usr/lib/quartermaster/preload.py /opt/helpers/helper.py --site london
+    helper: /usr/lib/quartermaster/preload.py [--preload=MODULE,...] /opt/helpers/helper.py --site london
     helper_protocol: provider
 
-This process answers the host. It starts the helper's interpreter on this file as the loader, which imports the
-installed libraries and forks for each run. The loader is replaced when a file that it has read changes.
+This process is the provider. It starts the helper's interpreter on this file as the loader, which imports the
+standard library and the listed modules, and forks for each run. All other code is loaded again in each run.
 """
 
 import _ast
@@ -13,6 +13,7 @@ import _ctypes
 import _io
 import _weakref
 import atexit
+import builtins
 import gc
 import marshal
 import os
@@ -20,10 +21,10 @@ import sys
 import time
 
 STDLIB = os.path.dirname(os.__file__)
-# A loader's arguments are this file and the helper's command line. If it can't preload, they are this file, an
-# empty argument, and the command that each fork executes.
+# A loader's arguments are this file, a mode, the listed modules, and the helper's command line. In the mode `exec`,
+# each fork executes that command. The mode `profile` is like `fork`, and also reports slow imports.
 IS_LOADER = sys.argv[0] == "-c"
-PRELOADS = IS_LOADER and sys.argv[2] != ""
+PRELOADS = IS_LOADER and sys.argv[2] != "exec"
 
 # A helper must not find these loaded: the site may have modules with the same names.
 if not PRELOADS:
@@ -51,6 +52,7 @@ MAX_REPLY = (16 << 20) - 100  # The host's limit for a line, less the rest of an
 MAX_LINE = 500  # Bytes of the last line on standard error that a failure quotes.
 GRACE = 1.0  # Seconds between SIGTERM and SIGKILL.
 PIPE_GRACE = 0.2  # Seconds for which a process of the helper may finish the reply after the helper has exited.
+SLOW_IMPORT = 0.02  # Seconds.
 CHUNK = 16 * os.sysconf("SC_PAGESIZE")  # What a pipe holds.
 PR_SET_CHILD_SUBREAPER = 36
 # As a script, this file would leave its syntax tree for each fork to free.
@@ -85,20 +87,9 @@ def children() -> "list[int] | None":
         return None
 
 
-def is_installed(path: str) -> bool:
-    return path.startswith((STDLIB, "<frozen ")) or "/site-packages" in path or "/dist-packages" in path
-
-
-def may_preload(package: str) -> bool:
-    specs = (finder.find_spec(package, None) for finder in sys.meta_path)
-    spec = next(filter(None, specs), None)
-    if not spec:
-        return True  # The import fails, and says why.
-
-    files = [str(spec.origin)] if spec.has_location else list(spec.submodule_search_locations or [])
-    is_standard = not any("-packages" in file for file in files)
-    tells_what_it_reads = hasattr(sys, "addaudithook")
-    return all(map(is_installed, files)) and (is_standard or tells_what_it_reads)
+def is_standard(path: str) -> bool:
+    is_built_in = path in ("built-in", "frozen") or path.startswith("<frozen ")
+    return is_built_in or (path.startswith(f"{STDLIB}/") and "-packages/" not in path[len(STDLIB) :])
 
 
 def is_constant(statement: "_ast.stmt") -> bool:
@@ -110,67 +101,60 @@ def is_constant(statement: "_ast.stmt") -> bool:
     return sets_only_names and type(statement.value).__name__ in ("Constant", "Str", "Num")
 
 
-def import_libraries(path: str) -> None:
-    """Runs the helper's imports, up to one of the site's own modules or a statement that does something else."""
+def import_standard_library(path: str) -> None:
+    """Runs the helper's imports, up to one from outside the standard library, or any other statement."""
     tree: Any = compile(read(path), path, "exec", _ast.PyCF_ONLY_AST)
-    for statement in tree.body:
-        if is_constant(statement):
-            continue
-        is_relative = vars(statement).get("level")
-        if is_relative or not isinstance(statement, (_ast.Import, _ast.ImportFrom)):
+    for statement in (statement for statement in tree.body if not is_constant(statement)):
+        if vars(statement).get("level") or not isinstance(statement, (_ast.Import, _ast.ImportFrom)):
             return
 
         for alias in statement.names:
             module = getattr(statement, "module", alias.name)
-            if not may_preload(module.partition(".")[0]):
+            specs = (finder.find_spec(module.partition(".")[0], None) for finder in sys.meta_path)
+            if not is_standard(next((str(spec.origin) for spec in specs if spec), "")):
                 return
-
-            statement.names = [alias]
-            tree.body = [statement]
-            exec(compile(tree, path, "exec"), {"__name__": "__main__"})  # noqa: S102
+            __import__(module)
 
 
-def check_forkable(sources: "set[str]", descriptors: "list[str]") -> None:
-    """Fails if a fork would not be like a new process."""
-    if not all(map(is_installed, sources)):
-        raise ImportError("a library imports one of the site's own modules")
-    if len(os.listdir("/proc/self/task")) > 1 or children():
-        raise ImportError("a library starts a thread or process")
-    if os.listdir("/proc/self/fd") != descriptors:
-        raise ImportError("a library keeps a file or connection open")
-    if not os.read(0, 1):
-        raise ImportError("a library reads standard input")
-
-
-def load(path: str) -> "dict[str, object]":
-    """Imports the libraries, and returns the stamps of all that was read."""
+def load(path: str, listed: "list[str]") -> "dict[str, object]":
+    """Returns the stamps of the code that it has loaded. Fails if a fork would not be like a new process."""
     started = time.time()
     descriptors = os.listdir("/proc/self/fd")
-    folders = [folder if is_installed(folder) else f"{folder}/" for folder in sys.path]
+    # Outside of Python's own directories, a helper may create files. Only a new module matters there.
+    folders = [it if it.startswith((sys.prefix, sys.base_prefix)) else f"{it}/" for it in sys.path]
     stamps = {folder: stamp(folder) for folder in folders}
 
-    def note(event: str, arguments: "tuple[Any, ...]") -> None:
-        if is_loading and event in ("open", "os.mkdir") and not isinstance(arguments[0], int):
-            file = os.fsdecode(arguments[0])
-            if "/__pycache__" not in file and not file.startswith(("/proc/", "/dev/")):
-                stamps.setdefault(file, stamp(file))
-
-    is_loading = True
-    if hasattr(sys, "addaudithook"):
-        sys.addaudithook(note)
-    import_libraries(path)
-    is_loading = False
-
-    modules = [vars(module) for module in sys.modules.values() if type(module) is type(sys)]
-    sources = {module["__file__"] for module in modules if module.get("__file__")} - {path}
-    check_forkable(sources, descriptors)
+    for name in listed:
+        __import__(name)
+    import_standard_library(path)
+    if len(os.listdir("/proc/self/task")) > 1 or children() or os.listdir("/proc/self/fd") != descriptors:
+        raise ImportError("a preloaded module keeps a thread, process, file or connection open")
+    if not os.read(0, 1):
+        raise ImportError("a preloaded module reads standard input")
 
     # What has changed during the load gets `False`, which matches no later stamp.
-    mappings = os.fsdecode(read("/proc/self/maps")).splitlines()
-    programs = {line[line.index("/") :] for line in mappings if " /" in line}
-    for file in filter(os.path.exists, {*sources, *programs, sys.executable}):
-        stamps[file] = stamp(file) if os.stat(file).st_ctime < started else False
-    return {file: old if stamp(file) == old else False for file, old in stamps.items()}
+    for file in filter(os.path.exists, [sys.executable, *module_files()]):
+        stamps[file] = os.stat(file).st_ctime < started and stamp(file)
+    return stamps
+
+
+def module_files() -> "list[str]":
+    modules = [vars(module) for module in sys.modules.values() if type(module) is type(sys)]
+    return [module["__file__"] for module in modules if module.get("__file__") and module["__name__"] != "__main__"]
+
+
+def report_slow_imports(real_import: "Any" = builtins.__import__) -> None:
+    def timed_import(name: str, *arguments: object, **keywords: object) -> "Any":
+        package = name.partition(".")[0]
+        is_new, started = package not in sys.modules, time.monotonic()
+        module = real_import(name, *arguments, **keywords)
+        took = time.monotonic() - started
+        if is_new and package in sys.modules and took >= SLOW_IMPORT:
+            advice = f"If it is a library that reads none of your files, add --preload={name} before the helper"
+            os.write(2, f"[INFO] Importing {name} takes {took * 1000:.0f} ms for each server. {advice}\n".encode())
+        return module
+
+    vars(builtins)["__import__"] = timed_import
 
 
 def fork_runs(orders: int, stamps: str) -> None:
@@ -201,7 +185,7 @@ def has_finalizers() -> bool:
     """Whether an object that is not frozen would run code when Python frees it."""
     objects = gc.get_objects()
     callbacks = [getattr(it.__callback__, "__code__", None) for it in objects if type(it) is _weakref.ref]
-    if any(code and not is_installed(code.co_filename) for code in callbacks):
+    if any(code and not is_standard(code.co_filename) for code in callbacks):
         return True
 
     kinds = {kind for kind in set(map(type, objects)) if hasattr(kind, "__del__") and kind is not Ending}
@@ -276,7 +260,8 @@ def preload() -> None:
     os.close(stdin)
     os.close(probe)
 
-    del sys.argv[:2]
+    mode, listed = sys.argv[2:4]
+    del sys.argv[:4]
     path = os.path.join(os.getcwd(), sys.argv[0]) if sys.version_info >= (3, 9) else sys.argv[0]
     if sys.path[0] == "":
         sys.path[0] = os.path.dirname(os.path.realpath(path))
@@ -285,18 +270,19 @@ def preload() -> None:
     freeze()
     try:
         code = compile(read(path), path, "exec")
-        stamps = marshal.dumps(load(path), 2).hex()
+        stamps = marshal.dumps(load(path, listed.split()), 2).hex()
     except BaseException as error:  # noqa: BLE001
         os.write(1, f"failed {error}\n".encode(errors="replace"))
         os._exit(1)
 
-    files = [str(vars(module).get("__file__")) for module in sys.modules.values() if type(module) is type(sys)]
-    has_extensions = any(file.endswith(".so") and "-packages" in file for file in files)
+    has_extensions = any(file.endswith(".so") and not is_standard(file) for file in module_files())
     if not has_extensions and "ctypes" not in sys.modules:
         Ending.plain_modules = len(sys.modules)
 
     may_end_early = not has_finalizers()
     fork_runs(orders, stamps)
+    if mode == "profile":
+        report_slow_imports()
     run_main(code, path, may_end_early)
 
 
@@ -306,25 +292,30 @@ def environment() -> "dict[bytes, bytes]":
     return {name: value for name, _, value in pairs if name and not name.startswith(b"X_PROVIDER_")}
 
 
+def shebang(helper: str) -> str:
+    line = os.fsdecode(read(helper).partition(b"\n")[0])
+    return line[2:].strip() if line.startswith("#!") else ""
+
+
 def interpreter(helper: str) -> "tuple[list[str], bool]":
     """The command that runs the helper, and whether it is Python."""
-    command_line = os.fsdecode(read("/proc/self/cmdline")).split("\0")[:-1]
-    ours = [sys.executable, *command_line[1 : -len(sys.argv)]]
-    is_chosen = ours != [shutil.which("python3")]
+    command_line = os.fsdecode(read("/proc/self/cmdline")).split("\0")[: -len(sys.argv) - 1]
+    # Quartermaster says whether the command names an interpreter, unless a script or `sudo` is in between.
+    source = os.environ.get("X_PROVIDER_INTERPRETER", "script" if command_line == ["python3"] else "command")
 
-    line = os.fsdecode(read(helper).partition(b"\n")[0])
-    words = line[2:].split()
-    if not (line.startswith("#!") and words and os.access(helper, os.X_OK)):
-        return ours, True
+    line = shebang(helper)
+    words = line.split()
+    place = next((place for place, word in enumerate(words) if os.path.basename(word).startswith("python")), None)
+    if source == "script" and words and shutil.which(words[place or 0]):
+        return line.split(None, 1), place is not None  # The kernel passes the rest of the line as one argument.
 
-    names = [os.path.basename(word) for word in words]
-    place = next((place for place, name in enumerate(names) if name.startswith("python")), None)
-    if is_chosen or not shutil.which(words[place or 0]):
-        options = [] if place is None else words[place + 1 :]
-        return ours + options, True
+    if source == "script":
+        warn(f"{helper} runs with {sys.executable}, because it has no #! line with an installed interpreter")
+    return [sys.executable, *command_line[1:], *([] if place is None else words[place + 1 :])], True
 
-    # The kernel passes the rest of the line as one argument.
-    return line[2:].strip().split(None, 1), place is not None
+
+def warn(message: str) -> None:
+    print(f"[WARN] {message}", file=sys.stderr, flush=True)
 
 
 def kill_children(spared: int = 0) -> None:
@@ -349,15 +340,17 @@ class Loader:
 
     process: "Any"
 
-    def __init__(self, helper: str) -> None:
-        self.place = os.path.realpath(helper)
-        self.stamps = {helper: stamp(helper)}
+    def __init__(self, listed: str, words: "list[str]") -> None:
+        self.place = os.path.realpath(words[0])
+        self.stamps = {words[0]: stamp(words[0])}
+        command, is_python = interpreter(words[0])
+        self.stamps.update((program, stamp(program)) for program in shebang(words[0]).split()[:1])
 
-        command, is_python = interpreter(helper)
-        self.obstacle = self.start(command, sys.argv[1:]) if is_python else "its first line names no Python"
+        mode = "profile" if "X_PROVIDER_PROFILE" in os.environ else "fork"
+        self.obstacle = self.start(command, [mode, listed, *words]) if is_python else "its first line names no Python"
         if self.obstacle:
-            print(f"[WARN] {helper} is started anew for each server: {self.obstacle}", file=sys.stderr, flush=True)
-            self.start([sys.executable, "-I"], ["", *command, *sys.argv[1:]])
+            warn(f"{words[0]} is started anew for each server: {self.obstacle}")
+            self.start([sys.executable, "-I"], ["exec", "", *command, *words])
 
     def start(self, command: "list[str]", arguments: "list[str]") -> "str | None":
         """Returns what has kept it from loading."""
@@ -492,8 +485,11 @@ def failure(message: str, code: str = "execute_failed") -> "dict[str, Any]":
 class Provider:
     """Answers one call at a time. Its errors never quote the helper's standard output, which may have keys."""
 
-    def __init__(self, helper: str) -> None:
-        self.helper = helper
+    def __init__(self, words: "list[str]") -> None:
+        self.listed = ""
+        while len(words) > 1 and words[0].startswith("--preload="):
+            self.listed += words.pop(0).partition("=")[2].replace(",", " ") + " "
+        self.helper, self.words = words[0], words
         self.loader: Loader | None = None
         self.unread = b""
         self.requests: list[dict[str, Any]] = []
@@ -552,7 +548,7 @@ class Provider:
 
     def run_once(self, call: int, text: bytes) -> "dict[str, Any]":
         if not self.loader or not self.loader.is_current(self.helper):
-            self.loader = Loader(self.helper)
+            self.loader = Loader(self.listed, self.words)
 
         run = Run(self.loader, text)
         while run.is_active() and not self.is_cancelled(call):
@@ -577,10 +573,10 @@ if PRELOADS:
 elif IS_LOADER:
     fork_runs(os.dup(0), marshal.dumps({}).hex())
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)
-    os.execvpe(sys.argv[3], sys.argv[3:], environment())
+    os.execvpe(sys.argv[4], sys.argv[4:], environment())
 elif sys.argv[-1] == "schema":
     print(json.dumps(SCHEMA))
 elif len(sys.argv) < 2 or sys.stdin.isatty():
     sys.exit(__doc__)
 else:
-    Provider(sys.argv[1]).serve()
+    Provider(sys.argv[1:]).serve()

@@ -6,9 +6,9 @@ require "rbconfig"
 
 # Runs an unchanged Ruby helper without starting Ruby for each server.
 #
-# This process answers the host. It starts the helper's interpreter as the loader, with `-r` and this file, which
-# requires the installed libraries and forks for each run. In each fork, Ruby then runs the helper as it always does.
-# The loader is replaced when a file that it has read changes.
+# This process is the provider. It starts the helper's interpreter as the loader, with `-r` and this file, which
+# requires the standard library and the listed features, and forks for each run. In each fork, Ruby then runs the
+# helper as it always does, and loads all other code again.
 module QuartermasterPreload
   ALWAYS_SENT = { "identity" => nil, "csr" => nil, "ed25519_pubkey" => nil, "inventory" => nil, "jwt" => nil }.freeze
   TYPES = Hash.new("any").update("identity" => "string", "inventory" => "string", "dry_run" => "bool").freeze
@@ -21,9 +21,9 @@ module QuartermasterPreload
   PIPE_GRACE = 0.2 # Seconds for which a process of the helper may finish the reply after the helper has exited.
   CHUNK = 1 << 16
   PR_SET_CHILD_SUBREAPER = 36
-  INSTALLED = RbConfig::CONFIG.select { |key, _| key =~ /\A(ruby(lib|arch|gems)|(site|vendor)(arch)?)dir\z/ }.values
-                              .select { |it| File.exist?(it) }.flat_map { |it| [it, File.realpath(it)] }.freeze
-  INSTALLED_FILE = ->(path) { path.to_s.start_with?(*INSTALLED) || path.to_s.include?("/gems/") }
+  SLOW_REQUIRE = 0.02 # Seconds.
+  STANDARD = RbConfig::CONFIG.values_at("rubylibdir", "rubyarchdir").freeze
+  LISTED = ENV.delete("X_PROVIDER_PRELOAD").to_s.split(",").freeze # The provider sets it for the loader.
   DESCRIPTOR = ->(number) { IO.for_fd(number, autoclose: false) } # Leaves the helper's own objects as they are.
 
   # Changes with the file. With a final slash, it changes with the names of the libraries in the folder.
@@ -34,10 +34,9 @@ module QuartermasterPreload
     nil
   end
 
-  # Loads the installed libraries that the helper requires before it does anything else.
+  # Loads the listed features, and those of the standard library that the helper requires before anything else.
   class Libraries
     REQUIRE = %r{\A\s*require[ (]\s*["']([^"'#/.][^"'#]*)["']\s*\)?\s*(#.*)?\Z}.freeze
-    FILE_METHODS = %i[new open read binread readlines foreach write mkdir].freeze
 
     def initialize
       IO.pipe do |stdin, probe|
@@ -47,18 +46,18 @@ module QuartermasterPreload
 
       @started = Time.now
       @descriptors = count_descriptors
-      @stamps = {}
-      note_search_path
+      @stamps = search_path.map { |path| [path, QuartermasterPreload.stamp(path)] }.to_h
     end
 
-    # Returns the stamps of all that was read. Exits if a fork would not be like a new process.
-    def load
-      observer = observe_files
-      require_libraries
-      observer.remove_method(*FILE_METHODS)
+    # Returns the stamps of the code that it has loaded. Exits if a fork would not be like a new process.
+    def load(listed)
+      # Ruby would require those in RUBYOPT only after this file.
+      [*ENV.fetch("RUBYOPT", "").scan(/(?:\A|\s)-r\s*(\S+)/).flatten, *listed].each { |name| require name }
+      require_standard_library
+      raise "a preloaded feature keeps a thread, process, file or connection open" if keeps_anything?
+      raise "a preloaded feature reads standard input" if DESCRIPTOR[0].eof?
 
-      check_forkable
-      final_stamps
+      @stamps.merge(file_stamps)
     rescue Exception => e # rubocop:disable Lint/RescueException
       $stdout.syswrite("failed #{e.message}\n")
       exit!
@@ -66,47 +65,20 @@ module QuartermasterPreload
 
     private
 
-    def note_search_path
-      $LOAD_PATH.each { |folder| note(INSTALLED_FILE[folder] ? folder : "#{folder}/") }
-      Gem.path.each { |folder| note("#{folder}/specifications") } if defined?(Gem)
-
-      gemfile = ENV["BUNDLE_GEMFILE"]
-      [gemfile, "#{gemfile}.lock"].each { |file| note(file) } if gemfile
+    # All that decides which file a name stands for.
+    def search_path
+      folders = $LOAD_PATH.map { |folder| STANDARD.include?(folder) ? folder : "#{folder}/" }
+      gems = defined?(Gem) ? Gem.path.map { |folder| "#{folder}/specifications" } : []
+      folders + gems + ENV.values_at("BUNDLE_GEMFILE").compact.flat_map { |file| [file, "#{file}.lock"] }
     end
 
-    def note(file)
-      path = file.is_a?(Integer) ? "/dev/fd" : File.path(file)
-      @stamps[path] = QuartermasterPreload.stamp(path) unless @stamps.key?(path) || path.start_with?("/proc/", "/dev/")
-      file
+    def require_standard_library
+      statements = File.binread($PROGRAM_NAME).lines.grep_v(/\A\s*(#|\z)/).lazy
+      statements.map { |line| line[REQUIRE, 1] }.take_while { |name| standard?(name) }.each { |name| require name }
     end
 
-    def observe_files(noted = method(:note))
-      FILE_METHODS.each_with_object(Module.new) do |name, observer|
-        observer.define_method(name) { |file, *rest, &block| super(noted.call(file), *rest, &block) }
-        observer.send(:ruby2_keywords, name) if observer.respond_to?(:ruby2_keywords, true)
-        (name == :mkdir ? Dir : IO).singleton_class.prepend(observer)
-      end
-    end
-
-    def require_libraries
-      # Ruby would require these only after this file.
-      ENV.fetch("RUBYOPT", "").scan(/(?:\A|\s)-r\s*(\S+)/) { |(name)| require name }
-
-      File.binread($PROGRAM_NAME).lines.grep_v(/\A\s*(#|\z)/).each do |statement|
-        name = statement[REQUIRE, 1]
-        break if !name || own?(name)
-
-        require name
-      end
-    end
-
-    def own?(name)
-      own_folders = $LOAD_PATH.reject(&INSTALLED_FILE)
-      own_folders.any? { |folder| File.exist?("#{folder}/#{name.delete_suffix('.rb')}.rb") }
-    end
-
-    def sources
-      $LOADED_FEATURES.grep(%r{\A/}) - [__FILE__]
+    def standard?(name)
+      name && STANDARD.include?($LOAD_PATH.find { |folder| Dir.glob("#{name}{.rb,.so}", base: folder).any? })
     end
 
     def count_descriptors
@@ -114,31 +86,43 @@ module QuartermasterPreload
       Dir.children("/proc/self/fd").size
     end
 
-    def children?
-      Dir.glob("/proc/self/task/*/children").any? { |listing| !File.read(listing).empty? }
-    end
-
-    def check_forkable
-      raise "a library starts a thread or process" if children? || Thread.list.size > 1
-      raise "a library requires one of the site's own files" unless sources.all?(&INSTALLED_FILE)
-      raise "a library keeps a file or connection open" if count_descriptors > @descriptors
-      raise "a library reads standard input" if DESCRIPTOR[0].eof?
+    def keeps_anything?
+      has_children = Dir.glob("/proc/self/task/*/children").any? { |listing| !File.read(listing).empty? }
+      has_children || Thread.list.size > 1 || count_descriptors > @descriptors
     end
 
     # What has changed during the load gets `false`, which matches no later stamp.
-    def final_stamps
-      programs = File.binread("/proc/self/maps").scan(%r{ (/.*)}).flatten
-      (sources | programs).select { |file| File.exist?(file) }.each do |file|
-        @stamps[file] = File.ctime(file) < @started ? QuartermasterPreload.stamp(file) : false
-      end
-      @stamps.map { |file, old| [file, QuartermasterPreload.stamp(file) == old ? old : false] }.to_h
+    def file_stamps
+      files = [RbConfig.ruby, *$LOADED_FEATURES.grep(%r{\A/})].select { |file| File.exist?(file) }
+      files.map { |file| [file, File.ctime(file) < @started && QuartermasterPreload.stamp(file)] }.to_h
+    end
+  end
+
+  # Reports slow features, but not their parts.
+  module SlowRequires
+    LOADING = [] # rubocop:disable Style/MutableConstant
+
+    private
+
+    def require(name)
+      LOADING << name.to_s[%r{[^/]*}]
+      started = Time.now
+      super.tap { SlowRequires.report(name, Time.now - started) if LOADING.count(LOADING.last) == 1 }
+    ensure
+      LOADING.pop
+    end
+
+    def self.report(name, took) # rubocop:disable Lint/IneffectiveAccessModifier
+      advice = "If it is a library that reads none of your files, add --preload=#{name} before the helper"
+      line = "[INFO] Requiring #{name} takes #{(took * 1000).round} ms for each server. #{advice}\n"
+      DESCRIPTOR[2].syswrite(line) if took >= SLOW_REQUIRE
     end
   end
 
   # Is the loader. It reports the stamps, and then the ID and status of each run. Returns in each fork.
   def self.fork_runs
     orders = DESCRIPTOR[0].dup
-    stamps = $PROGRAM_NAME == "-e" ? {} : Libraries.new.load
+    stamps = $PROGRAM_NAME == "-e" ? {} : Libraries.new.load(LISTED)
     $stdout.write("ready #{[Marshal.dump(stamps)].pack('m0')}\n")
     $stdout.flush
 
@@ -169,6 +153,7 @@ module QuartermasterPreload
     Process.setpgid(0, 0)
     $stdout.syswrite(format("%10d", Process.pid))
     orders.close
+    Object.prepend(SlowRequires) if ENV.delete("X_PROVIDER_PROFILE")
 
     %w[r w w].each_with_index do |mode, number|
       File.open(pipes[number], mode) { |pipe| DESCRIPTOR[number].reopen(pipe) }
@@ -196,10 +181,11 @@ module QuartermasterPreload
   class Loader
     attr_reader :pipe, :obstacle
 
-    def initialize(helper)
-      @place = [File.realpath(helper), QuartermasterPreload.stamp(helper)]
-      line = File.executable?(helper) ? File.binread(helper)[/\A#!(.*)/, 1] : ""
-      command, is_ruby = interpreter(line.to_s.strip)
+    # `source` is `command` if the configured command names the interpreter, and `script` if it doesn't.
+    def initialize(helper, source)
+      @line = File.binread(helper)[/\A#!(.*)/, 1].to_s.strip
+      @place = place(helper)
+      command, is_ruby = interpreter(helper, source)
       @obstacle = is_ruby ? start(command, ARGV) : "its first line names no Ruby"
       return unless @obstacle
 
@@ -208,9 +194,8 @@ module QuartermasterPreload
     end
 
     def current?(helper)
-      is_same = @place == [File.realpath(helper), QuartermasterPreload.stamp(helper)]
       has_ended = IO.select([@pipe], [], [], 0)
-      is_same && !has_ended && @stamps.all? { |path, old| QuartermasterPreload.stamp(path) == old }
+      @place == place(helper) && !has_ended && @stamps.all? { |path, old| QuartermasterPreload.stamp(path) == old }
     end
 
     # Starts a run with these pipes of this process, and returns its ID.
@@ -227,25 +212,26 @@ module QuartermasterPreload
 
     private
 
-    # The command that runs a helper with this text after `#!`, and whether it is Ruby.
-    def interpreter(line)
-      words = line.split
-      place = words.index { |word| File.basename(word).start_with?("ruby") }
-      is_chosen = ours != [which("ruby")]
-      # The kernel passes the rest of the line as one argument.
-      return [line.split(" ", 2), place] if !is_chosen && which(words[place || 0].to_s)
-
-      [ours + (place ? words.drop(place + 1) : []), true]
+    def place(helper)
+      [File.realpath(helper), *[helper, *@line.split.take(1)].map { |file| QuartermasterPreload.stamp(file) }]
     end
 
-    def ours
-      words = File.binread("/proc/self/cmdline").split("\0")
-      [File.realpath(RbConfig.ruby), *words.take(words.index($PROGRAM_NAME.b) || 0).drop(1)]
+    # The command that runs the helper, and whether it is Ruby.
+    def interpreter(helper, source)
+      words = @line.split
+      index = words.index { |word| File.basename(word).start_with?("ruby") }
+      if source == "script"
+        # The kernel passes the rest of the line as one argument.
+        return [@line.split(" ", 2), index] if installed?(words[index || 0].to_s)
+
+        warn "[WARN] #{helper} runs with #{RbConfig.ruby}, because it has no #! line with an installed interpreter"
+      end
+      [[RbConfig.ruby, *QuartermasterPreload.own_command.drop(1), *words.drop((index || words.size) + 1)], true]
     end
 
-    def which(name)
+    def installed?(name)
       places = name.include?("/") ? [name] : ENV.fetch("PATH", "").split(":").map { |folder| "#{folder}/#{name}" }
-      places.select { |file| File.file?(file) }.map { |file| File.realpath(file) }.first
+      places.any? { |file| File.file?(file) }
     end
 
     # Returns what has kept it from loading.
@@ -359,8 +345,9 @@ module QuartermasterPreload
 
   # Answers one call at a time. Its errors never quote the helper's standard output, which may have keys.
   class Provider
-    def initialize(helper)
+    def initialize(helper, source)
       @helper = helper
+      @source = source
       @unread = "".b
       @requests = []
       require "fiddle"
@@ -416,7 +403,7 @@ module QuartermasterPreload
     end
 
     def run_once(call, input)
-      @loader = Loader.new(@helper) unless @loader&.current?(@helper)
+      @loader = Loader.new(@helper, @source) unless @loader&.current?(@helper)
       run = Run.new(@loader, input)
       while run.active? && !cancelled?(call)
         readable = run.exchange([$stdin], nil)
@@ -440,15 +427,27 @@ module QuartermasterPreload
     end
   end
 
+  # The interpreter of this process, with its options.
+  def self.own_command
+    File.binread("/proc/self/cmdline").split("\0").take_while { |word| word != $PROGRAM_NAME.b }
+  end
+
+  def self.serve
+    # Quartermaster says whether the command names an interpreter, unless a script or `sudo` is in between.
+    source = ENV.fetch("X_PROVIDER_INTERPRETER", own_command == ["ruby"] ? "script" : "command")
+    ENV.delete_if { |name, _| name.start_with?("X_PROVIDER_") && name != "X_PROVIDER_PROFILE" }
+    options = ARGV.shift(ARGV[0..-2].take_while { |word| word.start_with?("--preload=") }.size)
+    ENV["X_PROVIDER_PRELOAD"] = options.map { |word| word.delete_prefix("--preload=") }.join(",")
+    Provider.new(ARGV.first, source).serve
+  end
+
   def self.main
-    $LOAD_PATH.select!(&INSTALLED_FILE)
+    $LOAD_PATH.sort_by!.with_index { |folder, index| [STANDARD.include?(folder) ? 0 : 1, index] }
     require "json"
     return puts(JSON.generate(SCHEMA)) if ARGV.last == "schema"
 
-    usage = "in provisioner.yaml, set `helper: #{$PROGRAM_NAME} HELPER [ARGUMENTS]` and `helper_protocol: provider`"
-    abort usage if ARGV.empty? || $stdin.tty?
-    ENV.delete_if { |name, _| name.start_with?("X_PROVIDER_") }
-    Provider.new(ARGV.first).serve
+    usage = "set `helper: #{$PROGRAM_NAME} [--preload=FEATURE,...] HELPER [ARGUMENTS]` and `helper_protocol: provider`"
+    ARGV.empty? || $stdin.tty? ? abort(usage) : serve
   rescue LoadError
     abort "preload.rb needs Ruby's library json, which Enterprise Linux has in the package rubygem-json."
   end

@@ -25,7 +25,7 @@ use quartermaster_proto::choria::Generation;
 use quartermaster_proto::choria::csr::CsrPolicy;
 use quartermaster_proto::helper::OwnBrokers;
 use quartermaster_providers::internal::ProviderSettings;
-use quartermaster_providers::provider::{HELPER_PROVIDER, HELPER_WINDOW, StartMode};
+use quartermaster_providers::provider::{HELPER_PROVIDER, HELPER_WINDOW, ProviderSource, StartMode};
 use quartermaster_runtime::config::Faults;
 
 use crate::config::settings::Config;
@@ -33,6 +33,8 @@ use crate::config::{Brokers, ClusterMode, ControlConfig, FleetConfig};
 
 /// A helper's provider process exits after being idle for this long.
 const IDLE_STOP: Duration = Duration::from_mins(5);
+/// Tells `preload.py` and `preload.rb` whether the `command` or the helper's `script` names the interpreter.
+const INTERPRETER_VARIABLE: &str = "X_PROVIDER_INTERPRETER";
 /// Concurrent requests on the control connection. It publishes audit records and little else.
 const CONTROL_CALLS: usize = 256;
 
@@ -182,17 +184,13 @@ pub(crate) fn helper_provider(config: &Config) -> ProviderSettings {
         settings
     } else {
         let mut settings = ProviderSettings::new(HELPER_PROVIDER, config.helper.program.clone());
-        settings.arguments = config.helper.arguments.iter().map(Into::into).collect();
         settings.environment = allowed_environment(std::env::vars_os(), &config.helper_runs.env);
         settings.max_in_flight = Some(workers);
         settings.restart.window = HELPER_WINDOW;
         settings
     };
 
-    let is_wrapped = helper_words(config).wrapper().is_some();
-    if !is_wrapped {
-        settings.code = HelperWords::new(&config.helper.program, &config.helper.arguments).loaded_files();
-    }
+    set_helper_command(&mut settings, &config.helper.program, &config.helper.arguments);
 
     settings.user.clone_from(&config.helper_runs.user);
     // `at_once` starts as many processes as that many calls need. It would override `instances`, so it is
@@ -202,6 +200,24 @@ pub(crate) fn helper_provider(config: &Config) -> ProviderSettings {
     settings.start = StartMode::Lazy;
     settings.idle_stop = settings.idle_stop.or(Some(IDLE_STOP));
     settings
+}
+
+/// Makes these the program and the arguments of a long-running helper, and sets what follows from them.
+pub(crate) fn set_helper_command(settings: &mut ProviderSettings, program: &str, arguments: &[String]) {
+    settings.source = ProviderSource::Program(program.into());
+    settings.arguments = arguments.iter().map(Into::into).collect();
+
+    let own = HelperWords::new(program, arguments);
+    let whole = HelperWords([settings.wrapper.as_slice(), &own.0].concat());
+    let wrapper = whole.wrapper();
+    // Our wrappers read the helper again for each run.
+    settings.code = if wrapper.is_some() { Vec::new() } else { own.loaded_files() };
+
+    settings.environment.retain(|(name, _)| name != INTERPRETER_VARIABLE);
+    if let Some(wrapper) = wrapper.filter(|wrapper| wrapper.language.is_some()) {
+        let source = if wrapper.names_interpreter() { "command" } else { "script" };
+        settings.environment.push((INTERPRETER_VARIABLE.into(), source.into()));
+    }
 }
 
 /// The provisioning connection without its event subscriptions.

@@ -82,14 +82,18 @@ impl HelperFolder {
     }
 
     pub fn test(&self, arguments: &[&str]) -> Output {
-        Command::new(env!("CARGO_BIN_EXE_quartermaster"))
+        self.test_command(arguments).output().unwrap()
+    }
+
+    pub fn test_command(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_quartermaster"));
+        command
             .args(["helper", "test", "--config"])
             .arg(self.path("c.yaml"))
             .args(arguments)
             .env("HELPER_SITE", "london")
-            .stdin(Stdio::null())
-            .output()
-            .unwrap()
+            .stdin(Stdio::null());
+        command
     }
 
     /// The report of `helper test --json`, and its exit code.

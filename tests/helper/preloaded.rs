@@ -21,7 +21,7 @@ pub enum Language {
 }
 
 const BOTH: [Language; 2] = [Language::Python, Language::Ruby];
-/// A folder whose libraries count as installed in both languages.
+/// Where a package manager has put its files, in both languages.
 pub const INSTALLED: &str = "site-packages/gems/lib";
 
 impl Language {
@@ -53,6 +53,10 @@ pub struct Wrapper {
 
 impl Wrapper {
     fn start(language: Language, python: &str, ruby: &str) -> Self {
+        Self::with_options(language, &[], python, ruby)
+    }
+
+    fn with_options(language: Language, options: &[&str], python: &str, ruby: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         language.write(&dir.path().join("helper"), python, ruby);
         let libraries = dir.path().join(INSTALLED);
@@ -60,6 +64,7 @@ impl Wrapper {
 
         let mut command = Command::new(language.wrapper());
         command
+            .args(options)
             .args(["./helper", "--site", "north sea"])
             .envs([("PYTHONPATH", &libraries), ("RUBYLIB", &libraries)])
             .env("PYTHONDONTWRITEBYTECODE", "1")
@@ -161,7 +166,7 @@ data"#;
 }
 
 #[test]
-fn libraries_load_once_and_runs_share_nothing() {
+fn listed_libraries_load_once_and_runs_share_nothing() {
     let python = r#"import random, library, beside
 library.calls.append(1)
 os.environ["CALLS"] = os.environ.get("CALLS", "") + "x"
@@ -173,7 +178,7 @@ ENV["CALLS"] = ENV.fetch("CALLS", "") + "x"
 puts JSON.generate(calls: [CALLS.size, ENV["CALLS"], VALUE], random: rand, loaded: LOADED)"#;
 
     for language in BOTH {
-        let mut wrapper = Wrapper::start(language, python, ruby);
+        let mut wrapper = Wrapper::with_options(language, &["--preload=json,library"], python, ruby);
         let library = language.pick(
             "import os\ncalls = []\nLOADED = os.urandom(16).hex()",
             "CALLS = []\nLOADED = Random.new_seed.to_s",
@@ -199,6 +204,28 @@ puts JSON.generate(calls: [CALLS.size, ENV["CALLS"], VALUE], random: rand, loade
 }
 
 #[test]
+fn only_the_standard_library_is_preloaded_without_a_list() {
+    let python = r#"import ssl, installed
+print(json.dumps({"is_fresh": installed.PID == os.getpid(), "has_standard": installed.HAS_STANDARD}))"#;
+    let ruby = r#"require "socket"
+require "installed"
+puts JSON.generate(is_fresh: PID == $$, has_standard: HAS_STANDARD)"#;
+
+    for language in BOTH {
+        let mut wrapper = Wrapper::start(language, python, ruby);
+        // The parent of a run is the process that preloads.
+        let library = language.pick(
+            "import os\nPID = os.getpid()\nHAS_STANDARD = 'libssl' in open(f'/proc/{os.getppid()}/maps').read()",
+            "PID = $$\nHAS_STANDARD = File.read(\"/proc/#{Process.ppid}/maps\").include?('socket.so')",
+        );
+        fs::write(wrapper.path(INSTALLED).join(language.pick("installed.py", "installed.rb")), library)
+            .unwrap();
+
+        assert_eq!(wrapper.call(IDENTITY), json!({"is_fresh": true, "has_standard": true}), "{language:?}");
+    }
+}
+
+#[test]
 fn interpreter_before_the_wrapper_runs_the_helper() {
     let python = r#"print(json.dumps({"chosen": sys.flags.optimize == 1}))"#;
     let ruby = "puts JSON.generate(chosen: $VERBOSE.nil?)";
@@ -211,6 +238,95 @@ fn interpreter_before_the_wrapper_runs_the_helper() {
 
         assert_eq!(Wrapper::spawn(dir, &mut command).call(IDENTITY), json!({"chosen": true}), "{language:?}");
     }
+}
+
+/// Stands for a shim of a version manager, or for the interpreter of a virtual environment.
+fn marking_interpreter(site: &HelperFolder, language: Language, mark: &str) -> PathBuf {
+    let real = language.pick("import sys; print(sys.executable)", "puts RbConfig.ruby");
+    let name = language.pick("python3", "ruby");
+    let real = require::success(name, Command::new(name).args([language.pick("-c", "-e"), real]));
+
+    fs::create_dir(site.path(mark)).unwrap();
+    site.program(&format!("{mark}/{name}"), &format!("MARK={mark} exec '{real}' \"$@\""))
+}
+
+#[test]
+fn interpreter_does_not_depend_on_the_path() {
+    let python = r#"import json, os; print(json.dumps({"defer": True, "msg": os.environ["MARK"]}))"#;
+    let ruby = r##"puts %({"defer": true, "msg": "#{ENV["MARK"]}"})"##;
+
+    for language in BOTH {
+        let name = language.pick("python3", "ruby");
+        for (before, expected) in [(String::new(), "own"), (format!("{name} "), "shim")] {
+            let command = format!("\"{before}'{}' FOLDER/helper\"", language.wrapper().display());
+            let site = HelperFolder::provider(&command, "");
+            let own = marking_interpreter(&site, language, "own");
+            marking_interpreter(&site, language, "shim");
+            // The `#!` line also applies to a file that is not executable.
+            fs::write(site.path("helper"), format!("#!{}\n{}\n", own.display(), language.pick(python, ruby)))
+                .unwrap();
+
+            let output = site
+                .test_command(&["--identity", IDENTITY, "--json"])
+                .env("PATH", format!("{}:/usr/bin:/bin", site.path("shim").display()))
+                .output()
+                .unwrap();
+            let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+            assert_eq!(report["stdout"]["msg"], expected, "{command}: {report:#}");
+        }
+    }
+}
+
+#[test]
+fn helper_test_names_slow_imports_until_they_are_listed() {
+    const ADVICE: &str = "add --preload=slow before the helper";
+
+    for language in BOTH {
+        for (option, is_named) in [("", true), ("--preload=slow", false)] {
+            let variable = language.pick("PYTHONPATH", "RUBYLIB");
+            let wrapper = language.wrapper();
+            let command = format!("\"env {variable}=FOLDER '{}' {option} FOLDER/helper\"", wrapper.display());
+            let site = HelperFolder::provider(&command, "");
+            let slow = language.pick("import time; time.sleep(0.05)", "sleep 0.05");
+            fs::write(site.path(language.pick("slow.py", "slow.rb")), slow).unwrap();
+            let (python, ruby) =
+                ("import slow\nprint('{\"defer\":true}')", "require 'slow'\nputs '{\"defer\":true}'");
+            language.write(&site.path("helper"), python, ruby);
+
+            let (report, code) = site.json(&["--identity", IDENTITY]);
+            assert_eq!(
+                (report["stderr"].to_string().contains(ADVICE), code),
+                (is_named, Some(0)),
+                "{report:#}"
+            );
+        }
+    }
+}
+
+#[test]
+fn check_examines_the_wrapped_helper() {
+    let wrapper = Language::Python.wrapper();
+    let site_with = |rest: &str| HelperFolder::provider(&format!("\"'{}' {rest}\"", wrapper.display()), "");
+    let only = |faults: Vec<String>, words: &str| {
+        let of_helper: Vec<_> = faults.iter().filter(|fault| fault.starts_with("helper ")).collect();
+        assert!(matches!(of_helper[..], [fault] if fault.contains(words)), "{words}: {faults:?}");
+    };
+
+    only(site_with("--preload yaml FOLDER/helper").check(), "not followed by a helper");
+    let site = site_with("--preload=yaml FOLDER/helper");
+    only(site.check(), "cannot read");
+
+    for (text, words) in [("print('{}')", "it has no `#!` line"), ("#!/missing/python3\n", "does not exist")]
+    {
+        fs::write(site.path("helper"), text).unwrap();
+        assert_eq!(site.check(), [""; 0]);
+        only(site.faults("warning"), words);
+    }
+
+    Language::Python.write(&site.path("helper"), "", "");
+    let yaml = fs::read_to_string(site.path("c.yaml")).unwrap();
+    fs::write(site.path("c.yaml"), yaml.replace("helper_protocol: provider\n", "")).unwrap();
+    only(site.check(), "would be run as an ordinary helper");
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Compares each helper of `wrapped.txt` with a wrapper and without it. One wrapper serves all cases, so each is
-//! also a deployment.
+//! Compares each helper of `wrapped.txt` with a wrapper and without it. One wrapper serves all cases with the same
+//! list of modules, so each is also a deployment.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -101,8 +101,8 @@ impl Site {
         self.language.pick("py", "rb")
     }
 
-    /// The helper's command line, after the wrapper if there is one.
-    fn command(&self, wrapper: Option<PathBuf>) -> Command {
+    /// The helper's command line, after the words of the wrapper.
+    fn command(&self, wrapper: Vec<PathBuf>) -> Command {
         let case = self.root.join("case");
         let libraries = format!("{}:{}", case.join("own").display(), case.join(INSTALLED).display());
         let programs = format!("{}:/usr/bin:/bin", self.interpreter.parent().unwrap().display());
@@ -174,7 +174,7 @@ impl Site {
         serde_json::to_writer(&mut writer, input).unwrap();
         drop(writer);
 
-        let output = self.command(None).stdin(reader).output().unwrap();
+        let output = self.command(Vec::new()).stdin(reader).output().unwrap();
         Outcome {
             reply: serde_json::from_slice(&output.stdout).ok().filter(|_| output.status.success()),
             status: output.status.code().unwrap_or_else(|| -output.status.signal().unwrap()),
@@ -198,10 +198,11 @@ fn outcome_of(answer: Value, log: &str) -> Outcome {
     Outcome { reply: None, status, last_line: quoted.to_owned() }
 }
 
-fn compare_all(language: Language) {
+fn compare_all(language: Language, lists_library: bool) {
     let dir = tempfile::tempdir().unwrap();
     let site = Site::new(language, dir.path());
-    let mut command = site.command(Some(language.wrapper()));
+    let option = lists_library.then(|| "--preload=library".into());
+    let mut command = site.command([language.wrapper()].into_iter().chain(option).collect());
     command.stderr(File::create(dir.path().join("log")).unwrap());
     let mut log = File::open(dir.path().join("log")).unwrap();
     let mut wrapper = Wrapper::spawn(dir, &mut command);
@@ -209,7 +210,8 @@ fn compare_all(language: Language) {
     let is_ours =
         |step: &Step| matches!(step, Step::Write { extension, .. } if *extension == site.extension());
     let mut differences = Vec::new();
-    for case in cases().iter().filter(|case| case.steps.iter().any(is_ours)) {
+    let is_selected = |case: &&Case| case.name.contains("[listed]") == lists_library;
+    for case in cases().iter().filter(is_selected).filter(|case| case.steps.iter().any(is_ours)) {
         let alone = site.play(case, |input| site.run_alone(input));
         let fails_alone = alone.last().unwrap().0.reply.is_none();
         assert_eq!(fails_alone, case.name.contains("[fails]"), "{}: {alone:?}", case.name);
@@ -237,10 +239,16 @@ fn compare_all(language: Language) {
 
 #[test]
 fn python_helpers_behave_as_they_do_alone_slow() {
-    compare_all(Language::Python);
+    compare_all(Language::Python, false);
 }
 
 #[test]
 fn ruby_helpers_behave_as_they_do_alone_slow() {
-    compare_all(Language::Ruby);
+    compare_all(Language::Ruby, false);
+}
+
+#[test]
+fn helpers_with_a_listed_library_behave_as_they_do_alone_slow() {
+    compare_all(Language::Python, true);
+    compare_all(Language::Ruby, true);
 }

@@ -23,6 +23,10 @@ const INTERPRETERS: [&str; 12] = [
 const INLINE_OPTIONS: [&str; 3] = ["-c", "-e", "-m"];
 /// Our wrappers, each with the name of its language.
 const PRELOADERS: [(&str, &str); 2] = [("preload.py", "python"), ("preload.rb", "ruby")];
+/// The option of these wrappers that lists modules.
+const PRELOAD_OPTION: &str = "--preload=";
+/// The interpreters with which a command can start such a wrapper.
+const PRELOAD_INTERPRETERS: [&str; 4] = ["python", "platform-python", "pypy", "ruby"];
 /// Other files among the arguments may be logs or data, which change all the time.
 const CODE_EXTENSIONS: [&str; 8] = ["py", "rb", "pl", "js", "mjs", "php", "sh", "jar"];
 
@@ -37,6 +41,21 @@ pub struct HelperWrapper<'a> {
     pub language: Option<&'static str>,
 }
 
+impl HelperWrapper<'_> {
+    /// Whether the command starts the wrapper with an interpreter, which then runs the helper too. Otherwise the
+    /// helper's `#!` line applies.
+    pub fn names_interpreter(&self) -> bool {
+        let is_named = |word: &String| PRELOAD_INTERPRETERS.contains(&without_version(word));
+        // A sandbox may have the interpreter's library directory among its arguments.
+        self.words.iter().any(|word| is_named(word) && !Path::new(word).is_dir())
+    }
+
+    /// Whether the command begins with a program that is neither an interpreter nor the wrapper.
+    pub fn has_launcher(&self) -> bool {
+        self.words.first().is_some_and(|first| !is_interpreter(first))
+    }
+}
+
 impl HelperWords {
     pub fn new(program: &str, arguments: &[String]) -> Self {
         Self([&[program.to_owned()], arguments].concat())
@@ -44,22 +63,31 @@ impl HelperWords {
 
     pub fn wrapper(&self) -> Option<HelperWrapper<'_>> {
         (1..self.0.len()).find_map(|length| {
-            let (words, rest) = self.0.split_at_checked(length)?;
-            let last = words.last()?;
-            if rest.first()?.starts_with('-') {
-                return None;
-            }
-
+            let last = self.0.get(length - 1)?;
             let language = PRELOADERS.iter().find(|(name, _)| *name == file_name(last)).map(|found| found.1);
+            let options = self.0.iter().skip(length).take_while(|word| word.starts_with(PRELOAD_OPTION));
+
+            let (words, rest) = self.0.split_at_checked(length + options.count())?;
             let is_wrap = last == "--" && words.windows(2).any(|pair| pair == ["provider", "wrap"]);
-            (language.is_some() || is_wrap).then_some(HelperWrapper { words, language })
+            let has_helper = !rest.first()?.starts_with('-');
+            (has_helper && (language.is_some() || is_wrap)).then_some(HelperWrapper { words, language })
         })
+    }
+
+    /// The command without its wrapper.
+    pub fn unwrapped(&self) -> &[String] {
+        let wrapped = self.wrapper().map_or(0, |wrapper| wrapper.words.len());
+        self.0.get(wrapped..).unwrap_or_default()
+    }
+
+    /// Whether the command has one of our wrappers, even if no helper follows it.
+    pub fn has_preloader(&self) -> bool {
+        self.0.iter().any(|word| PRELOADERS.iter().any(|(name, _)| *name == file_name(word)))
     }
 
     /// The word by which messages name the site's helper.
     pub fn name(&self) -> &str {
-        let wrapped = self.wrapper().map_or(0, |wrapper| wrapper.words.len());
-        let Some([program, arguments @ ..]) = self.0.get(wrapped..) else { return "" };
+        let [program, arguments @ ..] = self.unwrapped() else { return "" };
         if !is_interpreter(program) {
             return program;
         }
@@ -75,7 +103,7 @@ impl HelperWords {
         script.map(PathBuf::from).or_else(|| in_path(program)).unwrap_or_else(|| program.into())
     }
 
-    /// The files whose changes a long-running helper with this command misses.
+    /// The files whose changes a provider with this command only sees after a restart.
     pub fn loaded_files(&self) -> Vec<PathBuf> {
         if self.wrapper().is_some() {
             return Vec::new();
@@ -101,7 +129,11 @@ fn file_name(word: &str) -> &str {
 
 /// Whether a word names an interpreter, with any folder and version, such as `/usr/bin/python3.12`.
 fn is_interpreter(word: &str) -> bool {
-    INTERPRETERS.contains(&file_name(word).trim_end_matches(|c: char| c.is_ascii_digit() || c == '.'))
+    INTERPRETERS.contains(&without_version(word))
+}
+
+fn without_version(word: &str) -> &str {
+    file_name(word).trim_end_matches(|c: char| c.is_ascii_digit() || c == '.')
 }
 
 fn is_script(word: &str) -> bool {
@@ -134,6 +166,7 @@ mod tests {
             ("@java -jar @site.jar", "@java", "@java @site.jar"),
             ("@sudo -u nobody @site", "@sudo", "@sudo @site"),
             ("@preload.py @missing.py --site london", "@missing.py", ""),
+            ("@preload.py --preload=yaml --preload=ldap3 @site.py", "@site.py", ""),
             ("ruby -rbundler/setup @preload.rb @site", "@site", ""),
             ("quartermaster provider wrap --at-once 2 -- python3 @site.py", "@site.py", ""),
             ("quartermaster provider wrap -- sh -c true @log", "sh", ""),
@@ -144,6 +177,25 @@ mod tests {
 
             assert_eq!(words.name().replace(&prefix, "@"), name, "{command}");
             assert_eq!(files.join(" ").replace(&prefix, "@"), loaded, "{command}");
+        }
+    }
+
+    #[test]
+    fn only_an_interpreter_before_the_wrapper_counts() {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::create_dir(folder.path().join("python3")).unwrap();
+
+        for (command, is_named) in [
+            ("preload.py helper python3", false),
+            ("env PYTHONPATH=/opt preload.py helper", false),
+            ("bwrap --ro-bind @/python3 /lib preload.py helper", false),
+            ("python3 preload.py helper", true),
+            ("/opt/venv/bin/python3.12 -W error preload.py --preload=yaml helper", true),
+            ("bundle exec ruby preload.rb helper", true),
+        ] {
+            let command = command.replace('@', folder.path().to_str().unwrap());
+            let words = HelperWords(command.split(' ').map(str::to_owned).collect());
+            assert_eq!(words.wrapper().unwrap().names_interpreter(), is_named, "{command}");
         }
     }
 }

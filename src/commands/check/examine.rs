@@ -29,7 +29,7 @@ use rustix::net::{AddressFamily, SocketType, socket};
 use rustix::thread::{CapabilitySet, capabilities};
 
 use super::service::open_for_service;
-use super::steps;
+use super::{steps, wrapper};
 use crate::account::{UnixAccount, how_to_close, how_to_read, user_name};
 use crate::app::settings;
 use crate::app::web::{read_certificate, read_token};
@@ -228,6 +228,7 @@ fn helper(config: &Config, path: &OsString, faults: &mut Faults) {
     if can_start && config.helper_runs.user.is_none() {
         interpreter_line("helper", &file, faults);
     }
+    wrapper::examine(config, path, faults);
 }
 
 /// Checks the helper with the permissions of the user that runs it. `severity` applies if this process can't
@@ -264,7 +265,7 @@ fn helper_as(user: &str, config: &Config, path: &OsString, severity: Severity, f
 
 /// Reports why the current user can't start this program, or that other users can modify it. Returns true if
 /// it can be started.
-fn startable(key: &str, program: &Path, path: &OsString, hint: &str, faults: &mut Faults) -> bool {
+pub(super) fn startable(key: &str, program: &Path, path: &OsString, hint: &str, faults: &mut Faults) -> bool {
     let shown = program.display();
     let user = user_name();
 
@@ -293,16 +294,21 @@ fn startable(key: &str, program: &Path, path: &OsString, hint: &str, faults: &mu
                 );
                 faults.warning(key, what, &format!("chmod 0755 {shown}"));
             }
-            if metadata.permissions().mode() & WORLD_WRITABLE != 0 {
-                let what = format!("everybody on this machine can change `{shown}`");
-                faults.warning(key, what, &format!("chmod o-w {shown}"));
-            }
+            writable_by_all(key, program, &metadata, faults);
             return true;
         }
     };
 
     faults.error(key, what, &help);
     false
+}
+
+pub(super) fn writable_by_all(key: &str, program: &Path, metadata: &std::fs::Metadata, faults: &mut Faults) {
+    if metadata.permissions().mode() & WORLD_WRITABLE != 0 {
+        let shown = program.display();
+        let what = format!("everybody on this machine can change `{shown}`");
+        faults.warning(key, what, &format!("chmod o-w {shown}"));
+    }
 }
 
 fn interpreter_line(key: &str, program: &Path, faults: &mut Faults) {

@@ -10,6 +10,7 @@ mod examine;
 mod render;
 mod service;
 pub(crate) mod steps;
+mod wrapper;
 
 use std::fmt::Write as _;
 use std::io::IsTerminal as _;

@@ -11,7 +11,7 @@ use quartermaster_actors::internal::{HelperWords, HelperWrapper, SitePrograms};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{Rehearsal, RehearsalReason};
 use quartermaster_actors::rules::Rules;
-use quartermaster_providers::provider::{ProviderHandle, ProviderSource};
+use quartermaster_providers::provider::ProviderHandle;
 use quartermaster_runtime::child::{Orphans, find_program};
 use quartermaster_runtime::cli::out::say;
 use quartermaster_runtime::shell;
@@ -184,8 +184,7 @@ fn can_run(wrapper: &HelperWrapper<'_>, program: &Path) -> bool {
 
 fn start_provider(config: &Config, program: &str, arguments: &[String]) -> ProviderHandle {
     let mut settings = settings::helper_provider(config);
-    settings.source = ProviderSource::Program(program.into());
-    settings.arguments = arguments.iter().map(Into::into).collect();
+    settings::set_helper_command(&mut settings, program, arguments);
     // The checksum is that of the program in use.
     settings.sha256 = None;
     "diff".clone_into(&mut settings.run);

@@ -442,6 +442,10 @@ fn call_provider(
 
         let mut settings = settings::helper_provider(config);
         "test".clone_into(&mut settings.run);
+        if settings::helper_words(config).has_preloader() {
+            // The wrapper then reports slow imports on standard error.
+            settings.environment.push(("X_PROVIDER_PROFILE".into(), "1".into()));
+        }
         // Don't restart it after a failure.
         settings.restart.limit = 1;
         let provider = ProviderHandle::start_alone(settings.into_parts(record, Orphans::unadopted()));
