@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use quartermaster_kit::provider::{Members, Value};
+use quartermaster_proto::choria::Identity;
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_proto::internal::PolicyCaller;
 use quartermaster_runtime::config::Faults;
@@ -22,6 +23,8 @@ pub use crate::host::provider_steps::step_of_server;
 pub use crate::host::reply_check::key_problem;
 pub use crate::host::step_roots::{helper_root, unknown_roots};
 use crate::host::{ReplyCheck, SiteSteps};
+use crate::journal::JournalHandle;
+pub use crate::journal::attempts::{ExplainedAttempt, StepFailure};
 pub use crate::journal::origin::MOVED_FILE;
 pub use crate::link::seams::*;
 use crate::link::{LinkHandle, Servers};
@@ -66,6 +69,11 @@ pub fn open_rules(
     steps: &SiteSteps,
 ) -> (Option<Rules>, Faults) {
     Rules::read(path, table, site, steps.templates().cloned().collect())
+}
+
+/// The attempts of a server, oldest first.
+pub fn explained_history(journal: &JournalHandle, host: &Identity) -> Vec<ExplainedAttempt> {
+    journal.explained_history(host)
 }
 
 /// Whether another instance has just tried to become the leader, or is it.

@@ -43,7 +43,9 @@ pub(super) fn site_programs(
     let helper_file = starts_helper.then(|| settings::helper(config).program.into());
 
     let dry_runs = config.helper_dry_run.then(|| helper.clone());
-    SitePrograms::new(dry_runs, needed, known_steps(config)).with_files(helper_file, provider_files)
+    SitePrograms::new(dry_runs, needed, known_steps(config))
+        .with_files(helper_file, provider_files)
+        .with_all_providers(providers.to_vec())
 }
 
 /// How a rehearsal sees where a server's brokers lead.

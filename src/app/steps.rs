@@ -37,6 +37,9 @@ pub(super) fn step_providers(
         let mut settings = provider.with_environment();
         // Room for all servers that can be provisioned at once, so that no request is refused.
         settings.queue = max_cycles(config);
+        if let ProviderSource::Program(program) = &settings.source {
+            settings.code = vec![program.clone()];
+        }
 
         // Leaked once per configured provider, because supervised actors need a static name.
         let name: &'static str = format!("provider_{}", provider.name).leak();

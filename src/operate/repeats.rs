@@ -68,6 +68,7 @@ impl HostReport {
             shorten(Some(&mut condition.detail));
         }
         for attempt in self.running.iter_mut().chain(self.history.iter_mut().rev()) {
+            let attempt = &mut attempt.record;
             shorten(attempt.error.as_mut());
             for step in &mut attempt.steps {
                 shorten(step.error.as_mut());

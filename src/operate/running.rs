@@ -84,6 +84,11 @@ pub(super) async fn reprovision(
         expiring(&operator, time)?;
     }
 
+    // Any instance of a cluster may provision a server that comes back.
+    if !dry_run {
+        operator.running().reload_providers();
+    }
+
     // Only one instance of a cluster calls servers back. The others have nothing to do.
     let takes_requests = rollout.takes_requests().await.map_err(OperateError::not_now)?;
     if !takes_requests {

@@ -4,11 +4,13 @@
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{Context, SHA256};
-use quartermaster_providers::internal::changed_code;
-use quartermaster_providers::provider::ProviderHandle;
+use quartermaster_providers::internal::{changed_code, reload_error};
+use quartermaster_providers::provider::{HELPER_PROVIDER, ProviderHandle};
 use quartermaster_runtime::file::{SMALL_FILE, read_bytes};
 
 use super::{Finding, FindingKind, FindingLevel, Operator};
+
+const RESTART: &str = "restart that instance";
 
 pub struct FilesInUse {
     /// The files that are only read at the start, each with its digest then.
@@ -27,19 +29,30 @@ impl FilesInUse {
     pub fn findings(&self, instance: &str) -> impl Iterator<Item = Finding> {
         let changed =
             self.settings.iter().filter(|(path, loaded)| digest(path).is_some_and(|now| now != *loaded));
-        let settings =
-            changed.map(move |(path, _)| format!("{} has changed since {instance} started", path.display()));
-
-        let changed = self.providers.iter().filter_map(changed_code);
-        let helpers = changed.map(move |path| {
-            format!("the helper {} has changed, and is not loaded on {instance}", path.display())
+        let settings = changed.map(move |(path, _)| {
+            (format!("{} has changed since {instance} started", path.display()), RESTART.to_owned())
         });
+        let providers =
+            self.providers.iter().filter_map(move |provider| changed_provider(provider, instance));
 
-        settings.chain(helpers).map(|summary| {
-            Finding::new(FindingLevel::Unproven, FindingKind::Outdated, summary)
-                .remedy("restart that instance")
+        settings.chain(providers).map(|(summary, remedy)| {
+            Finding::new(FindingLevel::Unproven, FindingKind::Outdated, summary).remedy(&remedy)
         })
     }
+}
+
+/// The problem and its fix, if a process of this provider runs other code than that on disk.
+fn changed_provider(provider: &ProviderHandle, instance: &str) -> Option<(String, String)> {
+    let path = changed_code(provider)?.display();
+    let name = provider.name();
+    let who =
+        if name == HELPER_PROVIDER { "the helper".to_owned() } else { format!("the provider `{name}` in") };
+    let summary = format!("{who} {path} has changed, and is not loaded on {instance}");
+
+    Some(match reload_error(provider) {
+        Some(error) => (format!("{summary}: {error}"), format!("run `quartermaster check`, and {RESTART}")),
+        None => (summary, format!("{RESTART}; a `retry` or a `reprovision` of any server also loads it")),
+    })
 }
 
 impl Operator {

@@ -11,7 +11,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use quartermaster_actors::internal::{
-    CONDITION_REASONS, FailureReason, FleetOverview, HostPage, HostQuery, HostView, RenewalCondition,
+    CONDITION_REASONS, ExplainedAttempt, FailureReason, FleetOverview, HostPage, HostQuery, HostView,
+    RenewalCondition, explained_history,
 };
 use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
 use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal, RehearsalReason};
@@ -268,9 +269,9 @@ pub struct HostReport {
     /// Current state. Null if the host has left and only its history is known.
     pub now: Option<HostView>,
     /// Attempt in progress. Null if there is none.
-    pub running: Option<AttemptRecord>,
+    pub running: Option<ExplainedAttempt>,
     /// Finished attempts, oldest first. Old attempts are deleted.
-    pub history: Vec<AttemptRecord>,
+    pub history: Vec<ExplainedAttempt>,
     /// Its version and facts, and what it was sent. Null if they are not known.
     #[serde(default)]
     pub details: Option<ServerDetails>,
@@ -297,7 +298,8 @@ pub struct HostReport {
 impl HostReport {
     /// Whether this attempt was needed because the server returned to provisioning mode after a successful one.
     pub fn came_back_before(&self, attempt: &AttemptRecord) -> bool {
-        let before = self.history.iter().rfind(|other| other.began_ms < attempt.began_ms);
+        let before =
+            self.history.iter().map(|other| &other.record).rfind(|other| other.began_ms < attempt.began_ms);
         attempt.attempt > 1 && before.is_some_and(|before| before.ending == AttemptResult::Provisioned)
     }
 }
@@ -429,7 +431,7 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
     let fleet = &operator.fleet;
     let now = operator.servers().host(identity.clone()).await?;
     let running = if now.is_some() { fleet.running(identity.clone()).await? } else { None };
-    let history = operator.journal.history(&identity);
+    let history = explained_history(&operator.journal, &identity);
     if now.is_none() && history.is_empty() {
         return Err(OperateError::UnknownHost { name });
     }
@@ -442,7 +444,7 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
         host: name,
         removed: now.as_ref().is_some_and(|host| operator.may_be_removed(host)),
         now,
-        running,
+        running: running.map(Into::into),
         history,
         details,
         rehearsal,
@@ -486,6 +488,7 @@ async fn retry(
         (Some(name), None) => retry_host(&operator, name).await,
         (None, Some(cause)) if !cause.is_empty() => {
             check_cause(Some(&cause), &[])?;
+            operator.running().reload_providers();
             let retried = operator.fleet.retry_cause(&cause).await?;
 
             let is_of_running = retried.hosts == 0 && RehearsalReason::from_name(&cause).is_some();
@@ -513,6 +516,7 @@ async fn retry_host(operator: &Operator, name: String) -> Result<ChangeEffect, O
 
     // A serving server that the fleet still tracks is tried all the same, because it may have returned to
     // provisioning mode unnoticed.
+    operator.running().reload_providers();
     let is_retried = fleet.retry(host).await?;
     if !is_retried && !serves {
         return Err(OperateError::UnknownHost { name });

@@ -165,7 +165,7 @@ impl ClusterRequest {
 
         let mut history: Vec<_> =
             reports.iter_mut().flat_map(|report| std::mem::take(&mut report.history)).collect();
-        history.sort_by_key(|attempt| attempt.began_ms);
+        history.sort_by_key(|attempt| attempt.record.began_ms);
         let details = reports.iter_mut().filter_map(|report| report.details.take()).reduce(latest_details);
 
         // The lowest rank is that of the instance that works on the server, or has done so.

@@ -154,6 +154,16 @@ fn sealed_cause_and_debt_open() {
     assert_eq!(hosts[2]["failure"]["detail"], "step last is not done");
 }
 
+#[test]
+fn explanation_of_a_step_and_trimmed_outputs_open() {
+    let host = answer("next", "outputs", "hosts/web1.example.net", "step last");
+
+    let explained = json!([{"step": "steps.last", "stderr": ["no desk for 42"]}]);
+    assert_eq!(host["history"][0]["failed_steps"], explained, "{host}");
+    // Only the sealed part of the record, which has the trimmed outputs, knows that this step is outstanding.
+    assert_eq!(host["now"]["failure"]["reason"], "step", "{host}");
+}
+
 /// Whether renewal stops for these losses is a decision, not stored data, so it is not compared.
 #[test]
 fn losses_requests_answers_keys_and_shutdown_are_kept() {

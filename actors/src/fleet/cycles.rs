@@ -20,9 +20,10 @@ use quartermaster_runtime::supervise::{ChildExited, ChildId, ExitCause, ExitNoti
 use rand::RngExt;
 use tokio::time::{sleep, timeout};
 
-use super::roster::AbandonedSteps;
+use super::roster::{AbandonedSteps, FailureDetails};
 use super::{AfterCycle, CycleTurn, FleetKeeper, RosterEntry, RunningCycle, now};
 use crate::host::{CycleEvent, CycleProgress, CycleReport, CycleStart, HostProvisioner};
+use crate::journal::attempts::ExplainedAttempt;
 use crate::journal::{AttemptRecord, Clocks, CycleStarted};
 use crate::model::{CycleError, CycleOutcome};
 
@@ -172,8 +173,8 @@ impl FleetKeeper {
         let Some(entry) = roster.get(&identity) else { return };
         let attempt = entry.attempt();
         let took = now.duration_since(entry.state.since());
-        let after = roster.finish(cycle, outcome.clone(), now, random);
-        roster.complete_failure(&identity, progress, now);
+        let details = FailureDetails { parts: progress.take_failure(), helper: progress.helper() };
+        let after = roster.finish_with(cycle, outcome.clone(), details, now, random);
         drop(roster);
 
         self.report_to_rollout(&identity, &outcome);
@@ -214,8 +215,9 @@ impl FleetKeeper {
             error: outcome.message(),
             ..progress.attempt(attempt, cycle, took, Clocks { now, ..clocks })
         };
+        let record = ExplainedAttempt { record, failed_steps: progress.take_failed_steps() };
         let saved = self.roster().saved(&identity, clocks);
-        journal.change(|journal| journal.end_cycle(identity.clone(), &record, saved, clocks.wall_ms));
+        journal.change(|journal| journal.end_cycle(identity.clone(), record, saved, clocks.wall_ms));
 
         // Only after the cycle's end is recorded: otherwise the journal could contain an unfinished cycle
         // without its steps.

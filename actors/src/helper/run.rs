@@ -24,6 +24,8 @@ use crate::rules::RulesError;
 
 /// How often a paused instance checks whether the provider's process is still running.
 const PAUSED_POLL: Duration = Duration::from_millis(500);
+/// How many characters of each line on a provider's standard error are kept with a failed run.
+const MAX_PROVIDER_LINE: usize = 512;
 
 /// Runs the helper once with `input` as its standard input. Passes its standard error to `log` in lines of
 /// limited length and number. The timeout starts with this call.
@@ -155,7 +157,8 @@ pub(super) async fn paused_without_process(provider: &ProviderHandle, mut run_st
 /// process, and not by the provider. An `Unknown` outcome means that the provider may have acted.
 pub(super) fn failed(settings: &HelperSettings, mut error: CallError) -> HelperError {
     let program = settings.name();
-    let stderr = std::mem::take(&mut error.stderr);
+    let shorten = |line: String| line.chars().take(MAX_PROVIDER_LINE).collect();
+    let stderr = std::mem::take(&mut error.stderr).into_iter().map(shorten).collect();
     if matches!((error.outcome, error.host_code()), (CallOutcome::Unknown, Some(HostCode::Timeout))) {
         return HelperError::TimedOut { program, after: settings.timeout, stderr };
     }
@@ -205,7 +208,7 @@ pub enum HelperError {
     #[error("zero bytes received from helper `{program}`{}", last_stderr_line(.stderr))]
     Silent { program: String, stderr: Vec<String> },
     /// The helper is a provider, and the call failed.
-    #[error("helper `{program}` returned no decision{}", last_stderr_line(.stderr))]
+    #[error("helper `{program}` returned no decision{}", unless_answered(.source, .stderr))]
     Provider { program: String, source: CallError, stderr: Vec<String> },
     /// Rules take the place of the helper.
     #[error(transparent)]
@@ -240,6 +243,11 @@ impl HelperError {
             | Self::Follow { .. } => &[],
         }
     }
+}
+
+/// A provider that has answered with an error explains it in its own message.
+fn unless_answered(error: &CallError, stderr: &[String]) -> String {
+    if error.outcome == CallOutcome::Failed { String::new() } else { last_stderr_line(stderr) }
 }
 
 /// Formats the last line of standard error as the end of an error message.

@@ -41,9 +41,11 @@ impl Cycle {
 
         match stop {
             // `Pending`: the machine that answered first was refused the name.
-            CycleStop::Failed(CycleError::Conflict) | CycleStop::End(CycleOutcome::Pending(_)) => {}
+            CycleStop::Failed(CycleError::Conflict, _) | CycleStop::End(CycleOutcome::Pending(_)) => {}
             // A machine with an old provisioning.jwt ends the cycle with its first reply.
-            CycleStop::Failed(CycleError::Call { .. } | CycleError::Token(_)) => sleep(OTHERS_WITHIN).await,
+            CycleStop::Failed(CycleError::Call { .. } | CycleError::Token(_), _) => {
+                sleep(OTHERS_WITHIN).await;
+            }
             _ => return false,
         }
         // Give up if only one machine has answered, or if another instance may have taken the server over.

@@ -110,7 +110,8 @@ impl From<LinkError> for FailedAttempt {
 pub(super) enum CycleStop {
     /// The cycle ends with this outcome.
     End(CycleOutcome),
-    Failed(CycleError),
+    /// With the parts of the failure, if there are more than the released error type has fields for.
+    Failed(CycleError, Option<Box<Failure>>),
     /// A delayed request replaced the server's key. Everything that depends on the key must be repeated.
     KeyReplaced,
     /// Another instance may have claimed the server. Nothing may be undone either.
@@ -127,7 +128,20 @@ impl From<CycleOutcome> for CycleStop {
 
 impl From<CycleError> for CycleStop {
     fn from(error: CycleError) -> Self {
-        Self::Failed(error)
+        Self::Failed(error, None)
+    }
+}
+
+impl CycleStop {
+    pub(super) fn failed(error: CycleError, failure: Failure) -> Self {
+        Self::Failed(error, Some(Box::new(failure)))
+    }
+}
+
+impl From<TokenRefusal> for CycleStop {
+    fn from(refusal: TokenRefusal) -> Self {
+        let failure = Failure::new(refusal.reason.into(), &refusal.message);
+        Self::failed(CycleError::Token(refusal.message), failure)
     }
 }
 
@@ -174,10 +188,10 @@ impl Cycle {
             }
         }
 
-        let outcome = match self.provision_with_current_key().await {
-            Ok(outcome) | Err(CycleStop::End(outcome)) => outcome,
-            Err(CycleStop::Failed(error)) => CycleOutcome::Failed(error),
-            Err(CycleStop::KeyReplaced) => CycleOutcome::Failed(CycleError::KeyReplaced),
+        let (outcome, failure) = match self.provision_with_current_key().await {
+            Ok(outcome) | Err(CycleStop::End(outcome)) => (outcome, None),
+            Err(CycleStop::Failed(error, failure)) => (CycleOutcome::Failed(error), failure),
+            Err(CycleStop::KeyReplaced) => (CycleOutcome::Failed(CycleError::KeyReplaced), None),
             Err(CycleStop::NotOurs) => {
                 tracing::info!(host = %self.identity, "another instance may have claimed the server; this cycle is ending");
                 return self.finish(CycleOutcome::Interrupted);
@@ -188,9 +202,13 @@ impl Cycle {
             }
         };
 
-        if let Some(outcome) = self.undo_unless_done(outcome).await {
-            self.finish(outcome);
+        let Some(outcome) = self.undo_unless_done(outcome).await else { return };
+        // A failed undo replaces the error.
+        let is_replaced = matches!(outcome.error(), Some(CycleError::NotUndone { .. }));
+        if let Some(failure) = failure.filter(|_| !is_replaced) {
+            self.progress.end_with(*failure);
         }
+        self.finish(outcome);
     }
 
     fn finish(self, outcome: CycleOutcome) {
@@ -426,7 +444,7 @@ impl Cycle {
                 let error = CycleError::Call { step, tries: number, reason, kind };
                 let Some(refusal) = refusal else { return Err(error.into()) };
                 let failure = Failure::new(error.reason(), "the server refused").in_call(step, number);
-                return Err(self.failed(error, failure.quoting(Some(&refusal))));
+                return Err(CycleStop::failed(error, failure.quoting(Some(&refusal))));
             }
 
             let reason = escape_bounded(&reason, MAX_REASON);
@@ -518,17 +536,6 @@ impl Cycle {
             Ok(output) => Ok(Ok(output)),
             Err(error) => self.refused(action, &error).map(Err),
         }
-    }
-
-    /// Notes the parts of a failure that its released type has no fields for.
-    pub(super) fn failed(&self, error: CycleError, failure: Failure) -> CycleStop {
-        self.progress.note_failure(&error, failure);
-        error.into()
-    }
-
-    pub(super) fn token_refused(&self, refusal: TokenRefusal) -> CycleStop {
-        let failure = Failure::new(refusal.reason.into(), &refusal.message);
-        self.failed(CycleError::Token(refusal.message), failure)
     }
 
     /// Handles an error reply or an invalid reply.

@@ -87,7 +87,7 @@ impl Cycle {
     ) -> Result<T, CycleStop> {
         let result = self.wait_for_site(work, |why| self.unfinished_step(place, why).into()).await;
 
-        if let Err(CycleStop::Failed(error @ CycleError::ProviderStepUnknown { step, .. })) = &result {
+        if let Err(CycleStop::Failed(error @ CycleError::ProviderStepUnknown { step, .. }, _)) = &result {
             self.progress.note_given_up(step, &error.message(), Instant::now().into_std());
         }
         result

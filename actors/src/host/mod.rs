@@ -22,6 +22,7 @@ pub(crate) mod reply_check;
 mod rescue;
 mod settings;
 mod snapshot;
+mod step_port;
 pub(crate) mod step_roots;
 #[cfg(test)]
 mod tests;

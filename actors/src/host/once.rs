@@ -3,11 +3,12 @@
 //! The server's record says which of them are done or owed. Records can be lost, forged or replayed, so what our
 //! journal has as done always counts. If neither knows a step, it is for a server that has never been in service.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quartermaster_kit::provider::{Members, Value};
 use quartermaster_proto::choria::Identity;
-use quartermaster_providers::internal::continue_run;
+use quartermaster_providers::internal::{EarlierRun, continue_run};
 use quartermaster_providers::steps::{
     EntryState, Ledger, LedgerRecord, StepContext, StepSpec, StepsOutcome, StopCheck,
 };
@@ -33,10 +34,11 @@ impl CycleContext {
         }
 
         let is_unknown = records.once_steps(host).is_none();
+        let referenced = self.settings.steps.referenced_outputs();
         records.change_once_steps(host, |once| {
             for entry in ledger.entries().iter().filter(|entry| records.runs_once(&entry.step)) {
                 if let EntryState::Done(outputs, _) = &entry.state {
-                    once.finish(&entry.step, outputs.as_ref());
+                    once.finish(&entry.step, outputs.as_ref(), &referenced);
                 }
             }
             if is_unknown {
@@ -56,7 +58,8 @@ impl CycleContext {
         let records = &self.rollout.records;
         match record {
             LedgerRecord::Ok { step, outputs, .. } if records.runs_once(step) => {
-                records.change_once_steps(host, |once| once.finish(step, outputs.as_ref()));
+                let referenced = self.settings.steps.referenced_outputs();
+                records.change_once_steps(host, |once| once.finish(step, outputs.as_ref(), &referenced));
                 // After a failure, it is written in the background.
                 let _ = records.write_record(host).await;
             }
@@ -104,7 +107,7 @@ impl Cycle {
 
         records.change_once_steps(&self.identity, |once| {
             for step in records.once_names().filter(|step| has_done(&history, step)) {
-                once.finish(step, None);
+                once.finish(step, None, &BTreeSet::new());
             }
             if is_new(Some(roots)) {
                 context.owe(once, &context.settings.steps.before);
@@ -123,7 +126,7 @@ impl Cycle {
     ) -> Option<StepsOutcome> {
         let records = &self.context.rollout.records;
         if !records.has_once_steps() {
-            return continue_run(context, specs, roots, &Members::new(), UNDO_TRIES).await;
+            return continue_run(context, specs, roots, &EarlierRun::default(), UNDO_TRIES).await;
         }
 
         let once = records.once_steps(&self.identity).unwrap_or_default();
@@ -137,11 +140,11 @@ impl Cycle {
             }
 
             // Only steps of the first provisioning see the outputs of skipped ones.
-            let outputs =
-                |step: &str| if is_new || runs_once { once.outputs(step) } else { Some(Value::Null) };
-            let skipped =
-                records.once_names().filter_map(|step| Some((step.to_owned(), outputs(step)?))).collect();
-            match continue_run(context, std::slice::from_ref(spec), roots.clone(), &skipped, UNDO_TRIES)
+            let visible = if is_new || runs_once { &once } else { &OnceSteps::default() };
+            let mut earlier = visible.earlier_run(records.once_names());
+            // The ledger has all outputs of the steps of this run.
+            earlier.incomplete.retain(|step, _| self.steps.look(|ledger| ledger.entry(step).is_none()));
+            match continue_run(context, std::slice::from_ref(spec), roots.clone(), &earlier, UNDO_TRIES)
                 .await?
             {
                 StepsOutcome::AllDone => {

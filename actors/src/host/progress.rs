@@ -11,17 +11,20 @@ use parking_lot::{Mutex, MutexGuard};
 use quartermaster_kit::time::whole_ms;
 use quartermaster_providers::steps::LedgerRecord;
 
+use crate::journal::attempts::StepFailure;
 use crate::journal::{AttemptRecord, Clocks, HelperRecord, ServerDetails, StepRecord};
 use crate::model::failure::Failure;
-use crate::model::{AttemptResult, CycleError, CycleOutcome, Step};
+use crate::model::{AttemptResult, CycleOutcome, Step};
 
 /// Maximum number of recorded steps. Each step is recorded once, and there are fewer than that.
 const MAX_STEPS: usize = 32;
 /// Maximum number of recorded provider steps per cycle.
 const MAX_PROVIDER_STEPS: usize = 160;
+/// Maximum number of failed provider steps whose explanation is kept. The latest ones count.
+const MAX_FAILED_STEPS: usize = 3;
 /// Prefixes of the names of provider steps and of their undo.
 pub(super) const STEP: &str = "steps.";
-const UNDO: &str = "undo.";
+pub(super) const UNDO: &str = "undo.";
 /// The prefix of a step with `once` that the cycle has left owed.
 pub(super) const OWED: &str = "owed.";
 
@@ -64,8 +67,9 @@ struct ProgressData {
     provider_steps: Vec<StepProgress>,
     helper: Option<HelperRecord>,
     details: Option<ServerDetails>,
-    /// The latest failure that was noted: the parts that its `CycleError` has, to recognise it by, and all its parts.
-    failure: Option<(Failure, Failure)>,
+    failed_steps: Vec<StepFailure>,
+    /// The failure with which the cycle has ended, if it has more parts than its `CycleError`.
+    failure: Option<Failure>,
     /// How the cycle would have ended if it had not put its server back.
     put_back: Option<CycleOutcome>,
 }
@@ -171,14 +175,30 @@ impl CycleProgress {
         self.lock().helper = helper;
     }
 
-    pub(super) fn note_failure(&self, error: &CycleError, failure: Failure) {
-        self.lock().failure = Some((Failure::of(error), failure));
+    pub(super) fn note_failed_step(&self, failed: StepFailure) {
+        let steps = &mut self.lock().failed_steps;
+        if steps.len() == MAX_FAILED_STEPS {
+            steps.remove(0);
+        }
+        steps.push(failed);
     }
 
-    /// All that is known about this failure. `None` if the cycle has noted another one, and has got past that.
-    pub(crate) fn failure(&self, of_error: Option<&Failure>) -> Option<Failure> {
-        let (known_as, failure) = self.lock().failure.clone()?;
-        (Some(&known_as) == of_error).then_some(failure)
+    /// Drops the explanation of an earlier try.
+    pub(super) fn forget_failed_step(&self, step: &str) {
+        self.lock().failed_steps.retain(|failed| failed.step != step);
+    }
+
+    pub(crate) fn take_failed_steps(&self) -> Vec<StepFailure> {
+        std::mem::take(&mut self.lock().failed_steps)
+    }
+
+    /// Stores the failure with which the cycle ends. Its owner takes it together with the outcome.
+    pub(super) fn end_with(&self, failure: Failure) {
+        self.lock().failure = Some(failure);
+    }
+
+    pub(crate) fn take_failure(&self) -> Option<Failure> {
+        self.lock().failure.take()
     }
 
     pub(super) fn note_put_back(&self, instead_of: CycleOutcome) {

@@ -11,10 +11,12 @@
 //! A cycle whose leadership or claim has expired must do nothing more, not even undo, because another
 //! instance may be at work.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quartermaster_kit::provider::{Mask, Members, Value};
 use quartermaster_kit::text::escape_bounded;
+use quartermaster_providers::internal::{OutputPath, output_path};
 use quartermaster_providers::steps::{
     Ledger, LedgerRecord, StepContext, StepReference, StepSpec, StepTemplate, StepsOutcome, StopCheck,
     UndoResult, WriteRecord, mask, pruned,
@@ -24,6 +26,7 @@ use tokio::time::Instant;
 use tracing::{Instrument as _, info_span};
 
 use super::cycle::{Cycle, CycleStop};
+use super::step_port::ServerStepPort;
 use super::step_roots::helper_root;
 use super::{Resume, SiteSteps};
 use crate::journal::is_open_setting;
@@ -94,6 +97,7 @@ impl Cycle {
             Ok(())
             | Err(CycleStop::Failed(
                 CycleError::ProviderStep { .. } | CycleError::ProviderStepUnknown { .. },
+                _,
             )) => {}
             Err(stop) => return Err(stop),
         }
@@ -243,7 +247,12 @@ impl Cycle {
 
     /// Creates the context for running steps; `None` without providers.
     fn step_context(&self, direction: StepDirection, mask: Mask) -> Option<StepContext> {
-        let port = self.context.steps.clone()?;
+        let port = Arc::new(ServerStepPort {
+            providers: self.context.steps.clone()?,
+            server: self.identity.clone(),
+            mask: mask.clone(),
+            progress: self.progress.clone(),
+        });
 
         let context = Arc::new(self.context.clone());
         let identity = self.identity.clone();
@@ -374,6 +383,11 @@ impl SiteSteps {
         references(&self.before)
             .chain(references(&self.after))
             .any(|reference| reference.below(root).is_some())
+    }
+
+    /// The outputs that steps refer to.
+    pub(super) fn referenced_outputs(&self) -> BTreeSet<OutputPath> {
+        references(&self.before).chain(references(&self.after)).filter_map(output_path).collect()
     }
 
     pub(crate) fn templates(&self) -> impl Iterator<Item = &StepTemplate> {

@@ -241,7 +241,7 @@ impl Cycle {
 
         let verified =
             self.context.vault.verify_with_reason(reply.jwt).instrument(info_span!("step", step = "token"));
-        let claims = self.unless_stopped(verified).await?.map_err(|refusal| self.token_refused(refusal))?;
+        let claims = self.unless_stopped(verified).await?.map_err(CycleStop::from)?;
         self.check_token(&claims)?;
 
         // `chpd` says that the server enters provisioning mode by default.
@@ -343,7 +343,7 @@ impl Cycle {
         let reason = format!("{} failed: {why}", decider(self.context.helper.is_rules()));
         let error = CycleError::Helper { reason, retry };
         let failure = failure.unwrap_or_else(|| Failure::new(error.reason(), why));
-        self.failed(error, failure)
+        CycleStop::failed(error, failure)
     }
 
     fn helper_input(&self) -> Result<HelperInput, CycleStop> {
@@ -393,7 +393,7 @@ impl Cycle {
         match self.call_with_token::<MessageReply>(SHUTDOWN, input, None).await {
             // The server may stop before it has sent its reply. If it is still running, discovery finds it
             // again.
-            Ok(_) | Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::NoReply, .. })) => {
+            Ok(_) | Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::NoReply, .. }, _)) => {
                 Ok(CycleOutcome::ShutDown { message: escape_bounded(reason, MAX_MESSAGE) })
             }
             Err(stop) => Err(stop),
@@ -642,7 +642,7 @@ impl Cycle {
             Err(reason) => reason.to_owned(),
             Ok(_) => match self.call_with_token::<MessageReply>(UPDATE, input, None).await {
                 Ok(_) => return Ok(true),
-                Err(CycleStop::Failed(CycleError::Call { reason, .. })) => reason,
+                Err(CycleStop::Failed(CycleError::Call { reason, .. }, _)) => reason,
                 Err(stop) => return Err(stop),
             },
         };
@@ -718,7 +718,8 @@ impl Cycle {
 
 /// A server whose reply is too large for the broker sends none, and only says so in its own log.
 fn with_size_of_facts(stop: CycleStop) -> CycleStop {
-    let CycleStop::Failed(CycleError::Call { step, tries, reason, kind: kind @ CallFailure::NoReply }) = stop
+    let CycleStop::Failed(CycleError::Call { step, tries, reason, kind: kind @ CallFailure::NoReply }, _) =
+        stop
     else {
         return stop;
     };

@@ -98,7 +98,7 @@ fn failed_decision(stop: &CycleStop, is_committed: bool) -> Option<CycleOutcome>
         CycleStop::End(deferred @ CycleOutcome::Deferred { .. }) if !is_committed => {
             return Some(deferred.clone());
         }
-        CycleStop::Failed(error) => error,
+        CycleStop::Failed(error, _) => error,
         _ => return None,
     };
 
@@ -226,7 +226,7 @@ impl Cycle {
 
         let (reply, token) = match self.sign_again(&kept).await {
             Ok(signed) => signed,
-            Err(CycleStop::Failed(error)) if error.is_ours() => {
+            Err(CycleStop::Failed(error, _)) if error.is_ours() => {
                 tracing::warn!(host = %self.identity, "it cannot be put back: {}", error.message());
                 return Err(stop);
             }
@@ -393,7 +393,7 @@ mod tests {
             (CycleError::Duplicate, false, false),
             (CycleError::Conflict, false, false),
         ] {
-            let stop = CycleStop::Failed(error);
+            let stop = CycleStop::Failed(error, None);
             let found = [false, true].map(|is_committed| failed_decision(&stop, is_committed).is_some());
             assert_eq!(found, [before_configure, afterwards], "{stop:?}");
         }

@@ -35,7 +35,7 @@ impl Cycle {
         if self.context.settings.previous().is_some() {
             let request = input(self);
             match self.call(action, &request, unfinished.clone()).await {
-                Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::WrongToken, .. })) => {}
+                Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::WrongToken, .. }, _)) => {}
                 result => return result,
             }
             self.server.refuses_previous_token = !self.server.refuses_previous_token;

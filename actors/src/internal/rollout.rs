@@ -68,6 +68,13 @@ impl RolloutOperations<'_> {
         self.0.outlook.with_condition(reason)
     }
 
+    /// Gives all later calls of providers new processes, which have the current code and credentials.
+    pub fn reload_providers(self) {
+        if let Some(programs) = self.0.outlook.rehearser() {
+            programs.reload_providers();
+        }
+    }
+
     /// Why the rules in use are not those in the files.
     pub async fn unapplied_rules(self) -> Option<String> {
         self.0.outlook.rehearser_for_records()?.unapplied_rules().await

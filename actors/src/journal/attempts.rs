@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use quartermaster_proto::choria::identity::Identity;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -39,6 +40,43 @@ pub struct AttemptRecord {
     /// Run of the helper. Missing if the helper was not run.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub helper: Option<HelperRecord>,
+}
+
+/// An attempt, with the explanations of its failed provider steps.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ExplainedAttempt {
+    /// The attempt itself.
+    #[serde(flatten)]
+    pub record: AttemptRecord,
+    /// What providers have said about failed steps, beside the errors in `steps`. Missing if there is nothing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failed_steps: Vec<StepFailure>,
+}
+
+impl From<AttemptRecord> for ExplainedAttempt {
+    fn from(record: AttemptRecord) -> Self {
+        Self { record, failed_steps: Vec::new() }
+    }
+}
+
+/// A provider's explanation of a failed step. Secrets are masked.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct StepFailure {
+    /// Name of the step, as in `steps`.
+    pub step: String,
+    /// Last lines of the `detail` of the provider's error. Missing if it has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
+    /// Last lines of the step's standard error, oldest first. Escaped and limited in length.
+    #[serde(default)]
+    pub stderr: Vec<String>,
+}
+
+impl StepFailure {
+    /// The lines of `detail`, followed by those of standard error.
+    pub fn lines(&self) -> impl Iterator<Item = &str> {
+        self.detail.iter().flat_map(|detail| detail.lines()).chain(self.stderr.iter().map(String::as_str))
+    }
 }
 
 /// One step of an attempt.
@@ -124,9 +162,9 @@ impl AttemptHistory {
     }
 
     /// Adds a finished attempt. Returns the cycles whose attempts were removed to make room.
-    pub fn add(&mut self, host: &Identity, attempt: &AttemptRecord, now_ms: i64) -> Vec<u64> {
+    pub fn add(&mut self, host: &Identity, attempt: &ExplainedAttempt, now_ms: i64) -> Vec<u64> {
         let Ok(json) = serde_json::to_string(attempt) else { return Vec::new() };
-        self.put(host, attempt.cycle, attempt, json);
+        self.put(host, attempt.record.cycle, &attempt.record, json);
 
         let mut gone = Vec::new();
         while let Some(cycles) = self.of_host.get(host)
@@ -173,6 +211,10 @@ impl AttemptHistory {
 
     /// The attempts of a host, oldest first.
     pub fn of(&self, host: &Identity) -> Vec<AttemptRecord> {
+        self.parsed(host)
+    }
+
+    pub(crate) fn parsed<T: DeserializeOwned>(&self, host: &Identity) -> Vec<T> {
         let cycles = self.of_host.get(host).map(Vec::as_slice).unwrap_or_default();
         let stored = cycles.iter().filter_map(|cycle| self.attempts.get(cycle));
         stored.filter_map(|stored| serde_json::from_str(&stored.json).ok()).collect()

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use quartermaster_proto::choria::identity::Identity;
 
-use super::attempts::{AttemptHistory, AttemptRecord, HistoryLimits};
+use super::attempts::{AttemptHistory, AttemptRecord, ExplainedAttempt, HistoryLimits};
 use super::entry::{CycleStarted, Intent, SavedServer, Unfinished};
 use crate::model::{AttemptResult, PausedBy};
 
@@ -224,12 +224,13 @@ impl Journal {
     pub(crate) fn end_cycle(
         &mut self,
         host: Identity,
-        attempt: &AttemptRecord,
+        attempt: impl Into<ExplainedAttempt>,
         server: Option<SavedServer>,
         now_ms: i64,
     ) {
-        self.drop_cycle(attempt.cycle);
-        self.add_attempt(&host, attempt, now_ms);
+        let attempt = attempt.into();
+        self.drop_cycle(attempt.record.cycle);
+        self.add_attempt(&host, &attempt, now_ms);
         self.save(host, server);
     }
 
@@ -242,7 +243,7 @@ impl Journal {
         now_ms: i64,
     ) {
         if let Some(open) = self.drop_cycle(cycle) {
-            self.add_attempt(&host, &open.lost(cycle, "its actor"), now_ms);
+            self.add_attempt(&host, &open.lost(cycle, "its actor").into(), now_ms);
         }
         self.save(host, server);
     }
@@ -359,9 +360,10 @@ impl Journal {
         self.writes.push(RowChange::Cycle { cycle, number, text });
     }
 
-    fn add_attempt(&mut self, host: &Identity, attempt: &AttemptRecord, now_ms: i64) {
+    fn add_attempt(&mut self, host: &Identity, explained: &ExplainedAttempt, now_ms: i64) {
+        let attempt = &explained.record;
         self.last_cycle = self.last_cycle.max(attempt.cycle);
-        let gone = self.history.add(host, attempt, now_ms);
+        let gone = self.history.add(host, explained, now_ms);
 
         if let Some(text) = self.history.stored(attempt.cycle) {
             self.writes.push(RowChange::Attempt {
@@ -499,7 +501,7 @@ impl Journal {
             let unfinished = open.unfinished();
             let attempt = open.lost(cycle, "the instance");
             let OpenCycle { host, started: CycleStarted { mut server, .. }, intent, .. } = open;
-            self.add_attempt(&host, &attempt, now_ms);
+            self.add_attempt(&host, &attempt.into(), now_ms);
 
             server.history.lost = server.history.lost.saturating_add(1);
             server.unfinished = unfinished;

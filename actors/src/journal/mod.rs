@@ -11,7 +11,7 @@
 //! The *seal* is the folder's key for encrypting secrets. *Values* are JSON texts that other parts save under
 //! keys of their own, such as the servers' expiry dates.
 
-mod attempts;
+pub(crate) mod attempts;
 mod details;
 mod entry;
 mod folder;
@@ -356,6 +356,10 @@ impl JournalHandle {
     /// The finished attempts of a host, oldest first.
     pub fn history(&self, host: &Identity) -> Vec<AttemptRecord> {
         self.lock().journal.history.of(host)
+    }
+
+    pub(crate) fn explained_history(&self, host: &Identity) -> Vec<attempts::ExplainedAttempt> {
+        self.lock().journal.history.parsed(host)
     }
 
     /// The message of a host's shutdown, if its latest attempt ended in one.

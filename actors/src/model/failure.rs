@@ -41,7 +41,7 @@ impl Failure {
         Self { step: Some(FailedStep::Call { name: step.name().to_owned(), tries }), ..self }
     }
 
-    /// As far as the error has the parts. The cycle may know more; see `Cycle::failed`.
+    /// As far as the error has the parts. The cycle may know more; see `CycleStop::Failed`.
     pub fn of(error: &CycleError) -> Self {
         let new = |what: &str| Self::new(error.reason(), what);
         let of_provider = |name: &str, what: &str, said: &str| Self {

@@ -18,6 +18,7 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::token::ProvisioningClaims;
+use quartermaster_providers::internal::reload;
 
 use self::batch::RehearsalBatch;
 use self::programs::SitePrograms;
@@ -89,6 +90,10 @@ impl RehearsalPort for Rehearser {
 
     fn unapplied_rules(&self) -> BoxFuture<'_, Option<String>> {
         Box::pin(async { self.site.rules.as_ref()?.unapplied().await })
+    }
+
+    fn reload_providers(&self) {
+        self.programs.all_providers.iter().for_each(reload);
     }
 
     /// The keys that a server has according to its snapshot.

@@ -24,6 +24,8 @@ pub struct SitePrograms {
     /// `None` unless the site allows dry runs of it.
     pub(super) helper: Option<HelperHandle>,
     providers: Vec<ProviderHandle>,
+    /// With the helper, if that is a provider, and those of steps that a renewal can do without.
+    pub(super) all_providers: Vec<ProviderHandle>,
     pub(super) steps: Vec<KnownStep>,
     /// The program that is started for each server.
     helper_file: Option<PathBuf>,
@@ -43,6 +45,12 @@ impl SitePrograms {
     #[must_use]
     pub fn with_files(self, helper_file: Option<PathBuf>, provider_files: Vec<PathBuf>) -> Self {
         Self { helper_file, provider_files, ..self }
+    }
+
+    /// Adds the providers that an operator's `retry` or `reprovision` reloads.
+    #[must_use]
+    pub fn with_all_providers(self, all_providers: Vec<ProviderHandle>) -> Self {
+        Self { all_providers, ..self }
     }
 
     pub(super) fn check_helper(&self) -> Option<Finding> {

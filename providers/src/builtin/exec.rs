@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use quartermaster_kit::provider::{
-    DoneState, ErrorCode, Execute, Executed, Invocation, Members, ProviderError, Value,
+    DoneState, ErrorCode, Execute, Executed, Invocation, LogEvent, LogReader, Members, ProviderError, Value,
 };
 use quartermaster_runtime::child::{Execution, Launch, RunEnding, RunError, RunLimits, execute};
 use tokio::sync::mpsc;
@@ -31,17 +31,21 @@ const GRACE: Duration = Duration::from_secs(2);
 const PIPE_GRACE: Duration = Duration::from_millis(200);
 /// Maximum size of a program's output, in bytes.
 const MAX_STDOUT: usize = 1024 * 1024;
+/// How many lines of a failed program's standard output are logged, if any.
+const STDOUT_LINES: usize = 20;
 
 pub struct Exec {
     pub surroundings: Surroundings,
     /// Receives the lines that programs write to standard error.
     pub log: mpsc::Sender<String>,
+    /// Whether the end of a failed program's standard output is logged too.
+    pub logs_stdout: bool,
 }
 
 impl AsyncProvider for Exec {
     async fn execute(&self, call: Execute, stop: CancellationToken) -> Result<Executed, ProviderError> {
         tokio::select! {
-            result = run(&call.attrs, self.surroundings.clone(), &self.log) => result,
+            result = run(self, &call) => result,
             // Dropping the other future kills the program, which may have done a part of its work.
             () = stop.cancelled() => {
                 let error = ProviderError::new(ErrorCode::Cancelled, "the program was cancelled");
@@ -57,11 +61,19 @@ fn strings(attrs: &Members, name: &str) -> Option<Vec<String>> {
     Some(items.iter().filter_map(Value::as_str).map(str::to_owned).collect())
 }
 
-async fn run(
-    attrs: &Members,
-    surroundings: Surroundings,
-    log: &mpsc::Sender<String>,
-) -> Result<Executed, ProviderError> {
+/// A line of a program's standard error as a structured log line that names the server. Many programs run at
+/// once, so the reader of our log could not tell otherwise.
+fn naming_server(line: &str, server: &str) -> String {
+    let LogEvent { level, message, mut fields } = LogReader::default().read(line.as_bytes());
+    let level = format!("{level:?}").to_lowercase();
+    for (name, value) in [("level", level.as_str()), ("msg", &message), ("host", server)] {
+        fields.insert(name.to_owned(), value.into());
+    }
+    Value::Object(fields).to_json()
+}
+
+async fn run(exec: &Exec, call: &Execute) -> Result<Executed, ProviderError> {
+    let (attrs, surroundings) = (&call.attrs, exec.surroundings.clone());
     let refused = |message: String| ProviderError::new(ErrorCode::ValidationFailed, message);
     let mut command = strings(attrs, "command").unwrap_or_default().into_iter();
     let Some(program) = command.next().filter(|program| !program.is_empty()) else {
@@ -78,18 +90,30 @@ async fn run(
     let limits = RunLimits { timeout: LONGEST, grace: GRACE, pipe_grace: PIPE_GRACE, max_stdout: MAX_STDOUT };
     let input = attrs.get("stdin").and_then(Value::as_str).unwrap_or_default().as_bytes();
 
-    let say = |line| {
+    // A builtin only gets a context from the steps of a server, whose name is in `run`.
+    let server = call.context.as_ref().map(|context| context.run.as_str()).filter(|name| !name.is_empty());
+    let say = |line: String| {
         // Drop the line if too many are waiting.
-        let _ = log.try_send(line);
+        let _ = exec.log.try_send(server.map_or_else(|| line.clone(), |server| naming_server(&line, server)));
     };
 
     match execute(&launch, &limits, &surroundings.orphans, input, |_| true, say).await {
-        Ok(run) => ended(&program, &run, attrs),
+        Ok(run) => ended(&program, &run, attrs).inspect_err(|_| {
+            if exec.logs_stdout {
+                last_lines(&run.stdout).into_iter().for_each(say);
+            }
+        }),
         Err(RunError::Start(error)) => Err(refused(format!("{program} could not be started: {error}"))),
         Err(error @ RunError::Follow(_)) => {
             Err(ProviderError::new(ErrorCode::InternalError, error.to_string()))
         }
     }
+}
+
+fn last_lines(stdout: &[u8]) -> Vec<String> {
+    let text = String::from_utf8_lossy(stdout);
+    let earlier = text.lines().count().saturating_sub(STDOUT_LINES);
+    text.lines().skip(earlier).map(|line| format!("stdout: {line}")).collect()
 }
 
 fn ended(program: &str, run: &Execution, attrs: &Members) -> Result<Executed, ProviderError> {

@@ -79,13 +79,27 @@ impl Builtin {
         surroundings: Surroundings,
         stdin: impl AsyncRead + Unpin,
         stdout: impl AsyncWrite + Unpin,
+        stderr: impl AsyncWrite + Unpin,
+    ) -> Result<(), ServeError> {
+        self.run_with(surroundings, false, stdin, stdout, stderr).await
+    }
+
+    /// With `logs_stdout`, the end of a failed program's standard output goes to `stderr` too.
+    pub(crate) async fn run_with(
+        self,
+        surroundings: Surroundings,
+        logs_stdout: bool,
+        stdin: impl AsyncRead + Unpin,
+        stdout: impl AsyncWrite + Unpin,
         mut stderr: impl AsyncWrite + Unpin,
     ) -> Result<(), ServeError> {
         let (log, mut lines) = mpsc::channel::<String>(MAX_LOG_LINES);
 
         let served = async move {
             match self {
-                Self::Exec => serve(exec::SCHEMA, Exec { surroundings, log }, stdin, stdout).await,
+                Self::Exec => {
+                    serve(exec::SCHEMA, Exec { surroundings, log, logs_stdout }, stdin, stdout).await
+                }
                 Self::File => serve(file::SCHEMA, Files::default(), stdin, stdout).await,
             }
         };

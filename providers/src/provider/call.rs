@@ -280,7 +280,8 @@ impl CallError {
     #[must_use]
     pub(crate) fn with_texts(mut self, change: impl Fn(&str) -> String) -> Self {
         self.error.message = change(&self.error.message);
-        self.error.detail = self.error.detail.as_deref().map(change);
+        self.error.detail = self.error.detail.as_deref().map(&change);
+        self.stderr = self.stderr.iter().map(|line| change(line)).collect();
         self
     }
 

@@ -48,6 +48,8 @@ pub struct ConnectionStatus {
     pub is_exclusive: bool,
     /// A ping is not answered yet. The provider counts it as a call.
     pub is_pinged: bool,
+    /// It is to make way for a new process when its open calls have ended.
+    pub is_outdated: bool,
     /// It broke the protocol, so its output can't be trusted any more.
     pub fault: Option<CallError>,
     /// It no longer reads its input. It may still answer calls that it has received.
@@ -64,8 +66,8 @@ pub enum Phase {
     Starting,
     /// Accepts calls.
     Ready,
-    /// Gets no new calls, because one could not be cancelled. Contains the reason. Another process takes its
-    /// place.
+    /// Gets no new calls, because one could not be cancelled or the provider is reloaded. Contains the reason.
+    /// Another process takes its place.
     Retired(String),
     /// Gets no new calls, because it is being shut down or has ended.
     Ending,
@@ -199,7 +201,7 @@ impl Connection {
                     | HostCode::FrameTooLarge
             )
         );
-        if is_explained_by_log || error.outcome == CallOutcome::NotSent {
+        if is_explained_by_log || about.is_some() || error.outcome == CallOutcome::NotSent {
             error.stderr = self.stderr.borrow().tail(about);
         }
 
@@ -230,7 +232,10 @@ impl Connection {
         }
 
         let reply = timeout(limit, replied).await.ok().and_then(Result::ok);
-        reply.ok_or_else(|| timed_out(&format!("did not answer `{method}` within {}", rounded(limit))))
+        reply.ok_or_else(|| {
+            let advice = self.parts.settings.timeout_advice(method);
+            timed_out(&format!("did not answer `{method}` within {}{advice}", rounded(limit)))
+        })
     }
 
     /// Like [`Self::request`], for methods without parameters.
@@ -243,6 +248,13 @@ impl Connection {
     /// Gives the process no new calls, so that it can be replaced.
     pub fn retire(&self, why: &str) {
         self.leave_ready(Phase::Retired(why.to_owned()));
+    }
+
+    /// Lets the process finish its open calls and shut down. An idle one ends before its replacement starts.
+    pub fn outdate(&self) {
+        let is_idle = self.status().open == 0;
+        self.leave_ready(if is_idle { Phase::Ending } else { Phase::Retired("it is reloaded".to_owned()) });
+        self.change(|status| status.is_outdated = true);
     }
 
     /// Why it has to be replaced, if it does.

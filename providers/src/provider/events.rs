@@ -160,8 +160,8 @@ const MAX_RATE: u32 = 1_000;
 const SECOND: Duration = Duration::from_secs(1);
 /// Number of recent lines kept for errors.
 const TAIL: usize = 40;
-/// The longest kept line, in characters.
-const TAIL_LINE: usize = 512;
+/// The longest kept line, in characters. Errors show less, so that they can mask a secret at the end of that part.
+const TAIL_LINE: usize = 2048;
 
 /// If a line is a JSON object, this member names the host it is about.
 const HOST: &str = "host";

@@ -17,6 +17,7 @@ mod pool;
 pub(crate) mod probe;
 mod process;
 pub(crate) mod program;
+pub(crate) mod reload;
 pub(crate) mod restart;
 mod session;
 pub(crate) mod settings;
@@ -124,7 +125,11 @@ impl ProviderHandle {
     }
 
     pub(crate) fn is_builtin(&self) -> bool {
-        matches!(self.parts.settings.source, ProviderSource::Builtin(_))
+        self.parts.settings.is_builtin()
+    }
+
+    pub(crate) fn starts_programs(&self) -> bool {
+        matches!(self.parts.settings.source, ProviderSource::Builtin(builtin) if builtin.starts_programs())
     }
 
     /// The id that its processes get in `X_PROVIDER_RUN`.
@@ -231,6 +236,8 @@ pub struct ProviderParts {
     /// A copy of the present runner's.
     schema: Mutex<Option<Arc<Schema>>>,
     code: LoadedCode,
+    /// Why the latest reload has kept the old processes.
+    reload_error: Mutex<Option<String>>,
 }
 
 impl fmt::Debug for ProviderParts {
@@ -251,6 +258,7 @@ impl settings::ProviderSettings {
             created: Instant::now(),
             snapshot: Mutex::default(),
             schema: Mutex::default(),
+            reload_error: Mutex::default(),
         }
     }
 }
@@ -333,6 +341,8 @@ enum RunnerCommand {
     CallCancelled,
     /// Make sure that a process is ready, and return its schema.
     Start(oneshot::Sender<Result<Arc<Schema>, CallError>>),
+    /// Replace all processes.
+    Reload,
     /// End all processes. Open calls have `drain` to finish.
     Close {
         drain: Duration,
@@ -348,6 +358,7 @@ impl Handler<RunnerCommand> for ProviderRunner {
             RunnerCommand::Call(call) => self.pool.enqueue(call),
             RunnerCommand::CallCancelled => self.pool.remove_cancelled(),
             RunnerCommand::Start(answer) => self.pool.start(answer),
+            RunnerCommand::Reload => self.pool.reload(),
             RunnerCommand::Close { drain, done } => self.pool.close(drain, done),
         }
     }

@@ -7,16 +7,17 @@
 //!
 //! All processes must declare the same schema, so only one starts until that is known. A process that is
 //! stuck on a call is *retired*: it gets no new calls and no longer counts against `size`, so its replacement
-//! may start while its other calls finish. An eager provider keeps all its processes running; a lazy one
-//! starts them as calls wait.
+//! may start while its other calls finish. A reload (`reload.rs`) does the same to all busy processes.
+//! An eager provider keeps all its processes running; a lazy one starts them as calls wait.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::LocalBoxFuture;
+use futures::future::{LocalBoxFuture, select};
 use quartermaster_kit::provider::{HostCode, Schema};
 use quartermaster_kit::time::rounded;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -27,7 +28,7 @@ use super::call::{CallError, CallOutcome, ProgressSink, ProviderCall, ProviderRe
 use super::connection::{Connection, Phase};
 use super::events::{CallEnded, Load, ProcessId, ProviderEvent};
 use super::process::ProcessEnding;
-use super::{ProviderParts, process};
+use super::{ProviderParts, process, reload};
 use crate::provider::StartMode;
 use crate::provider::restart::Crashes;
 
@@ -75,6 +76,8 @@ struct PoolState {
     starting: Vec<oneshot::Sender<Result<Arc<Schema>, CallError>>>,
     /// Callers that wait until all processes have ended.
     closing: Vec<oneshot::Sender<()>>,
+    /// The number of reloads whose program is being checked. Calls wait meanwhile.
+    reloads: usize,
     load: Load,
 }
 
@@ -208,6 +211,47 @@ impl Pool {
         self.update();
     }
 
+    /// Replaces all processes, and gives a disabled provider another chance. See [`reload::reload`].
+    pub fn reload(self: &Rc<Self>) {
+        let mut state = self.state.borrow_mut();
+        state.disabled = None;
+        state.crashes = Crashes::default();
+        // Without a working process, there is nothing to lose.
+        let has_ready = state.processes.iter().any(|process| process.status().phase == Phase::Ready);
+        let expected = state.schema.clone().filter(|_| has_ready);
+        state.reloads += 1;
+        drop(state);
+        self.parts.snapshot().failure = None;
+
+        let pool = Rc::clone(self);
+        self.spawn(async move {
+            let checked = match expected {
+                Some(schema) => reload::check_program(&pool.parts, &schema).await,
+                None => Ok(()),
+            };
+            pool.finish_reload(checked);
+        });
+    }
+
+    fn finish_reload(self: &Rc<Self>, checked: Result<(), CallError>) {
+        let error = checked.err().map(|error| self.parts.masks.shown(error.message()));
+
+        let mut state = self.state.borrow_mut();
+        state.reloads -= 1;
+        if let Some(error) = &error {
+            let what = format!("it is not reloaded, and keeps its old processes: {error}");
+            self.parts.report(ProviderEvent::Warning(state.started, what));
+        } else {
+            for process in &state.processes {
+                process.outdate();
+            }
+        }
+        drop(state);
+
+        *self.parts.reload_error.lock() = error;
+        self.update();
+    }
+
     /// Ends all processes for good. Open calls may take as long as `drain`.
     pub fn close(self: &Rc<Self>, drain: Duration, done: oneshot::Sender<()>) {
         if self.closing.borrow().is_none() {
@@ -243,7 +287,7 @@ impl Pool {
     /// Takes the first call from the queue if a process has room for it: the one with the fewest open calls.
     fn next_call(&self) -> Option<(Rc<Connection>, QueuedCall)> {
         let mut state = self.state.borrow_mut();
-        let first = &state.queue.front()?.call;
+        let first = &state.queue.front().filter(|_| state.reloads == 0)?.call;
 
         // An action that is declared exclusive runs alone, across all processes. Later calls wait behind it.
         let is_exclusive = state.schema.as_ref().is_some_and(|schema| first.is_exclusive(schema));
@@ -312,7 +356,7 @@ impl Pool {
 
     /// The number of processes to start.
     fn missing(&self) -> usize {
-        if self.refusal().is_some() {
+        if self.refusal().is_some() || self.state.borrow().reloads > 0 {
             return 0;
         }
 
@@ -337,7 +381,8 @@ impl Pool {
         if process.why_retired().is_none() && !delay.is_zero() {
             process.change(|status| status.phase = Phase::Ending);
             self.publish();
-            let _ = timeout(delay, self.closing()).await;
+            let is_reloaded = process.until(|status| status.is_outdated);
+            let _ = timeout(delay, select(pin!(self.closing()), pin!(is_reloaded))).await;
         }
 
         self.state.borrow_mut().processes.retain(|other| other.number != process.number);

@@ -133,7 +133,8 @@ impl ProbeRun<'_> {
         let (code, why) = match run.ending {
             RunEnding::Ended => return Ok(()),
             RunEnding::TimedOut => {
-                (HostCode::Timeout, format!("did not end within {}", rounded(self.timeout)))
+                let advice = self.settings.timeout_advice(self.name);
+                (HostCode::Timeout, format!("did not end within {}{advice}", rounded(self.timeout)))
             }
             RunEnding::Overflowed => {
                 (HostCode::FrameTooLarge, format!("printed more than {} bytes", LIMITS.max_bytes))

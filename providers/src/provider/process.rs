@@ -27,6 +27,7 @@ use super::events::ProviderEvent;
 use super::pool::{Pool, QueuedCall};
 use super::program;
 use super::session::ProviderSession;
+use super::settings::ProviderSettings;
 use crate::provider::PingMode;
 
 /// After a process has ended or closed its output, how long to wait for the rest of its output.
@@ -111,6 +112,9 @@ async fn serve(process: &Rc<Connection>, pool: &Rc<Pool>) -> Result<(), ProcessE
         _ = pool.closing() => return Err(ProcessEnding::Closed),
     }
 
+    if process.status().is_outdated {
+        return Ok(());
+    }
     pool.ready(process);
 
     let drained = async {
@@ -126,6 +130,8 @@ async fn serve(process: &Rc<Connection>, pool: &Rc<Pool>) -> Result<(), ProcessE
     };
 
     tokio::select! {
+        biased;
+        () = process.until(|status| status.is_outdated && status.open == 0) => Ok(()),
         () = drained => Ok(()),
         () = replaced => Err(ProcessEnding::Replaced(process.why_retired().unwrap_or_default())),
         result = keep_alive(process, pool) => result.map_err(ProcessEnding::Failed),
@@ -147,12 +153,7 @@ async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Resul
     let schema = Arc::new(read.value.with_rules(settings.compat.value_rules()));
 
     if let Some(expected) = expected {
-        let changes =
-            Schema { version: schema.version.clone(), ..Arc::unwrap_or_clone(expected) }.differences(&schema);
-        if !changes.is_empty() {
-            let what = format!("its schema has changed: {}", changes.join("; "));
-            return Err(process.error(CallOutcome::NotSent, HostCode::SchemaChanged, &what));
-        }
+        require_same_schema(settings, &expected, &schema)?;
     } else if let Some(probed) = &settings.probed {
         // `probed` is what the program's subcommand `schema` has printed, if that was run.
         let differences = probed.differences(&schema).into_iter();
@@ -167,6 +168,20 @@ async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Resul
     let configure = |id| session.configure(id);
     let reply = process.request("configure", settings.timeouts.configure, configure).await?;
     reply.configure().map_err(|error| refused("configure", error))
+}
+
+/// Fails if the schemas differ in more than their version.
+pub(super) fn require_same_schema(
+    settings: &ProviderSettings,
+    expected: &Schema,
+    found: &Schema,
+) -> Result<(), CallError> {
+    let changes = Schema { version: found.version.clone(), ..expected.clone() }.differences(found);
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let what = format!("its schema has changed: {}", changes.join("; "));
+    Err(settings.error(CallOutcome::NotSent, HostCode::SchemaChanged, &what))
 }
 
 /// Sends pings while no call is open. Returns `Ok` if the process was idle for too long.

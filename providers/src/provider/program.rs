@@ -105,6 +105,7 @@ fn start_builtin(builtin: Builtin, settings: &ProviderSettings, orphans: &Orphan
         directory: settings.cwd.clone(),
         orphans: orphans.clone(),
     };
+    let logs_stdout = settings.logs_stdout;
     let killed = CancellationToken::new();
     let kill = killed.clone();
 
@@ -114,7 +115,7 @@ fn start_builtin(builtin: Builtin, settings: &ProviderSettings, orphans: &Orphan
         stderr: Box::new(stderr),
         exited: Box::pin(async move {
             tokio::select! {
-                result = builtin.run(surroundings, input, output, errors) => match result {
+                result = builtin.run_with(surroundings, logs_stdout, input, output, errors) => match result {
                     Ok(()) => "ended".to_owned(),
                     Err(error) => causes(&error),
                 },

@@ -111,9 +111,10 @@ impl ProviderSession {
         Ok(Execute { action: action.clone(), attrs, undo: *undo, context })
     }
 
-    /// The origin of a call, if the provider wants to know it.
+    /// The origin of a call, if the provider wants to know it. A builtin gets it without declaring that, which
+    /// would change the digest of its schema.
     fn context(&self, context: Option<&CallContext>, limit: Option<Duration>) -> Option<CallContext> {
-        let context = context.filter(|_| self.has(Extension::CallContext))?;
+        let context = context.filter(|_| self.has(Extension::CallContext) || self.settings.is_builtin())?;
         Some(CallContext { deadline_ms: limit.map(whole_ms), ..context.clone() })
     }
 

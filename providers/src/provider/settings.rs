@@ -81,6 +81,8 @@ section! {
         arguments: Vec<OsString> = Vec::new();
         /// The files that a process only reads when it starts, if their changes are to be noticed.
         code: Vec<PathBuf> = Vec::new();
+        /// Whether `builtin/exec` logs the standard output of a failed program, which may contain a credential.
+        logs_stdout: bool = false;
         /// The user to run as: `USER` or `USER:GROUP`. `None` keeps our own.
         user: Option<String> = None;
         /// The programs that may be started at all.
@@ -258,6 +260,15 @@ impl ProviderSettings {
     /// An error of this provider.
     pub(super) fn error(&self, outcome: CallOutcome, code: HostCode, what: &str) -> CallError {
         CallError::host(outcome, code, format!("provider `{}`: {what}", self.name))
+    }
+
+    /// The end of the message about a timeout of this method. Each method of the start-up has a key of its name.
+    pub(super) fn timeout_advice(&self, method: &str) -> String {
+        format!("; if it needs longer, raise `providers.{}.timeouts.{method}`", self.name)
+    }
+
+    pub(super) const fn is_builtin(&self) -> bool {
+        matches!(self.source, ProviderSource::Builtin(_))
     }
 
     /// The limits of a frame in either direction.

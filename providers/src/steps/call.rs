@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_kit::provider::{
@@ -327,6 +328,11 @@ pub struct StepCall {
 /// How steps reach their providers.
 pub trait StepPort: Send + Sync {
     fn execute(&self, call: StepCall) -> Boxed<Result<Executed, CallError>>;
+    /// Like [`Self::execute`], for a step of this server. The provider's log lines then name the server, and an
+    /// error has the last of them.
+    fn execute_for(&self, _server: &str, call: StepCall) -> Boxed<Result<Executed, CallError>> {
+        self.execute(call)
+    }
     /// Looks up the outcome of the call with this key.
     fn lookup(&self, provider: String, key: String) -> Boxed<Result<LookupResult, CallError>>;
     /// Asks whether an action is idempotent, so that it can be repeated with the same attributes.
@@ -362,6 +368,16 @@ impl Providers {
         progress: Option<ProgressSink>,
         cancelled: impl Future<Output = ()> + 'static,
     ) -> Boxed<Result<Executed, CallError>> {
+        self.execute_about(None, call, progress, cancelled)
+    }
+
+    fn execute_about(
+        &self,
+        about: Option<Arc<str>>,
+        call: StepCall,
+        progress: Option<ProgressSink>,
+        cancelled: impl Future<Output = ()> + 'static,
+    ) -> Boxed<Result<Executed, CallError>> {
         let handle = self.get(&call.provider);
         Box::pin(async move {
             let handle = handle?;
@@ -375,8 +391,14 @@ impl Providers {
             // A key begins with the id of the run: `RUN/STEP`.
             let run = key.split('/').next().unwrap_or_default().to_owned();
             let context = CallContext { run, step, attempt, key, deadline_ms: None, traceparent: None };
-            let request = ProviderRequest::Execute(Execute { action, attrs, undo, context: Some(context) });
-            let call = ProviderCall { request, timeout, about: None };
+            let context = if handle.is_builtin() {
+                // A builtin only needs the name of the server, for its log.
+                about.as_deref().map(|server| CallContext { run: server.to_owned(), ..context })
+            } else {
+                Some(context)
+            };
+            let request = ProviderRequest::Execute(Execute { action, attrs, undo, context });
+            let call = ProviderCall { request, timeout, about };
 
             let reply = handle.call_until(call, progress, cancelled).await?;
             reply.executed().ok_or_else(|| unexpected_reply(CallOutcome::Unknown))
@@ -391,6 +413,21 @@ impl StepPort for Providers {
 
     fn execute(&self, call: StepCall) -> Boxed<Result<Executed, CallError>> {
         self.execute_until(call, None, std::future::pending())
+    }
+
+    fn execute_for(&self, server: &str, call: StepCall) -> Boxed<Result<Executed, CallError>> {
+        let is_exec = self.handles.get(&call.provider).is_some_and(ProviderHandle::starts_programs);
+        let result = self.execute_about(Some(server.into()), call, None, std::future::pending());
+
+        Box::pin(async move {
+            result.await.map_err(|mut error| {
+                // The log of `builtin/exec` may arrive after its reply, whose detail has the same lines.
+                if let Some(lines) = error.error.detail.take_if(|_| is_exec) {
+                    error.stderr = lines.lines().map(str::to_owned).collect();
+                }
+                error
+            })
+        })
     }
 
     fn lookup(&self, provider: String, key: String) -> Boxed<Result<LookupResult, CallError>> {

@@ -10,6 +10,7 @@
 
 mod call;
 pub(crate) mod config;
+pub(crate) mod earlier;
 mod expression;
 mod inserted;
 mod ledger;
@@ -40,6 +41,7 @@ use std::time::Duration;
 use quartermaster_kit::provider::{Members, UndoRequest};
 
 use self::call::{CallEnd, PendingCall, reason};
+use self::earlier::EarlierRun;
 
 /// How often a call that waits for its next attempt checks whether it may still start.
 const STOP_CHECK: Duration = Duration::from_secs(1);
@@ -151,11 +153,15 @@ impl StepContext {
     /// Runs the steps that the log doesn't show as finished. `roots` are the values that steps can refer to,
     /// besides the outputs of earlier steps. Returns `None` if another cycle owns the log now.
     pub async fn run(&self, specs: &[StepSpec], roots: Members) -> Option<StepsOutcome> {
-        self.run_after(specs, roots, &Members::new()).await
+        self.run_after(specs, roots, &EarlierRun::default()).await
     }
 
-    /// `earlier` has the outputs of steps that another run has done.
-    async fn run_after(&self, specs: &[StepSpec], roots: Members, earlier: &Members) -> Option<StepsOutcome> {
+    async fn run_after(
+        &self,
+        specs: &[StepSpec],
+        roots: Members,
+        earlier: &EarlierRun,
+    ) -> Option<StepsOutcome> {
         let mut scope = Scope::known(roots);
 
         for spec in specs {
@@ -175,7 +181,7 @@ impl StepContext {
                 return Some(StepsOutcome::Stopped);
             }
 
-            let outputs = earlier.clone().into_iter().chain(self.log.look(Ledger::outputs));
+            let outputs = earlier.outputs.clone().into_iter().chain(self.log.look(Ledger::outputs));
             scope.steps = outputs.map(|(step, outputs)| (step, PartialValue::Known(outputs))).collect();
             let started = match entry {
                 // It was sent before an interruption, so its outcome has to be found out first.
@@ -183,7 +189,7 @@ impl StepContext {
                     retry: spec.retry.clone(),
                     ..sent_earlier(&entry, spec.undo, spec.timeout, spec.tries)
                 })),
-                None => self.start(spec, &scope),
+                None => self.start(spec, &scope, earlier),
             };
 
             let mut pending = match started {
@@ -217,8 +223,18 @@ impl StepContext {
     }
 
     /// Evaluates the step's condition and attributes. Returns `None` if the condition is false.
-    fn start(&self, spec: &StepSpec, scope: &Scope) -> Result<Option<PendingCall>, String> {
+    fn start(
+        &self,
+        spec: &StepSpec,
+        scope: &Scope,
+        earlier: &EarlierRun,
+    ) -> Result<Option<PendingCall>, String> {
         let step = resolve::resolve_step(spec, None, self.port.is_builtin(&spec.provider), scope);
+        // A skipped step doesn't read its attributes.
+        let read = spec.when.iter().chain((step.runs != Some(false)).then_some(&spec.attrs));
+        if let Some(why) = earlier.dropped_output(read) {
+            return Err(reason(&why));
+        }
         if let Some(problem) = step.problems.first() {
             return Err(reason(&problem.to_string()));
         }

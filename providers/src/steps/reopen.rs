@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use quartermaster_kit::provider::Members;
 
 use super::call::CallEnd;
+use super::earlier::EarlierRun;
 use super::{EntryState, Ledger, LedgerRecord, StepContext, StepSpec, StepsOutcome, undo_call};
 
-/// Like [`StepContext::run`], but a step that has failed gets another try. `earlier` has the outputs of steps that
-/// another run has done.
+/// Like [`StepContext::run`], but a step that has failed gets another try.
 pub async fn continue_run(
     context: &StepContext,
     specs: &[StepSpec],
     roots: Members,
-    earlier: &Members,
+    earlier: &EarlierRun,
     cleanup_tries: u32,
 ) -> Option<StepsOutcome> {
     match reopen_failed_step(context, specs, cleanup_tries).await? {

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use quartermaster_actors::internal::HelperWords;
 use quartermaster_actors::rules::Rules;
 use quartermaster_providers::internal::changed_code;
-use quartermaster_providers::provider::ProviderHandle;
+use quartermaster_providers::provider::{HELPER_PROVIDER, ProviderHandle};
 use serde_json::Value;
 
 use crate::config::settings::Config;
@@ -84,8 +84,8 @@ pub(super) struct RevisionDigest {
     /// The helper, and `jwt_verify_cert` and the CA if they are files.
     files: Vec<PathBuf>,
     rules: Option<Arc<Rules>>,
-    /// The helper is among them if it keeps running.
-    providers: Vec<ProviderHandle>,
+    /// `None` unless the helper is a provider.
+    helper: Option<ProviderHandle>,
     cached: Mutex<Option<(RevisionStamp, Arc<[String]>)>>,
 }
 
@@ -107,7 +107,7 @@ impl RevisionDigest {
             files.push(ca.certificate.clone());
         }
 
-        Self { settings, arguments, files, rules: None, providers: Vec::new(), cached: Mutex::new(None) }
+        Self { settings, arguments, files, rules: None, helper: None, cached: Mutex::new(None) }
     }
 
     pub fn with_rules(self, rules: Option<Arc<Rules>>) -> Self {
@@ -115,7 +115,7 @@ impl RevisionDigest {
     }
 
     pub fn with_providers(self, providers: Vec<ProviderHandle>) -> Self {
-        Self { providers, ..self }
+        Self { helper: providers.into_iter().find(|provider| provider.name() == HELPER_PROVIDER), ..self }
     }
 
     pub fn current(&self) -> String {
@@ -135,7 +135,7 @@ impl RevisionDigest {
         };
 
         // A correction that is not loaded must not end a pause, or get the blame for the old code's losses.
-        let runs_old_code = || self.providers.iter().any(|provider| changed_code(provider).is_some());
+        let runs_old_code = || self.helper.as_ref().and_then(changed_code).is_some();
 
         let mut cached = self.cached.lock();
         if let Some((cached_stamp, digests)) = cached.as_ref()

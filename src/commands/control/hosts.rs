@@ -5,8 +5,7 @@
 use std::fmt::Write as _;
 
 use comfy_table::{Cell, Color, ColumnConstraint};
-use quartermaster_actors::internal::{HostView, shown_cause};
-use quartermaster_actors::journal::AttemptRecord;
+use quartermaster_actors::internal::{ExplainedAttempt, HostView, shown_cause};
 use quartermaster_actors::model::{AttemptResult, CredentialView, HostState, Step};
 use quartermaster_runtime::cli::screen::Terminal;
 use quartermaster_runtime::cli::{self, table};
@@ -273,8 +272,9 @@ fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
     }
 }
 
-/// Appends a paragraph on one attempt, with its steps and what the helper has printed.
-fn attempt(out: &mut String, attempt: &AttemptRecord, report: &HostReport) {
+/// Appends a paragraph on one attempt, with its steps and what the helper and failed steps have printed.
+fn attempt(out: &mut String, explained: &ExplainedAttempt, report: &HostReport) {
+    let attempt = &explained.record;
     let _ = writeln!(
         out,
         "\nattempt {} (cycle {}) of {}: {} after {}",
@@ -317,6 +317,12 @@ fn attempt(out: &mut String, attempt: &AttemptRecord, report: &HostReport) {
         let who = shown_cause(Step::Helper.name(), report.has_rules);
         let _ = writeln!(out, "  {who}: {} after {}", helper.ending, span(helper.took_ms));
         for line in &helper.stderr {
+            let _ = writeln!(out, "  | {line}");
+        }
+    }
+    for failed in &explained.failed_steps {
+        let _ = writeln!(out, "  {}: failed", failed.step);
+        for line in failed.lines() {
             let _ = writeln!(out, "  | {line}");
         }
     }

@@ -73,6 +73,7 @@ impl RunProviders {
         for provider in config.providers.values().filter(|provider| names.contains(&provider.name)) {
             let mut settings = provider.with_environment();
             run.clone_into(&mut settings.run);
+            settings.logs_stdout = true;
 
             let name = provider.name.clone();
             let log_secrets = secrets.clone();

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 
 use maud::Markup;
 use maud::html;
+use quartermaster_actors::internal::ExplainedAttempt;
 use quartermaster_actors::internal::{HostView, shown_cause};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, ServerDetails};
 use quartermaster_actors::model::HostState;
@@ -154,7 +155,7 @@ fn state_line(host: &HostView, has_rules: bool) -> Markup {
 
 /// The error and the helper's output, unless the newest attempt of the history has them.
 fn last_failure(report: &HostReport, problems: &Problems) -> Markup {
-    let newest = report.history.last().and_then(|newest| newest.error.as_ref());
+    let newest = report.history.last().and_then(|newest| newest.record.error.as_ref());
     let failure = report.now.as_ref().and_then(|host| host.failure.as_ref());
     let Some(failure) = failure.filter(|failure| Some(&failure.error) != newest) else {
         return Markup::default();
@@ -196,17 +197,18 @@ fn history(report: &HostReport) -> Markup {
     let report = &report.clone().without_repeats();
     let newest = report.history.last();
     // Expand the last finished attempt as well as the running one, because it explains why there is another.
-    let is_open = |attempt: &AttemptRecord| newest.is_none_or(|newest| attempt.cycle >= newest.cycle);
+    let is_open = |attempt: &AttemptRecord| newest.is_none_or(|newest| attempt.cycle >= newest.record.cycle);
 
     html! {
         @for attempt in report.running.iter().chain(report.history.iter().rev()) {
-            (one_attempt(attempt, is_open(attempt), report))
+            (one_attempt(attempt, is_open(&attempt.record), report))
         }
         @if report.running.is_none() && newest.is_none() { p.calm { "No attempt yet." } }
     }
 }
 
-fn one_attempt(attempt: &AttemptRecord, open: bool, report: &HostReport) -> Markup {
+fn one_attempt(explained: &ExplainedAttempt, open: bool, report: &HostReport) -> Markup {
+    let attempt = &explained.record;
     let came_back = report.came_back_before(attempt);
     let has_rules = report.has_rules;
     let AttemptRecord { cycle, ending, .. } = attempt;
@@ -230,6 +232,12 @@ fn one_attempt(attempt: &AttemptRecord, open: bool, report: &HostReport) -> Mark
             @if !attempt.steps.is_empty() { (steps(attempt, has_rules)) }
             @if let Some(helper) = &attempt.helper {
                 (helper_output(helper, &cycle.to_string(), error, open, has_rules))
+            }
+            @for failed in &explained.failed_steps {
+                details data-key={ "said-" (cycle) "-" (Text(&failed.step)) } open[open] {
+                    summary { code { (Text(&failed.step)) } " failed" }
+                    pre { @for line in failed.lines() { (Text(line)) "\n" } }
+                }
             }
         }
     }

@@ -191,7 +191,7 @@ fn host(name: &str) -> Result<Value, OperateError> {
         host: name.to_owned(),
         now: Some(now),
         running: None,
-        history: samples::history(),
+        history: samples::history().into_iter().map(Into::into).collect(),
         details: None,
     };
     Ok(serde_json::to_value(report).unwrap())

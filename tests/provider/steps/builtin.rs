@@ -45,6 +45,17 @@ fn builtins_plan_apply_and_undo() {
 }
 
 #[test]
+fn apply_shows_the_standard_output_of_a_failed_program_but_does_not_record_it() {
+    let (site, steps) = site();
+    site.write("steps.yaml", &steps.replace("echo hello; echo told >&2", "echo no such $((6 * 7)); exit 3"));
+
+    let ran = site.run(&["steps", "apply", "steps.yaml"]).ended(1);
+
+    assert!(ran.err.contains("stdout: no such 42"), "{ran:?}");
+    assert!(!fs::read_to_string(site.record()).unwrap().contains("no such 42"));
+}
+
+#[test]
 fn invalid_attributes_fail_early() {
     let (site, steps) = site();
     for (from, to, said) in [

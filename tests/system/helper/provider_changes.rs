@@ -86,6 +86,19 @@ async fn changed_provider_is_not_loaded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn reprovision_loads_a_changed_helper() {
+    let mut scene = scene_with("DIR/site.py");
+    install_provider(&scene, "warn", SIGN);
+    let machine = scene.serving().await;
+
+    install_provider(&scene, "debug", SIGN);
+    scene.run(&format!("quartermaster reprovision {} --why test", machine.name)).await;
+    scene.serves(&machine, 2).await;
+
+    scene.run("quartermaster diff --exit-code").await.says("up to date");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn provider_without_the_sign_gets_no_dry_run() {
     let mut scene = scene_with("DIR/site.py");
     install_provider(&scene, "warn", "");

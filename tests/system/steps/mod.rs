@@ -1,6 +1,7 @@
 //! Tests provider steps under a running provisioner.
 
 mod builtin;
+mod explained;
 mod facts;
 mod secret;
 mod site;

@@ -31,7 +31,7 @@ const STORES: &[Store] = &[
         name: "journal",
         number: ("actors/src/journal/store.rs", "FORMAT"),
         folders: PROVISIONER,
-        values: "server=SavedServer cycle=CycleEntry attempt=AttemptRecord details=ServerDetails \
+        values: "server=SavedServer cycle=CycleEntry attempt=ExplainedAttempt details=ServerDetails \
                  step=StoredRecord ledger=LedgerRecord record=ServerRecord orders=OperatorOrders \
                  snapshot=ServerSnapshot record.sealed=PrivatePart",
     },

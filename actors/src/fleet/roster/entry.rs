@@ -127,8 +127,14 @@ impl AttemptFailure<Instant> {
     }
 
     pub(super) fn of(error: &CycleError, at: Instant) -> Self {
-        let parts = Some(Failure::of(error));
-        Self { parts, ..Self::new(error.cause(), Some(error.reason()), error.message(), at) }
+        Self::with_parts(error, None, at)
+    }
+
+    /// Without `parts`, they are taken from the error.
+    pub(super) fn with_parts(error: &CycleError, parts: Option<Failure>, at: Instant) -> Self {
+        let parts = parts.unwrap_or_else(|| Failure::of(error));
+        let failure = Self::new(error.cause(), Some(parts.reason), error.message(), at);
+        Self { parts: Some(parts), ..failure }
     }
 }
 

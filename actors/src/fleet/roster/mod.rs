@@ -37,7 +37,7 @@ pub(super) use self::calls::OpenCalls;
 pub use self::departures::Standing;
 pub(crate) use self::entry::{ContactPhase, RosterEntry};
 pub use self::entry::{Departure, ServerState};
-pub(crate) use self::outcomes::AfterCycle;
+pub(crate) use self::outcomes::{AfterCycle, FailureDetails};
 pub(crate) use self::provider_steps::AbandonedSteps;
 use self::queue::{Priority, Queue};
 pub use self::sightings::Sighting;

@@ -14,8 +14,9 @@ use quartermaster_proto::helper::HelperReply;
 use super::queue::Priority;
 use super::timeouts::{CALLED_CAP, spread};
 use super::{ContactPhase, Departure, RESTART_GRACE, Roster, ServerState};
-use crate::host::{CycleProgress, Resume};
-use crate::journal::{AttemptFailure, LastCommand};
+use crate::host::Resume;
+use crate::journal::{AttemptFailure, HelperRecord, LastCommand};
+use crate::model::failure::Failure;
 use crate::model::reason::FailureReason;
 use crate::model::{CycleError, CycleOutcome, RetryRule};
 
@@ -45,6 +46,14 @@ pub enum AfterCycle {
     Unknown,
 }
 
+/// What a cycle knows about its failure or deferral, beside the outcome.
+#[derive(Debug, Default)]
+pub(crate) struct FailureDetails {
+    /// `None` if the outcome's error has all parts.
+    pub parts: Option<Failure>,
+    pub helper: Option<HelperRecord>,
+}
+
 impl Roster {
     /// Records what the next cycle of the server needs to know. `unfinished`: it has to finish something.
     /// `decision` is what the server is to get, and is kept while another provisioner holds its lock.
@@ -64,6 +73,17 @@ impl Roster {
 
     /// Handles the end of a cycle. `random`, from 0 to 1, gives the delays their jitter.
     pub fn finish(&mut self, cycle: u64, outcome: CycleOutcome, now: Instant, random: f64) -> AfterCycle {
+        self.finish_with(cycle, outcome, FailureDetails::default(), now, random)
+    }
+
+    pub(crate) fn finish_with(
+        &mut self,
+        cycle: u64,
+        outcome: CycleOutcome,
+        FailureDetails { parts, helper }: FailureDetails,
+        now: Instant,
+        random: f64,
+    ) -> AfterCycle {
         let Some(identity) = self.cycles.remove(&cycle) else { return AfterCycle::Unknown };
         let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
         // If the cycle's actor still runs, it must no longer change what the next cycle does.
@@ -133,7 +153,8 @@ impl Roster {
                 AfterCycle::Elsewhere
             }
             CycleOutcome::Deferred { message } => {
-                entry.note_failure(AttemptFailure::new(AttemptFailure::DEFERRED, None, message, now));
+                let deferral = AttemptFailure::new(AttemptFailure::DEFERRED, None, message, now);
+                entry.note_failure(AttemptFailure { helper, ..deferral });
 
                 let retry_in =
                     spread(if is_called { CALLED_CAP / 2 } else { self.settings.interval }, random);
@@ -143,10 +164,11 @@ impl Roster {
                 AfterCycle::Retry { retry_in: Some(retry_in) }
             }
             // The machine was refused its name, and waits for an operator to accept it.
-            CycleOutcome::Pending(machine) => self.hold_pending(&identity, machine, now, random),
+            CycleOutcome::Pending(machine) => self.hold_pending(&identity, machine, helper, now, random),
             CycleOutcome::Busy => {
                 let error = "another provisioner holds its lock".to_owned();
-                entry.note_failure(AttemptFailure::new("busy", Some(FailureReason::Busy), error, now));
+                let failure = AttemptFailure::new("busy", Some(FailureReason::Busy), error, now);
+                entry.note_failure(AttemptFailure { helper, ..failure });
 
                 // Wait longer than the lock lasts, so that the next attempt isn't refused too.
                 let retry_in = self.settings.busy + spread(self.settings.busy / 8, random);
@@ -154,7 +176,7 @@ impl Roster {
                 AfterCycle::Retry { retry_in: Some(retry_in) }
             }
             CycleOutcome::Failed(error) => {
-                let failure = AttemptFailure::of(&error, now);
+                let failure = AttemptFailure { helper, ..AttemptFailure::with_parts(&error, parts, now) };
                 let retry_in = match error.retry() {
                     // A retry would fail in the same way. A renewal repeats its steps anyway.
                     RetryRule::Operator if !is_called || entry.must_undo() => {
@@ -163,7 +185,9 @@ impl Roster {
                         None
                     }
                     // The cycle itself was lost, perhaps between `configure` and the restart.
-                    RetryRule::CycleLost if committed => Some(self.lost_restart(&identity, began, now)),
+                    RetryRule::CycleLost if committed => {
+                        Some(self.lost_restart(&identity, began, failure.helper, now))
+                    }
                     RetryRule::Backoff
                         if phase != ContactPhase::Talking && self.is_probably_forged(&identity) =>
                     {
@@ -204,7 +228,7 @@ impl Roster {
             let committed = entry.must_continue();
             self.update_steps(identity, &CycleOutcome::Interrupted, false);
             if committed {
-                self.lost_restart(identity, since, now);
+                self.lost_restart(identity, since, None, now);
             } else {
                 if let Some(entry) = self.hosts.get_mut(identity) {
                     entry.history.lost += 1;
@@ -217,9 +241,15 @@ impl Roster {
 
     /// Handles the loss of the actor of a server that may be configured. It is unknown whether the server was
     /// told to restart, so it gets time to come up before the next attempt. This avoids configuring it twice.
-    fn lost_restart(&mut self, identity: &Identity, began: Instant, now: Instant) -> Duration {
+    fn lost_restart(
+        &mut self,
+        identity: &Identity,
+        began: Instant,
+        helper: Option<HelperRecord>,
+        now: Instant,
+    ) -> Duration {
         if let Some(entry) = self.hosts.get_mut(identity) {
-            entry.fail(AttemptFailure::of(&CycleError::RestartLost, now));
+            entry.fail(AttemptFailure { helper, ..AttemptFailure::of(&CycleError::RestartLost, now) });
         }
 
         let wait = 2 * RESTART_GRACE;
@@ -274,21 +304,5 @@ impl Roster {
     ) {
         let until = now + delay;
         self.set(identity, ServerState::Retrying { since: now, until, began, deferred: false }, Some(until));
-    }
-
-    /// Adds what only the cycle knows to the failure that was just recorded.
-    pub(crate) fn complete_failure(&mut self, identity: &Identity, progress: &CycleProgress, now: Instant) {
-        let Some(entry) = self.hosts.get_mut(identity) else { return };
-        let Some(failure) = &mut entry.history.failure else { return };
-        if failure.at != now {
-            // The failure is that of an earlier cycle.
-            return;
-        }
-
-        failure.helper = progress.helper();
-        if let Some(parts) = progress.failure(failure.parts.as_ref()) {
-            failure.reason = Some(parts.reason.into());
-            failure.parts = Some(parts);
-        }
     }
 }

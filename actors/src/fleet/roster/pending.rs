@@ -14,7 +14,7 @@ use quartermaster_proto::choria::identity::Identity;
 use super::queue::Priority;
 use super::timeouts::spread;
 use super::{AfterCycle, Roster, ServerState};
-use crate::journal::AttemptFailure;
+use crate::journal::{AttemptFailure, HelperRecord};
 use crate::model::reason::FailureReason;
 use crate::model::{CycleOutcome, PendingMachine};
 
@@ -25,6 +25,7 @@ impl Roster {
         &mut self,
         identity: &Identity,
         machine: PendingMachine,
+        helper: Option<HelperRecord>,
         now: Instant,
         random: f64,
     ) -> AfterCycle {
@@ -40,7 +41,8 @@ impl Roster {
         let Some(entry) = self.hosts.get_mut(identity) else { return AfterCycle::Unknown };
         entry.shown_key = machine.key;
         let reason = Some(FailureReason::Pending);
-        entry.note_failure(AttemptFailure::new(CycleOutcome::PENDING, reason, machine.reason, now));
+        let refusal = AttemptFailure::new(CycleOutcome::PENDING, reason, machine.reason, now);
+        entry.note_failure(AttemptFailure { helper, ..refusal });
 
         let since = entry.refusal().map_or(now, |refusal| refusal.since);
         // The delay grows with the time for which it has been pending.

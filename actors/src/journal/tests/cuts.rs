@@ -64,7 +64,7 @@ fn ended(host: &str, cycle: u64, ending: AttemptResult, after: SavedServer) -> E
         steps: vec![step("inventory")],
         helper: None,
     };
-    Box::new(move |journal| journal.end_cycle(host.clone(), &attempt, Some(after.clone()), NOW))
+    Box::new(move |journal| journal.end_cycle(host.clone(), attempt.clone(), Some(after.clone()), NOW))
 }
 
 /// What is saved of `web1` outside of a cycle.

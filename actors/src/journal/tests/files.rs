@@ -44,7 +44,7 @@ fn some_writes() -> Vec<RowChange> {
         helper: None,
     };
     let pause = PausedBy { who: "ann".into(), why: String::new(), since: 9, automatic: false };
-    journal.end_cycle(id("web1"), &attempt, Some(saved()), NOW);
+    journal.end_cycle(id("web1"), attempt.clone(), Some(saved()), NOW);
     journal.start_cycle(id("web2"), started);
     journal.pause(Some(pause));
     journal.take_writes()
@@ -339,7 +339,7 @@ fn a_file_that_sees_twenty_thousand_cycles_does_not_grow_for_ever_slow() {
                     steps: vec![],
                     helper: None,
                 };
-                journal.end_cycle(host, &attempt, Some(saved()), NOW);
+                journal.end_cycle(host, attempt.clone(), Some(saved()), NOW);
             }
             store.write(&journal.take_writes()).unwrap();
         }

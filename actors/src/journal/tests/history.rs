@@ -32,9 +32,9 @@ fn the_last_attempts_of_a_host_are_kept() {
     let mut history =
         AttemptHistory::new(HistoryLimits { of_one: 2, of_all: 10, bytes: usize::MAX, age_ms: 1000 });
     for cycle in 1..=4 {
-        history.add(&id("a"), &attempt(cycle, 0), 0);
+        history.add(&id("a"), &attempt(cycle, 0).into(), 0);
     }
-    history.add(&id("b"), &attempt(5, 0), 0);
+    history.add(&id("b"), &attempt(5, 0).into(), 0);
     assert_eq!(cycles(&history, "a"), [3, 4]);
     assert_eq!(cycles(&history, "b"), [5]);
 }
@@ -44,9 +44,9 @@ fn the_oldest_attempts_of_all_make_room() {
     let mut history =
         AttemptHistory::new(HistoryLimits { of_one: 5, of_all: 3, bytes: usize::MAX, age_ms: 1000 });
     for cycle in 1..=3 {
-        assert_eq!(history.add(&id("a"), &attempt(cycle, 0), 0), Vec::<u64>::new());
+        assert_eq!(history.add(&id("a"), &attempt(cycle, 0).into(), 0), Vec::<u64>::new());
     }
-    assert_eq!(history.add(&id("b"), &attempt(4, 0), 0), [1]);
+    assert_eq!(history.add(&id("b"), &attempt(4, 0).into(), 0), [1]);
     assert_eq!(history.all().count(), 3);
 }
 
@@ -56,31 +56,31 @@ fn attempts_with_many_words_make_room_by_their_bytes() {
     let limits = HistoryLimits { of_one: 20, of_all: 100, bytes: 3 * one, age_ms: 1000 };
     let mut history = AttemptHistory::new(limits);
     for cycle in 1..=3 {
-        assert_eq!(history.add(&id("a"), &attempt(cycle, 0), 0), Vec::<u64>::new());
+        assert_eq!(history.add(&id("a"), &attempt(cycle, 0).into(), 0), Vec::<u64>::new());
     }
-    assert_eq!(history.add(&id("b"), &attempt(4, 0), 0), [1]);
+    assert_eq!(history.add(&id("b"), &attempt(4, 0).into(), 0), [1]);
     // Removed and replaced attempts no longer count towards the size.
     assert_eq!(history.forget(&id("a")), [2, 3]);
-    history.add(&id("b"), &attempt(4, 0), 0);
+    history.add(&id("b"), &attempt(4, 0).into(), 0);
     for cycle in 5..=6 {
-        assert_eq!(history.add(&id("c"), &attempt(cycle, 0), 0), Vec::<u64>::new());
+        assert_eq!(history.add(&id("c"), &attempt(cycle, 0).into(), 0), Vec::<u64>::new());
     }
-    assert_eq!(history.add(&id("c"), &attempt(7, 0), 0), [4]);
+    assert_eq!(history.add(&id("c"), &attempt(7, 0).into(), 0), [4]);
 }
 
 #[test]
 fn what_is_too_old_goes() {
     let mut history =
         AttemptHistory::new(HistoryLimits { of_one: 5, of_all: 9, bytes: usize::MAX, age_ms: 1000 });
-    history.add(&id("a"), &attempt(1, 0), 0);
-    assert_eq!(history.add(&id("b"), &attempt(2, 1500), 1500), [1]);
+    history.add(&id("a"), &attempt(1, 0).into(), 0);
+    assert_eq!(history.add(&id("b"), &attempt(2, 1500).into(), 1500), [1]);
     assert_eq!(cycles(&history, "a"), Vec::<u64>::new());
 }
 
 #[test]
 fn a_forgotten_host_leaves_nothing() {
     let mut history = AttemptHistory::new(HistoryLimits::STANDARD);
-    history.add(&id("a"), &attempt(1, 0), 0);
+    history.add(&id("a"), &attempt(1, 0).into(), 0);
     assert_eq!(history.forget(&id("a")), [1]);
     assert_eq!(history.all().count(), 0);
 }
@@ -94,13 +94,13 @@ fn shutdowns_leave_with_their_attempts() {
     };
     for (cycle, host, began_ms) in [(1, "a", 0), (2, "b", 0), (3, "c", 0), (4, "d", 100)] {
         let shutdown = AttemptRecord { ending: AttemptResult::ShutDown, ..attempt(cycle, began_ms) };
-        history.add(&id(host), &shutdown, 100);
+        history.add(&id(host), &shutdown.into(), 100);
     }
     assert_eq!(names(&history, 0), ["a", "b", "c", "d"]);
     assert_eq!(names(&history, 50), ["d"]);
 
     // This attempt also displaces the oldest one.
-    history.add(&id("b"), &attempt(5, 100), 100);
+    history.add(&id("b"), &attempt(5, 100).into(), 100);
     history.forget(&id("c"));
     assert_eq!(names(&history, 0), ["d"]);
 }

@@ -370,6 +370,10 @@ impl Outlook {
         older.len() - self.refresh(&older, time.saturating_sub(began.elapsed())).await
     }
 
+    pub(crate) fn rehearser(&self) -> Option<&dyn RehearsalPort> {
+        self.settings.rehearser.as_deref()
+    }
+
     /// `None` if no rehearsal could make use of a snapshot: we can't call servers back, and the site has a
     /// helper without dry runs.
     pub(crate) fn rehearser_for_records(&self) -> Option<&dyn RehearsalPort> {

@@ -64,6 +64,9 @@ pub trait RehearsalPort: Send + Sync {
         Box::pin(async { None })
     }
 
+    /// Gives all later calls of providers new processes.
+    fn reload_providers(&self) {}
+
     /// Returns one result for each case, in the same order.
     fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>>;
 

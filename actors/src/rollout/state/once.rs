@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use quartermaster_kit::provider::{Limits, Members, Value};
+use quartermaster_providers::internal::{EarlierRun, OutputPath, select_outputs};
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::rollout::time::UnixMillis;
 
-// limit: the outputs of steps with `once` that another instance can read: {bytes}
+// limit: the outputs of steps with `once` that are kept for an outstanding step: {bytes}
 const MAX_OUTPUTS: usize = 4 * 1024;
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,6 +23,9 @@ pub struct OnceSteps {
     done: BTreeSet<String>,
     /// As JSON, for as long as another step of the first provisioning may read them.
     outputs: BTreeMap<String, String>,
+    /// The steps whose outputs did not all fit, each with the values that were kept.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    trimmed: BTreeMap<String, BTreeSet<OutputPath>>,
 }
 
 impl OnceSteps {
@@ -49,32 +53,81 @@ impl OnceSteps {
         self.owed.remove(step);
     }
 
-    pub fn finish(&mut self, step: &str, outputs: Option<&Members>) {
+    /// Keeps all outputs if they fit, and otherwise those that are `referenced` by steps.
+    pub fn finish(&mut self, step: &str, outputs: Option<&Members>, referenced: &BTreeSet<OutputPath>) {
         self.owed.remove(step);
         let is_news = self.done.insert(step.to_owned());
         let Some(outputs) = outputs.filter(|_| is_news) else { return };
 
-        let json = Zeroizing::new(Value::Object(outputs.clone()).to_json());
-        let used: usize = self.outputs.values().map(String::len).sum();
-        if used + json.len() <= MAX_OUTPUTS {
-            self.outputs.insert(step.to_owned(), json.to_string());
+        self.outputs.insert(step.to_owned(), Value::Object(outputs.clone()).to_json());
+        if self.outputs.values().map(String::len).sum::<usize>() > MAX_OUTPUTS {
+            self.trim(referenced);
         }
+    }
+
+    /// Keeps as many of the referenced values as fit, beginning with the smallest.
+    fn trim(&mut self, referenced: &BTreeSet<OutputPath>) {
+        let all = self.stored_outputs();
+        let size = |paths: &[&OutputPath]| -> usize {
+            let selected = select_outputs(&all, paths.iter().copied());
+            selected.values().map(|value| Zeroizing::new(value.to_json()).len()).sum()
+        };
+        let is_whole = |path: &&OutputPath| {
+            let Some(step) = path.first().filter(|step| all.contains_key(*step)) else { return false };
+            self.trimmed.get(step).is_none_or(|kept| kept.iter().any(|kept| path.starts_with(kept)))
+        };
+
+        let mut candidates: Vec<_> = referenced.iter().filter(is_whole).collect();
+        candidates.sort_by_cached_key(|path| size(&[path]));
+        let mut kept = Vec::new();
+        for path in candidates {
+            kept.push(path);
+            if size(&kept) > MAX_OUTPUTS {
+                kept.pop();
+            }
+        }
+
+        self.wipe_outputs();
+        for (step, outputs) in select_outputs(&all, kept.iter().copied()) {
+            let of_step = kept.iter().filter(|path| path.first() == Some(&step));
+            self.trimmed.insert(step.clone(), of_step.map(|path| (*path).clone()).collect());
+            self.outputs.insert(step, outputs.to_json());
+        }
+    }
+
+    fn stored_outputs(&self) -> Members {
+        let parse = |json: &str| Value::from_json(json, &Limits::PROVIDER).ok();
+        self.outputs.iter().filter_map(|(step, json)| Some((step.clone(), parse(json)?))).collect()
     }
 
     pub fn undo(&mut self, step: &str) {
         self.outputs.remove(step).zeroize();
+        self.trimmed.remove(step);
         if self.done.remove(step) {
             self.owe(step);
         }
     }
 
-    /// `None` if the step is done and its outputs were not kept. A step that reads them then fails, instead of taking
-    /// them for null.
-    pub fn outputs(&self, step: &str) -> Option<Value> {
-        if !self.done.contains(step) {
-            return Some(Value::Null);
+    /// What a step of the first provisioning sees of these steps. One that is not done has the outputs `null`.
+    pub fn earlier_run<'s>(&self, steps: impl Iterator<Item = &'s str>) -> EarlierRun {
+        let why_dropped = format!(
+            "at most {} KiB of the outputs of `once` steps are kept for a server, and only while a step is \
+             outstanding; pass larger values in a file, or remove `once` from the earlier step",
+            MAX_OUTPUTS / 1024
+        );
+        let mut earlier = EarlierRun { why_dropped, ..EarlierRun::default() };
+        let mut stored = self.stored_outputs();
+
+        for step in steps {
+            let outputs = stored.remove(step);
+            if self.done.contains(step) && (outputs.is_none() || self.trimmed.contains_key(step)) {
+                earlier
+                    .incomplete
+                    .insert(step.to_owned(), self.trimmed.get(step).cloned().unwrap_or_default());
+            }
+            earlier.outputs.insert(step.to_owned(), outputs.unwrap_or(Value::Null));
         }
-        Value::from_json(self.outputs.get(step)?, &Limits::PROVIDER).ok()
+        earlier
     }
 
     /// Drops the outputs of a server in service, unless an owed step may need them.
@@ -85,6 +138,7 @@ impl OnceSteps {
     }
 
     fn wipe_outputs(&mut self) {
+        self.trimmed.clear();
         for mut json in std::mem::take(&mut self.outputs).into_values() {
             json.zeroize();
         }
@@ -104,5 +158,43 @@ impl fmt::Debug for OnceSteps {
 impl Drop for OnceSteps {
     fn drop(&mut self) {
         self.wipe_outputs();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn paths(texts: &[&str]) -> BTreeSet<OutputPath> {
+        texts.iter().map(|text| text.split('.').map(str::to_owned).collect()).collect()
+    }
+
+    fn outputs(sizes: &[(&str, usize)]) -> Members {
+        sizes.iter().map(|(name, size)| ((*name).to_owned(), "x".repeat(*size).into())).collect()
+    }
+
+    #[test]
+    fn outputs_that_do_not_fit_are_reduced_to_the_referenced_ones() {
+        let referenced = paths(&["first.id", "second.chain", "second.serial", "third"]);
+        let kept = |once: &OnceSteps| once.earlier_run(["first", "second", "third"].into_iter());
+        let mut once = OnceSteps::default();
+
+        let first = outputs(&[("id", 10), ("log", 3000)]);
+        once.finish("first", Some(&first), &referenced);
+        assert_eq!((&kept(&once).outputs["first"], kept(&once).incomplete.len()), (&first.into(), 0));
+
+        once.finish("second", Some(&outputs(&[("chain", 5000), ("serial", 2000)])), &referenced);
+        once.finish("third", Some(&outputs(&[("name", 10)])), &referenced);
+
+        let earlier = kept(&once);
+        let expected = [("first", "id", 10), ("second", "serial", 2000), ("third", "name", 10)];
+        for (step, name, size) in expected {
+            assert_eq!(earlier.outputs[step], outputs(&[(name, size)]).into(), "{step}");
+        }
+        let incomplete = [("first", "first.id"), ("second", "second.serial")];
+        assert_eq!(
+            earlier.incomplete,
+            incomplete.map(|(step, path)| (step.to_owned(), paths(&[path]))).into()
+        );
     }
 }

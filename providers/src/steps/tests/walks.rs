@@ -38,6 +38,39 @@ async fn nothing_is_undone_after_a_success() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn dropped_output_is_never_taken_for_absent() {
+    let earlier = earlier::EarlierRun {
+        outputs: Members::from([("first".to_owned(), Value::object([("id", "7".into())]))]),
+        incomplete: [("first".to_owned(), [vec!["first".to_owned(), "id".to_owned()]].into())].into(),
+        why_dropped: "it is too large".to_owned(),
+    };
+    let template = |value: Value| StepTemplate::read(&value).unwrap();
+
+    for (attribute, when, dropped) in [
+        ("${steps.first.id}", "${true}", None),
+        ("${steps.first.chain}", "${false}", None),
+        ("${steps.first.chain}", "${true}", Some("steps.first.chain")),
+        ("${try(steps.first.chain, null)}", "${true}", Some("steps.first.chain")),
+        ("${steps.first}", "${true}", Some("steps.first")),
+        ("text", "${try(steps.first.chain, null) != null}", Some("steps.first.chain")),
+    ] {
+        let mut specs = specs(&["a"]);
+        specs[0].attrs = template(Value::object([("x", attribute.into())]));
+        specs[0].when = Some(template(when.into()));
+
+        let context = World::new(Skill::Plain).context();
+        let outcome = reopen::continue_run(&context, &specs, Members::new(), &earlier, 1).await.unwrap();
+
+        let expected = dropped.map_or(StepsOutcome::AllDone, |name| StepsOutcome::Failed {
+            step: "a".to_owned(),
+            error: format!("`{name}` was not stored: it is too large"),
+            unknown: false,
+        });
+        assert_eq!(outcome, expected, "{attribute} when {when}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn after_two_crashes_at_any_point_everything_is_undone_exactly_once() {
     for skill in [Skill::Lookup, Skill::Idempotent] {
         let all = points(skill).await;

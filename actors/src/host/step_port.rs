@@ -1,0 +1,113 @@
+//! Makes the provider calls of one server's steps, and keeps a failed call's own explanation for the operator.
+//!
+//! That is the provider's `detail` and the last lines of its standard error, with the server's secrets masked.
+//! Standard output may contain a credential, and is never kept.
+
+use std::sync::Arc;
+
+use quartermaster_kit::provider::{Executed, LookupResult, Mask};
+use quartermaster_proto::choria::Identity;
+use quartermaster_providers::provider::CallError;
+use quartermaster_providers::steps::{Boxed, StepCall, StepPort};
+use quartermaster_runtime::child::printable;
+
+use super::progress::{CycleProgress, STEP, UNDO};
+use crate::journal::attempts::StepFailure;
+
+// limit: the explanation of a failed step: {} lines each of its detail and its standard error
+const MAX_LINES: usize = 10;
+// limit: the explanation of a failed step: {bytes} for each line
+const MAX_LINE: usize = 300;
+
+#[derive(Clone)]
+pub(super) struct ServerStepPort {
+    pub providers: Arc<dyn StepPort>,
+    pub server: Identity,
+    pub mask: Mask,
+    pub progress: CycleProgress,
+}
+
+impl StepPort for ServerStepPort {
+    fn execute(&self, call: StepCall) -> Boxed<Result<Executed, CallError>> {
+        let step = format!("{}{}", if call.is_undo { UNDO } else { STEP }, call.step);
+        let result = self.providers.execute_for(self.server.as_str(), call);
+        let port = self.clone();
+
+        Box::pin(async move {
+            let mut result = result.await;
+            port.progress.forget_failed_step(&step);
+            if let Err(error) = &mut result
+                && let Some(failed) = explain(step, error, &port.mask)
+            {
+                port.progress.note_failed_step(failed);
+            }
+            result
+        })
+    }
+
+    fn lookup(&self, provider: String, key: String) -> Boxed<Result<LookupResult, CallError>> {
+        self.providers.lookup(provider, key)
+    }
+
+    fn repeatable(&self, provider: String, action: String) -> Boxed<Result<bool, CallError>> {
+        self.providers.repeatable(provider, action)
+    }
+
+    fn is_builtin(&self, provider: &str) -> bool {
+        self.providers.is_builtin(provider)
+    }
+}
+
+/// Returns what the provider has said beside its message, and adds the last line of that to the message, as for
+/// a helper.
+fn explain(step: String, error: &mut CallError, mask: &Mask) -> Option<StepFailure> {
+    // The detail of an error that we have raised may quote standard output.
+    let detail = error.error.detail.as_deref().filter(|_| error.host_code().is_none());
+    let detail = last_lines(mask.text(detail.unwrap_or_default()).lines(), mask);
+    let stderr = last_lines(error.stderr.iter().map(String::as_str), mask);
+
+    let addition = match (stderr.last(), detail.last()) {
+        (Some(line), _) => format!("; last line on standard error: {line}"),
+        (None, Some(line)) => format!(": {line}"),
+        (None, None) => return None,
+    };
+    error.error.message.push_str(&addition);
+    Some(StepFailure { step, detail: (!detail.is_empty()).then(|| detail.join("\n")), stderr })
+}
+
+fn last_lines<'a>(lines: impl DoubleEndedIterator<Item = &'a str>, mask: &Mask) -> Vec<String> {
+    let last = lines.rev().filter(|line| !line.trim().is_empty()).take(MAX_LINES);
+    let mut kept: Vec<_> = last.map(|line| printable(mask.beginning(line, MAX_LINE).as_bytes())).collect();
+    kept.reverse();
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use quartermaster_kit::provider::{ErrorCode, HostCode, ProviderError, Value};
+    use quartermaster_providers::provider::CallOutcome;
+
+    use super::*;
+
+    #[test]
+    fn secret_is_masked_where_its_line_is_cut() {
+        let secret = "s3cret".repeat(20);
+        let mut error = CallError::answered(ProviderError::new(ErrorCode::Denied, "refused"));
+        error.stderr = (1..=11).map(|number| number.to_string()).collect();
+        error.stderr.push(format!("{}{secret}", ".".repeat(290)));
+
+        let failed = explain(String::new(), &mut error, &Mask::new([&Value::from(secret.as_str())])).unwrap();
+
+        assert_eq!((failed.stderr.len(), failed.stderr[0].as_str()), (10, "3"));
+        assert_eq!(failed.stderr[9], format!("{}***", ".".repeat(290)));
+    }
+
+    #[test]
+    fn quoted_standard_output_is_not_kept() {
+        let mut error = CallError::host(CallOutcome::Unknown, HostCode::BadFrame, "not a frame");
+        error.error.detail = Some("token=s3cret".to_owned());
+
+        assert_eq!(explain(String::new(), &mut error, &Mask::default()), None);
+        assert_eq!(error.message(), "not a frame");
+    }
+}
