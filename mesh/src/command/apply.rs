@@ -15,7 +15,7 @@ use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::suggest::{hint, near};
 use serde_json::json;
 
-use super::arrival::Arrival;
+use super::arrival::{Arrival, UncheckedArgs};
 use super::file_changes::describe_files;
 use super::groups::describe;
 use super::rollout::{Following, follow_rollouts};
@@ -97,6 +97,8 @@ pub struct ApplyArgs {
     /// Don't wait for machines that are offline; they get the change when they return
     #[arg(long, requires = "wait")]
     allow_offline: bool,
+    #[command(flatten)]
+    unchecked: UncheckedArgs,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -499,7 +501,8 @@ async fn wait(
 ) -> CommandResult {
     let modules = desired.modules();
     let following = if args.allow_offline { Following::WithoutOffline } else { Following::ToEnd };
-    let exit = follow_rollouts(operator, done, &modules, following, args.folder.json, out).await?;
+    let exit =
+        follow_rollouts(operator, done, &modules, following, args.unchecked, args.folder.json, out).await?;
     if exit != Exit::Success {
         return Ok(exit);
     }
@@ -513,6 +516,7 @@ async fn wait(
         modules: if is_whole { modules } else { BTreeSet::new() },
         is_pruned: is_whole && args.folder.prune,
         allows_offline: args.allow_offline,
+        unchecked: args.unchecked,
         timeout: args.timeout,
     };
     // Another operator may replace the change while this command waits.

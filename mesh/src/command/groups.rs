@@ -11,7 +11,7 @@ use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::suggest::{hint, near};
 use serde_json::{Map, Value, json};
 
-use super::arrival::follow_active;
+use super::arrival::{UncheckedArgs, follow_active};
 use super::site::{CommandResult, SiteArgs, counted, escaped, print, warn};
 use crate::control::state::{ALL, DeclaredState, ModuleRolloutState, ModuleSetting};
 use crate::error::MeshError;
@@ -63,6 +63,8 @@ pub struct ChangeArgs {
     /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
     #[arg(long)]
     pub wait: bool,
+    #[command(flatten)]
+    pub unchecked: UncheckedArgs,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -276,5 +278,5 @@ async fn finish(
         return Ok(Exit::Success);
     }
     // A command that is repeated waits for the rollout that the first one has started.
-    follow_active(operator, done, done.changed.keys(), args.json, out).await
+    follow_active(operator, done, done.changed.keys(), args.unchecked, args.json, out).await
 }

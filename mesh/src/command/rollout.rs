@@ -14,6 +14,7 @@ use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::suggest::{hint, near};
 use serde_json::json;
 
+use super::arrival::UncheckedArgs;
 use super::site::{CommandResult, SiteArgs, counted, escaped, fail, print};
 use crate::control::rollout::{has_staged_secrets, start_staged_secrets};
 use crate::control::state::{
@@ -432,12 +433,14 @@ fn poll_interval(view: &RolloutView) -> Duration {
 }
 
 /// Follows the rollouts that a change has started, and those that these modules had then. Fails
-/// unless they end well, and every machine that was online and had its values could try the change.
+/// unless they end well, and every machine that was online and had its values could try the change or
+/// has only skipped its action.
 pub(super) async fn follow_rollouts<'a>(
     operator: &Operator,
     done: &Declared,
     modules: impl IntoIterator<Item = &'a String>,
     following: Following,
+    unchecked: UncheckedArgs,
     json: bool,
     out: &mut Out,
 ) -> CommandResult {
@@ -459,9 +462,10 @@ pub(super) async fn follow_rollouts<'a>(
     let mut exit = Exit::Success;
     for (module, id) in ids {
         let (ending, view) = follow(operator, &module, &id, following, json, out).await?;
+        let allowed = if unchecked.fail_on_unchecked { 0 } else { view.skipped };
         if ending != Exit::Success {
             exit = Exit::Failure;
-        } else if !view.unchecked.is_empty() {
+        } else if view.unchecked.len() > allowed {
             let machines = counted(view.unchecked.len(), "machine");
             exit =
                 fail(&format!("the change of {} is stored, but unchecked on {machines}", escaped(&module)));

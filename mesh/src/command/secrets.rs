@@ -14,7 +14,7 @@ use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use super::arrival::{follow_active, wait_for_secrets};
+use super::arrival::{UncheckedArgs, follow_active, wait_for_secrets};
 use super::groups::describe;
 use super::secret_changes::{check_restored_secrets, declare_group_secrets, modules_with_group_secrets};
 use super::site::{CommandResult, SITE, SiteArgs, escaped, fail, warn};
@@ -194,9 +194,10 @@ impl SocketArgs {
         &self,
         request: OperatorRequest,
         json: bool,
-        wait: bool,
+        wait: Option<UncheckedArgs>,
         out: &mut Out,
     ) -> CommandResult {
+        let (wait, unchecked) = (wait.is_some(), wait.unwrap_or_default());
         let site_args = SiteArgs { site: self.site.clone(), servers: std::env::var("QM_MESH_SERVER").ok() };
         let has_broker = site_args.own_broker().is_ok();
         if wait && !has_broker {
@@ -261,12 +262,12 @@ impl SocketArgs {
                 _ if !wait => Ok(Exit::Success),
                 OperatorRequest::Admin(AdminRequest::Rotate { name, .. } | AdminRequest::Delete { name })
                 | OperatorRequest::Revision(RevisionRequest::Withdraw { name }) => {
-                    wait_for_secrets(&site_args, &[name]).await
+                    wait_for_secrets(&site_args, &[name], unchecked).await
                 }
                 OperatorRequest::Revision(RevisionRequest::Undo { names, .. }) => {
-                    wait_for_secrets(&site_args, names).await
+                    wait_for_secrets(&site_args, names, unchecked).await
                 }
-                _ => wait_for_secrets(&site_args, &new_names).await,
+                _ => wait_for_secrets(&site_args, &new_names, unchecked).await,
             };
         }
 
@@ -279,11 +280,11 @@ impl SocketArgs {
             Some(operator) => operator,
             None => site_args.operator().await?,
         };
-        let exit = roll_out_staged(&operator, &staged_names, wait, out).await?;
+        let exit = roll_out_staged(&operator, &staged_names, wait, unchecked, out).await?;
 
         // The secrets of modules without rollouts were stored at once, and can fail too.
         if wait && exit == Exit::Success && !stored_names.is_empty() {
-            return wait_for_secrets(&site_args, &stored_names).await;
+            return wait_for_secrets(&site_args, &stored_names, unchecked).await;
         }
         Ok(exit)
     }
@@ -332,7 +333,13 @@ fn why_at_once(request: &OperatorRequest, reply: &AdminReply) -> Option<&'static
 }
 
 /// Starts and prints the rollouts of the staged secrets with these names. With `wait`, follows them.
-async fn roll_out_staged(operator: &Operator, names: &[String], wait: bool, out: &mut Out) -> CommandResult {
+async fn roll_out_staged(
+    operator: &Operator,
+    names: &[String],
+    wait: bool,
+    unchecked: UncheckedArgs,
+    out: &mut Out,
+) -> CommandResult {
     let reply = operator.connections.ask_vault(ServiceRequest::ListStaged).await?;
     let ServiceReply::Staged(mut staged, _) = reply else { return Err(MeshError::NoVault) };
     staged.retain(|secret| names.contains(&secret.name));
@@ -343,7 +350,7 @@ async fn roll_out_staged(operator: &Operator, names: &[String], wait: bool, out:
     let (text, _) = describe(&done, true);
     out.text(&text);
 
-    if wait { follow_active(operator, &done, [], false, out).await } else { Ok(Exit::Success) }
+    if wait { follow_active(operator, &done, [], unchecked, false, out).await } else { Ok(Exit::Success) }
 }
 
 /// Whether the reply is from a spare vault that waits to take over; the active one is then reached over the

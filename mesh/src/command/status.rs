@@ -28,7 +28,7 @@ const MAX_FINDINGS: usize = 15;
 #[derive(Debug, Clone, clap::Args)]
 pub struct StatusArgs {
     /// Exit with 1 if a module is in one of these states, if one of the `services` has a problem, or on `any`
-    /// problem
+    /// problem. A stopped unit and a machine without systemd only count for `unchecked`
     #[arg(long, value_name = "STATE,...", value_delimiter = ',', value_parser = ["failed", "offline", "waiting", "behind", "unknown", "unchecked", "services", "any"])]
     fail_on: Vec<String>,
     /// Print JSON

@@ -11,6 +11,7 @@ use quartermaster_runtime::cli::LogArgs;
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::exit::Exit;
 
+use super::arrival::UncheckedArgs;
 use super::secrets::{SecretFile, SocketArgs, read_secret, read_secret_files, secret_file};
 use super::site::{SITE, SiteArgs, block_on, exit_code, fail};
 use crate::bus::BusSettings;
@@ -96,6 +97,8 @@ pub enum VaultCommand {
         /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
         #[arg(long)]
         wait: bool,
+        #[command(flatten)]
+        unchecked: UncheckedArgs,
         /// Give it to all machines at once, without a rollout
         #[arg(long)]
         now: bool,
@@ -115,6 +118,8 @@ pub enum VaultCommand {
         /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
         #[arg(long)]
         wait: bool,
+        #[command(flatten)]
+        unchecked: UncheckedArgs,
         /// Give it to all machines at once, without a rollout
         #[arg(long)]
         now: bool,
@@ -129,6 +134,8 @@ pub enum VaultCommand {
         /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
         #[arg(long)]
         wait: bool,
+        #[command(flatten)]
+        unchecked: UncheckedArgs,
         /// Give them to all machines at once, without a rollout
         #[arg(long)]
         now: bool,
@@ -142,6 +149,8 @@ pub enum VaultCommand {
         /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
         #[arg(long)]
         wait: bool,
+        #[command(flatten)]
+        unchecked: UncheckedArgs,
         /// Delete it for all machines at once, even if they get another value in its place
         #[arg(long)]
         now: bool,
@@ -266,13 +275,13 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
         Some(VaultCommand::Rotate { name, random, now, socket, .. }) => {
             (socket, AdminRequest::Rotate { name: name.clone(), random: *random, at_once: *now }, false)
         }
-        Some(VaultCommand::Undo { names, wait, now, socket }) => {
+        Some(VaultCommand::Undo { names, wait, unchecked, now, socket }) => {
             let request = RevisionRequest::Undo { names: names.clone(), at_once: *now };
-            return block_on(socket.ask(request.into(), false, *wait, out));
+            return block_on(socket.ask(request.into(), false, wait.then_some(*unchecked), out));
         }
-        Some(VaultCommand::Delete { name, wait, now: false, socket }) => {
+        Some(VaultCommand::Delete { name, wait, unchecked, now: false, socket }) => {
             let request = RevisionRequest::Withdraw { name: name.clone() };
-            return block_on(socket.ask(request.into(), false, *wait, out));
+            return block_on(socket.ask(request.into(), false, wait.then_some(*unchecked), out));
         }
         Some(VaultCommand::Delete { name, socket, .. }) => {
             (socket, AdminRequest::Delete { name: name.clone() }, false)
@@ -287,14 +296,14 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
         Some(VaultCommand::List { json, socket }) => (socket, AdminRequest::List, *json),
     };
 
-    let wait = matches!(
-        args.command,
+    let wait = match &args.command {
         Some(
-            VaultCommand::Set { wait: true, .. }
-                | VaultCommand::Rotate { wait: true, .. }
-                | VaultCommand::Delete { wait: true, .. }
-        )
-    );
+            VaultCommand::Set { wait: true, unchecked, .. }
+            | VaultCommand::Rotate { wait: true, unchecked, .. }
+            | VaultCommand::Delete { wait: true, unchecked, .. },
+        ) => Some(*unchecked),
+        _ => None,
+    };
     block_on(socket.ask(request.into(), json, wait, out))
 }
 

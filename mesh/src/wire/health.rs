@@ -4,6 +4,7 @@
 //! The client knows the state of each module's files, and the engine observes its units and its check. Only
 //! what was observed to work is healthy. A module without unit and check has only its files.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -18,13 +19,13 @@ use super::rollout::{ModuleHealth, ProgramHealth};
 pub(crate) enum UnitCondition {
     /// With an ID that changes with each start.
     Running(String),
-    /// It is a job that each change starts, and has ended without an error.
+    /// It needn't run all the time, and has not failed: it is a job, or at rest behind its timer or socket.
     Finished,
     /// It is starting or stopping.
     Changing,
     /// It was stopped on request, or never started. Its action is skipped.
     Stopped,
-    /// It has ended although it should run, with the reason. The next change starts it.
+    /// It has ended although it should run, or has rejected a reload, with the reason.
     Died(String),
     /// systemd could not be asked, with the reason.
     Unknown(String),
@@ -42,38 +43,89 @@ pub(crate) struct Observation {
     /// How often the engine has notified or restarted these programs, for any module. `None` up to
     /// version 0.4.
     pub actions: Option<u64>,
+    /// The units that are part of those in `units` or require them, and were active before the last action.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub related: BTreeMap<String, UnitCondition>,
+    /// A unit with a slow job, for which the engine waits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<String>,
+    /// A unit is unknown, because `systemctl show` has failed.
+    #[serde(default)]
+    pub is_unreadable: bool,
+    /// The units are unknown, because the machine doesn't run systemd.
+    #[serde(default)]
+    pub lacks_systemd: bool,
+    /// The module has no pending action. Always false up to version 0.5.
+    #[serde(default)]
+    pub is_notified: bool,
 }
 
 impl Observation {
-    /// The units, with the IDs of those that are running.
+    /// The units that are known to be running or not, with the IDs of those that are. Related units have an
+    /// empty ID, because other modules and operators may restart them.
     fn invocations(&self) -> impl Iterator<Item = (String, Option<String>)> {
-        self.units.iter().map(|(unit, condition)| {
-            let id = if let UnitCondition::Running(id) = condition { Some(id.clone()) } else { None };
-            (unit.clone(), id)
-        })
+        let named = self.units.iter().map(|unit| (unit, true));
+        named.chain(self.related.iter().map(|unit| (unit, false))).filter_map(
+            |((unit, condition), is_named)| {
+                let id = match condition {
+                    UnitCondition::Finished | UnitCondition::Unknown(_) => return None,
+                    UnitCondition::Running(id) => Some(if is_named { id.clone() } else { String::new() }),
+                    UnitCondition::Changing | UnitCondition::Stopped | UnitCondition::Died(_) => None,
+                };
+                Some((unit.clone(), id))
+            },
+        )
     }
 
     /// The form that clients up to version 0.4 read.
     pub fn released(&self) -> ProgramHealth {
-        ProgramHealth { units: self.invocations().collect(), check_error: self.check_error.clone() }
+        let id =
+            |condition: &_| if let UnitCondition::Running(id) = condition { Some(id.clone()) } else { None };
+        let units = self.units.iter().map(|(unit, condition)| (unit.clone(), id(condition))).collect();
+        ProgramHealth { units, check_error: self.check_error.clone() }
     }
 
-    fn verdict(&self) -> Verdict {
+    fn assess_unit(&self, unit: &str, condition: &UnitCondition) -> Assessment {
+        match condition {
+            UnitCondition::Running(_) | UnitCondition::Finished => Verdict::Healthy.into(),
+            UnitCondition::Changing => Verdict::Pending(format!("{unit} is starting or stopping")).into(),
+            UnitCondition::Stopped => {
+                Verdict::Unchecked(format!("{unit} is not running")).with(HealthCause::Skipped)
+            }
+            UnitCondition::Died(reason) => Verdict::Failed(reason.clone()).into(),
+            UnitCondition::Unknown(reason) => {
+                let verdict = Verdict::Unchecked(format!("the state of {unit} is not known: {reason}"));
+                match (self.lacks_systemd, self.is_unreadable) {
+                    (true, _) => verdict.with(HealthCause::Skipped),
+                    (_, true) => verdict.with(HealthCause::Unreadable),
+                    _ => verdict.into(),
+                }
+            }
+        }
+    }
+
+    fn assess(&self) -> Assessment {
+        let related = self.related.iter().filter(|(_, condition)| **condition != UnitCondition::Stopped);
+        let units =
+            self.units.iter().chain(related).map(|(unit, condition)| self.assess_unit(unit, condition));
+
+        // An action that waits until systemd responds again must not run into a rollout's deadline.
+        if self.is_unreadable && self.is_busy {
+            let unknown = units.filter(|unit| unit.cause == HealthCause::Unreadable);
+            let other =
+                || Verdict::Unchecked("systemd does not respond".to_owned()).with(HealthCause::Unreadable);
+            return unknown.reduce(Assessment::worse).unwrap_or_else(other);
+        }
+        if let Some(unit) = &self.job {
+            return Verdict::Pending(format!("waiting for systemd to finish the job of {unit}"))
+                .with(HealthCause::Job);
+        }
         if self.is_busy {
-            return Verdict::Pending("the engine is notifying its programs".to_owned());
+            return Verdict::Pending("the engine is notifying its programs".to_owned()).into();
         }
 
-        let units = self.units.iter().map(|(unit, condition)| match condition {
-            UnitCondition::Running(_) | UnitCondition::Finished => Verdict::Healthy,
-            UnitCondition::Changing => Verdict::Pending(format!("{unit} is starting or stopping")),
-            UnitCondition::Stopped => Verdict::Unchecked(format!("{unit} is not running")),
-            UnitCondition::Died(reason) => Verdict::Failed(reason.clone()),
-            UnitCondition::Unknown(reason) => {
-                Verdict::Unchecked(format!("the state of {unit} is not known: {reason}"))
-            }
-        });
-        let check = self.check_error.clone().map(Verdict::CheckFailed);
-        units.chain(check).min().unwrap_or(Verdict::Healthy)
+        let check = self.check_error.clone().map(|error| Verdict::CheckFailed(error).into());
+        units.chain(check).fold(Verdict::Healthy.into(), Assessment::worse)
     }
 }
 
@@ -81,7 +133,7 @@ impl From<ProgramHealth> for Observation {
     fn from(ProgramHealth { units, check_error }: ProgramHealth) -> Self {
         let condition = |id: Option<String>| id.map_or(UnitCondition::Stopped, UnitCondition::Running);
         let units = units.into_iter().map(|(unit, id)| (unit, condition(id))).collect();
-        Self { units, check_error, is_busy: false, actions: None }
+        Self { units, check_error, ..Self::default() }
     }
 }
 
@@ -123,7 +175,53 @@ pub(crate) enum Verdict {
     Healthy,
 }
 
+/// Why a change is pending or unchecked, where rollouts and commands treat that differently.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum HealthCause {
+    /// Pending, because a job of systemd is running. Only the unit's own timeouts limit that.
+    Job,
+    /// Unchecked, because `systemctl show` has failed. Asking again may help.
+    Unreadable,
+    /// Unchecked only because units are stopped, or the machine doesn't run systemd. By default, that doesn't
+    /// fail a command.
+    Skipped,
+    /// Any other reason, and all reasons of clients of version 0.5.
+    #[default]
+    #[serde(other)]
+    Other,
+}
+
+struct Assessment {
+    verdict: Verdict,
+    cause: HealthCause,
+}
+
+impl From<Verdict> for Assessment {
+    fn from(verdict: Verdict) -> Self {
+        verdict.with(HealthCause::Other)
+    }
+}
+
+impl Assessment {
+    /// Of two verdicts of the same kind, a skipped action is the more harmless one.
+    fn worse(self, other: Self) -> Self {
+        let is_same_kind = std::mem::discriminant(&self.verdict) == std::mem::discriminant(&other.verdict);
+        let rank = |one: &Self| (one.cause == HealthCause::Skipped, one.cause);
+        let by_cause = if is_same_kind { rank(&other).cmp(&rank(&self)) } else { Ordering::Equal };
+        if by_cause.then_with(|| other.verdict.cmp(&self.verdict)).is_lt() { other } else { self }
+    }
+
+    fn blaming(self, name: &str) -> Self {
+        Self { verdict: self.verdict.blaming(name), ..self }
+    }
+}
+
 impl Verdict {
+    const fn with(self, cause: HealthCause) -> Assessment {
+        Assessment { verdict: self, cause }
+    }
+
     fn blaming(self, name: &str) -> Self {
         let blame = |reason| format!("{name}: {reason}");
         match self {
@@ -145,6 +243,8 @@ pub(crate) fn check_failure(error: &str) -> String {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ChangeHealth {
     pub verdict: Verdict,
+    #[serde(default)]
+    pub cause: HealthCause,
     /// The units, with the IDs of those that are running. `None` unless the module's files are written.
     pub units: Option<BTreeMap<String, Option<String>>>,
     /// Changes when the engine itself has notified a program. `None` if that isn't known.
@@ -154,7 +254,7 @@ pub(crate) struct ChangeHealth {
 impl ChangeHealth {
     /// Judges a change by its own module, and by the others that it affects.
     pub fn of(own: ModuleFacts, affected: &[(String, Relation, ModuleFacts)]) -> Self {
-        let unwritten = |verdict| Self { verdict, units: None, actions: None };
+        let unwritten = |verdict| Self { verdict, cause: HealthCause::Other, units: None, actions: None };
         let programs = match own {
             ModuleFacts::Failed(reason) => return unwritten(Verdict::Failed(reason)),
             ModuleFacts::Waiting { reason, is_unset: true } => return unwritten(Verdict::Incomplete(reason)),
@@ -164,7 +264,7 @@ impl ChangeHealth {
             ModuleFacts::Applied(programs) => programs,
         };
 
-        let mut verdict = programs.verdict();
+        let mut worst = programs.assess();
         let mut units: BTreeMap<_, _> = programs.invocations().collect();
         let mut actions = programs.actions;
 
@@ -175,14 +275,14 @@ impl ChangeHealth {
                 }
                 Relation::SharedProgram => facts.as_neighbour().blaming(module),
             };
-            verdict = verdict.min(found);
+            worst = worst.worse(found);
 
             if let (Relation::Collector, ModuleFacts::Applied(programs)) = (relation, facts) {
                 units.extend(programs.invocations());
                 actions = actions.zip(programs.actions).map(|(sum, more)| sum.wrapping_add(more));
             }
         }
-        Self { verdict, units: Some(units), actions }
+        Self { verdict: worst.verdict, cause: worst.cause, units: Some(units), actions }
     }
 
     /// Reads the reply of a client of any version.
@@ -196,6 +296,9 @@ impl ChangeHealth {
             Verdict::Failed(reason) => return ModuleHealth::Failed(reason),
             Verdict::Incomplete(reason) => return ModuleHealth::Incomplete(reason),
             Verdict::Pending(reason) => return ModuleHealth::Pending(reason),
+            Verdict::Unchecked(reason) if self.cause == HealthCause::Unreadable => {
+                return ModuleHealth::Pending(reason);
+            }
             Verdict::CheckFailed(error) => Some(error),
             Verdict::Unchecked(_) | Verdict::Healthy => None,
         };
@@ -221,23 +324,25 @@ impl From<ModuleHealth> for ModuleFacts {
 }
 
 impl ModuleFacts {
-    fn as_collector(&self) -> Verdict {
+    fn as_collector(&self) -> Assessment {
         match self {
-            Self::Failed(reason) => Verdict::Failed(reason.clone()),
+            Self::Failed(reason) => Verdict::Failed(reason.clone()).into(),
             // The item is in no file yet, so it has not been tried.
-            Self::Waiting { reason, .. } => Verdict::Unchecked(reason.clone()),
-            Self::Pending(reason) => Verdict::Pending(reason.clone()),
-            Self::Applied(programs) => programs.verdict(),
+            Self::Waiting { reason, .. } => Verdict::Unchecked(reason.clone()).into(),
+            Self::Pending(reason) => Verdict::Pending(reason.clone()).into(),
+            Self::Applied(programs) => programs.assess(),
         }
     }
 
     /// Only its check counts. Its files and its other units are its own business, and without the files, its
     /// check has no reason to pass.
-    fn as_neighbour(&self) -> Verdict {
+    fn as_neighbour(&self) -> Assessment {
         match self {
-            Self::Failed(_) | Self::Waiting { .. } => Verdict::Healthy,
-            Self::Pending(reason) => Verdict::Pending(reason.clone()),
-            Self::Applied(programs) => Observation { units: BTreeMap::new(), ..programs.clone() }.verdict(),
+            Self::Failed(_) | Self::Waiting { .. } => Verdict::Healthy.into(),
+            Self::Pending(reason) => Verdict::Pending(reason.clone()).into(),
+            Self::Applied(programs) => {
+                Observation { units: BTreeMap::new(), related: BTreeMap::new(), ..programs.clone() }.assess()
+            }
         }
     }
 }

@@ -74,6 +74,9 @@ pub(crate) struct SurveyReply {
     pub modules: BTreeMap<String, ModuleAnswer>,
     /// By module. `None` from clients up to version 0.2.
     pub causes: Option<BTreeMap<String, Cause>>,
+    /// The modules that are only unchecked because units are stopped, or the machine doesn't run systemd.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub skipped: BTreeSet<String>,
     /// The modules that are applied as the request has declared them, with the versions of their secrets.
     /// They are not in `modules`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -108,8 +111,8 @@ pub(crate) enum Cause {
     LostAssignment,
     /// It has no plan any more, but the engine has not removed all its files.
     Removing,
-    /// Its files are applied, but its units or its check are not known to be healthy. `Incomplete` then
-    /// stands for unchecked.
+    /// Its files are applied, but an action has failed, or its units or its check are not known to be healthy.
+    /// `Incomplete` then stands for unchecked.
     Programs,
     /// A cause of a later release.
     #[serde(other)]

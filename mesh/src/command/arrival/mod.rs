@@ -6,7 +6,7 @@
 //! for a value ([`follow_active`]).
 //!
 //! A finding is *settled* if nothing on its way will change it, *expected* if the machine only waits for a
-//! rollout, and a leftover if the module should be gone.
+//! rollout or has skipped an action, and a leftover if the module should be gone.
 
 mod originals;
 mod programs;
@@ -43,6 +43,20 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 /// that has no version of it yet.
 const SECRET_TIME: Duration = Duration::from_secs(2);
 
+/// The option of all commands that have `--wait`.
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub struct UncheckedArgs {
+    /// Also exit with 1 if a module is unchecked because its unit is stopped or the machine has no systemd
+    #[arg(long, requires = "wait")]
+    pub fail_on_unchecked: bool,
+}
+
+impl UncheckedArgs {
+    fn allows(self, found: &Finding) -> bool {
+        found.is_skipped() && !self.fail_on_unchecked
+    }
+}
+
 /// What `apply --wait` waits for.
 pub(super) struct Arrival<'a> {
     pub done: &'a Declared,
@@ -54,6 +68,7 @@ pub(super) struct Arrival<'a> {
     /// Every unfinished removal counts, even that of an earlier command.
     pub is_pruned: bool,
     pub allows_offline: bool,
+    pub unchecked: UncheckedArgs,
     pub timeout: Duration,
 }
 
@@ -81,8 +96,12 @@ impl Arrival<'_> {
                 ));
             }
 
-            let lacking = self.lacking(&status);
+            let (allowed, lacking): (Vec<_>, Vec<_>) = self
+                .lacking(&status)
+                .into_iter()
+                .partition(|lack| lack.is_skipped && !self.unchecked.fail_on_unchecked);
             if lacking.is_empty() {
+                warn(allowed.iter().take(MAX_NAMED).map(|lack| &lack.line));
                 say(&match self.reached(&status) {
                     0 => "the change is stored, but no machine that it concerns is online\n".to_owned(),
                     reached => format!("the change has arrived on {}\n", counted(reached, "machine")),
@@ -90,7 +109,10 @@ impl Arrival<'_> {
                 return Ok(Exit::Success);
             }
 
-            if is_late || lacking.iter().all(|lack| lack.is_final) {
+            // Once a machine has failed, only those that are still at work are worth waiting for.
+            let is_decided =
+                lacking.iter().any(|lack| lack.is_final) && lacking.iter().all(|lack| lack.is_settled);
+            if is_late || is_decided {
                 return Ok(not_arrived(&lacking, self.done));
             }
             pause(status.views.len()).await;
@@ -166,10 +188,11 @@ pub(super) async fn follow_active<'a>(
     operator: &Operator,
     done: &Declared,
     modules: impl IntoIterator<Item = &'a String>,
+    unchecked: UncheckedArgs,
     json: bool,
     out: &mut Out,
 ) -> CommandResult {
-    let exit = follow_rollouts(operator, done, modules, Following::ToEnd, json, out).await?;
+    let exit = follow_rollouts(operator, done, modules, Following::ToEnd, unchecked, json, out).await?;
     if exit != Exit::Success {
         return Ok(exit);
     }
@@ -180,7 +203,7 @@ pub(super) async fn follow_active<'a>(
     }
 
     let affected_modules = done.affected.keys().cloned().collect();
-    wait_until_settled(operator, &done.updated, &affected_modules, done).await
+    wait_until_settled(operator, &done.updated, &affected_modules, done, unchecked).await
 }
 
 /// Fails if a machine has kept its files in one of the rollouts, because of a restore. A rollout passes it
@@ -211,7 +234,11 @@ async fn refuse_kept_files(operator: &Operator, done: &Declared) -> CommandResul
 }
 
 /// Waits for the machines that get these secrets of modules without a rollout.
-pub(super) async fn wait_for_secrets(site_args: &SiteArgs, names: &[impl AsRef<str>]) -> CommandResult {
+pub(super) async fn wait_for_secrets(
+    site_args: &SiteArgs,
+    names: &[impl AsRef<str>],
+    unchecked: UncheckedArgs,
+) -> CommandResult {
     let operator = site_args.reader().await?;
     let declared = operator.store.load().await?.declared();
 
@@ -223,10 +250,10 @@ pub(super) async fn wait_for_secrets(site_args: &SiteArgs, names: &[impl AsRef<s
             modules.insert(module);
         }
     }
-    wait_until_settled(&operator, &nodes, &modules, &Declared::default()).await
+    wait_until_settled(&operator, &nodes, &modules, &Declared::default(), unchecked).await
 }
 
-/// Fails if one of these modules fails, is unchecked or stays behind. Other states are only a warning,
+/// Fails if one of these modules fails, stays behind, or is unchecked and that is not allowed. Other states are only a warning,
 /// because the next command may set what a module waits for, and scripts for version 0.2.0 expect success
 /// while a machine is offline.
 async fn wait_until_settled(
@@ -234,13 +261,14 @@ async fn wait_until_settled(
     nodes: &BTreeSet<String>,
     modules: &BTreeSet<String>,
     done: &Declared,
+    unchecked: UncheckedArgs,
 ) -> CommandResult {
     if nodes.is_empty() {
         return Ok(Exit::Success);
     }
 
     let began = Instant::now();
-    let mut settling = Settling { modules, done, members: None, answers: BTreeMap::new() };
+    let mut settling = Settling { modules, done, unchecked, members: None, answers: BTreeMap::new() };
     let mut programs = ProgramWatch::default();
     loop {
         let asked = began.elapsed();
@@ -263,7 +291,9 @@ async fn wait_until_settled(
             settling.members = Some(present.map(|member| member.node().to_owned()).collect());
         }
 
-        if let Some(ArrivalVerdict { faults, warnings }) = settling.judge(&views, asked, may_be_busy) {
+        if let Some(ArrivalVerdict { faults, warnings, skipped }) = settling.judge(&views, asked, may_be_busy)
+        {
+            warn(skipped.iter().take(MAX_NAMED).map(|lack| &lack.line));
             warn_unconfirmed(&warnings);
             return Ok(if faults.is_empty() { Exit::Success } else { not_arrived(&faults, done) });
         }
@@ -276,6 +306,7 @@ async fn wait_until_settled(
 struct Settling<'a> {
     modules: &'a BTreeSet<String>,
     done: &'a Declared,
+    unchecked: UncheckedArgs,
     /// The machines that have joined. They are only read once a machine doesn't answer.
     members: Option<BTreeSet<String>>,
     /// The last answer of each machine, with the time of its survey.
@@ -286,6 +317,7 @@ struct Settling<'a> {
 struct ArrivalVerdict<'a> {
     faults: Vec<Lack<'a>>,
     warnings: Vec<Lack<'a>>,
+    skipped: Vec<Lack<'a>>,
 }
 
 impl Settling<'_> {
@@ -323,8 +355,13 @@ impl Settling<'_> {
                 let is_collector =
                     has(&self.done.affected, node, module) && !has(&self.done.changed, node, module);
                 let holds_item = is_collector && found.state == Condition::Waiting;
-                let list =
-                    if is_fault(found) || holds_item { &mut verdict.faults } else { &mut verdict.warnings };
+                let list = if self.unchecked.allows(found) {
+                    &mut verdict.skipped
+                } else if is_fault(found) || holds_item {
+                    &mut verdict.faults
+                } else {
+                    &mut verdict.warnings
+                };
                 list.push(Lack::of_module(node, module, found));
             }
         }
@@ -335,7 +372,9 @@ impl Settling<'_> {
     fn last_answer(&self, node: &str, asked: Duration) -> Option<&MachineView> {
         let (answered, view) = self.answers.get(node)?;
         let is_recent = asked < *answered + BUSY_TIMEOUT;
-        let has_failed = self.open_findings(view).any(|(_, found)| found.is_settled && is_fault(found));
+        let has_failed = self
+            .open_findings(view)
+            .any(|(_, found)| found.is_settled && is_fault(found) && !self.unchecked.allows(found));
         (is_recent || has_failed).then_some(view)
     }
 
@@ -351,7 +390,8 @@ impl Settling<'_> {
     /// The modules of the change that a machine hasn't applied, although it should have.
     fn open_findings<'v>(&self, view: &'v MachineView) -> impl Iterator<Item = (&'v String, &'v Finding)> {
         view.modules.iter().filter(|(module, found)| {
-            self.modules.contains(*module) && found.state != Condition::Applied && !found.is_expected
+            let is_open = found.state != Condition::Applied && (!found.is_expected || found.is_skipped());
+            self.modules.contains(*module) && is_open
         })
     }
 }
@@ -405,11 +445,13 @@ struct Lack<'a> {
     harmful: Option<String>,
     /// The files have arrived, and their programs have been judged.
     is_final: bool,
+    is_settled: bool,
+    is_skipped: bool,
 }
 
 impl<'a> Lack<'a> {
     const fn new(node: &'a str, line: String) -> Self {
-        Self { node, line, harmful: None, is_final: false }
+        Self { node, line, harmful: None, is_final: false, is_settled: false, is_skipped: false }
     }
 
     fn of_module(node: &'a str, module: &str, found: &Finding) -> Self {
@@ -420,6 +462,8 @@ impl<'a> Lack<'a> {
             line: format!("{node} {module}: {}: {}", found.state.name(), found.reason),
             harmful: is_harmful.then(|| module.to_owned()),
             is_final: found.has_files && found.is_settled,
+            is_settled: found.is_settled,
+            is_skipped: found.is_skipped(),
         }
     }
 }
@@ -511,7 +555,13 @@ mod tests {
         let changed = [("app".to_owned(), nodes.clone())].into();
         let done = Declared { changed, ..Declared::default() };
         let members = Some(if matches!(surveys, [(_, NotJoined)]) { BTreeSet::new() } else { nodes });
-        let mut settling = Settling { modules: &modules, done: &done, members, answers: BTreeMap::new() };
+        let mut settling = Settling {
+            modules: &modules,
+            done: &done,
+            unchecked: UncheckedArgs::default(),
+            members,
+            answers: BTreeMap::new(),
+        };
 
         surveys.iter().find_map(|(second, seen)| {
             let views = [("web1".to_owned(), view(*seen))].into();

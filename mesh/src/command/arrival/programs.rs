@@ -64,6 +64,7 @@ impl Watch {
             Some(WatchResult::Healthy) => Finding::of_programs(Condition::Applied, ""),
             Some(WatchResult::Failed(reason)) => Finding::of_programs(Condition::Failed, &reason),
             Some(WatchResult::Unchecked(reason)) => Finding::of_programs(Condition::Unchecked, &reason),
+            Some(WatchResult::Skipped(reason)) => Finding::skipped(&reason),
             Some(WatchResult::Incomplete) => Finding::of_programs(Condition::Unchecked, "it lacks a value"),
         };
     }
@@ -124,7 +125,8 @@ impl ProgramWatch {
 
                 // A machine may get worse while the command waits for others.
                 let is_outdated = |watch: &Watch| {
-                    watch.found.state == Condition::Applied && surveyed.state != Condition::Applied
+                    let is_good = |found: &Finding| found.state == Condition::Applied || found.is_skipped();
+                    is_good(&watch.found) && !is_good(surveyed)
                 };
                 let place = (node.clone(), module.clone());
                 let kept = earlier.remove(&place).filter(|watch| !is_outdated(watch));

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::control::state::{Carried, MachineProgress, MachineState};
-use crate::wire::health::{ChangeHealth, Verdict, check_failure};
+use crate::wire::health::{ChangeHealth, HealthCause, Verdict, check_failure};
 
 /// A machine that answered before has failed if it is silent for this long.
 pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(30);
-/// Time for writing the files and restarting the programs.
+/// Time for writing the files and notifying the programs. It doesn't limit a job of systemd.
 const APPLY_LIMIT: Duration = Duration::from_mins(3);
 /// How long a rollback waits for a machine that is silent, or whose unit is not active. It is short, because
 /// only a few machines are restored at once, and the others wait.
@@ -50,7 +50,7 @@ impl RestoreObserver {
         now: Duration,
     ) -> Option<Result<(), String>> {
         let is_late = now >= self.last_pending.unwrap_or_default() + RESTORE_GRACE;
-        let Some(ChangeHealth { verdict, units, .. }) = health else {
+        let Some(ChangeHealth { verdict, cause, units, .. }) = health else {
             // A machine that was offline for the whole rollout is `Unchecked`, and isn't waited for.
             let was_offline = before.state == MachineState::Unchecked && before.unchecked.is_none();
             let was_absent = was_offline && self.last_pending.is_none();
@@ -60,8 +60,9 @@ impl RestoreObserver {
         match verdict {
             Verdict::Pending(reason) => {
                 self.last_pending = Some(now);
-                (now >= APPLY_LIMIT).then_some(Err(reason))
+                (now >= APPLY_LIMIT && cause != HealthCause::Job).then_some(Err(reason))
             }
+            Verdict::Unchecked(reason) if cause == HealthCause::Unreadable => is_late.then_some(Err(reason)),
             Verdict::Incomplete(reason) | Verdict::Failed(reason) => Some(Err(reason)),
             Verdict::CheckFailed(_) | Verdict::Unchecked(_) | Verdict::Healthy => {
                 let units = units.unwrap_or_default();
@@ -90,6 +91,8 @@ pub(crate) enum WatchResult {
     Healthy,
     Failed(String),
     Unchecked(String),
+    /// Unchecked, because units are stopped or the machine doesn't run systemd.
+    Skipped(String),
     /// Unchecked, because the module lacks a value of its own, as it did before the change.
     Incomplete,
 }
@@ -98,6 +101,10 @@ pub(crate) enum WatchResult {
 #[derive(Default)]
 pub(crate) struct HealthObserver {
     last_reply: Duration,
+    /// When it last waited for a job of systemd.
+    last_job: Duration,
+    /// Since when the state of a unit can't be read.
+    unreadable_since: Option<Duration>,
     /// Since when the programs have had the change, and were left alone by the engine.
     since: Option<Duration>,
     /// The units that were active, each with its first ID since the engine last notified a program.
@@ -119,14 +126,24 @@ impl HealthObserver {
         times: WatchTimes,
     ) -> Option<WatchResult> {
         let failed = |reason| Some(WatchResult::Failed(reason));
-        let Some(ChangeHealth { verdict, units, actions }) = health else {
+        let Some(ChangeHealth { verdict, cause, units, actions }) = health else {
             let is_gone = now >= self.last_reply + SILENCE_LIMIT;
             return is_gone.then(|| WatchResult::Failed("it no longer responds".to_owned()));
         };
         self.last_reply = now;
 
-        let deadline = self.since.unwrap_or_default() + APPLY_LIMIT + times.check_deadline;
+        if cause == HealthCause::Job {
+            self.last_job = now;
+        }
+        self.unreadable_since =
+            (cause == HealthCause::Unreadable).then(|| self.unreadable_since.unwrap_or(now));
+
+        let deadline = self.since.unwrap_or_default().max(self.last_job) + APPLY_LIMIT + times.check_deadline;
         match verdict {
+            Verdict::Unchecked(reason) if cause == HealthCause::Unreadable => {
+                let is_lasting = self.unreadable_since.is_some_and(|since| now >= since + SILENCE_LIMIT);
+                return is_lasting.then_some(WatchResult::Unchecked(reason));
+            }
             Verdict::Pending(reason) if now >= deadline => return failed(reason),
             Verdict::Pending(_) => {
                 // Its files are changing, and programs of earlier releases don't count their own restarts.
@@ -152,6 +169,7 @@ impl HealthObserver {
                 let is_final = self.has_passed_check || now >= since + times.check_deadline;
                 return is_final.then(|| WatchResult::Failed(check_failure(&error)));
             }
+            Verdict::Unchecked(reason) if cause == HealthCause::Skipped => WatchResult::Skipped(reason),
             Verdict::Unchecked(reason) => WatchResult::Unchecked(reason),
             _ => WatchResult::Healthy,
         };
@@ -246,7 +264,9 @@ mod tests {
         match result.unwrap() {
             WatchResult::Healthy => "healthy".to_owned(),
             WatchResult::Failed(reason) => reason,
-            WatchResult::Unchecked(_) | WatchResult::Incomplete => "unchecked".to_owned(),
+            WatchResult::Unchecked(_) | WatchResult::Skipped(_) | WatchResult::Incomplete => {
+                "unchecked".to_owned()
+            }
         }
     }
 

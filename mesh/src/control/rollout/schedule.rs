@@ -124,7 +124,8 @@ impl Schedule {
 
         let Some(next) = result else { return };
         // A machine that was only being prepared when the rollout was paused must not be changed.
-        if next.state == Changing && rollout.state == Paused {
+        let was_changing = self.progress.machines.get(node).is_some_and(|machine| machine.state == Changing);
+        if next.state == Changing && !was_changing && rollout.state == Paused {
             return;
         }
 

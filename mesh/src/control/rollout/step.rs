@@ -16,7 +16,7 @@ use super::health::{HealthObserver, RestoreObserver, SILENCE_LIMIT, WatchResult,
 use super::port::PhasePort;
 use crate::control::state::{Carried, MachineProgress, MachineState, Side};
 use crate::error::MeshError;
-use crate::wire::health::{ChangeHealth, Verdict};
+use crate::wire::health::{ChangeHealth, HealthCause, Verdict};
 use crate::wire::report::MAX_REASON;
 
 type StepResult = Result<MachineProgress, MeshError>;
@@ -78,12 +78,17 @@ async fn change(
             return Err(MeshError::Changed(format!("the rollout on {node}")));
         }
 
+        if let Some(next) = with_other_job(&machine, health.as_ref()) {
+            return Ok(next);
+        }
         match observer.update(&machine, health, began.elapsed(), times) {
             None => pause(began, 4 * POLL).await,
             Some(result) => break result,
         }
     };
 
+    let is_skipped = matches!(result, WatchResult::Skipped(_));
+    let machine = MachineProgress { job: None, ..machine };
     let stored = |reason: &str| Some(escape_bounded(reason, MAX_REASON));
     Ok(match result {
         WatchResult::Healthy => MachineProgress { state: MachineState::Healthy, ..machine },
@@ -91,7 +96,7 @@ async fn change(
         WatchResult::Failed(reason) => {
             MachineProgress { state: MachineState::Failed, reason: stored(&reason), ..machine }
         }
-        WatchResult::Unchecked(reason) => {
+        WatchResult::Unchecked(reason) | WatchResult::Skipped(reason) => {
             let unchecked = stored(&reason);
             tracing::warn!(
                 module = port.module(),
@@ -99,7 +104,7 @@ async fn change(
                 reason = unchecked.as_deref(),
                 "a change could not be checked on a machine"
             );
-            MachineProgress { state: MachineState::Unchecked, unchecked, ..machine }
+            MachineProgress { state: MachineState::Unchecked, unchecked, is_skipped, ..machine }
         }
     })
 }
@@ -113,6 +118,9 @@ async fn restore(port: &impl PhasePort, node: &str, machine: MachineProgress) ->
     let mut observer = RestoreObserver::default();
     let unconfirmed = loop {
         let health = port.health(node, &expected).await?;
+        if let Some(next) = with_other_job(&machine, health.as_ref()) {
+            return Ok(next);
+        }
         match observer.update(&machine, health, began.elapsed()) {
             None => pause(began, POLL).await,
             Some(result) => break result.err().map(|reason| escape_bounded(&reason, MAX_REASON)),
@@ -134,6 +142,18 @@ async fn restore(port: &impl PhasePort, node: &str, machine: MachineProgress) ->
         unconfirmed,
         ..MachineProgress::default()
     })
+}
+
+/// The machine's progress, if it has begun or ceased to wait for a slow job of systemd. The step then ends and
+/// starts again, so that operators see the job, and the time limits only count from its end.
+fn with_other_job(machine: &MachineProgress, health: Option<&ChangeHealth>) -> Option<MachineProgress> {
+    let job = match health? {
+        ChangeHealth { verdict: Verdict::Pending(reason), cause: HealthCause::Job, .. } => {
+            Some(escape_bounded(reason, MAX_REASON))
+        }
+        _ => None,
+    };
+    (job != machine.job).then(|| MachineProgress { job, ..machine.clone() })
 }
 
 /// The pauses between requests grow, because most machines are done in a moment.

@@ -72,6 +72,12 @@ pub(crate) struct MachineProgress {
     /// Why it could not try the change, although it was online and had its values.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unchecked: Option<String>,
+    /// It is only unchecked because units are stopped, or it doesn't run systemd.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_skipped: bool,
+    /// The slow job of systemd for which its step waits, as a sentence.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job: Option<String>,
 }
 
 impl MachineProgress {
@@ -101,6 +107,8 @@ impl MachineProgress {
             state: MachineState::Waiting,
             reason: None,
             unchecked: None,
+            is_skipped: false,
+            job: None,
             carried: Some(carried),
             is_restoring: false,
             ..self

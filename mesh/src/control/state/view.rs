@@ -33,6 +33,11 @@ pub(crate) struct RolloutView {
     pub unconfirmed: BTreeMap<String, String>,
     /// Why machines could not try the change, although they were online and had their values.
     pub unchecked: BTreeMap<String, String>,
+    /// The number of those that only have stopped units, or don't run systemd.
+    #[serde(skip)]
+    pub skipped: usize,
+    /// The slow jobs of systemd for which it waits, by machine.
+    pub jobs: BTreeMap<String, String>,
     /// In Unix seconds.
     pub stalled_since: Option<i64>,
 }
@@ -80,10 +85,16 @@ impl RolloutView {
         let mut failures = BTreeMap::new();
         let mut unconfirmed = BTreeMap::new();
         let mut unchecked = BTreeMap::new();
+        let mut jobs = BTreeMap::new();
+        let skipped =
+            progress.machines.values().filter(|one| one.unchecked.is_some() && one.is_skipped).count();
         for (node, machine) in progress.machines {
             machines.entry(machine.shown_state()).or_default().push(node.clone());
             if let Some(reason) = machine.reason {
                 failures.insert(node.clone(), reason);
+            }
+            if let Some(job) = machine.job.filter(|_| last.state.is_active()) {
+                jobs.insert(node.clone(), job);
             }
             if let Some(reason) = machine.unchecked {
                 unchecked.insert(node.clone(), reason);
@@ -104,6 +115,8 @@ impl RolloutView {
             failures,
             unconfirmed,
             unchecked,
+            skipped,
+            jobs,
             stalled_since,
         }))
     }
@@ -120,6 +133,8 @@ impl RolloutView {
             failures: BTreeMap::new(),
             unconfirmed: BTreeMap::new(),
             unchecked: BTreeMap::new(),
+            skipped: 0,
+            jobs: BTreeMap::new(),
             stalled_since: None,
         }
     }
@@ -157,6 +172,9 @@ impl RolloutView {
             && let Some(reason) = reason
         {
             lines.push(format!("  {reason}"));
+        }
+        for (node, job) in self.jobs.iter().take(MAX_NAMED) {
+            lines.push(format!("  {node}: {job}"));
         }
         for (node, reason) in self.unchecked.iter().take(MAX_NAMED) {
             lines.push(format!("  {node} is unchecked: {reason}"));

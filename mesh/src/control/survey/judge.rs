@@ -70,6 +70,15 @@ impl Finding {
     pub fn of_programs(state: Condition, reason: &str) -> Self {
         Self { has_files: true, is_settled: state != Behind, ..passing(state, reason) }
     }
+
+    /// Unchecked, because units are stopped or the machine doesn't run systemd.
+    pub fn skipped(reason: &str) -> Self {
+        Self { is_expected: true, ..Self::of_programs(Unchecked, reason) }
+    }
+
+    pub fn is_skipped(&self) -> bool {
+        self.state == Unchecked && self.is_expected
+    }
 }
 
 /// The state of a module that the machine has, but should no longer have.
@@ -132,6 +141,9 @@ impl Expected<'_> {
         if cause == Some(Cause::Programs) && difference.is_none() && secrets.has_files {
             return match &answer.health {
                 ModuleHealth::Failed(reason) => Finding::of_programs(Failed, reason),
+                ModuleHealth::Incomplete(reason) if reply.skipped.contains(module.name) => {
+                    Finding::skipped(reason)
+                }
                 ModuleHealth::Incomplete(reason) => Finding::of_programs(Unchecked, reason),
                 ModuleHealth::Pending(reason) => Finding::of_programs(Behind, reason),
                 ModuleHealth::Applied(_) => secrets,

@@ -67,7 +67,8 @@ named_enum! {
 pub(crate) struct Finding {
     pub state: Condition,
     pub reason: String,
-    /// The state is no fault: a rollout hasn't reached the machine, or an ephemeral machine is offline.
+    /// The state is no fault: a rollout hasn't reached the machine, an ephemeral machine is offline, or an action
+    /// was [skipped](Self::skipped).
     #[serde(skip)]
     pub is_expected: bool,
     /// Nothing that would change the state is on its way to the machine.

@@ -214,7 +214,7 @@ impl MeshStatus {
     }
 }
 
-/// A finding is expected if the machine only waits for its turn in a rollout.
+/// A finding is expected if the machine only waits for its turn in a rollout, or has skipped an action.
 fn needs_attention(view: &MachineView) -> bool {
     !view.is_online
         || view.modules.values().any(|found| found.state != Condition::Applied && !found.is_expected)

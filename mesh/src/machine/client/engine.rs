@@ -34,7 +34,7 @@ const MAX_NOTICES: usize = 32;
 const MAX_LINE: usize = 8 * 1024 * 1024;
 /// Timeout for connecting and the handshake.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a reply. A restart may take 90 seconds, and several may be processed before this request.
+/// Timeout for a reply. A command may take a minute, and several may be processed before this request.
 const REPLY_TIMEOUT: Duration = Duration::from_mins(5);
 /// Timeout for a reply, including the time in the queue.
 const QUEUE_TIMEOUT: Duration = Duration::from_mins(15);

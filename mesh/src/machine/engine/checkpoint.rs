@@ -174,6 +174,8 @@ impl FileWriter {
         let jobs = change.files.iter_mut().filter_map(|file| file.job.as_mut().ok());
         for job in jobs.filter(|job| job.changes_file()) {
             job.notifications.extend(stops.iter().cloned());
+            let declared = request.declaration.files.iter().flatten().find(|file| file.path == job.path);
+            job.planned = declared.and_then(|file| file.on_change.clone());
         }
         change
     }

@@ -49,6 +49,8 @@ pub(super) struct Job {
     pub validate: Vec<String>,
     /// The restarts, reloads and commands that follow if the file changes.
     pub notifications: Vec<OnChange>,
+    /// The `on-change` action that the current plan has for the path.
+    pub planned: Option<OnChange>,
     /// A remark for the module's report.
     pub note: Option<String>,
     /// SHA-256 of the whole file, in hexadecimal.
@@ -132,6 +134,7 @@ impl Job {
             kept,
             validate: Vec::new(),
             notifications: Vec::new(),
+            planned: None,
             note: None,
             sha256: String::new(),
             removal: RemovalOutcome::Absent,

@@ -10,10 +10,12 @@ mod history;
 mod large;
 mod migrate;
 mod taken;
+mod units;
 
-pub(crate) use changes::{ChangeRecord, UndoStep};
+pub(crate) use changes::{ChangeRecord, UndoStep, UnnotifiedFile};
 pub(crate) use checkpoints::{Checkpoint, EarlierFile};
 pub(crate) use history::{DisplacedFile, FileEntry, FileHistory, FileState, LedgerBatch, Original};
+pub(crate) use units::{ExpectedUnit, SentJob, UnitFault, UnitMark, UnitRecord, UnitRole};
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -30,6 +32,7 @@ use self::changes::{write_change, write_format};
 use self::checkpoints::CHECKPOINTS;
 use self::history::HISTORIES;
 use self::taken::{TAKEN, TakenKey};
+use self::units::{UNITS, write_units};
 use crate::files::managed::{FileClaims, Keys, Taken};
 use crate::format::NewerFormat;
 use crate::machine::engine::declaration::DeclaredAttributes;
@@ -162,6 +165,8 @@ pub struct EngineLedger {
     changes: BTreeMap<String, ChangeRecord>,
     folders: BTreeSet<FilePath>,
     pending: BTreeMap<(String, OnChange), u64>,
+    /// By the unit in an `on-change` action: its state before the last action, and that action's job.
+    units: BTreeMap<String, UnitRecord>,
     /// Rows that couldn't be read when the ledger was opened.
     pub unreadable: Vec<UnreadableRow>,
 }
@@ -230,9 +235,14 @@ impl EngineLedger {
         self.pending.keys().map(|(module, _)| module.as_str()).collect()
     }
 
-    /// The number for the next pending action.
+    pub(crate) fn all_pending(&self) -> impl Iterator<Item = PendingAction> {
+        self.modules_with_pending().into_iter().flat_map(|module| self.pending_of(module))
+    }
+
+    /// The number for the next pending action. It is higher than that of any job that was sent.
     pub(crate) fn next_number(&self) -> u64 {
-        self.pending.values().max().map_or(1, |number| number.saturating_add(1))
+        let sent = self.units.values().flat_map(UnitRecord::numbers);
+        self.pending.values().chain(sent).max().map_or(1, |number| number.saturating_add(1))
     }
 }
 
@@ -307,6 +317,7 @@ impl LedgerStore {
         transaction.open_table(TAKEN)?;
         transaction.open_table(HISTORIES)?;
         transaction.open_table(CHECKPOINTS)?;
+        transaction.open_table(UNITS)?;
         write_format(&transaction)?;
         transaction.commit()?;
 
@@ -366,6 +377,9 @@ impl LedgerStore {
         if let Some((module, record)) = batch.change {
             self.ledger.apply_change(module, record);
         }
+        for (name, record) in batch.units {
+            self.ledger.apply_unit(name, record);
+        }
         self.ledger.checkpoints.extend(batch.checkpoints);
         self.ledger.checkpoints.retain(|_, all| !all.is_empty());
         for (path, history) in batch.histories {
@@ -392,6 +406,7 @@ impl LedgerStore {
             write_change(&transaction, module, record)?;
         }
 
+        write_units(&transaction, &batch.units)?;
         write_histories(&transaction, &batch.histories)?;
         self.write_changes(&transaction, &batch.changes)?;
         Ok(transaction.commit()?)
@@ -474,6 +489,7 @@ fn read(database: &Database, file: &Path) -> Result<EngineLedger, LedgerError> {
     ledger.read_histories(&transaction)?;
     ledger.read_checkpoints(&transaction)?;
     ledger.read_changes(&transaction)?;
+    ledger.read_units(&transaction)?;
     Ok(ledger)
 }
 

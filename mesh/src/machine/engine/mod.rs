@@ -12,6 +12,7 @@ mod masking;
 mod obstacles;
 mod originals;
 mod ownership;
+mod pending;
 mod placement;
 mod removal;
 mod rollback;

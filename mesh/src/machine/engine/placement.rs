@@ -12,11 +12,11 @@ use std::collections::BTreeSet;
 
 use super::disk::{ExistingFile, FilePath, FolderCache, backup_path, missing_folders, remove_folder};
 use super::job::{Change, FileChange, Job, sync_files};
-use super::ledger::{ChangeRecord, LedgerBatch, LedgerChange, LedgerError, PendingAction, UndoStep};
+use super::ledger::{ChangeRecord, LedgerBatch, LedgerChange, LedgerError, UndoStep};
 use super::writer::FileWriter;
 use crate::logged::OrLog as _;
 use crate::wire::fill::{FileCode, FileFailure};
-use crate::wire::plan::{OnChange, WriteMode};
+use crate::wire::plan::WriteMode;
 use crate::wire::report::Action;
 
 /// Number of files that are staged together. Each needs a file descriptor.
@@ -119,11 +119,9 @@ impl FileWriter {
     /// Records the files and the programs to notify, in one transaction.
     pub(super) fn record(&mut self, change: &Change) -> Result<(), LedgerError> {
         let mut batch = LedgerBatch::default();
-        let mut actions = BTreeSet::new();
         let mut new_folders = BTreeSet::new();
         for job in change.jobs() {
             batch.set(self.ledger(), &job.path, job.next.as_ref(), job.kept_next.as_ref());
-            actions.extend(job.notifications.iter().cloned());
             new_folders.extend(job.new_folders());
 
             let gone = self.folders_in_the_way(job).into_iter().cloned();
@@ -133,14 +131,10 @@ impl FileWriter {
             .changes
             .extend(new_folders.into_iter().map(|path| LedgerChange::Folder { path, is_ours: true }));
 
-        let number = self.ledger().next_number();
-        let pending = |action| PendingAction { module: change.module.clone(), action, number };
-        // An action that starts a unit cancels a stop that is still pending.
-        let outdated_stops = actions.iter().filter_map(OnChange::started_unit).map(OnChange::stop);
-        batch.changes.extend(outdated_stops.map(pending).map(LedgerChange::Done));
-        batch.changes.extend(actions.iter().cloned().map(pending).map(LedgerChange::Pending));
+        let (unnotified, pending) = self.pending_after(change);
+        batch.changes.extend(pending);
 
-        let mut record = self.ledger().change_of(&change.module);
+        let mut record = ChangeRecord { unnotified, ..self.ledger().change_of(&change.module) };
         let backups = std::mem::take(&mut record.steps).into_iter().filter_map(|step| step.backup);
         record.obsolete.extend(backups);
         batch.set_change(self.ledger(), &change.module, record);

@@ -14,14 +14,17 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quartermaster_runtime::child::{find_program, system_tool};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::{Child, ChildStderr, Command};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 use zeroize::Zeroizing;
 
 use self::group::ProcessGroup;
-use super::units::UnitManager;
-use crate::wire::plan::OnChange;
+use super::ledger::UnitRecord;
+use super::units::{NotifyError, UnitJob, UnitManager};
+use crate::wire::plan::{OnChange, full_unit_name};
 use crate::wire::rollout::ProgramHealth;
 
 /// Why an action wasn't carried out.
@@ -98,18 +101,44 @@ impl SystemRunner {
         Self { commands, units: UnitManager::new(is_user) }
     }
 
-    /// Runs an action and waits for its end, with a timeout.
+    /// Runs an action and waits for its end. A command has a timeout, and a job of systemd has those of its unit.
     pub async fn run(&self, action: OnChange) -> Result<(), ActionError> {
+        let slow = &Notify::new();
         if let Some(unit) = action.stopped_unit() {
-            return self.units.stop(unit).await;
+            return self.units.stop(unit, slow).await;
         }
 
-        match &action {
-            _ if action == daemon_reload() => self.units.reload_all().await,
-            OnChange::Command(words) => run_allowed(self.commands.as_deref(), words).await,
-            OnChange::Restart { unit, start } => self.units.notify(unit, true, *start).await,
-            OnChange::Reload { unit, start } => self.units.notify(unit, false, *start).await,
-        }
+        let (unit, is_restart, start) = match &action {
+            _ if action == daemon_reload() => return self.units.reload_all().await,
+            OnChange::Command(words) => return run_allowed(self.commands.as_deref(), words).await,
+            OnChange::Restart { unit, start } => (unit, true, *start),
+            OnChange::Reload { unit, start } => (unit, false, *start),
+        };
+
+        // Without a ledger, nothing is remembered between two actions.
+        let job = UnitJob {
+            units: &self.units,
+            unit: &full_unit_name(unit),
+            is_restart,
+            start,
+            module: "",
+            number: 0,
+            record: UnitRecord::default(),
+            save: &|_| Box::pin(async { Ok(()) }),
+            slow,
+        };
+        job.run().await.map_err(|error| match error {
+            NotifyError::Action(error) => error,
+            NotifyError::Postponed(error) => ActionError::Failed(error.to_string()),
+        })
+    }
+
+    /// Whether this machine certainly has no such command that the engine may run.
+    pub(super) fn lacks_command(&self, words: &[String]) -> bool {
+        words.first().is_none_or(|program| {
+            refusal(self.commands.as_deref(), program).is_some()
+                || matches!(Path::new(program).try_exists(), Ok(false))
+        })
     }
 
     /// Returns the state of the units in these actions, and runs the module's command for health checks if
@@ -217,8 +246,11 @@ pub(crate) fn reload_for(path: &str) -> Option<OnChange> {
     is_unit_file.then(daemon_reload)
 }
 
+/// The standard library uses `fork` instead of `posix_spawn` if it has to search `PATH` for a command with its
+/// own environment, so the search happens here.
 pub(super) fn system_command(name: &str) -> Command {
-    quartermaster_runtime::child::system_tool(name).into()
+    let found = std::env::var_os("PATH").and_then(|path| find_program(Path::new(name), &path));
+    system_tool(found.as_deref().and_then(Path::to_str).unwrap_or(name)).into()
 }
 
 /// How much of a command's standard error is kept, in bytes, and how long to wait for its rest.

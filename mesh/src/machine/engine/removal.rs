@@ -13,7 +13,7 @@ use super::disk::{ExistingFile, FilePath, FolderCache, RemoveEffect, remove_fold
 use super::job::{FileChange, Job, JobResult, NewContent};
 use super::ledger::{DisplacedFile, FileEntry, FileRecord, FileState, LedgerChange, LedgerError, Original};
 use super::originals::kept_original;
-use super::program::{daemon_reload, reload_for};
+use super::program::reload_for;
 use super::shared::damaged;
 use super::writer::{FileWriter, ModuleRequest};
 use crate::files::managed;
@@ -107,16 +107,6 @@ impl FileWriter {
             declaration.files.iter().flatten().any(|file| self.ledger().file(&file.path).is_none());
         // The revision is 0 for a plan from a folder.
         declaration.has_plan && (declaration.revision != 0 || adds_file)
-    }
-
-    /// Forgets the pending restarts, reloads and commands of modules that were unassigned without
-    /// `--restore`. systemd must still learn that unit files have changed.
-    pub(super) fn drop_notifications(&mut self, declarations: &Declarations) -> Result<(), LedgerError> {
-        let ledger = self.ledger();
-        let gone = ledger.modules_with_pending().into_iter().filter(|module| !declarations.restores(module));
-        let pending = gone.flat_map(|module| ledger.pending_of(module));
-        let dropped = pending.filter(|pending| pending.action != daemon_reload()).collect();
-        self.complete(dropped)
     }
 
     /// Plans the removal of these files. In a forced change, one that can't be removed holds back no other,

@@ -121,6 +121,7 @@ impl FileWriter {
         record_on_change(&mut entry.history, file, request);
         entry.history.validate.clone_from(&file.validate);
         job.validate.clone_from(&file.validate);
+        job.planned.clone_from(&file.on_change);
         job.note = note;
         job.next = Some(entry);
 

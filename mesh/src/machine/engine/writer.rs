@@ -9,11 +9,11 @@ use std::sync::Arc;
 use super::declaration::{Declaration, Declarations};
 use super::disk::{Accounts, FilePath, FolderCache, Roots, sweep};
 use super::job::{Change, FileChange, Job};
-use super::ledger::{EngineLedger, LedgerBatch, LedgerChange, LedgerError, LedgerStore, PendingAction};
+use super::ledger::{EngineLedger, LedgerBatch, LedgerError, LedgerStore};
 use super::removal::RemovedFile;
 use super::validation::Verdicts;
 use crate::wire::fill::{FileCode, FileFailure, FileReply, FillFile};
-use crate::wire::plan::{Digest, OnChange};
+use crate::wire::plan::Digest;
 use crate::wire::report::Action;
 use crate::wire::rollout::TextId;
 
@@ -246,22 +246,6 @@ impl FileWriter {
             }
         }
         replies
-    }
-
-    /// Makes actions of a module pending, although none of their files has changed.
-    pub(super) fn add_pending(&mut self, module: &str, actions: Vec<OnChange>) -> Result<(), LedgerError> {
-        let number = self.ledger().next_number();
-        let pending =
-            |action| LedgerChange::Pending(PendingAction { module: module.to_owned(), action, number });
-        self.store.write(actions.into_iter().map(pending).collect())
-    }
-
-    /// Marks actions as done.
-    ///
-    /// # Errors
-    /// [`LedgerError`]. The programs are then notified again.
-    pub fn complete(&mut self, done: Vec<PendingAction>) -> Result<(), LedgerError> {
-        self.store.write(done.into_iter().map(LedgerChange::Done).collect())
     }
 }
 

@@ -12,7 +12,7 @@ mod validators;
 mod write;
 
 pub(crate) use machine::ANSIBLE_NAMES;
-pub(crate) use program::ProgramName;
+pub(crate) use program::{ProgramName, full_unit_name};
 pub(crate) use read::ModuleFile;
 pub use read::{read_assignment, read_module_file};
 pub use shape::{

@@ -15,10 +15,15 @@ pub(crate) enum ProgramName {
 
 impl ProgramName {
     pub fn of_unit(unit: &str) -> Self {
-        let ending = unit.rsplit_once('.').map(|(_, ending)| ending);
-        let has_type = UNIT_TYPES.split(' ').any(|known| Some(known) == ending);
-        Self::Unit(if has_type { unit.to_owned() } else { format!("{unit}.service") })
+        Self::Unit(full_unit_name(unit))
     }
+}
+
+/// The name of a unit with its type, such as `nginx.service` for `nginx`.
+pub(crate) fn full_unit_name(unit: &str) -> String {
+    let ending = unit.rsplit_once('.').map(|(_, ending)| ending);
+    let has_type = UNIT_TYPES.split(' ').any(|known| Some(known) == ending);
+    if has_type { unit.to_owned() } else { format!("{unit}.service") }
 }
 
 impl OnChange {

@@ -427,6 +427,10 @@ impl Module {
         };
 
         self.node.statuses.set_state(&self.name, ModuleState::Writing);
+        if self.writing.is_new(assigned.revision, &sent) {
+            self.node.statuses.begin_change(&self.name);
+        }
+
         let request =
             Write { module: self.name.clone(), plan: assigned.digest, revision: assigned.revision, files };
         let began = Instant::now();
@@ -477,6 +481,9 @@ impl Module {
                 touch(touched);
                 let retry_at = self.writing.next_round(now.mono).map(|round| now.wall_at(round));
                 self.report(ModuleState::Failed, Outcome::failed(&reason, retry_at));
+                if touched.has_failed_action {
+                    self.node.statuses.set_failed_action(&self.name);
+                }
             }
             Err(Blocked::Engine(why)) => {
                 self.report_missing(ModuleState::Writing, [("engine".to_owned(), String::new(), why)]);

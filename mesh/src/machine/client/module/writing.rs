@@ -38,6 +38,8 @@ pub(super) struct Writing {
     accepted: BTreeMap<String, String>,
     /// What the engine last said about each file, by path.
     notes: BTreeMap<String, String>,
+    /// The revision of the assignment and the digests of all files in the last request.
+    last_sent: Option<(u64, Vec<(String, String)>)>,
     /// The next request must contain every file.
     pub all: bool,
     /// Time of the first request, from which the periodic writes are calculated.
@@ -71,6 +73,8 @@ pub(super) struct Touched {
     pub program: bool,
     /// All files are as the request has them.
     pub is_placed: bool,
+    /// They are, but an action has failed.
+    pub has_failed_action: bool,
 }
 
 impl Writing {
@@ -119,6 +123,18 @@ impl Writing {
         Some((sent, selected))
     }
 
+    /// Whether a request brings another plan or other contents than the one before it.
+    pub fn is_new(&mut self, revision: u64, sent: &SentFiles) -> bool {
+        let is_new = self
+            .last_sent
+            .as_ref()
+            .is_none_or(|(last, digests)| *last != revision || *digests != sent.digests);
+        if is_new {
+            self.last_sent = Some((revision, sent.digests.clone()));
+        }
+        is_new
+    }
+
     /// Processes the reply to the request that [`Self::begin`] has prepared.
     pub fn end(&mut self, sent: SentFiles, answer: &EngineReply) -> Result<Applied, Blocked> {
         match answer {
@@ -154,8 +170,11 @@ impl Writing {
         }
 
         let disk = written.files.iter().any(|file| file.action.is_some_and(Action::is_change));
-        let touched = Touched { disk, program: !written.programs.is_empty(), is_placed: failure.is_none() };
-        if let Some(reason) = failure.or_else(|| program_failure(written)) {
+        let is_placed = failure.is_none();
+        let failure = failure.or_else(|| program_failure(written));
+        let has_failed_action = is_placed && failure.is_some();
+        let touched = Touched { disk, program: !written.programs.is_empty(), is_placed, has_failed_action };
+        if let Some(reason) = failure {
             return Err(Blocked::NotWritten { reason, touched });
         }
         self.all = false;

@@ -83,7 +83,8 @@ async fn change_health(
     }
 
     let files = health(node, request);
-    if !matches!(files, ModuleHealth::Applied(_)) {
+    let is_applied = matches!(files, ModuleHealth::Applied(_));
+    if !(is_applied || (is_outside_rollout && has_recovered(node, settings, module).await)) {
         return files.into();
     }
 
@@ -93,8 +94,10 @@ async fn change_health(
         affected_modules(node, &state, module, &collectors)
     };
     if is_before {
-        affected.retain(|(_, relation, files)| {
-            *relation == Relation::Collector && matches!(files, ModuleFacts::Applied(_))
+        affected.retain(|(_, _, files)| matches!(files, ModuleFacts::Applied(_)));
+    } else {
+        affected.retain(|(other, relation, _)| {
+            *relation == Relation::Collector || !was_failing_before(node, module, other)
         });
     }
 
@@ -103,8 +106,33 @@ async fn change_health(
         let facts = if is_applied { observe(node, &settings.socket, &other).await } else { files };
         (other, relation, facts)
     });
-    let (own, affected) = futures::join!(observe(node, &settings.socket, module), join_all(others));
+    let (own, mut affected) = futures::join!(observe(node, &settings.socket, module), join_all(others));
+
+    // The checks of other modules have only run to find out which of them fail already.
+    if is_before {
+        node.statuses.begin_change(module);
+        affected.retain(|(_, relation, _)| *relation == Relation::Collector);
+    }
     ChangeHealth::of(own, &affected)
+}
+
+/// Whether an action that the module's report calls failed has succeeded since, or its unit has been repaired.
+/// The report is only renewed once a minute.
+async fn has_recovered(node: &Node, settings: &Settings, module: &str) -> bool {
+    let has_failed_action = {
+        let state = node.state();
+        let cause = state.assigned.get(module).and_then(|assigned| judge(node, &state, module, assigned).1);
+        cause == Some(Cause::Programs)
+    };
+    has_failed_action
+        && matches!(observe(node, &settings.socket, module).await, ModuleFacts::Applied(programs) if programs.is_notified)
+}
+
+/// Whether the check of `other` was failing before the latest change of `module`.
+fn was_failing_before(node: &Node, module: &str, other: &str) -> bool {
+    let state = node.state();
+    let programs = state.assigned.get(other).and_then(|assigned| planned_programs(assigned));
+    programs.is_some_and(|programs| node.statuses.was_failing_before(module, programs.check()))
 }
 
 /// The other modules that read an item which this one has changed in its turn. With `with_unchanged`, its
@@ -265,7 +293,9 @@ pub(super) fn judge(
         }
         Some(Outcome::Waiting { waiting }) if is_reconciled => judge_waiting(waiting),
         Some(Outcome::Failed { reason, .. }) if is_reconciled => {
-            (ModuleHealth::Failed(reason.clone()), assigned.is_lost().then_some(Cause::LostAssignment))
+            let lost = assigned.is_lost().then_some(Cause::LostAssignment);
+            let cause = lost.or_else(|| node.statuses.has_failed_action(module).then_some(Cause::Programs));
+            (ModuleHealth::Failed(reason.clone()), cause)
         }
         // Items are texts for the files of other modules, which only get them through the broker.
         Some(Outcome::Applied { .. }) if is_reconciled && node.records().has_stored_items(module) => {

@@ -13,7 +13,7 @@ use futures::stream::FuturesUnordered;
 
 use crate::machine::client::engine::observe_programs;
 use crate::machine::client::{Node, OwnAssignment};
-use crate::wire::health::{ChangeHealth, ModuleFacts, Observation, PlannedPrograms, Verdict};
+use crate::wire::health::{ChangeHealth, HealthCause, ModuleFacts, Observation, PlannedPrograms, Verdict};
 use crate::wire::report::Outcome;
 
 /// The shortest and the longest time between two observations of a module.
@@ -26,6 +26,7 @@ const AT_ONCE: usize = 16;
 #[derive(Debug, Clone)]
 pub(super) struct KeptVerdict {
     pub verdict: Verdict,
+    pub cause: HealthCause,
     /// Since when the verdict has been of this kind.
     since: Duration,
     due: Duration,
@@ -44,7 +45,7 @@ impl KeptVerdict {
         } else {
             now.saturating_sub(since).clamp(MIN_INTERVAL, MAX_INTERVAL)
         };
-        Self { verdict, since, due: now + interval }
+        Self { verdict, cause: HealthCause::Other, since, due: now + interval }
     }
 }
 
@@ -63,14 +64,22 @@ pub(super) async fn observe(node: &Node, socket: &Path, module: &str) -> ModuleF
     };
 
     let facts = match observe_programs(socket, &node.name, module.to_owned()).await {
-        Some(observed) => ModuleFacts::Applied(observed),
+        Some(observed) => {
+            if !observed.is_busy {
+                node.statuses.note_check(module, programs.check(), observed.check_error.is_some());
+            }
+            ModuleFacts::Applied(observed)
+        }
         None => ModuleFacts::Pending("the engine does not respond".to_owned()),
     };
 
     if let Some(report) = report {
-        let ChangeHealth { verdict, .. } = ChangeHealth::of(facts.clone(), &[]);
+        let ChangeHealth { verdict, cause, .. } = ChangeHealth::of(facts.clone(), &[]);
         let now = node.timers.now().mono;
-        let next = |last: Option<&KeptVerdict>| KeptVerdict::after(last, verdict, programs.has_unit(), now);
+        let next = |last: Option<&KeptVerdict>| KeptVerdict {
+            cause,
+            ..KeptVerdict::after(last, verdict, programs.has_unit(), now)
+        };
         node.statuses.keep_verdict(module, &report, next);
     }
     facts

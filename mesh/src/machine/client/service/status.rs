@@ -4,7 +4,7 @@
 //! health requests read it. [`Status`] is the form that the socket sends as JSON. A state is set together
 //! with its report, so that a status never contradicts itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -100,6 +100,12 @@ struct ModuleProgress {
     report: Option<Arc<Report>>,
     /// What was observed of its programs since that report.
     verdict: Option<KeptVerdict>,
+    /// That report is a failure of an action, and all files are written.
+    has_failed_action: bool,
+    /// Its check command, if that failed at the last observation.
+    failing_check: Option<Vec<String>>,
+    /// The checks of other modules that were failing before its latest change.
+    failing_before: BTreeSet<Vec<String>>,
     files: usize,
     last_write: Option<WallClock>,
     last_look: Option<WallClock>,
@@ -163,8 +169,43 @@ impl Statuses {
             progress.state = state;
             progress.report = Some(Arc::clone(report));
             progress.verdict = None;
+            progress.has_failed_action = false;
         });
         self.changed.notify_one();
+    }
+
+    /// Says that the latest report is about an action that has failed.
+    pub(in crate::machine::client) fn set_failed_action(&self, module: &str) {
+        self.change(module, |progress| progress.has_failed_action = true);
+    }
+
+    pub(super) fn has_failed_action(&self, module: &str) -> bool {
+        self.modules.lock().get(module).is_some_and(|progress| progress.has_failed_action)
+    }
+
+    /// Takes the result of a module's check. It holds for all modules that have the same command.
+    pub(super) fn note_check(&self, module: &str, check: &[String], has_failed: bool) {
+        for (name, progress) in &mut *self.modules.lock() {
+            if name == module {
+                progress.failing_check = has_failed.then(|| check.to_vec());
+            } else if !has_failed {
+                progress.failing_check.take_if(|failing| failing == check);
+            }
+        }
+    }
+
+    /// Remembers which checks are failing just before a module changes, so that the change isn't blamed for them.
+    pub(in crate::machine::client) fn begin_change(&self, module: &str) {
+        let mut modules = self.modules.lock();
+        let others = modules.iter().filter(|(name, _)| *name != module);
+        let failing = others.filter_map(|(_, progress)| progress.failing_check.clone()).collect();
+        if let Some(progress) = modules.get_mut(module) {
+            progress.failing_before = failing;
+        }
+    }
+
+    pub(super) fn was_failing_before(&self, module: &str, check: &[String]) -> bool {
+        self.modules.lock().get(module).is_some_and(|progress| progress.failing_before.contains(check))
     }
 
     /// Replaces the verdict on a module's programs, unless it has a newer report than this one.

@@ -8,7 +8,7 @@ use super::health::judge;
 use super::programs::planned_programs;
 use crate::files::check::Want;
 use crate::machine::client::{Node, NodeState};
-use crate::wire::health::{PlannedPrograms, Verdict, check_failure};
+use crate::wire::health::{HealthCause, PlannedPrograms, Verdict, check_failure};
 use crate::wire::message::encode;
 use crate::wire::nkey::PublicNkey;
 use crate::wire::report::Outcome;
@@ -41,14 +41,16 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Surv
     let mut modules = BTreeMap::new();
     let mut causes = BTreeMap::new();
     let mut changes = BTreeMap::new();
+    let mut skipped = BTreeSet::new();
 
     for (module, assigned) in &state.assigned {
         let (mut health, mut cause) = judge(node, state, module, assigned);
         let is_observable = planned_programs(assigned).is_some_and(PlannedPrograms::is_observable);
         if matches!(health, ModuleHealth::Applied(_))
             && is_observable
-            && let Some(problem) = problem_of_programs(node, module)
+            && let Some((problem, why)) = problem_of_programs(node, module)
         {
+            skipped.extend((why == HealthCause::Skipped).then(|| module.clone()));
             health = problem;
             cause = Some(Cause::Programs);
         }
@@ -77,6 +79,7 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Surv
         pins,
         modules,
         causes: Some(causes),
+        skipped,
         confirmed: BTreeMap::new(),
         newer: node.newer_inputs(state),
         changes,
@@ -88,18 +91,20 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Surv
 }
 
 /// The latest verdict on a module whose files are applied, unless it is healthy.
-fn problem_of_programs(node: &Node, module: &str) -> Option<ModuleHealth> {
+fn problem_of_programs(node: &Node, module: &str) -> Option<(ModuleHealth, HealthCause)> {
     let Some(kept) = node.statuses.verdict(module) else {
-        return Some(ModuleHealth::Pending("its programs have not been checked yet".to_owned()));
+        let health = ModuleHealth::Pending("its programs have not been checked yet".to_owned());
+        return Some((health, HealthCause::Other));
     };
 
-    match kept.verdict {
-        Verdict::Failed(reason) => Some(ModuleHealth::Failed(reason)),
-        Verdict::CheckFailed(error) => Some(ModuleHealth::Failed(check_failure(&error))),
-        Verdict::Pending(reason) => Some(ModuleHealth::Pending(reason)),
-        Verdict::Incomplete(reason) | Verdict::Unchecked(reason) => Some(ModuleHealth::Incomplete(reason)),
-        Verdict::Healthy => None,
-    }
+    let health = match kept.verdict {
+        Verdict::Failed(reason) => ModuleHealth::Failed(reason),
+        Verdict::CheckFailed(error) => ModuleHealth::Failed(check_failure(&error)),
+        Verdict::Pending(reason) => ModuleHealth::Pending(reason),
+        Verdict::Incomplete(reason) | Verdict::Unchecked(reason) => ModuleHealth::Incomplete(reason),
+        Verdict::Healthy => return None,
+    };
+    Some((health, kept.cause))
 }
 
 fn describe(node: &Node, state: &NodeState, module: &str, health: ModuleHealth) -> ModuleAnswer {

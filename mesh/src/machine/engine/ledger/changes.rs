@@ -1,5 +1,7 @@
-//! Stores what the engine must know about a module's current change after a crash: how to undo it, and
-//! whether it is a rollback.
+//! Stores what the engine must know about a module's current change after a crash: how to undo it, whether
+//! it is a rollback, and which of its files wait for their programs to be notified.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use redb::{ReadTransaction, ReadableTable as _, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
@@ -8,6 +10,7 @@ use super::{EngineLedger, LedgerBatch, LedgerError, LedgerStore, META, Unreadabl
 use crate::format;
 use crate::machine::engine::disk::{FileAttributes, FilePath};
 use crate::wire::fill::RevisionId;
+use crate::wire::plan::OnChange;
 
 /// A [`ChangeRecord`] as JSON, by module. Most modules have no row.
 const CHANGES: TableDefinition<'_, &str, &str> = TableDefinition::new("changes");
@@ -23,6 +26,18 @@ pub(crate) struct ChangeRecord {
     pub rolled_back_to: Option<RevisionId>,
     /// The files of a rollback have yet to be written.
     pub is_rollback_due: bool,
+    /// By path. An earlier release may ignore these, because their actions are pending too.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub unnotified: BTreeMap<String, UnnotifiedFile>,
+}
+
+/// A file that has changed, and whose program has not been notified successfully.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UnnotifiedFile {
+    /// The action that the plan had for it. When the plan gets another one, that replaces `actions`.
+    pub planned: Option<OnChange>,
+    /// After a rollback, these include the action of the plan that was rolled back.
+    pub actions: BTreeSet<OnChange>,
 }
 
 impl ChangeRecord {

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::taken::TakenKey;
-use super::{ChangeRecord, Checkpoint, EngineLedger, FileRecord, LedgerChange, LedgerStore};
+use super::{ChangeRecord, Checkpoint, EngineLedger, FileRecord, LedgerChange, LedgerStore, UnitRecord};
 use crate::machine::engine::declaration::DeclaredAttributes;
 use crate::machine::engine::disk::{FileAttributes, FilePath};
 use crate::wire::fill::{FileCode, FileFailure};
@@ -175,6 +175,7 @@ pub(crate) struct LedgerBatch {
     pub checkpoints: Option<(String, Vec<Checkpoint>)>,
     /// A module with the record of its current change.
     pub change: Option<(String, ChangeRecord)>,
+    pub units: Vec<(String, UnitRecord)>,
 }
 
 impl LedgerBatch {
@@ -183,6 +184,7 @@ impl LedgerBatch {
             && self.histories.is_empty()
             && self.checkpoints.is_none()
             && self.change.is_none()
+            && self.units.is_empty()
     }
 
     /// Sets the entry of a file, or replaces it by the original that is `kept`, if any. Parts that the ledger

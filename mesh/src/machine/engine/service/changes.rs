@@ -8,7 +8,6 @@ use tokio::time::Instant;
 use super::Engine;
 use super::queues::{QueueName, Turn, programs_of};
 use crate::machine::engine::declaration::Declaration;
-use crate::machine::engine::program::{completes, in_order};
 use crate::machine::engine::writer::{FileWriter, ModuleRequest, RequestKind};
 use crate::wire::fill::{FileReply, Written};
 use crate::wire::report::Action;
@@ -76,9 +75,9 @@ impl Engine {
             if has_removed && !request.declaration.has_plan {
                 engine.set_objection(module, objection);
             }
-            Ok(Some((files, has_removed)))
+            Ok(Some((files, has_removed, request.is_forced)))
         });
-        let Some((files, has_removed)) = placed.await? else { return Ok(None) };
+        let Some((files, has_removed, is_rollback)) = placed.await? else { return Ok(None) };
         turn.release_validators();
 
         if let Some(metrics) = self.metrics.as_ref().filter(|_| kind == RequestKind::Write) {
@@ -91,7 +90,7 @@ impl Engine {
 
         let has_changed = has_removed || files.iter().any(|file| file.action.is_some_and(Action::is_change));
         if has_changed {
-            self.revive_units(&declaration).await?;
+            self.revive_units(&declaration, is_rollback).await?;
         }
         let programs = self.run_pending(&turn, module, (!has_changed).then_some(module_turn.since)).await;
 
@@ -116,24 +115,6 @@ impl Engine {
             request.declarations = latest;
         }
         is_current
-    }
-
-    /// A unit that an earlier change has broken is started by the next one, whichever file that changes.
-    async fn revive_units(self: &Arc<Self>, declaration: &Declaration) -> Result<(), String> {
-        let module = declaration.module.clone();
-        let pending = self.pending_of(&module).await;
-
-        let mut actions = Vec::new();
-        for action in in_order(&declaration.actions().cloned().collect::<Vec<_>>()) {
-            let is_pending = pending.iter().any(|one| completes(&one.action, &action));
-            if let Some(unit) = action.unit()
-                && !is_pending
-                && self.runner.units.late_failure(unit).await.is_some()
-            {
-                actions.push(action);
-            }
-        }
-        self.on_disk(move |_, writer| writer.add_pending(&module, actions)).await
     }
 }
 

@@ -5,16 +5,18 @@
 use std::sync::Arc;
 
 use super::Engine;
+use crate::machine::engine::ledger::PendingAction;
 use crate::machine::engine::program::{CommandKind, completes, in_order};
 use crate::wire::fill::{Failure, RequestCode};
-use crate::wire::health::Observation;
-use crate::wire::plan::OnChange;
+use crate::wire::health::{Observation, UnitCondition};
+use crate::wire::plan::{OnChange, full_unit_name};
 
 impl Engine {
     /// The units and the command come from the engine's own copy of the plan.
     pub(super) async fn observe(self: &Arc<Self>, module: &str) -> Result<Observation, Failure<RequestCode>> {
         let unknown =
             || Failure::new(RequestCode::UnknownModule, "the module is not declared on this machine");
+        let internal = |error| Failure::new(RequestCode::Internal, error);
         let declaration = self.declaration(module).ok_or_else(unknown)?;
         let actions = in_order(&declaration.actions().cloned().collect::<Vec<_>>());
 
@@ -23,42 +25,85 @@ impl Engine {
         let mut observed = Observation::default();
 
         // The check comes first, because it may start a unit through its socket, or outlast one that dies.
-        if !declaration.check.is_empty() {
+        if !declaration.check.is_empty() && self.slow_job_of(&actions).is_none() {
             observed.check_error =
                 self.run_command(module, &declaration.check, CommandKind::Check).await.err();
         }
         for action in &actions {
-            let Some(unit) = action.unit() else { continue };
-            let total = units.activity.total();
-            let condition = units.condition(unit, action.started_unit().is_some()).await;
-            observed.is_busy |= units.activity.note(unit, &condition, total);
-            observed.units.insert(unit.to_owned(), condition);
+            self.observe_unit(module, action, &mut observed).await.map_err(internal)?;
         }
 
-        let is_awaited = self.awaits_notification(actions.clone()).await?;
+        let pending = self.on_disk(|_, writer| Ok(writer.ledger().all_pending().collect::<Vec<_>>()));
+        let pending = pending.await.map_err(internal)?;
+        let own: Vec<_> =
+            pending.iter().filter(|one| one.module == module).map(|one| one.action.clone()).collect();
+        observed.is_notified = own.is_empty();
+        observed.job = self.slow_job_of(&actions).or_else(|| self.slow_job_of(&own)).or(observed.job);
+
         let after = units.activity.of(&actions);
-        observed.is_busy |= is_awaited || before.had_action_until(after);
+        observed.is_busy |= observed.job.is_some() || before.had_action_until(after);
+        observed.is_busy |= pending.iter().any(|one| self.is_awaited(one, &actions));
         observed.actions = Some(after.begun);
+
+        if !observed.is_unreadable && self.postponed.lock().remove(module) {
+            self.catch_up(module.to_owned());
+        }
         Ok(observed)
     }
 
-    /// Whether any module has changed files of these programs, and has yet to try its action.
-    async fn awaits_notification(
+    /// Adds the unit of an action, and its related units.
+    async fn observe_unit(
         self: &Arc<Self>,
-        actions: Vec<OnChange>,
-    ) -> Result<bool, Failure<RequestCode>> {
-        let pending = self.on_disk(|_, writer| {
-            let ledger = writer.ledger();
-            let all = ledger.modules_with_pending().into_iter().flat_map(|module| ledger.pending_of(module));
-            Ok(all.collect::<Vec<_>>())
-        });
-        let mut pending = pending.await.map_err(|error| Failure::new(RequestCode::Internal, error))?;
-        pending.retain(|one| actions.iter().any(|own| own.program() == one.action.program()));
+        module: &str,
+        action: &OnChange,
+        observed: &mut Observation,
+    ) -> Result<(), String> {
+        let Some(unit) = action.unit() else { return Ok(()) };
+        let units = &self.runner.units;
+        if let Err(error) = units.require_systemd() {
+            observed.lacks_systemd = true;
+            observed.units.insert(unit.to_owned(), UnitCondition::Unknown(error.to_string()));
+            return Ok(());
+        }
 
-        let failed = self.failed_actions.lock();
-        pending.retain(|one| {
-            !failed.keys().any(|(module, action)| *module == one.module && completes(action, &one.action))
-        });
-        Ok(!pending.is_empty())
+        let name = full_unit_name(unit);
+        let total = units.activity.total();
+        let record = self.unit_record_for(&name, module).await?;
+        let found = match units.observe(&name, record.clone(), action.started_unit().is_some()).await {
+            Ok(found) => found,
+            Err(error) => {
+                observed.is_unreadable = true;
+                observed.units.insert(unit.to_owned(), UnitCondition::Unknown(error.to_string()));
+                return Ok(());
+            }
+        };
+
+        observed.is_busy |= units.activity.note(unit, &found.named, total);
+        observed.units.insert(unit.to_owned(), found.named);
+        for (related, condition) in found.related {
+            // Another module may be restarting it.
+            let is_notified = units.activity.is_running_on(&related);
+            observed.is_busy |= is_notified || units.activity.note(&related, &condition, total);
+            if self.has_slow_job(&related) {
+                observed.job = Some(related.clone());
+            }
+            observed.related.insert(related, condition);
+        }
+        self.update_faults(&name, record, found.record).await
+    }
+
+    /// The first unit of these actions for whose job the engine waits in the background.
+    fn slow_job_of(&self, actions: &[OnChange]) -> Option<String> {
+        let units = actions.iter().filter_map(|action| action.unit().or_else(|| action.stopped_unit()));
+        units.map(full_unit_name).find(|unit| self.has_slow_job(unit))
+    }
+
+    /// Whether a pending action of any module concerns one of these programs, and has yet to be tried.
+    fn is_awaited(&self, pending: &PendingAction, actions: &[OnChange]) -> bool {
+        let is_tried = |(module, action): &(String, OnChange)| {
+            *module == pending.module && completes(action, &pending.action)
+        };
+        actions.iter().any(|own| own.program() == pending.action.program())
+            && !self.failed_actions.lock().keys().any(is_tried)
     }
 }

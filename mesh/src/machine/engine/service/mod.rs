@@ -10,6 +10,7 @@
 mod changes;
 mod commands;
 mod health;
+mod jobs;
 mod mirror;
 mod notices;
 mod notify;
@@ -39,17 +40,16 @@ use quartermaster_runtime::text::causes;
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::time::Instant;
 
-use self::notify::{FailedAction, report};
+use self::notify::FailedAction;
 use self::objections::Objections;
 use self::queues::Queues;
 use self::replaced::ReplacedTexts;
 use crate::machine::engine::declaration::{Declaration, Declarations};
 use crate::machine::engine::ledger::LedgerError;
-use crate::machine::engine::program::{SystemRunner, in_order};
+use crate::machine::engine::program::SystemRunner;
 use crate::machine::engine::writer::{FileWriter, ModuleRequest};
 use crate::wire::fill::{Body, Failure, RequestCode, Write, Written};
 use crate::wire::plan::OnChange;
-use crate::wire::report::ProgramReport;
 
 /// Maximum number of concurrent write requests, including those whose client has disconnected.
 const MAX_WRITES: usize = 128;
@@ -91,6 +91,10 @@ struct Engine {
     objections: Mutex<Objections>,
     /// By module and action.
     failed_actions: Mutex<BTreeMap<(String, OnChange), FailedAction>>,
+    /// The units whose jobs are followed in the background.
+    slow_jobs: Mutex<BTreeSet<String>>,
+    /// The modules with an action that waits until systemd responds again.
+    postponed: Mutex<BTreeSet<String>>,
     replaced: Mutex<ReplacedTexts>,
     /// Why the ledger couldn't record the last removals.
     removal_error: Mutex<Option<String>>,
@@ -152,14 +156,14 @@ impl Engine {
     async fn write_files(self: &Arc<Self>, request: Write) -> Result<Written, Failure<RequestCode>> {
         let (declarations, declaration) = self.find_declaration(&request).await?;
         let Write { module, files, .. } = request;
-        let actions: Vec<_> = declaration.actions().cloned().collect();
 
         // The client only sends a write when its notice is answered, so the write has waited since that came.
         let announced_at = self.announced_at.lock().remove(&module);
         let mut turn = self.module_turn(&module).await;
         turn.since = announced_at.unwrap_or(turn.since);
 
-        let result = self.carry_out(&turn, ModuleRequest::new(declarations, declaration, files)).await;
+        let request = ModuleRequest::new(declarations, Arc::clone(&declaration), files);
+        let result = self.carry_out(&turn, request).await;
         let result = result.map_err(|error| {
             tracing::error!(module, error, "could not write the files of a module");
             Failure::new(RequestCode::Internal, error)
@@ -167,21 +171,9 @@ impl Engine {
         let mut written = result.ok_or_else(outdated)?;
 
         if written.programs.is_empty() {
-            written.programs = self.late_failures(&actions).await;
+            written.programs = self.late_failures(&declaration).await;
         }
         Ok(written)
-    }
-
-    /// Reports the units that ran at first after their last change, but have failed since.
-    async fn late_failures(&self, actions: &[OnChange]) -> Vec<ProgramReport> {
-        let mut reports = Vec::new();
-        for action in in_order(actions) {
-            let Some(unit) = action.unit() else { continue };
-            if let Some(failure) = self.runner.units.late_failure(unit).await {
-                reports.push(report(action, Err(failure)));
-            }
-        }
-        reports
     }
 
     /// Waits, with a timeout, until the engine has the declaration that the request refers to.

@@ -1,7 +1,8 @@
 //! Notifies the programs of a module after its files have changed, until that succeeds.
 //!
-//! A file's `on-change` action is recorded as pending in the ledger before the file changes, and stays there
-//! until it has run. So neither a failure nor a crash loses it.
+//! A file's `on-change` action is recorded as pending in the ledger with the file's change, and stays there
+//! until it has succeeded. So neither a failure nor a crash loses it. A failed command runs again, but a job that
+//! systemd has accepted doesn't: its action stays pending until the units have recovered.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,6 +17,15 @@ use crate::machine::engine::ledger::PendingAction;
 use crate::machine::engine::program::{ActionError, CommandKind, completes, in_order};
 use crate::wire::plan::{Digest, OnChange};
 use crate::wire::report::{Program, ProgramReport, ProgramResult};
+
+/// What has become of a pending action.
+pub(super) enum Attempt {
+    Ended(Result<(), ActionError>),
+    /// systemd could not be asked, with the reason. The action stays pending.
+    Postponed(String),
+    /// Its unit has a slow job. This action and the module's later ones continue when that has ended.
+    Waiting,
+}
 
 /// The last attempt of an action that is still pending.
 pub(super) struct FailedAction {
@@ -40,7 +50,7 @@ impl Engine {
         module: &str,
         waiting_since: Option<Instant>,
     ) -> Vec<ProgramReport> {
-        let pending = self.pending_of(module).await;
+        let pending = self.planned_pending(module).await;
         if pending.is_empty() {
             return Vec::new();
         }
@@ -51,17 +61,30 @@ impl Engine {
         // `in_order` combines the actions on a unit: a restart replaces its reload, for example. So one run
         // `completes` several. An action that was skipped counts as completed too.
         for action in in_order(&actions) {
-            let result = self.notify(module, &action, waiting_since).await;
-            if let Err(ActionError::Failed(reason)) = &result {
-                tracing::warn!(
-                    module,
-                    ?action,
-                    reason,
-                    "could not restart or reload a program after a change; will retry"
-                );
-            } else {
-                completed.extend(pending.iter().filter(|one| completes(&action, &one.action)).cloned());
-            }
+            let covered: Vec<_> =
+                pending.iter().filter(|one| completes(&action, &one.action)).cloned().collect();
+            let number = covered.iter().map(|one| one.number).max().unwrap_or_default();
+
+            let result = match self.notify(module, &action, number, waiting_since).await {
+                Attempt::Waiting => break,
+                Attempt::Postponed(reason) => {
+                    self.postponed.lock().insert(module.to_owned());
+                    Err(ActionError::Skipped(format!("it will be retried, because {reason}")))
+                }
+                Attempt::Ended(Err(ActionError::Failed(reason))) => {
+                    tracing::warn!(
+                        module,
+                        ?action,
+                        reason,
+                        "could not restart or reload a program after a change"
+                    );
+                    Err(ActionError::Failed(reason))
+                }
+                Attempt::Ended(result) => {
+                    completed.extend(covered);
+                    result
+                }
+            };
 
             let report = report(action, result);
             if let Some(metrics) = &self.metrics {
@@ -93,6 +116,24 @@ impl Engine {
         })
     }
 
+    /// The pending actions of a module, after they have been corrected by its current plan.
+    async fn planned_pending(self: &Arc<Self>, module: &str) -> Vec<PendingAction> {
+        let module = module.to_owned();
+        let pending = self.on_disk(move |engine, writer| {
+            if let Some(declaration) = engine.declaration(&module) {
+                writer.follow_plan(&declaration)?;
+            }
+
+            let pending = writer.ledger().pending_of(&module);
+            engine.failed_actions.lock().retain(|(owner, action), _| {
+                *owner != module || pending.iter().any(|one| completes(action, &one.action))
+            });
+            engine.replaced.lock().forget_notified(writer.ledger());
+            Ok(pending)
+        });
+        or_logged(pending.await)
+    }
+
     pub(super) async fn pending_of(self: &Arc<Self>, module: &str) -> Vec<PendingAction> {
         let module = module.to_owned();
         or_logged(self.on_disk(move |_, writer| Ok(writer.ledger().pending_of(&module))).await)
@@ -112,62 +153,54 @@ impl Engine {
         }
     }
 
-    /// Runs an action. One that the plan no longer has must not keep the module failed for ever, so it is
-    /// given up if it has also failed with an earlier plan.
+    /// Runs the pending action with this number, and remembers its failure.
     async fn notify(
         self: &Arc<Self>,
         module: &str,
         action: &OnChange,
+        number: u64,
         waiting_since: Option<Instant>,
-    ) -> Result<(), ActionError> {
-        let _running = self.runner.units.activity.begin(action);
+    ) -> Attempt {
         let is_loaded = self.declarations.borrow().is_some();
         let declaration = self.declaration(module);
         let plan = declaration.as_ref().map(|declaration| declaration.plan);
-        // While the plans aren't known, no action is given up.
         let is_planned = !is_loaded || declaration.is_some_and(|found| may_have_action(&found, action));
 
-        let recent = waiting_since.and_then(|since| self.recent_failure(module, action, since));
+        let mut failed_at = None;
         // The engine's own actions, such as `daemon-reload`, also have the form of commands.
         // `planned_command` only returns those that came from a plan.
-        let result = if let Some((reason, _)) = &recent {
-            Err(ActionError::Failed(reason.clone()))
-        } else if let Some(words) = action.planned_command() {
-            self.run_command(module, words, CommandKind::OnChange).await.map_err(ActionError::Failed)
+        let attempt = if let Some(words) = action.planned_command() {
+            let recent = waiting_since.and_then(|since| self.recent_failure(module, action, since));
+            Attempt::Ended(if let Some((reason, at)) = recent {
+                failed_at = Some(at);
+                Err(ActionError::Failed(reason))
+            } else if !is_planned && self.runner.lacks_command(words) {
+                Err(ActionError::Skipped("this machine does not have the command".to_owned()))
+            } else {
+                let _running = self.runner.units.activity.begin(action);
+                self.run_command(module, words, CommandKind::OnChange).await.map_err(ActionError::Failed)
+            })
         } else if let Some(unit) = action.unit()
             && !is_planned
             && self.runner.units.is_missing(unit).await
         {
             // The unit's own file has gone with the change, so it can't be restarted, but may still run.
-            self.runner.units.stop(unit).await
+            self.run_job(module, unit, &OnChange::stop(unit), number).await
+        } else if let Some(unit) = action.unit().or_else(|| action.stopped_unit()) {
+            self.run_job(module, unit, action, number).await
         } else {
-            self.runner.run(action.clone()).await
+            Attempt::Ended(self.runner.run(action.clone()).await)
         };
 
         let key = (module.to_owned(), action.clone());
-        let mut failures = self.failed_actions.lock();
-        let last = failures.remove(&key);
-        let Err(ActionError::Failed(reason)) = result else { return result };
-
-        // An earlier failure under another plan is a reason to give up, with one exception. If that plan had
-        // the action for a unit, its change may have broken the unit, which must run again after the
-        // rollback.
-        let is_outdated = last.is_some_and(|last| {
-            let was_broken_by_change = last.was_planned && action.unit().is_some();
-            last.plan != plan && !was_broken_by_change
-        });
-        if is_outdated && !is_planned {
-            tracing::warn!(module, ?action, reason, "giving up a failed action that the plan no longer has");
-            return Err(ActionError::Skipped(format!(
-                "the plan no longer has it, and it still fails: {reason}"
-            )));
+        if let Attempt::Ended(Err(ActionError::Failed(reason))) = &attempt {
+            let at = failed_at.unwrap_or_else(Instant::now);
+            let failure = FailedAction { reason: reason.clone(), at, plan, was_planned: is_planned };
+            self.failed_actions.lock().insert(key, failure);
+        } else {
+            self.failed_actions.lock().remove(&key);
         }
-
-        if is_loaded {
-            let at = recent.map_or_else(Instant::now, |(_, at)| at);
-            failures.insert(key, FailedAction { reason: reason.clone(), at, plan, was_planned: is_planned });
-        }
-        Err(ActionError::Failed(reason))
+        attempt
     }
 
     /// Why one of these actions of a removed module has failed.

@@ -116,7 +116,7 @@ impl Engine {
         if let Some(request) = removal.await? {
             self.carry_out(&module_turn, request).await?;
         } else if !self.pending_of(module).await.is_empty() {
-            let (turn, _) = self.program_turn(module, None).await?;
+            let (turn, _) = self.program_turn(module, self.declaration(module)).await?;
             turn.release_validators();
             self.run_pending(&turn, module, Some(module_turn.since)).await;
         }

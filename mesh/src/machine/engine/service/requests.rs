@@ -32,7 +32,7 @@ const MAX_CONNECTIONS: usize = 128;
 const MAX_AHEAD: usize = 128;
 /// Maximum total size of all pending requests, in KiB.
 const MAX_KIB: usize = 192 * 1024;
-/// Timeout of a request. Long, because it may restart several units, each with its own timeout.
+/// Timeout of a request. Long, because it may wait for several programs.
 const WRITE_DEADLINE: Duration = Duration::from_mins(10);
 
 /// Processes a request and returns the line of its reply.

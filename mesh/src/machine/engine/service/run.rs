@@ -227,6 +227,8 @@ async fn prepare(settings: EngineConfig) -> Result<PreparedEngine, EngineError> 
         announced_at: Mutex::default(),
         objections: Mutex::default(),
         failed_actions: Mutex::default(),
+        slow_jobs: Mutex::default(),
+        postponed: Mutex::default(),
         replaced: Mutex::default(),
         removal_error: Mutex::default(),
         _closing: closing,

@@ -76,6 +76,10 @@ impl Activity {
         sum
     }
 
+    pub fn is_running_on(&self, unit: &str) -> bool {
+        self.0.lock().programs.get(&ProgramName::of_unit(unit)).is_some_and(|count| count.running > 0)
+    }
+
     /// Takes the condition of a unit, which was read after the total was `before`. Returns true if an action may
     /// be in the middle of restarting the unit.
     pub fn note(&self, unit: &str, condition: &UnitCondition, before: ActionCount) -> bool {
