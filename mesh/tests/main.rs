@@ -12,6 +12,7 @@ mod support;
 mod t16_https;
 mod t45_programs;
 mod turns;
+mod units;
 mod upgrades;
 mod vault;
 mod wire_fuzzing;

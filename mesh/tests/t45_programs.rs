@@ -20,7 +20,7 @@ use crate::support::child;
 use crate::support::engine::{Engine, eventually_blocking};
 
 /// Set in the process that runs next to its own systemd: the directory of the units.
-const UNITS: &str = "QM_TEST_UNITS";
+pub const UNITS: &str = "QM_TEST_UNITS";
 
 #[test]
 fn t45_what_is_owed_to_a_program_is_made_up_for_by_the_next_life_of_a_killed_engine() {
@@ -168,7 +168,7 @@ fn health_follows_what_systemd_reports() {
 }
 
 /// Runs the current test again, beside its own systemd.
-fn beside_systemd() {
+pub fn beside_systemd() {
     let skip = |why: &str| require::skip(&format!("needs a service manager ({why})"));
     let Some(groups) = Groups::new() else { require::skip("needs control groups") };
     let dir = tempfile::tempdir().unwrap();
@@ -256,7 +256,7 @@ async fn tell_units(dir: &Path) {
     assert!(matches!(unknown, Err(ActionError::Failed(_))), "{unknown:?}");
 }
 
-fn systemctl(arguments: &str) -> String {
+pub fn systemctl(arguments: &str) -> String {
     let done = Command::new("systemctl").arg("--user").args(arguments.split(' ')).output().unwrap();
     String::from_utf8_lossy(&done.stdout).trim().to_owned()
 }

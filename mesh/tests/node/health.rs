@@ -11,12 +11,14 @@ use crate::support::{Fleet, Program, Team};
 
 const APPLY: &str = "apply site --wait";
 
-/// Has the state of `app.service` in the file `state`, and a line for each start in `starts`.
+/// Has the state of `app.service` in the file `state`, and a line for each start in `starts`. A start lasts
+/// while the file `hold` exists. While `mute` exists, each call fails.
 const SYSTEMCTL: &str = r#"cd "${0%/*}/.."
+[ ! -e mute ] || exit 1
 state=$(cat state)
 case $3:$state in
     show:*) printf '%s\n' LoadState=loaded "ActiveState=$state" "InvocationID=$(wc -l < starts)" Result=exit-code ;;
-    restart:* | try-restart:active) echo >> starts; echo active > new; mv new state ;;
+    restart:* | try-restart:active) echo >> starts; while [ -e hold ]; do sleep 0.2; done; echo active > new; mv new state ;;
 esac"#;
 
 /// Restarts `app.service` once `/etc/certs` has changed, and lets two checks find it stopped.
@@ -144,10 +146,22 @@ async fn stopped_unit_stays_stopped_and_is_unchecked() {
     mesh.set_unit("inactive");
 
     let said = "done; 1 unchecked\n  web1 is unchecked: app.service is not running";
-    mesh.0.fails("config set web1 app word two --wait", said).await;
+    let ran = mesh.0.run("config set web1 app word two --wait").await;
+    assert!(ran.code == Some(0) && ran.out.contains(said), "{ran:?}");
     assert_eq!(mesh.0.json("rollout status app").await["unchecked"]["web1"], "app.service is not running");
     mesh.0.fails("status --fail-on unchecked", "app.service is not running").await;
-    mesh.0.fails("config set web1 app word three --now --wait", "web1 app: unchecked").await;
+    mesh.0.ok("status --fail-on any").await;
+    mesh.0.fails("config set web1 app word strict --wait --fail-on-unchecked", said).await;
+
+    mesh.0
+        .fails("config set web1 app word now --now --wait --fail-on-unchecked", "web1 app: unchecked")
+        .await;
+    mesh.declare(&[("app", "three")]);
+    for command in ["config set web1 app word three --now --wait", APPLY] {
+        let ran = mesh.0.run(command).await;
+        assert!(ran.code == Some(0) && ran.err.contains("warning: web1 app: unchecked"), "{ran:?}");
+    }
+    mesh.0.fails("apply site --wait --fail-on-unchecked", "web1 app: unchecked").await;
     assert_eq!(
         (mesh.read("root/etc/app"), mesh.read("state")),
         ("three".to_owned(), "inactive\n".to_owned())
@@ -157,6 +171,63 @@ async fn stopped_unit_stays_stopped_and_is_unchecked() {
     mesh.declare(&[("app", "three")]);
     mesh.0.ok(APPLY).await;
     mesh.0.ok("status --fail-on unchecked").await;
+}
+
+#[tokio::test]
+async fn rollout_waits_for_systemd_slow() {
+    let mesh = ServiceMesh::new().await;
+    mesh.module("app", &restart(), &policy("200ms"));
+    mesh.declare(&[("app", "one")]);
+    mesh.0.ok(APPLY).await;
+
+    mesh.0.write("web1/hold", "");
+    let rollout = mesh.0.run("config set web1 app word two --wait");
+    let job = "waiting for systemd to finish the job of app.service";
+    Fleet::until(json!(job), async || mesh.0.json("rollout status app").await["jobs"]["web1"].clone()).await;
+    assert!(mesh.0.ok("rollout status app").await.ends_with(&format!("web1: {job}")));
+
+    // A machine that is being updated finishes during a pause.
+    mesh.0.ok("rollout pause app").await;
+    mesh.0.sh("rm web1/hold");
+    let machines = async || mesh.0.json("rollout status app").await["machines"].clone();
+    Fleet::until(json!({"healthy": ["web1"]}), machines).await;
+    mesh.0.ok("rollout resume app").await;
+    assert_eq!((rollout.await.code, mesh.read("starts").len()), (Some(0), 2));
+
+    // The action waits until `systemctl show` works again, and nothing is rolled back.
+    mesh.0.write("web1/mute", "");
+    let rollout = mesh.0.run("config set web1 app word three --wait");
+    Fleet::until(true, async || mesh.0.ok("report web1 app --json").await.contains("will be retried")).await;
+    mesh.0.sh("rm web1/mute");
+    let ran = rollout.await;
+    assert!(ran.code == Some(0) && ran.out.contains("done; 1 healthy"), "{ran:?}");
+    assert_eq!(mesh.read("starts").len(), 3);
+}
+
+#[tokio::test]
+async fn failed_action_ends_the_wait() {
+    let mesh = ServiceMesh::new().await;
+    write_script(mesh.0.at("web1/commands/reload"), "exit 3");
+    let reload = fs::canonicalize(mesh.0.at("web1/commands/reload")).unwrap();
+    mesh.module("app", &json!({"command": [reload]}), &policy("200ms"));
+    mesh.declare(&[("app", "one")]);
+    mesh.0
+        .fails("apply site --wait --timeout 1h", "the files have arrived, but the change is not healthy")
+        .await;
+}
+
+#[tokio::test]
+async fn check_that_failed_before_is_not_blamed() {
+    let mesh = ServiceMesh::new().await;
+    write_script(mesh.0.at("web1/commands/backend"), r#"[ ! -e "${0%/*}/../down" ]"#);
+    mesh.module("blog", &restart(), &policy("200ms"));
+    mesh.module("shop", &restart(), &json!({"min_healthy_time": "200ms", "check": ["backend"]}));
+    mesh.declare(&[("blog", "one"), ("shop", "one")]);
+    mesh.0.ok(APPLY).await;
+
+    mesh.0.write("web1/down", "");
+    assert!(mesh.0.ok("config set web1 blog word two --wait").await.ends_with("done; 1 healthy"));
+    mesh.0.ok("config set web1 blog word three --now --wait").await;
 }
 
 #[tokio::test]

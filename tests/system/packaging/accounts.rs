@@ -69,3 +69,17 @@ fn static_c_library_loads_no_other_source() {
 
     assert_eq!(status.unwrap().code(), Some(0));
 }
+
+/// Rust's standard library looks for the function in the same way, and uses `fork` if it is missing.
+#[test]
+fn static_c_library_spawns_in_a_directory() {
+    let main = "__attribute__((weak)) int posix_spawn_file_actions_addchdir_np();\n\
+                int main(void) { return !posix_spawn_file_actions_addchdir_np; }\n";
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("main.c"), main).unwrap();
+    let mut link = Command::new("cc");
+    link.args(["-O2", "-static-pie", "-fPIE", "main.c"]).arg(repository().join("packaging/names.c"));
+    require::success("a static C library", link.current_dir(&folder));
+
+    assert_eq!(Command::new(folder.path().join("a.out")).status().unwrap().code(), Some(0));
+}

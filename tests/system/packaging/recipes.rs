@@ -1,5 +1,5 @@
 //! Tests the recipes of docs/mesh/modules.md as they are printed, with Debian's programs under the packaged unit.
-//! With them, `services.sh` tries health, turns and whole changes on a real nginx.
+//! With them, `services.sh` tries health, turns and whole changes on a real nginx, and `postgresql.sh` a database.
 
 use quartermaster_testkit::require;
 
@@ -36,7 +36,8 @@ fn run_steps(steps: &[&str]) {
     }
 
     let settings = format!("nats='{nats}' packages='{packages}' broker={broker} ssh={ssh} http={http}");
-    let functions = concat!(include_str!("recipes.sh"), include_str!("services.sh"));
+    let functions =
+        concat!(include_str!("recipes.sh"), include_str!("services.sh"), include_str!("postgresql.sh"));
     for step in steps {
         let done = machine.run(&format!("{settings}\n{functions}\n{step}"));
         let trace = String::from_utf8_lossy(&done.stderr);
@@ -51,6 +52,19 @@ fn run_steps(steps: &[&str]) {
 #[test]
 fn recipes_guard_real_programs() {
     run_steps(&["set_up", "try_sudo", "try_systemd", "try_sshd", "try_nginx", "try_rollback"]);
+}
+
+#[test]
+fn postgresql_is_guarded() {
+    require::programs(&["/usr/bin/pg_createcluster"]);
+    run_steps(&[
+        "set_up",
+        "start_postgresql",
+        "dead_cluster_is_rolled_back",
+        "stopped_cluster_stays_stopped",
+        "crashed_cluster_fails",
+        "engine_restarts_itself_once",
+    ]);
 }
 
 #[test]

@@ -125,6 +125,10 @@ try_rollback() {
     eventually serves '' ours
     systemctl is-active added
 
+    # nginx reads this file for each request, so it needs no reload.
+    touch /etc/nginx/htpasswd
+    /etc/quartermaster/commands/nginx-works
+
     quartermaster-mesh rollout undo web
     eventually serves '' packaged
     eventually sh -c '! systemctl is-active added'

@@ -83,14 +83,14 @@ stopped_units_stay_stopped() {
     systemctl start java
     systemctl stop nginx
     main four
-    fails 'web1 is unchecked: nginx.service is not running' apply site --wait
+    fails 'web1 is unchecked: nginx.service is not running' apply site --wait --fail-on-unchecked
     test "$(state_of nginx)" = inactive
     systemctl start nginx
 
     systemctl stop java
     module java '{"path": "/etc/java.conf", "template": "t", "owner-at-runtime": "owned", "on-change": {"restart": "java.service"}}' t text
     assigned 'main, java'
-    fails 'web1 java: unchecked' apply site --wait
+    fails 'web1 java: unchecked' apply site --wait --fail-on-unchecked
     test "$(state_of java)" = failed
 }
 

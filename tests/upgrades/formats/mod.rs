@@ -101,7 +101,7 @@ const STORES: &[Store] = &[
         name: "ledger",
         number: (MESH, "LEDGER"),
         folders: ENGINE,
-        values: "file=FileEntry checkpoint=Checkpoint displaced=DisplacedFile change=ChangeRecord",
+        values: "file=FileEntry checkpoint=Checkpoint displaced=DisplacedFile change=ChangeRecord unit=UnitRecord",
     },
     Store {
         name: "mirror",

@@ -234,7 +234,8 @@ mod tests {
     use crate::wire::rollout::{ModuleHealth, ProgramHealth};
 
     /// Judges one reply every ten seconds: a digit is the ID of the active unit, `x` a stopped unit, `!` a
-    /// failed check, `p` pending, `i` incomplete, `f` failed and `-` silence. A `+` before a reply is a
+    /// failed check, `p` pending, `i` incomplete, `f` failed, `j` a job of systemd, `?` a failure
+    /// of `systemctl show`, and `-` silence. A `+` before a reply is a
     /// restart by the engine. The decision must come with the last reply.
     fn judge(before: &MachineProgress, replies: &str) -> String {
         let applied = |id: Option<char>, error: Option<&str>| {
@@ -249,15 +250,20 @@ mod tests {
         for ((at, reply), step) in replies.char_indices().filter(|(_, reply)| *reply != '+').zip(0..) {
             assert_eq!(result, None, "{replies} at {step}");
             let health = (reply != '-').then(|| match reply {
-                'p' => ModuleHealth::Pending("pending".to_owned()),
+                'p' | 'j' => ModuleHealth::Pending("pending".to_owned()),
                 'i' => ModuleHealth::Incomplete("incomplete".to_owned()),
                 'f' => ModuleHealth::Failed("failed".to_owned()),
-                'x' => applied(None, None),
+                'x' | '?' => applied(None, None),
                 '!' => applied(Some('1'), Some("no")),
                 id => applied(Some(id), None),
             });
             let actions = replies.contains('+').then(|| replies[..at].matches('+').count() as u64);
-            let health = health.map(|health| ChangeHealth { actions, ..health.into() });
+            let cause = match reply {
+                'j' => HealthCause::Job,
+                '?' => HealthCause::Unreadable,
+                _ => HealthCause::Other,
+            };
+            let health = health.map(|health| ChangeHealth { cause, actions, ..health.into() });
             result = observer.update(before, health, Duration::from_secs(10 * step), times);
         }
 
@@ -293,6 +299,9 @@ mod tests {
             ("1f", "failed"),
             ("i", "incomplete"),
             (&"p".repeat(21), "pending"),
+            (&("j".repeat(100) + "p111"), "healthy"),
+            ("1??1", "healthy"),
+            ("1????", "unchecked"),
         ] {
             assert_eq!(judge(&running, replies), verdict, "{replies}");
         }

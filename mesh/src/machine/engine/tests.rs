@@ -1,3 +1,4 @@
+mod pending;
 mod rollbacks;
 mod shared;
 mod whole;

@@ -17,7 +17,16 @@ fn facts(words: &str) -> ModuleFacts {
             "stopped" => UnitCondition::Stopped,
             "died" => UnitCondition::Died(String::new()),
             "unknown" => UnitCondition::Unknown(String::new()),
+            "part-died" | "part-stopped" => {
+                let died = UnitCondition::Died(String::new());
+                let condition = if word == "part-died" { died } else { UnitCondition::Stopped };
+                programs.related.insert(word.to_owned(), condition);
+                continue;
+            }
             _ => {
+                programs.lacks_systemd |= word == "container";
+                programs.is_unreadable |= word == "mute";
+                programs.job = programs.job.or((word == "job").then(String::new));
                 programs.is_busy |= word == "busy";
                 programs.check_error = programs.check_error.or((word == "bad").then(String::new));
                 continue;
@@ -48,6 +57,8 @@ fn only_what_was_observed_is_healthy() {
         ("running stopped", ["unchecked", "unchecked", "healthy"]),
         ("unknown", ["unchecked", "unchecked", "healthy"]),
         ("running died", ["failed", "failed", "healthy"]),
+        ("running part-died", ["failed", "failed", "healthy"]),
+        ("running part-stopped", ["healthy", "healthy", "healthy"]),
         ("starting bad", ["pending", "pending", "check"]),
         ("stopped bad", ["check", "check", "check"]),
         ("busy died bad", ["pending", "pending", "pending"]),
@@ -62,6 +73,37 @@ fn only_what_was_observed_is_healthy() {
             [ChangeHealth::of(facts(words), &[]), with(Relation::Collector), with(Relation::SharedProgram)];
         assert_eq!(found.each_ref().map(name), expected, "{words}");
     }
+}
+
+#[test]
+fn only_stopped_units_and_missing_systemd_are_skipped() {
+    for (own, collector, expected) in [
+        ("stopped", "files", HealthCause::Skipped),
+        ("container unknown", "files", HealthCause::Skipped),
+        ("running", "stopped", HealthCause::Skipped),
+        ("unknown", "files", HealthCause::Other),
+        ("stopped unknown", "files", HealthCause::Other),
+        ("stopped", "unset", HealthCause::Other),
+        ("stopped bad", "files", HealthCause::Other),
+        ("mute unknown stopped", "files", HealthCause::Unreadable),
+        ("mute unknown busy", "files", HealthCause::Unreadable),
+        ("job busy", "writing", HealthCause::Job),
+    ] {
+        let affected = [("other".to_owned(), Relation::Collector, facts(collector))];
+        assert_eq!(ChangeHealth::of(facts(own), &affected).cause, expected, "{own}, {collector}");
+    }
+}
+
+#[test]
+fn resting_and_unknown_units_have_not_stopped() {
+    let units = ChangeHealth::of(facts("finished unknown stopped part-stopped"), &[]).units.unwrap();
+    assert_eq!(units, [("part-stopped".to_owned(), None), ("stopped".to_owned(), None)].into());
+}
+
+#[test]
+fn reply_of_0_5_is_read() {
+    let health = ChangeHealth::read(br#"{"verdict":{"unchecked":"why"},"units":{},"actions":1}"#).unwrap();
+    assert_eq!((name(&health), health.cause), ("unchecked", HealthCause::Other));
 }
 
 #[test]

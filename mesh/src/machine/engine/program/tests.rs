@@ -181,3 +181,8 @@ async fn process_may_end_or_detach_just_after_its_command() {
         eventually(name, || Path::new(&format!("{path}.done")).exists()).await;
     }
 }
+
+#[test]
+fn system_tools_are_started_by_their_path() {
+    assert!(Path::new(system_command("sh").as_std().get_program()).is_absolute());
+}
