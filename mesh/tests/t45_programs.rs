@@ -113,7 +113,7 @@ struct Groups(Vec<PathBuf>);
 
 impl Groups {
     fn new() -> Option<Self> {
-        let name = format!("qm-test-{}", std::process::id());
+        let name = format!("qm-test-{}-{}", std::process::id(), child::test_name().replace("::", "-"));
         let made: Vec<_> = groups().into_iter().map(|folder| folder.join(&name)).collect();
         let groups = Self(made);
         (!groups.0.is_empty() && groups.0.iter().all(|folder| fs::create_dir(folder).is_ok()))

@@ -44,6 +44,7 @@ impl Host {
 
     fn set(&self, content: &str) -> Vec<ProgramResult> {
         let written = self.engine.write("app", self.plan, vec![self.engine.filled("a", content.as_bytes())]);
+        assert_eq!(written.files[0].err, None);
         written.programs.iter().map(|program| program.result).collect()
     }
 
@@ -72,7 +73,7 @@ fn states(units: &str) -> String {
 
 #[test]
 fn slow_job_is_followed_and_never_repeated_slow() {
-    with_host(r#"{"restart":"app","start":true}"#, |mut host| {
+    with_host(r#"{"restart":"app.service","start":true}"#, |mut host| {
         let start = "ExecStartPre=/bin/sh -c 'echo >> @starts; until [ -e @go ]; do sleep 0.2; done'";
         host.unit("app.service", &["[Service]", "TimeoutStartSec=infinity", start, SLEEP]);
 
@@ -86,27 +87,27 @@ fn slow_job_is_followed_and_never_repeated_slow() {
 
         fs::write(host.engine.path("go"), "").unwrap();
         eventually_blocking("the job has ended", || host.observed()["is_notified"] == true);
-        assert!(host.observed()["units"]["app"]["running"].is_string());
+        assert!(host.observed()["units"]["app.service"]["running"].is_string());
         assert_eq!(host.lines("starts"), 1);
     });
 }
 
 #[test]
 fn failed_reload_fails_until_one_succeeds() {
-    with_host(r#"{"reload":"ap"}"#, |mut host| {
+    with_host(r#"{"reload":"ap.service"}"#, |mut host| {
         let reload = "ExecReload=/bin/sh -c 'echo >> @reloads; [ ! -e @fails ]'";
         host.unit("app.service", &["[Service]", SLEEP, reload]);
         systemctl("start app");
 
         // Correcting the unit's name is enough to notify it of the unchanged file.
         assert_eq!(host.change("one"), Failed);
-        host.plan = declare(&host.engine, r#"{"reload":"app"}"#);
+        host.plan = declare(&host.engine, r#"{"reload":"app.service"}"#);
         assert_eq!((host.change("one"), host.lines("reloads")), (Done, 1));
 
         fs::write(host.engine.path("fails"), "").unwrap();
         assert_eq!((host.change("two"), states("app").as_str()), (Failed, "active"));
         assert_eq!((host.set("two"), host.lines("reloads")), (vec![Failed], 2));
-        assert!(host.observed()["units"]["app"]["died"].is_string());
+        assert!(host.observed()["units"]["app.service"]["died"].is_string());
 
         fs::remove_file(host.engine.path("fails")).unwrap();
         systemctl("reload app");
@@ -116,7 +117,7 @@ fn failed_reload_fails_until_one_succeeds() {
 
 #[test]
 fn only_units_that_the_action_took_down_are_started() {
-    with_host(r#"{"restart":"app"}"#, |host| {
+    with_host(r#"{"restart":"app.service"}"#, |host| {
         host.unit(
             "migrate.service",
             &["[Service]", "Type=oneshot", "ExecStart=/bin/sh -c '! grep -qs bad @a'"],
@@ -143,8 +144,28 @@ fn only_units_that_the_action_took_down_are_started() {
 }
 
 #[test]
+fn unit_that_a_crash_has_stopped_is_started() {
+    with_host(r#"{"restart":"app.service"}"#, |host| {
+        host.unit("app.service", &["[Service]", SLEEP]);
+        for name in ["web.service", "spare.service"] {
+            host.unit(name, &["BindsTo=app.service", "After=app.service", "[Service]", SLEEP]);
+        }
+        host.unit("all.target", &["Wants=web.service spare.service"]);
+        systemctl("start all.target");
+        assert_eq!(host.change("one"), Done);
+
+        systemctl("stop spare");
+        systemctl("kill app --signal=KILL");
+        eventually_blocking("systemd stops the other", || states("app web") == "failed inactive");
+
+        assert_eq!(host.change("two"), Done);
+        assert_eq!(states("app web spare"), "active active inactive");
+    });
+}
+
+#[test]
 fn unit_that_loses_its_processes_has_died() {
-    with_host(r#"{"restart":"app"}"#, |host| {
+    with_host(r#"{"restart":"app.service"}"#, |host| {
         let daemon = "ExecStart=/bin/sh -c 'grep -qs bad @a || { sleep 1000 & }'";
         host.unit(
             "app.service",
@@ -154,20 +175,20 @@ fn unit_that_loses_its_processes_has_died() {
 
         assert_eq!((host.change("bad"), states("app").as_str()), (Failed, "active"));
         assert_eq!(host.change("good"), Done);
-        assert!(host.observed()["units"]["app"]["running"].is_string(), "{}", host.observed());
+        assert!(host.observed()["units"]["app.service"]["running"].is_string(), "{}", host.observed());
     });
 }
 
 #[test]
 fn unit_behind_its_timer_is_at_rest() {
-    with_host(r#"{"restart":"backup"}"#, |host| {
+    with_host(r#"{"restart":"backup.service"}"#, |host| {
         host.unit("backup.service", &["[Service]", "Type=oneshot", "ExecStart=/bin/true"]);
         host.unit("backup.timer", &["[Timer]", "OnActiveSec=1d"]);
         systemctl("start backup.timer");
 
         assert_eq!(host.change("one"), Done);
-        assert_eq!(host.observed()["units"], json!({"backup": "finished"}));
+        assert_eq!(host.observed()["units"], json!({"backup.service": "finished"}));
         systemctl("stop backup.timer");
-        assert_eq!(host.observed()["units"], json!({"backup": "stopped"}));
+        assert_eq!(host.observed()["units"], json!({"backup.service": "stopped"}));
     });
 }

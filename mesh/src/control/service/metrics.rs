@@ -117,7 +117,7 @@ impl ServeMetrics {
 
         for state in Condition::ALL {
             let findings = status.views.values().flat_map(|view| view.modules.values());
-            // A state is expected if the machine only waits for its turn in a rollout.
+            // A state is expected if the machine only waits for its turn in a rollout. Skipped actions do count.
             let count = findings
                 .filter(|found| found.state == state && (!found.is_expected || found.is_skipped()))
                 .count();

@@ -27,7 +27,7 @@ use self::activity::Activity;
 use self::crashes::CrashWatch;
 use self::family::{FamilyMember, FamilyScope, UnitFamily};
 use self::job::wait_for;
-use self::state::{UnitState, time_span};
+use self::state::{UnitState, problem, time_span};
 use self::systemctl::Systemctl;
 use super::ledger::UnitRecord;
 use super::program::ActionError;
@@ -235,11 +235,16 @@ impl UnitManager {
         let family = UnitFamily::read(self.systemctl, unit, &record, FamilyScope::Recorded).await;
         let family = family.or_log("read the state of a unit")?;
 
-        for member in family.related.iter().filter(|_| is_rollback) {
-            if member.fault(&record).is_none()
-                && let UnitCondition::Died(reason) = member.condition(&record, false)
-                && let Some(expected) = record.expected.get_mut(&member.name)
-            {
+        for member in &family.related {
+            let reason = match member.condition(&record, false) {
+                _ if member.fault(&record).is_some() => continue,
+                UnitCondition::Died(reason) if is_rollback => reason,
+                _ if family.was_stopped_by_crash(member, &record) => {
+                    problem(&member.name, "was stopped, because a unit that it is bound to has died")
+                }
+                _ => continue,
+            };
+            if let Some(expected) = record.expected.get_mut(&member.name) {
                 expected.fault = Some(member.outage(reason));
             }
         }

@@ -221,6 +221,18 @@ impl UnitFamily {
         parts.into_iter().next().unwrap_or(own)
     }
 
+    /// Whether systemd has stopped a unit because one that it is bound to has died.
+    pub fn was_stopped_by_crash(&self, member: &FamilyMember, record: &UnitRecord) -> bool {
+        let is_cause = |other: &FamilyMember| {
+            let died_at = other.state.time_of("ActiveExit");
+            member.state.units("BindsTo").any(|unit| unit == other.state.get("Id"))
+                && matches!(other.condition(record, false), UnitCondition::Died(_))
+                && died_at.is_some()
+                && member.state.time_of("ActiveExit") >= died_at
+        };
+        member.state.is_inactive() && self.members().any(is_cause)
+    }
+
     /// The units that must run after the next action: those that run now, and those that the last one took down.
     pub fn expected(&self, record: &UnitRecord) -> BTreeMap<String, ExpectedUnit> {
         let mut expected = BTreeMap::new();

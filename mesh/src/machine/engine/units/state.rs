@@ -13,7 +13,7 @@ use crate::wire::health::UnitCondition;
 pub(super) const PROPERTIES: &str = "--property=Id,LoadState,ActiveState,SubState,Result,ReloadResult,Job,\
     InvocationID,NeedDaemonReload,StartLimitIntervalUSec,StartLimitBurst,Restart,RestartUSec,NRestarts,Type,\
     RemainAfterExit,ExecStart,ExecMainCode,ExecMainStatus,ControlGroup,TriggeredBy,ConsistsOf,RequiredBy,\
-    RequisiteOf,BoundBy,WantedBy,StateChangeTimestampMonotonic,InactiveExitTimestampMonotonic,\
+    RequisiteOf,BoundBy,BindsTo,WantedBy,StateChangeTimestampMonotonic,InactiveExitTimestampMonotonic,\
     ActiveExitTimestampMonotonic,ExecMainStartTimestampMonotonic,ExecMainExitTimestampMonotonic";
 /// A service that exits with 0 this soon after its start has given up. A later exit is taken for a request
 /// that didn't go through systemd, such as `nginx -s stop`.
