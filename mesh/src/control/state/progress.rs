@@ -254,6 +254,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn skipped_action_and_job_are_stored() {
+        for sample in [
+            r#"{"state":"unchecked","unchecked":"app.service is not running","is_skipped":true}"#,
+            r#"{"state":"changing","job":"waiting for systemd to finish the job of app.service"}"#,
+        ] {
+            let machine: MachineProgress = serde_json::from_str(sample).unwrap();
+            assert_eq!(serde_json::to_string(&machine).unwrap(), sample);
+        }
+    }
+
+    #[test]
     fn unchecked_machine_keeps_its_reason_until_its_next_turn() {
         let sample = r#"{"state":"unchecked","active_units":[],"unchecked":"app.service is not running"}"#;
         let machine: MachineProgress = serde_json::from_str(sample).unwrap();
