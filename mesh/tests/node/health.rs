@@ -181,7 +181,7 @@ async fn rollout_waits_for_systemd_slow() {
     mesh.0.ok(APPLY).await;
 
     mesh.0.write("web1/hold", "");
-    let rollout = mesh.0.run("config set web1 app word two --wait");
+    mesh.0.ok("config set web1 app word two").await;
     let job = "waiting for systemd to finish the job of app.service";
     Fleet::until(json!(job), async || mesh.0.json("rollout status app").await["jobs"]["web1"].clone()).await;
     assert!(mesh.0.ok("rollout status app").await.ends_with(&format!("web1: {job}")));
@@ -192,7 +192,8 @@ async fn rollout_waits_for_systemd_slow() {
     let machines = async || mesh.0.json("rollout status app").await["machines"].clone();
     Fleet::until(json!({"healthy": ["web1"]}), machines).await;
     mesh.0.ok("rollout resume app").await;
-    assert_eq!((rollout.await.code, mesh.read("starts").len()), (Some(0), 2));
+    assert!(mesh.0.ok("rollout status app --watch").await.ends_with("done; 1 healthy"));
+    assert_eq!(mesh.read("starts").len(), 2);
 
     // The action waits until `systemctl show` works again, and nothing is rolled back.
     mesh.0.write("web1/mute", "");

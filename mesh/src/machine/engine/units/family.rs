@@ -157,8 +157,8 @@ impl UnitFamily {
         let mut family = Self { named, related: Vec::new() };
         while !next.is_empty() {
             let new = family.unknown(std::mem::take(&mut next));
-            let names: Vec<_> = new.iter().map(|(unit, _)| unit.as_str()).collect();
-            let states = systemctl.show_all(&names).await?;
+            let units: Vec<_> = new.iter().map(|(unit, _)| unit.as_str()).collect();
+            let states = systemctl.show_all(&units).await?;
 
             for ((name, role), state) in new.into_iter().zip(states) {
                 let member = FamilyMember { name, role, state };

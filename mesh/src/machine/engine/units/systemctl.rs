@@ -1,12 +1,10 @@
 //! Talks to systemd through `systemctl` and `journalctl`. Only exit codes and properties are interpreted.
 
-use std::ffi::OsStr;
 use std::path::Path;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use quartermaster_kit::text::escape_bounded;
-use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 use super::state::{PROPERTIES, UnitState};
@@ -105,25 +103,20 @@ impl Systemctl {
     /// Whether the journal says that this run of a unit has failed. systemd itself forgets the result of a run
     /// when it starts the next one.
     pub async fn has_logged_failure(self, invocation: &str) -> bool {
-        let mut command = system_command("journalctl");
-        command.args(["--quiet", "--no-pager", "--output=cat", "--lines=1", UNIT_FAILED]);
-        if self.is_user {
-            command.args(["--user", &format!("USER_INVOCATION_ID={invocation}")]);
-        } else {
-            command.args(["_PID=1", &format!("INVOCATION_ID={invocation}")]);
-        }
+        let (manager, field) =
+            if self.is_user { ("--user", "USER_INVOCATION_ID") } else { ("_PID=1", "INVOCATION_ID") };
+        let run = format!("{field}={invocation}");
+        let arguments = ["--quiet", "--no-pager", "--output=cat", "--lines=1", manager, UNIT_FAILED, &run];
 
-        let found = timeout(QUERY_TIMEOUT, output_of(command)).await.or_log("read the journal");
+        let found =
+            timeout(QUERY_TIMEOUT, output_of("journalctl", &arguments)).await.or_log("read the journal");
         found.and_then(|found| found.or_log("read the journal")).is_some_and(|text| !text.trim().is_empty())
     }
 
     async fn systemctl(self, arguments: &[&str]) -> Result<String, SystemctlError> {
-        let mut command = system_command("systemctl");
-        if self.is_user {
-            command.arg("--user");
-        }
-        command.arg("--no-ask-password").args(arguments);
-        output_of(command).await
+        let options: &[_] =
+            if self.is_user { &["--user", "--no-ask-password"] } else { &["--no-ask-password"] };
+        output_of("systemctl", &[options, arguments].concat()).await
     }
 }
 
@@ -131,11 +124,8 @@ fn timed_out(limit: Duration) -> String {
     format!("it was not finished after {} s", limit.as_secs())
 }
 
-async fn output_of(mut command: Command) -> Result<String, SystemctlError> {
-    let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await;
-    let tool = Path::new(command.as_std().get_program()).file_name().map(OsStr::to_string_lossy);
-    let tool = tool.unwrap_or_default();
-
+async fn output_of(tool: &str, arguments: &[&str]) -> Result<String, SystemctlError> {
+    let output = system_command(tool).args(arguments).stdin(Stdio::null()).kill_on_drop(true).output().await;
     let Output { status, stdout, stderr } =
         output.map_err(|error| SystemctlError::new(format!("could not start {tool}: {error}")))?;
     if status.success() {
