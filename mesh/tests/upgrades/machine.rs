@@ -46,6 +46,7 @@ fn removed_modules_leave_nothing() {
 fn engine_keeps_declarations_and_pending_action() {
     for release in RELEASES {
         let mut sample = Sample::unpack(release);
+        sample.keep_planned_commands();
         sample.start_broker();
         let stored: Value =
             serde_json::from_str(&sample.moved(&sample.read("seen/engine-status.json"))).unwrap();

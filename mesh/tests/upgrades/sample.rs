@@ -114,6 +114,25 @@ impl Sample {
         text.replace(ORIGIN, &format!("{}{ORIGIN}", self.prefix))
     }
 
+    /// Gives the files in the ledger the commands of the signed plans again. Otherwise the engine takes the
+    /// unmoved path in a plan for a correction of the pending action, and can't run that.
+    pub fn keep_planned_commands(&self) {
+        let planned = format!("{ORIGIN}/commands/");
+        self.edit("web1/engine/ledger", |transaction| {
+            if transaction.list_tables().unwrap().all(|table| table.name() != HISTORIES.name()) {
+                return;
+            }
+
+            let mut table = transaction.open_table(HISTORIES).unwrap();
+            let rows = table.iter().unwrap().map(Result::unwrap);
+            let rows: Vec<_> =
+                rows.map(|(path, row)| (path.value().to_owned(), row.value().to_owned())).collect();
+            for (path, row) in rows {
+                table.insert(path.as_str(), row.replace(&self.moved(&planned), &planned).as_str()).unwrap();
+            }
+        });
+    }
+
     /// Changes one of the sample's databases.
     pub fn edit(&self, database: &str, change: impl FnOnce(&WriteTransaction)) {
         let database = Database::open(self.at(database)).unwrap();

@@ -174,12 +174,11 @@ impl UnitJob<'_> {
         let start = match family.condition(&self.record, false) {
             // This change may repair it. One that has lost its processes is still active, but can't reload.
             UnitCondition::Died(_) if state.has_exited() && !state.is_group() => return Some("restart"),
-            UnitCondition::Died(_) => true,
             UnitCondition::Stopped | UnitCondition::Finished if !self.start => return None,
             UnitCondition::Changing if !self.start && state.get("ActiveState") == "deactivating" => {
                 return None;
             }
-            UnitCondition::Changing => true,
+            UnitCondition::Died(_) | UnitCondition::Changing => true,
             _ => self.start,
         };
 
