@@ -65,9 +65,13 @@ impl<'a> NewInputs<'a> {
         let all = || missing.iter().chain(&given);
         let names: Vec<String> = all().map(|(name, _)| (*name).clone()).collect();
         let machines: BTreeSet<String> = all().flat_map(|(_, loss)| loss.machines.clone()).collect();
+        let reporter = if machines.is_empty() {
+            "the vault".to_owned()
+        } else {
+            machine_names(&Vec::from_iter(machines))
+        };
         Some(format!(
-            "a restore has lost the newer {what} of {module} that are on {}, so other machines would get {mix}: run `{}`",
-            machine_names(&Vec::from_iter(machines)),
+            "a restore has lost the newer {what} of {module} (reported by {reporter}), so machines would get {mix}: run `{}`",
             set_again_command(&names)
         ))
     }

@@ -153,6 +153,12 @@ impl ModuleChanges {
         ModuleBatches { active: self.active, prepared, applied: self.applied.clone() }
     }
 
+    /// The withheld secrets that belong to a lost revision, unless their replacement is being rolled out.
+    pub fn newer_secrets(&self) -> impl Iterator<Item = &String> {
+        let newer = self.withheld.iter().filter(|(_, why)| why.change.is_some() || why.history.is_some());
+        newer.map(|(name, _)| name).filter(|name| self.usable_staged(name).is_none())
+    }
+
     /// The staged change of a secret, unless a restore has left it behind.
     pub fn usable_staged(&self, name: &str) -> Option<&StagedChange> {
         let left_behind = self.withheld.get(name).and_then(|withheld| withheld.staged);

@@ -208,6 +208,9 @@ pub(crate) struct ListedModule {
     /// Identifies the last [`ModuleHistory`] that the vault was given. `None` from version 0.4.0.
     #[serde(default)]
     pub history: Option<TextId>,
+    /// The secrets that the vault withholds because they belong to a revision that the declaration has lost.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub newer_secrets: Vec<String>,
 }
 
 /// A request on the subject of [`super::rollout::ServiceRequest`]. The reply has a [`ListedModule`] for each

@@ -345,23 +345,41 @@ fn restore_is_remembered() {
     let mut team = Team::open(SIXTH, "restored");
     team.start("serve --site serve --state-dir serve/state");
     team.start_vault();
-    team.boot("web1");
     team.join("web2");
-    let files = |machine| ["app", "motd"].map(|name| team.file(machine, name));
 
     // The new machine never had anything newer, so it gets the backup's module that has no secret.
     eventually_blocking("the new machine gets a file", || team.file("web2", "motd") == "old\n");
+    let status = |team: &Team| String::from_utf8(team.command("status").output().unwrap().stdout).unwrap();
     eventually_blocking("the status has both problems", || {
-        let status = String::from_utf8(team.command("status").output().unwrap().stdout).unwrap();
+        let status = status(&team);
         status.contains("it withholds secrets") && status.contains("a restore has lost newer secrets")
     });
 
     // Setting only the secret would give the new machine the newer secret with the value from the backup.
     fs::write(team.root.join("secret"), "test-new").unwrap();
-    let mut set = team.command("vault set own/app/password");
-    let set = set.stdin(File::open(team.root.join("secret")).unwrap()).output().unwrap();
-    let is_refused = format!("{set:?}").contains("a restore has lost the newer values");
-    assert!(!set.status.success() && is_refused, "{set:?}");
+    let refusal = |team: &Team| {
+        let mut set = team.command("vault set own/app/password");
+        let set = set.stdin(File::open(team.root.join("secret")).unwrap()).output().unwrap();
+        let text = format!("{set:?}");
+        assert!(!set.status.success() && text.contains("a restore has lost the newer values"), "{text}");
+        text
+    };
+
+    // The only machine with the newer values is still offline.
+    refusal(&team);
+
+    team.boot("web1");
+    eventually_blocking("web1 reports both modules", || {
+        let findings = team.json("status")["findings"].as_array().unwrap().clone();
+        let is_kept = |found: &&Value| {
+            found["machines"].as_array().unwrap().contains(&json!("web1"))
+                && found["remedy"].as_str().unwrap().contains("apply DIR --now")
+        };
+        findings.iter().filter(is_kept).count() == 2
+    });
+    assert!(refusal(&team).contains("reported by web[1-2]"));
+
+    let files = |machine| ["app", "motd"].map(|name| team.file(machine, name));
     assert_eq!(files("web1"), NEW);
     assert_eq!(files("web2"), ["", "old\n"]);
 

@@ -75,7 +75,7 @@ impl Snapshot {
 
         let activation = |module: &String| {
             // The vault ignores the request if it no longer has what we expect.
-            let ListedModule { batches: expected, history: expected_history } =
+            let ListedModule { batches: expected, history: expected_history, .. } =
                 vault.get(module).cloned().unwrap_or_default();
             let history = self.history(module);
             let active = self.active_batches(module);

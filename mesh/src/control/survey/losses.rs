@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::restored::{find_lost, lost_secrets};
 use super::{MachineReplies, current_versions};
 use crate::bus::login::Connections;
-use crate::control::state::StateStore;
+use crate::control::state::{StateStore, vault_batches};
 use crate::error::MeshError;
+use crate::logged::OrLog as _;
 use crate::wire::plan::Plan;
 use crate::wire::restore::{UsedSecret, UsedVersions, lacks_change};
 use crate::wire::revision::module_of;
@@ -20,7 +21,7 @@ pub(crate) struct SecretLoss {
     pub machines: BTreeSet<String>,
     /// The vault knows of the loss, so no machine gets the older value.
     pub is_withheld: bool,
-    /// A machine has used the secret with a change of the declaration that is lost too.
+    /// The secret belongs to a change of the declaration that is lost too.
     pub has_lost_values: bool,
 }
 
@@ -70,6 +71,15 @@ pub(crate) async fn secret_losses(
         entry.is_withheld = is_withheld;
         entry.has_lost_values |= has_lost_change;
         entry.machines.insert(node);
+    }
+
+    // Unless the vault was restored too, it knows of lost values while the machines that have them are offline.
+    let listed = vault_batches(connections).await.or_log("list the batches").unwrap_or_default();
+    let newer = listed.into_values().flat_map(|module| module.newer_secrets);
+    for name in newer.filter(|name| modules.contains(module_of(name))) {
+        let entry = losses.entry(name).or_default();
+        entry.is_withheld = true;
+        entry.has_lost_values = true;
     }
     Ok(losses)
 }

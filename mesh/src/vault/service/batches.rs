@@ -156,9 +156,12 @@ impl Vault {
             records.entry(module.to_owned()).or_default();
         }
 
+        let needed: BTreeSet<_> = self.withheld_secrets().collect();
         let listed = records.into_iter().map(|(module, record)| {
             let history = Some(self.history_id(&module, &record.history));
-            (module, ListedModule { batches: record.batches(), history })
+            let newer_secrets =
+                record.newer_secrets().filter(|name| needed.contains(name)).cloned().collect();
+            (module, ListedModule { batches: record.batches(), history, newer_secrets })
         });
         Ok(listed.collect())
     }
