@@ -242,14 +242,18 @@ impl FleetMesh {
 
     /// The sum of a number on the brokers' monitoring pages, such as `/varz`; not a number if one lacks it.
     pub(crate) async fn broker_figure(&self, path: &str, name: &str) -> f64 {
-        let mut sum = 0.0;
+        let pages = self.broker_pages(path).await;
+        pages.iter().map(|page| page.get(name).and_then(Value::as_f64).unwrap_or(f64::NAN)).sum()
+    }
+
+    /// A monitoring page of each broker; `null` if it isn't available.
+    pub(crate) async fn broker_pages(&self, path: &str) -> Vec<Value> {
+        let mut pages = Vec::new();
         for (_, monitor) in &self.brokers {
-            let page: Value =
-                serde_json::from_str(&crate::stage::http_get(*monitor, path).await.unwrap_or_default())
-                    .unwrap_or_default();
-            sum += page.get(name).and_then(Value::as_f64).unwrap_or(f64::NAN);
+            let text = crate::stage::http_get(*monitor, path).await.unwrap_or_default();
+            pages.push(serde_json::from_str(&text).unwrap_or_default());
         }
-        sum
+        pages
     }
 
     /// A monitoring page of the first broker; `null` if it isn't available.

@@ -76,7 +76,8 @@ pub(crate) struct FilledRevision {
     pub change: u64,
     /// Identifies the plan and the values.
     pub inputs: TextId,
-    /// Identifies the secrets. It is derived with the machine's key for digests.
+    /// Identifies the secrets. It is derived with the machine's key for digests. Only 0.5.0 reads it, after a
+    /// downgrade.
     pub secrets: TextId,
 }
 
@@ -367,6 +368,11 @@ impl Seen {
         let entries =
             state.replayed.range(prefix.to_owned()..).take_while(|(key, _)| key.starts_with(prefix));
         entries.map(|(key, digest)| (key.clone(), *digest)).collect()
+    }
+
+    /// The serial number of the last signed entry with this key.
+    pub(crate) fn serial(&self, key: &str) -> Option<u64> {
+        self.state.lock().serials.get(key).copied()
     }
 
     pub(crate) fn revision(&self, module: &str) -> Option<FilledRevision> {

@@ -30,7 +30,7 @@ use crate::logged::OrLog as _;
 use crate::operator::folder::{Desired, Difference, MeshFacts, SiteFolder, VaultNames, differences};
 use crate::operator::preview::{Preview, PreviewFindings, SecretPreview, SecretReaders};
 use crate::operator::{
-    Change, Declared, EarlierJinjaFile, Intent, ModuleChange, NewInputs, Operator, Removal,
+    Change, ChangeOrigin, Declared, EarlierJinjaFile, Intent, ModuleChange, Operator, Removal,
 };
 use crate::vault::service::{AdminReply, AdminRequest};
 use crate::wire::plan::JinjaRules;
@@ -121,7 +121,7 @@ struct Proposal {
     members: MemberRoll,
     /// The present state of the mesh.
     snapshot: Arc<Snapshot>,
-    after: DeclaredState,
+    change: Change,
     /// What changes, by module.
     planned: BTreeMap<String, ModuleChange>,
 }
@@ -139,8 +139,9 @@ impl Proposal {
     /// sets.
     async fn review(&self, given: BTreeSet<String>) -> Result<(Preview<'_>, PreviewFindings), MeshError> {
         let connections = &self.operator.connections;
-        let has_secrets =
-            !self.site.secrets.is_empty() || !given.is_empty() || !SecretReaders::new(&self.after).is_empty();
+        let has_secrets = !self.site.secrets.is_empty()
+            || !given.is_empty()
+            || !SecretReaders::new(&self.change.after).is_empty();
         let vault = if has_secrets {
             secret_names(&self.operator).await.map_or(VaultNames::NoReply, VaultNames::Known)
         } else {
@@ -157,7 +158,7 @@ impl Proposal {
 
         let archives = self.desired.archives(Some(&connections.mesh));
         let preview = Preview::new(&self.snapshot, &self.planned, archives).await;
-        let mut found = self.site.review(&preview, &self.after, &facts);
+        let mut found = self.site.review(&preview, &self.change.after, &facts);
         found.warnings.extend(self.desired.warnings.iter().cloned());
         warn(&found.warnings);
         Ok((preview, found))
@@ -178,7 +179,7 @@ impl Proposal {
             return Err(MeshError::refused(format!("--without-secret: the vault has no {name}")));
         }
 
-        let readers = SecretReaders::new(&self.after);
+        let readers = SecretReaders::new(&self.change.after);
         let changes =
             args.set.iter().map(|name| (name, false)).chain(args.deleted.iter().map(|name| (name, true)));
         let effects = changes.map(|(name, is_deleted)| {
@@ -193,17 +194,15 @@ impl Proposal {
 
     /// What is declared but not in the folder.
     fn kept(&self) -> Vec<Difference> {
-        differences(&self.after, &self.desired.declared, &BTreeMap::new())
+        differences(&self.change.after, &self.desired.declared, &BTreeMap::new())
     }
 
     /// Refuses certain failures before anything is stored, and says what stays.
-    async fn accept(&self, given: &[SecretFile]) -> Result<(), MeshError> {
-        let (_, found) = self.review(given.iter().map(|(name, _)| name.clone()).collect()).await?;
+    async fn accept(&self) -> Result<(), MeshError> {
+        let (_, found) = self.review(self.change.given_secrets.clone()).await?;
         found.accept()?;
 
-        let names = given.iter().map(|(name, _)| name.as_str()).collect();
-        let inputs = NewInputs::of_folder(&self.snapshot.declared(), &self.after, &self.planned, names);
-        self.operator.check_restored(&inputs).await?;
+        self.operator.check_restored(&self.snapshot, &self.change, &self.planned).await?;
 
         let kept = self.kept();
         warn(
@@ -235,7 +234,7 @@ impl FolderArgs {
         let planned =
             change.plan_with_items(&snapshot, desired.archives(Some(&operator.connections.mesh))).await;
         change.check_readable(&snapshot, &planned)?;
-        Ok(Proposal { operator, site, desired, members, snapshot, after: change.after, planned })
+        Ok(Proposal { operator, site, desired, members, snapshot, change, planned })
     }
 
     const fn removal(&self) -> Removal {
@@ -253,6 +252,7 @@ impl FolderArgs {
         let what = format!("apply {}", name.unwrap_or_default());
 
         Change {
+            origin: ChangeOrigin::Folder,
             after: desired.applied_to(current, self.prune),
             // Machines get all that is declared for these modules, even where the declaration is unchanged.
             whole: desired.modules(),
@@ -337,7 +337,7 @@ pub(super) async fn diff(
     findings.warnings.extend(warnings);
 
     if let Some(node) = machine {
-        let known = &before.machines(ALL) | &proposal.after.machines(ALL);
+        let known = &before.machines(ALL) | &proposal.change.after.machines(ALL);
         if !known.contains(node) {
             let similar = hint(near(node, known.iter().map(String::as_str)));
             return Err(MeshError::refused(format!("no machine {node} is declared{similar}")));
@@ -346,7 +346,7 @@ pub(super) async fn diff(
     }
 
     let modules = &proposal.planned;
-    let found = differences(&before, &proposal.after, modules);
+    let found = differences(&before, &proposal.change.after, modules);
     let files = preview.changes(folder.removal() != Removal::Delete);
     let secrets = proposal.secret_effects(secrets, folder.now, &preview).await?;
     let kept = proposal.kept();
@@ -382,11 +382,13 @@ pub(super) async fn diff(
 pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out) -> CommandResult {
     let folder = &args.folder;
     let values = read_secret_files(&args.secrets, args.trim)?;
-    let proposal = folder.open(site_args, Intent::Change).await?;
-    proposal.accept(&args.secrets).await?;
+    let mut proposal = folder.open(site_args, Intent::Change).await?;
+    let given_secrets: BTreeSet<_> = values.iter().map(|(name, _)| name.clone()).collect();
+    proposal.change.given_secrets.clone_from(&given_secrets);
+    proposal.accept().await?;
 
     let Proposal { operator, site, desired, members, planned, .. } = proposal;
-    let names = site.secrets.keys().chain(args.secrets.iter().map(|(name, _)| name));
+    let names = site.secrets.keys().chain(&given_secrets);
     // The declaration notes which modules have secrets for groups, so that later changes of groups are
     // staged.
     let group_secrets = modules_with_group_secrets(names.map(String::as_str));
@@ -418,6 +420,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     let last_attempt = Mutex::new(ApplyAttempt::default());
     let edit = |current: DeclaredState| {
         let change = Change {
+            given_secrets: given_secrets.clone(),
             secrets: secrets.clone(),
             batches: batches.clone(),
             secret_batches: secret_batches.clone(),

@@ -17,7 +17,7 @@ use crate::control::state::{ALL, DeclaredState, ModuleRolloutState, ModuleSettin
 use crate::error::MeshError;
 use crate::operator::preview::doubtful_machines;
 use crate::operator::{
-    Change, Declared, NewInputs, Operator, Removal, StartedRollout, check_names, unused_values,
+    Change, ChangeOrigin, Declared, Operator, Removal, StartedRollout, check_names, unused_values,
 };
 use crate::wire::is_bucket_name;
 use crate::wire::join::NamePattern;
@@ -167,10 +167,7 @@ pub(super) async fn change_value(
     setting.key(target)?;
 
     let is_unassigned = setting.config.is_none() && value.is_none();
-    if !is_unassigned {
-        let inputs = NewInputs { modules: [setting.module.as_str()].into(), ..NewInputs::default() };
-        operator.check_restored(&inputs).await?;
-    }
+    let origin = if is_unassigned { ChangeOrigin::Unassign } else { ChangeOrigin::Edit };
 
     let edit = |mut after: DeclaredState| {
         if value.is_some() {
@@ -186,7 +183,15 @@ pub(super) async fn change_value(
         };
         // The target's machines get a `named` setting even if it was declared before.
         let named = [(setting.clone(), target.to_owned())].into();
-        Ok(Change { after, named, at_once: args.now, removal: args.removal, what, ..Change::default() })
+        Ok(Change {
+            origin,
+            after,
+            named,
+            at_once: args.now,
+            removal: args.removal,
+            what,
+            ..Change::default()
+        })
     };
     let done = operator.declare(edit, |_| Ok(())).await?;
 

@@ -15,7 +15,7 @@ use crate::control::rollout::start_staged_secrets;
 use crate::control::state::{ALL, PLAN, activate_batches, read_plan};
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
-use crate::operator::{Change, ModuleChange, NewInputs, Operator};
+use crate::operator::{Change, ModuleChange, Operator};
 use crate::vault::SecretValue;
 use crate::vault::service::{AdminReply, AdminRequest, OperatorRequest, RevisionRequest, SecretPace};
 use crate::wire::revision::{BatchId, group_of, module_of};
@@ -117,23 +117,34 @@ async fn update_vault(operator: &Operator) -> Result<(), MeshError> {
     }
 }
 
-/// Refuses secrets that belong to values which a restore has lost. The vault's socket also works without the
-/// broker, so a check that can't be made refuses nothing.
-pub(super) async fn check_restored_secrets(site_args: &SiteArgs, names: &[&str]) -> Result<(), MeshError> {
+/// Refuses a request that would deliver the values or secrets of a backup. The vault's socket also works without
+/// the broker, so a check that can't be made refuses nothing.
+pub(super) async fn check_restored_secrets(
+    site_args: &SiteArgs,
+    request: &OperatorRequest,
+) -> Result<(), MeshError> {
+    let (names, is_deletion) = match request {
+        OperatorRequest::Admin(AdminRequest::Delete { name })
+        | OperatorRequest::Revision(RevisionRequest::Withdraw { name }) => (vec![name.as_str()], true),
+        OperatorRequest::Admin(AdminRequest::Rotate { name, .. }) => (vec![name.as_str()], false),
+        OperatorRequest::Revision(RevisionRequest::Undo { names, .. }) => {
+            (names.iter().map(String::as_str).collect(), false)
+        }
+        _ => (request.new_names(), false),
+    };
     if names.is_empty() {
         return Ok(());
     }
 
-    let inputs = NewInputs { secrets: names.iter().copied().collect(), ..NewInputs::default() };
     let connected = timeout(CONNECT_TIMEOUT, site_args.reader()).await.or_log("wait for the broker");
     if let Some(operator) = connected.and_then(|result| result.or_log("connect to the broker")) {
-        match operator.check_restored(&inputs).await {
+        match operator.check_restored_secrets(&names, is_deletion).await {
             result @ (Ok(()) | Err(MeshError::Refused(_))) => return result,
-            Err(error) => tracing::debug!(component = "mesh", %error, "could not ask the machines"),
+            Err(error) => tracing::debug!(component = "mesh", %error, "could not check for a restore"),
         }
     }
 
-    warn(["the machines could not be asked whether a restore has lost values that belong to this secret"]);
+    warn(["could not check whether a restore has lost values that belong to this secret"]);
     Ok(())
 }
 
@@ -150,7 +161,10 @@ pub(super) async fn declare_group_secrets(operator: &Operator, names: &[&str]) -
     update_vault(operator).await?;
 
     let group_secrets = modules_with_group_secrets(names.iter().copied());
-    let edit = |after| Ok(Change { after, group_secrets: group_secrets.clone(), ..Change::default() });
+    let edit = |after| {
+        let given_secrets = names.iter().map(|name| (*name).to_owned()).collect();
+        Ok(Change { after, given_secrets, group_secrets: group_secrets.clone(), ..Change::default() })
+    };
     let groups = operator.declare(edit, |_| Ok(())).await?.after.groups;
     let snapshot = operator.store.latest();
 

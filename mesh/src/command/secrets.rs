@@ -209,7 +209,7 @@ impl SocketArgs {
         let new_names = request.new_names();
         let may_go_remote = has_broker && self.socket.is_none();
         if may_go_remote {
-            check_restored_secrets(&site_args, &new_names).await?;
+            check_restored_secrets(&site_args, &request).await?;
         }
 
         // Once a group has its own value of a secret, moving a machine between groups can change its files.

@@ -38,9 +38,21 @@ pub(crate) enum Removal {
     RestoreAll,
 }
 
+/// The kind of command that makes a change.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum ChangeOrigin {
+    /// It edits one setting or one group.
+    #[default]
+    Edit,
+    Unassign,
+    /// It applies a folder.
+    Folder,
+}
+
 /// What an operator wants.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Change {
+    pub origin: ChangeOrigin,
     pub after: DeclaredState,
     /// The settings and targets that the operator has named. Their machines get them even if the declaration
     /// had them before.
@@ -54,6 +66,8 @@ pub(crate) struct Change {
     pub collector_policies: BTreeMap<String, RolloutPolicy>,
     /// The description of the change, which its rollouts show.
     pub what: String,
+    /// The names of all secrets that the command sets, whether or not their values are new.
+    pub given_secrets: BTreeSet<String>,
     /// New secrets that the vault holds back, so that this change's rollout gives them out machine by
     /// machine.
     pub secrets: Vec<StagedSecret>,

@@ -6,7 +6,8 @@
 //! The serial number with which a plan is signed must never fall. If a declaration is lost, some machines may
 //! have seen its signatures, and `serve` has no key to make newer ones. So all assignments are signed again
 //! with the first change after the state was written back, and with every change while `serve` does not
-//! respond. `serve` then gives the new signatures to each machine whose client or engine stays behind.
+//! respond. `serve` then gives the new signatures to each machine whose client or engine stays behind. A
+//! module whose revision is known to be lost is left out, so that its machines keep their newer files.
 //!
 //! A module's `named` settings are those that change or that the operator has set again, by machine. The
 //! `staged` machines wait for their turn; a change that is made `at_once` has no rollout.
@@ -88,6 +89,7 @@ impl Operator {
             change.check_readable(&before, &modules)?;
             check_limits(&change, &modules)?;
             check(&modules)?;
+            let still_lost = self.check_restored(&before, &change, &modules).await?;
             // This fills the machines' files in memory, and refuses what is certain to fail.
             warnings = guard(&self.connections.mesh, &before, &modules).await?;
 
@@ -101,7 +103,8 @@ impl Operator {
             // if it changes nothing, which repairs machines that are ahead of a restored broker.
             for (name, module) in modules.iter_mut().filter(|(_, module)| module.is_new || change.at_once) {
                 let old = before.modules.get(name).cloned().unwrap_or_default();
-                let forced = machines_to_sign_again(&change, module, &old, may_be_old);
+                let signs_all = may_be_old && !still_lost.contains(name);
+                let forced = machines_to_sign_again(&change, module, &old, signs_all);
                 module.revisions.sign(name, &old, &self.broker.controller, serial, &forced);
                 stored.insert(name.clone(), (module.revisions.clone(), module.rollouts.clone()));
             }
@@ -110,10 +113,10 @@ impl Operator {
                 break (before, change, modules);
             }
             if may_be_old {
-                self.sign_other_modules(&before, serial, &mut stored);
+                self.sign_other_modules(&before, serial, &still_lost, &mut stored);
             }
 
-            for (name, (module, _)) in &mut stored {
+            for (name, (module, _)) in stored.iter_mut().filter(|(name, _)| !still_lost.contains(*name)) {
                 module.add_change(before.changes_of(name), serial);
             }
 
@@ -148,9 +151,15 @@ impl Operator {
     }
 
     /// Adds the modules that the change leaves as they are, with new signatures for all their machines.
-    fn sign_other_modules(&self, before: &Snapshot, serial: u64, stored: &mut SignedModules) {
+    fn sign_other_modules(
+        &self,
+        before: &Snapshot,
+        serial: u64,
+        still_lost: &BTreeSet<String>,
+        stored: &mut SignedModules,
+    ) {
         for (name, old) in &before.modules {
-            if stored.contains_key(name) {
+            if stored.contains_key(name) || still_lost.contains(name) {
                 continue;
             }
 
@@ -277,7 +286,7 @@ fn machines_to_sign_again(
     change: &Change,
     module: &ModuleChange,
     old: &ModuleRevisions,
-    may_be_old: bool,
+    signs_all: bool,
 ) -> BTreeSet<String> {
     let mut machines = module.restored.clone();
     for (node, settings) in &module.named {
@@ -290,7 +299,7 @@ fn machines_to_sign_again(
     // machine may have received that plan, and would refuse the lower numbers if a new rollout reused them.
     let differs = |node: &str| old.target.plan_of(node) != old.revision(Side::Undo).plan_of(node);
     for node in old.machines() {
-        if may_be_old || (module.is_started && differs(node)) {
+        if signs_all || (module.is_started && differs(node)) {
             machines.insert(node.clone());
         }
     }

@@ -16,6 +16,7 @@ use crate::bus::login::Connections;
 use crate::control::members::needs_controller;
 use crate::control::setup::prepare_bound;
 use crate::control::state::{DeclaredState, Snapshot, StateCopy, StateStore, read_plan};
+use crate::control::survey::ModuleLoss;
 use crate::error::MeshError;
 use crate::wire::key::{LEADER, REGISTRY, ROLLOUTS};
 use crate::wire::registry::{RegistryEntry, ValueSource};
@@ -44,7 +45,9 @@ pub(crate) struct Operator {
     /// `serve` answered the last time that the command waited for it.
     has_met_serve: Cell<bool>,
     /// The command has given up on `serve`, and doesn't wait for it again.
-    has_missed_serve: Cell<bool>,
+    pub(super) has_missed_serve: Cell<bool>,
+    /// What a restore has lost of the modules that the command has looked up.
+    pub(super) losses: Cell<BTreeMap<String, Option<ModuleLoss>>>,
 }
 
 impl Operator {
@@ -85,6 +88,7 @@ impl Operator {
             store,
             has_met_serve: Cell::new(false),
             has_missed_serve: Cell::new(false),
+            losses: Cell::default(),
         })
     }
 

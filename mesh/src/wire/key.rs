@@ -53,6 +53,9 @@ pub const MEMBERS: &str = "mesh-service_members";
 pub(crate) const ROLLOUTS: &str = "mesh-service_rollouts";
 /// The key in that bucket with the `serve` that runs the rollouts.
 pub(crate) const LEADER: &str = "leader";
+/// Subject on which commands ask `serve` which machines it has not heard from. It is among the inboxes of
+/// `mesh-state`, because the released permissions let that login subscribe to nothing else.
+pub(crate) const UNHEARD: &str = "_INBOX_mesh-state.service.unheard";
 /// The work queue of format 2, which is deleted.
 pub(crate) const ROLLOUT_QUEUE: &str = "mesh-service_queue";
 

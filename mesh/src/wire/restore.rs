@@ -4,9 +4,9 @@
 //!
 //! - The vault compares each [`ModuleHistory`] with the last one, and with its own batches.
 //! - A machine compares the changes in its manifest, and the versions of its secrets, with those that it has
-//!   used. It tells surveys its [`NewerInputs`].
+//!   used. It tells surveys its [`NewerInputs`], and `serve` records them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -80,6 +80,9 @@ pub(crate) struct UsedVersions {
 pub(crate) struct NewerInputs {
     /// It has had a plan or values that were declared later than those on the broker.
     pub has_declaration: bool,
+    /// If it refuses the assignment on the broker: the serial number of its own. `None` up to version 0.5.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub serial: Option<u64>,
     /// The secrets of which the vault has offered an older value, or none.
     pub secrets: BTreeMap<String, UsedVersions>,
 }
@@ -98,6 +101,18 @@ pub(crate) struct UsedSecret {
 pub(crate) enum RestoreRequest {
     /// The reply has an item for each secret: the name that an operator must set again, or `null`.
     FindLost(Vec<UsedSecret>),
+}
+
+/// Asks `serve` which machines of these modules may have something newer than its record of losses shows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UnheardRequest {
+    pub modules: BTreeSet<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UnheardReply {
+    /// `None` if there are too many to list.
+    pub machines: Option<BTreeSet<String>>,
 }
 
 #[cfg(test)]

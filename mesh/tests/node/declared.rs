@@ -274,9 +274,8 @@ async fn rollout_status_follows_a_running_rollout_without_the_vault_and_warns() 
     team.logged("watch", "title").await;
 }
 
-/// `web1` and the engine of `web2` have seen a plan that everybody else has lost.
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn machines_that_have_seen_a_lost_plan_get_the_declared_one_with_the_next_change() {
+/// `web1` and the engine of `web2` have seen a plan that everybody else has lost. Both are off.
+async fn after_losing_a_plan() -> Team {
     let mut team = Team::running("").await;
     team.write_app("site", "kept ${config:title}", Value::Null);
     team.write_site("web[1-2]", "first");
@@ -297,12 +296,37 @@ async fn machines_that_have_seen_a_lost_plan_get_the_declared_one_with_the_next_
     team.ok("config list --site other").await;
     write_back_the_other_copy(&team).await;
     team.start("serve", "serve --state-dir serve");
-    let machines = team.machines_in("machines", "web[1-2]", "").await;
-    for reason in ["web1: the plan cannot be read", "web2: its engine has another version of the plan"] {
-        Fleet::until((reason, true), async || (reason, team.run("status").await.out.contains(reason))).await;
-    }
+    team
+}
+
+async fn status_shows(team: &Team, reason: &str) {
+    Fleet::until((reason, true), async || (reason, team.run("status").await.out.contains(reason))).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn unreported_lost_plan_is_replaced_with_the_next_change() {
+    let team = after_losing_a_plan().await;
+    let web2 = team.machines_in("machines", "web2", "").await;
+    status_shows(&team, "web2: its engine has another version of the plan").await;
+
     // It concerns neither these machines nor their module.
     team.ok("group add db db1 --site other").await;
+    Fleet::all_have(&web2, "kept first").await;
+    team.machines("web1", "kept first").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn reported_lost_plan_outlasts_a_change_of_something_else() {
+    let team = after_losing_a_plan().await;
+    let machines = team.machines_in("machines", "web[1-2]", "").await;
+    status_shows(&team, "web1: the plan cannot be read").await;
+
+    team.ok("group add db db1 --site other").await;
+    team.fails("config set @web app title second --site other", "a restore has lost").await;
+    assert_eq!(machines.files(), ["lost first"; 2]);
+
+    team.write_app("site", "kept ${config:title}", Value::Null);
+    team.ok("apply site --now --site other").await;
     Fleet::all_have(&machines, "kept first").await;
 }
 

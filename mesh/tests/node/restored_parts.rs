@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use futures::StreamExt as _;
 use quartermaster_lab::mesh::fleet::EmulatedMachines;
 use serde_json::{Value, json};
 
@@ -20,6 +21,10 @@ const NEW: &str = "new new cert";
 const APPLY: &str = "apply site --secret own/app/key=key --wait";
 const SET_AGAIN: &str = "apply DIR --now --secret own/app/key=FILE";
 const APPLY_NOW: &str = "apply DIR --now`";
+const WITH_OLD_VALUES: &str = "with the values of the backup";
+/// The subject on which `serve` lists the machines that it has not heard from, and that of its record.
+const UNHEARD: &str = "_INBOX_mesh-state.service.unheard";
+const RECORD: &str = "$KV.mesh-service_rollouts.losses";
 
 struct Restore {
     team: Team,
@@ -249,6 +254,119 @@ async fn newer_value_alone_is_kept() {
 }
 
 #[tokio::test]
+async fn recorded_revision_refuses_routine_changes() {
+    const KEPT: &str = "new old cert";
+    let mut site = Restore::backed_up(Value::Null).await;
+    site.team.ok("config set @web app title new --wait").await;
+    site.restore(&[BROKER, SERVE, VAULT]).await;
+    site.team.logged("serve", "a restore has lost a revision").await;
+
+    // From here on, only the record on the broker shows the loss.
+    site.machines = [None, None, None];
+    site.team.start("serve", "serve --state-dir serve");
+    site.team.wait_for(Ready::Services).await;
+
+    // A removal works, and doesn't pass for the recovery.
+    site.team.ok("group remove web web3").await;
+    site.team.write_site("web[1-2]", "old");
+    for change in [
+        "vault set own/app/cert < renewed",
+        "vault set own/app/cert/web1 < renewed",
+        "vault rotate own/app/key",
+        "config set web1 app other value",
+        "group add web web4",
+        "apply site --secret own/app/cert=key",
+    ] {
+        site.team.fails(change, WITH_OLD_VALUES).await;
+    }
+
+    // Machines also keep their values if a secret gets past the check.
+    site.team.ok("vault set own/app/cert --socket mesh/vault/admin.sock < renewed").await;
+    for number in 1..=3 {
+        site.boot(number).await;
+    }
+    site.has([KEPT, KEPT, ""]).await;
+    site.shows(&["waiting 2", APPLY_NOW]).await;
+    assert_eq!(site.files(), [KEPT, KEPT, ""]);
+
+    site.team.write_site("web[1-2]", "new");
+    site.team.ok("apply site --now").await;
+    site.team.ok("vault set own/app/cert < later").await;
+    site.has(["new old later", "new old later", ""]).await;
+}
+
+#[tokio::test]
+async fn recorded_secret_refuses_an_apply_without_it() {
+    let mut site = Restore::backed_up(Value::Null).await;
+    site.change_both().await;
+    site.restore(&[BROKER, SERVE, VAULT]).await;
+    site.team.logged("serve", "a restore has lost a secret").await;
+    site.keeps([NEW, NEW, OLD], &["web1", "web2"], SET_AGAIN).await;
+
+    site.machines[0] = None;
+    site.machines[1] = None;
+    for title in ["old", "new"] {
+        site.write(title);
+        site.team.fails("apply site --now", "with the secrets of the backup").await;
+    }
+
+    site.team.ok("unassign @web app").await;
+    site.has([NEW, NEW, ""]).await;
+    site.team.ok("remove web[1-2]").await;
+    site.team.ok("apply site").await;
+    site.has([NEW, NEW, "new old cert"]).await;
+}
+
+#[tokio::test]
+async fn command_asks_the_machines_that_serve_has_not_heard() {
+    const CHANGE: &str = "vault set own/app/cert < renewed";
+    let mut site = Restore::backed_up(Value::Null).await;
+    site.team.ok("config set web1 app title new --wait").await;
+    site.restore(&[BROKER, SERVE, VAULT]).await;
+    site.keeps(["new old cert", OLD, OLD], &["web1"], APPLY_NOW).await;
+
+    let state = site.team.broker().service().connect(false).await.unwrap().state;
+    let client = state.client();
+    Fleet::until(true, async || {
+        let Ok(reply) = client.request(UNHEARD, r#"{"modules":["app"]}"#.into()).await else { return false };
+        let unheard = String::from_utf8_lossy(&reply.payload);
+        unheard.starts_with(r#"{"machines":["#) && !unheard.contains("web2") && !unheard.contains("web3")
+    })
+    .await;
+
+    // Neither an older `serve` nor one that is down answers, or keeps a record.
+    site.team.kill("serve");
+    let store_record = async |record: &'static str| {
+        state.jetstream().publish(RECORD, record.into()).await.unwrap().await.unwrap();
+    };
+    store_record("").await;
+    site.team.fails(CHANGE, WITH_OLD_VALUES).await;
+
+    let mut requests = client.subscribe(UNHEARD).await.unwrap();
+    let mut change_with_unheard = async |machines: Value| {
+        let answer = async {
+            let reply_to = requests.next().await.unwrap().reply.unwrap();
+            client.publish(reply_to, json!({"machines": machines}).to_string().into()).await.unwrap();
+        };
+        tokio::join!(site.team.run(CHANGE), answer).0
+    };
+    for (record, unheard, is_refused) in [
+        ("", json!(["web1"]), true),
+        ("", Value::Null, true),
+        ("damaged", json!([]), true),
+        ("", json!(["web2"]), false),
+    ] {
+        store_record(record).await;
+        let ran = change_with_unheard(unheard).await;
+        assert_eq!(
+            (ran.err.contains(WITH_OLD_VALUES), ran.code),
+            (is_refused, Some(is_refused.into())),
+            "{ran:?}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn newer_plan_is_kept() {
     let mut site = Restore::backed_up(Value::Null).await;
     site.team.write_app("other", "changed", Value::Null);
@@ -257,6 +375,7 @@ async fn newer_plan_is_kept() {
     site.restore(&[BROKER, SERVE, VAULT]).await;
 
     site.keeps(["changed", "changed", OLD], &["web1", "web2"], APPLY_NOW).await;
+    site.team.fails("config set @web app title new", WITH_OLD_VALUES).await;
     site.recovers(APPLY_NOW, OLD).await;
 }
 

@@ -77,7 +77,7 @@ const STORES: &[Store] = &[
         name: "progress",
         number: (MESH, "PROGRESS"),
         folders: CONTROL,
-        values: "record=ProgressRecord progress=Progress machine=MachineProgress",
+        values: "record=ProgressRecord progress=Progress machine=MachineProgress losses=RestoreLosses",
     },
     Store {
         name: "members",

@@ -12,6 +12,7 @@ mod feed;
 mod joining;
 mod keeper;
 mod leader;
+mod losses;
 mod metrics;
 mod page;
 mod policy;
@@ -85,6 +86,7 @@ struct Service {
     vault_need: Mutex<VaultNeed>,
     is_leader: watch::Sender<bool>,
     away: Mutex<policy::Absences>,
+    heard: Mutex<losses::HeardMachines>,
     status: LatestStatus,
 }
 
@@ -133,6 +135,7 @@ pub(crate) async fn run(
         vault_need: Mutex::default(),
         is_leader: watch::Sender::new(false),
         away: Mutex::default(),
+        heard: Mutex::default(),
         status: Arc::new(Mutex::new(Err("`serve` has only just started".to_owned()))),
     });
 
@@ -154,6 +157,8 @@ pub(crate) async fn run(
     tasks.add("joining", &service, async |service| service.let_machines_join().await);
     tasks.add("rollouts", &service, async |service| service.lead().await);
     tasks.add("survey", &service, async |service| service.watch_machines().await);
+    // Tells commands which machines they must ask themselves whether a restore has lost something.
+    tasks.add("unheard", &service, async |service| service.tell_unheard_machines().await);
     let overseer = tasks.supervise("service");
 
     on_start(RunningService {

@@ -1,5 +1,5 @@
-//! Looks at all machines again and again. The leader also records when they were seen, helps those that have
-//! missed a change, and forgets ephemeral ones that stay away.
+//! Looks at all machines again and again, and records what a restore has lost. The leader also records when they
+//! were seen, helps those that have missed a change, and forgets ephemeral ones that stay away.
 //!
 //! The pause between two surveys grows with the number of machines. While a removed machine answers, the
 //! leader keeps making the brokers check their connections.
@@ -19,7 +19,7 @@ use crate::control::members::{delete_records, erase, member_key};
 use crate::control::rollout::ask_health;
 use crate::control::state::{Scope, Snapshot, deliver};
 use crate::control::survey::{
-    MachineReplies, MeshStatus, Repair, Standing, last_seen, online, save_last_seen,
+    MachineReplies, MeshStatus, Repair, RestoreLosses, Standing, last_seen, online, save_last_seen,
 };
 use crate::error::MeshError;
 use crate::logged::OrLog as _;
@@ -49,10 +49,13 @@ impl Service {
     pub(super) async fn watch_machines(&self) -> Result<(), String> {
         let mut memory = SurveyMemory::default();
         let mut replies = MachineReplies::default();
+        let mut losses = RestoreLosses::default();
         let mut failures = FailureLog::default();
+        let mut recording_failures = FailureLog::default();
         let _ = self.has_members.subscribe().wait_for(|has| *has).await;
 
         loop {
+            let epoch = self.restore_epoch();
             let members = self.member_standings();
             let replicas = self.settings.replicas;
             let survey = MeshStatus::gather(&self.connections, &self.store, &members, replicas, &mut replies)
@@ -62,6 +65,11 @@ impl Service {
 
             let away = survey.iter().flat_map(|status| status.away.keys());
             self.away.lock().update(self.connection_number(), away, Instant::now());
+
+            if let Ok(status) = &survey {
+                let recorded = self.record_losses(epoch, status, &replies.losses, &mut losses).await;
+                recording_failures.note("record what a restore has lost", recorded);
+            }
 
             // Declared names are asked too, even if no machine has joined with them.
             let asked = survey.as_ref().map_or(members.len(), |status| status.machines.values().sum());

@@ -9,7 +9,7 @@
 //! in milliseconds, above which the next assignments are numbered. New parts are stored before the head that
 //! names them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -128,6 +128,13 @@ impl Snapshot {
         }
 
         declared
+    }
+
+    /// The machines that have one of these modules, or had its assignment.
+    pub fn machines_of(&self, modules: &BTreeSet<String>) -> BTreeSet<String> {
+        let declared = modules.iter().filter_map(|module| self.modules.get(module));
+        let machines: BTreeSet<_> = declared.flat_map(|module| module.machines()).collect();
+        machines.into_iter().cloned().collect()
     }
 
     pub fn needs_vault(&self) -> bool {

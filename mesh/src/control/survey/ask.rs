@@ -15,6 +15,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use tokio::time::{Instant, timeout_at};
 
+use super::RestoreLosses;
 use super::question::Question;
 use crate::bus::{BrokerError, Bus};
 use crate::control::state::Snapshot;
@@ -145,6 +146,8 @@ pub(crate) struct MachineReplies {
     asked: Arc<Snapshot>,
     /// A client that is too old for surveys gives `None`, and machines that share a name give several.
     pub by_machine: BTreeMap<String, Vec<Option<SurveyReply>>>,
+    /// What a restore has lost, according to the last survey.
+    pub losses: RestoreLosses,
 }
 
 impl MachineReplies {

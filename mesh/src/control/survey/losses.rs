@@ -1,85 +1,219 @@
-//! Asks the machines of some modules which secrets a restore has lost, before an operator changes them.
+//! The record of what a restore has lost, which `serve` keeps and commands read before a change.
+//!
+//! A loss is recorded when a machine reports a newer revision or secret than the mesh has, and stays recorded
+//! while that machine is offline. It ends when the module's history moves on, when the vault has the secret
+//! again, or when the machines that reported it are removed. Every reader checks this itself, so a recovery
+//! takes effect at once, and an outdated record refuses nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::restored::{find_lost, lost_secrets};
-use super::{MachineReplies, current_versions};
+use serde::{Deserialize, Serialize};
+
+use super::restored::{LostSecrets, find_lost, secrets_of};
+use crate::bus::Bus;
+use crate::bus::entries::{get, pack, put, unpack};
 use crate::bus::login::Connections;
-use crate::control::state::{StateStore, vault_batches};
+use crate::control::state::{Snapshot, removed_machines};
 use crate::error::MeshError;
-use crate::logged::OrLog as _;
-use crate::wire::plan::Plan;
-use crate::wire::restore::{UsedSecret, UsedVersions, lacks_change};
+use crate::wire::key::ROLLOUTS;
+use crate::wire::restore::UsedSecret;
 use crate::wire::revision::module_of;
+use crate::wire::survey::SurveyReply;
 
-/// By the name that an operator must set again.
-pub(crate) type SecretLosses = BTreeMap<String, SecretLoss>;
+/// The key of the record.
+const LOSSES: &str = "losses";
+/// Number of machines that are recorded for each loss.
+const MAX_REPORTERS: usize = 8;
+/// Number of lost secrets that are recorded.
+const MAX_SECRETS: usize = 10_000;
+/// A change signs assignments with its own serial number and this many further ones.
+const FURTHER_SERIALS: u64 = 2;
 
-#[derive(Debug, Default)]
-pub(crate) struct SecretLoss {
-    /// The machines that have reported it.
-    pub machines: BTreeSet<String>,
-    /// The vault knows of the loss, so no machine gets the older value.
-    pub is_withheld: bool,
-    /// The secret belongs to a change of the declaration that is lost too.
-    pub has_lost_values: bool,
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RestoreLosses {
+    /// By module.
+    pub revisions: BTreeMap<String, LostRevision>,
+    /// The versions that machines have used, by the name that an operator must set again.
+    pub secrets: BTreeMap<String, Vec<UsedSecret>>,
 }
 
-/// The lost secrets of these modules. No machine is asked for a module that has no secrets.
-pub(crate) async fn secret_losses(
-    connections: &Connections,
-    store: &StateStore,
-    modules: &BTreeSet<&str>,
-) -> Result<SecretLosses, MeshError> {
-    let snapshot = store.load().await?;
-    let mut nodes = BTreeSet::new();
-    for module in modules.iter().filter_map(|name| snapshot.modules.get(*name)) {
-        if module.plans().values().any(Plan::needs_vault) {
-            nodes.extend(module.machines().into_iter().cloned());
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct LostRevision {
+    /// The serial number of the module's last change in the backup.
+    pub declared: u64,
+    /// Some of the machines that have had a later one.
+    pub machines: BTreeSet<String>,
+}
+
+fn last_change(snapshot: &Snapshot, module: &str) -> Option<u64> {
+    snapshot.changes_of(module).last().copied()
+}
+
+/// Whether a machine has had a revision of the module that was declared after the change `declared`.
+fn has_later_revision(
+    snapshot: &Snapshot,
+    module: &str,
+    declared: u64,
+    (node, reply): (&String, &SurveyReply),
+) -> bool {
+    let has_later_values = reply.changes.get(module).is_some_and(|change| *change > declared);
+
+    // The broker may offer an old assignment although the declaration has the machine's.
+    let has_later_plan = reply.newer.get(module).and_then(|newer| newer.serial).is_some_and(|serial| {
+        let side = snapshot.rollouts(module).side();
+        let signature = snapshot.modules.get(module).and_then(|revisions| revisions.signature(side, node));
+        serial > declared.saturating_add(FURTHER_SERIALS)
+            && signature.is_none_or(|(_, signed)| serial > signed)
+    });
+    has_later_values || has_later_plan
+}
+
+impl RestoreLosses {
+    /// The losses that these replies show. The snapshot must be read after them, so that it has every change
+    /// that was not lost.
+    pub(super) fn reported(
+        snapshot: &Snapshot,
+        replies: &[(&String, &SurveyReply)],
+        lost: &LostSecrets,
+    ) -> Self {
+        let mut losses = Self::default();
+
+        for module in snapshot.modules.keys() {
+            let Some(declared) = last_change(snapshot, module) else { continue };
+            for (node, reply) in replies {
+                if has_later_revision(snapshot, module, declared, (node, reply)) {
+                    losses.add_revision(module, declared, node);
+                }
+            }
+        }
+
+        let replies: BTreeMap<_, _> = replies.iter().copied().collect();
+        for ((node, requested), name) in lost {
+            let used = replies.get(node).map(|reply| secrets_of(reply, module_of(requested)));
+            if let Some(versions) = used.and_then(|used| used.get(requested).copied()) {
+                losses.add_secret(name, UsedSecret { node: node.clone(), name: requested.clone(), versions });
+            }
+        }
+        losses
+    }
+
+    fn add_revision(&mut self, module: &str, declared: u64, node: &str) {
+        let lost = self.revisions.entry(module.to_owned()).or_default();
+        if lost.declared != declared {
+            *lost = LostRevision { declared, machines: BTreeSet::new() };
+        }
+        if lost.machines.len() < MAX_REPORTERS {
+            lost.machines.insert(node.to_owned());
         }
     }
-    if nodes.is_empty() {
-        return Ok(SecretLosses::new());
+
+    fn add_secret(&mut self, name: &str, used: UsedSecret) {
+        if self.secrets.len() >= MAX_SECRETS && !self.secrets.contains_key(name) {
+            return;
+        }
+
+        let reports = self.secrets.entry(name.to_owned()).or_default();
+        if let Some(known) = reports.iter_mut().find(|known| known.node == used.node) {
+            known.versions.answer = known.versions.answer.max(used.versions.answer);
+            known.versions.source = known.versions.source.max(used.versions.source);
+        } else if reports.len() < MAX_REPORTERS {
+            reports.push(used);
+        }
     }
 
-    let mut replies = MachineReplies::default();
-    replies.renew(&connections.mesh, snapshot, &nodes).await?;
-    let usable = replies.usable();
-    let versions = current_versions(connections, &usable).await;
-    let mut lost = lost_secrets(connections, &usable, versions.as_ref()).await;
-    lost.retain(|_, name| modules.contains(module_of(name)));
-
-    // For a machine that has never used a secret, only one that is withheld counts as lost.
-    let mut unused = Vec::new();
-    for (node, name) in lost.keys().cloned() {
-        unused.push(UsedSecret { node, name, versions: UsedVersions::default() });
-    }
-    let withheld: BTreeSet<String> = find_lost(connections, &unused).await.into_values().flatten().collect();
-
-    // The state is read again, so that it has the changes that machines have got meanwhile.
-    let snapshot = store.load().await?;
-    let by_machine: BTreeMap<_, _> = usable.into_iter().collect();
-    let mut losses = SecretLosses::new();
-    for ((node, _), name) in lost {
-        let module = module_of(&name);
-        let change = by_machine.get(&node).and_then(|reply| reply.changes.get(module));
-        let has_lost_change =
-            change.is_some_and(|change| lacks_change(&snapshot.changes_of(module), *change));
-        let is_withheld = withheld.contains(&name);
-
-        let entry = losses.entry(name).or_default();
-        entry.is_withheld = is_withheld;
-        entry.has_lost_values |= has_lost_change;
-        entry.machines.insert(node);
+    /// Drops the lost revisions of the modules whose history has moved on.
+    pub fn drop_replaced_revisions(&mut self, snapshot: &Snapshot) {
+        self.revisions.retain(|module, lost| last_change(snapshot, module) == Some(lost.declared));
     }
 
-    // Unless the vault was restored too, it knows of lost values while the machines that have them are offline.
-    let listed = vault_batches(connections).await.or_log("list the batches").unwrap_or_default();
-    let newer = listed.into_values().flat_map(|module| module.newer_secrets);
-    for name in newer.filter(|name| modules.contains(module_of(name))) {
-        let entry = losses.entry(name).or_default();
-        entry.is_withheld = true;
-        entry.has_lost_values = true;
+    /// Adds the losses of a record that is at least as recent as this one.
+    pub fn merge(&mut self, other: &Self) {
+        for (module, lost) in &other.revisions {
+            for node in &lost.machines {
+                self.add_revision(module, lost.declared, node);
+            }
+        }
+        for (name, reports) in &other.secrets {
+            for used in reports {
+                self.add_secret(name, used.clone());
+            }
+        }
     }
-    Ok(losses)
+
+    /// Drops the losses that have ended. Without an answer from the vault, a secret stays lost.
+    pub async fn drop_ended(
+        &mut self,
+        connections: &Connections,
+        snapshot: &Snapshot,
+    ) -> Result<(), MeshError> {
+        if *self == Self::default() {
+            return Ok(());
+        }
+
+        let removed = removed_machines(&connections.state).await?;
+        self.drop_replaced_revisions(snapshot);
+        self.revisions.retain(|_, lost| {
+            lost.machines.retain(|node| !removed.contains(node));
+            !lost.machines.is_empty()
+        });
+
+        let used: Vec<_> = self.secrets.values().flatten().cloned().collect();
+        let answers = find_lost(connections, &used).await;
+        for (name, reports) in std::mem::take(&mut self.secrets) {
+            for used in reports.into_iter().filter(|used| !removed.contains(&used.node)) {
+                match answers.get(&(used.node.clone(), used.name.clone())) {
+                    Some(Some(lost)) => self.add_secret(lost, used),
+                    Some(None) => {}
+                    None => self.add_secret(&name, used),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the record, or `None` if it is damaged, with the revision of its entry.
+    pub async fn load(state: &Bus) -> Result<(Option<Self>, u64), MeshError> {
+        let (value, revision) = get(state, ROLLOUTS, LOSSES).await?;
+        let Some(value) = value else { return Ok((Some(Self::default()), revision)) };
+
+        let record = unpack(&value, "the record of restores").inspect_err(|error| {
+            tracing::warn!(component = "mesh", %error, "only the machines that are online can report a restore");
+        });
+        Ok((record.ok(), revision))
+    }
+
+    /// Stores the record, unless its entry has changed since this revision.
+    pub async fn save(&self, state: &Bus, revision: u64) -> Result<(), MeshError> {
+        put(state, ROLLOUTS, LOSSES, pack(self), None, Some(revision)).await?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SAMPLE: &str = r#"{"revisions":{"app":{"declared":10,"machines":["web1"]}},"secrets":{"own/app/key/@web":[{"node":"web1","name":"own/app/key","versions":{"answer":30,"source":20}}]}}"#;
+
+    #[test]
+    fn stored_record_opens_whole() {
+        let record: RestoreLosses = serde_json::from_str(SAMPLE).unwrap();
+        assert_eq!(serde_json::to_string(&record).unwrap(), SAMPLE);
+    }
+
+    #[test]
+    fn further_reports_settle() {
+        let mut record: RestoreLosses = serde_json::from_str(SAMPLE).unwrap();
+        let mut add_reporters = |numbers: std::ops::Range<u32>| {
+            for number in numbers {
+                record.merge(&serde_json::from_str(&SAMPLE.replace("web1", &format!("db{number}"))).unwrap());
+            }
+            record.clone()
+        };
+
+        let full = add_reporters(10..20);
+        assert_eq!([full.revisions["app"].machines.len(), full.secrets["own/app/key/@web"].len()], [8, 8]);
+        assert_eq!(add_reporters(0..30), full);
+    }
 }

@@ -10,13 +10,15 @@
 mod ask;
 mod judge;
 mod losses;
+mod module_losses;
 mod question;
 mod restored;
 mod services;
 mod status;
 
 pub(crate) use ask::{MachineReplies, SILENCE, online};
-pub(crate) use losses::{SecretLoss, SecretLosses, secret_losses};
+pub(crate) use losses::RestoreLosses;
+pub(crate) use module_losses::{ModuleLoss, module_losses};
 pub(crate) use status::{MeshStatus, Standing};
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -109,6 +111,17 @@ pub(crate) struct MachineView {
     pub modules: BTreeMap<String, Finding>,
 }
 
+impl MachineView {
+    /// Whether the reply would have shown a restore. A machine that is still loading a module, or whose secrets
+    /// the vault could not judge, may have something newer without saying so.
+    pub fn is_conclusive(&self) -> bool {
+        let is_conclusive = |found: &Finding| {
+            found.state != Condition::Unknown && (found.is_settled || found.is_expected || found.has_files)
+        };
+        self.is_complete && self.modules.values().all(is_conclusive)
+    }
+}
+
 /// When each machine was last seen, in Unix seconds.
 pub(crate) async fn last_seen(state: &Bus) -> Result<BTreeMap<String, i64>, MeshError> {
     let (value, _) = get(state, ROLLOUTS, SEEN).await?;
@@ -136,16 +149,16 @@ pub(crate) async fn survey(
     let snapshot = store.load().await?;
     replies.carry_over(Arc::clone(&snapshot));
     let usable = replies.usable();
-    let replies = &replies.by_machine;
 
     let versions = current_versions(connections, &usable).await;
     let lost = restored::lost_secrets(connections, &usable, versions.as_ref()).await;
     let modules = expected_modules(&connections.mesh, store, &snapshot, &usable).await?;
     let expected = Expected { modules, versions };
+    replies.losses = RestoreLosses::reported(&snapshot, &usable, &lost);
 
     let mut views = BTreeMap::new();
     for node in nodes {
-        let own = replies.get(node).map_or(&[][..], Vec::as_slice);
+        let own = replies.by_machine.get(node).map_or(&[][..], Vec::as_slice);
         let mut view = expected.view(node, own, seen.get(node).copied());
         if let [Some(reply)] = own {
             expected.explain_restore(&mut view, node, reply, &lost);

@@ -21,7 +21,7 @@ use crate::wire::survey::{Cause, SurveyReply};
 pub(super) type LostSecrets = BTreeMap<(String, String), String>;
 
 /// The secrets of a module that a machine uses or refuses.
-fn secrets_of<'a>(reply: &'a SurveyReply, module: &str) -> BTreeMap<&'a String, UsedVersions> {
+pub(super) fn secrets_of<'a>(reply: &'a SurveyReply, module: &str) -> BTreeMap<&'a String, UsedVersions> {
     let used =
         reply.modules.get(module).map(|answer| &answer.secrets).or_else(|| reply.confirmed.get(module));
     let used = used

@@ -3,7 +3,7 @@
 //! The module then keeps its files:
 //!
 //! - With a newer secret, until that is set again.
-//! - With newer values, until an operator changes the module, or gives it other secrets.
+//! - With newer values, until an operator declares a later revision of the module.
 //!
 //! A newer plan needs nothing here, because the older one is refused for its signature.
 
@@ -49,16 +49,12 @@ impl FilledRevision {
         })
     }
 
-    /// What to remember once the `next` revision is filled, or `None` if that would undo this one. Older
-    /// secrets never get here, so other secrets show that an operator has set them since the restore.
+    /// What to remember once the `next` revision is filled, or `None` if that would undo this one.
     pub(super) fn followed_by(self, next: Self) -> Option<Self> {
         if next.change >= self.change {
             return Some(next);
         }
-        if next.inputs == self.inputs {
-            return Some(Self { change: self.change, ..next });
-        }
-        (next.secrets != self.secrets).then_some(next)
+        (next.inputs == self.inputs).then_some(Self { change: self.change, ..next })
     }
 }
 
@@ -90,7 +86,9 @@ impl Node {
             let assigned =
                 state.assigned.get(&module).map_or_else(|| Digest::of(b""), |assigned| assigned.digest);
             if assigned != refused {
-                newer.entry(module).or_default().has_declaration = true;
+                let inputs = newer.entry(module).or_default();
+                inputs.has_declaration = true;
+                inputs.serial = self.seen.serial(&key);
             }
         }
 
@@ -136,7 +134,7 @@ mod tests {
             ("a rollback", revision(20, 1, 2), Some(20)),
             ("a backup with the same values", revision(10, 2, 2), Some(20)),
             ("a backup with other values", revision(10, 1, 2), None),
-            ("that backup with secrets that were set for it", revision(10, 1, 3), Some(10)),
+            ("that backup with a secret that was set since", revision(10, 1, 3), None),
         ] {
             assert_eq!(revision(20, 2, 2).followed_by(next).map(|kept| kept.change), expected, "{why}");
         }

@@ -4,6 +4,7 @@
 //! change with `--now` skips the rollout.
 #![expect(clippy::disallowed_types, reason = "compares the times of files")]
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -37,6 +38,9 @@ const STATUS_RUNS: u32 = 3;
 const STREAMS: &str = "/jsz?accounts=true&streams=true";
 const LAST_SEQUENCE: &str = "/state/last_seq";
 const CONSUMERS: &str = "/state/consumer_count";
+/// A broker's page about the connections that were closed last, and the names of an operator's connections.
+const CLOSED_CONNECTIONS: &str = "/connz?state=closed&sort=stop&limit=100";
+const COMMAND_CONNECTIONS: [&str; 2] = ["quartermaster mesh-service", "quartermaster mesh-state"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum MeshPhase {
@@ -183,16 +187,23 @@ impl<'a> Measurement<'a> {
         Ok(())
     }
 
-    /// Takes the median of nine changes, each for a single machine.
+    /// Takes the medians of nine changes, each for a single machine.
     async fn change_one(&mut self) -> Result<(), StageError> {
         self.singled_out = self.names.iter().cycle().take(9).cloned().collect();
         let mut times = Vec::new();
+        let mut messages = Vec::new();
         for name in self.singled_out.clone() {
+            let before = self.closed_commands().await;
             times.push(self.change(&name, std::slice::from_ref(&name)).await?);
+            self.settle().await;
+
+            let mut closed = self.closed_commands().await;
+            closed.retain(|connection, _| !before.contains_key(connection));
+            messages.push(closed.into_values().sum());
         }
 
-        times.sort_by(f64::total_cmp);
-        self.add("config value to one file, median, ms", times.get(4).map_or(f64::NAN, |time| time * 1e3));
+        self.add("config value to one file, median, ms", median(times) * 1e3);
+        self.add("config value to one file, messages of the command", median(messages));
         Ok(())
     }
 
@@ -332,6 +343,23 @@ impl<'a> Measurement<'a> {
             + self.mesh.broker_figure("/varz", "out_bytes").await
     }
 
+    /// The messages from and to each connection of the commands that have ended, by broker and ID. Unlike the
+    /// brokers' totals, they don't include the periodic surveys of `serve`, which stays connected.
+    async fn closed_commands(&self) -> BTreeMap<(usize, Option<u64>), f64> {
+        let mut messages = BTreeMap::new();
+        for (broker, page) in self.mesh.broker_pages(CLOSED_CONNECTIONS).await.iter().enumerate() {
+            for connection in page.get("connections").and_then(Value::as_array).into_iter().flatten() {
+                let name = connection.get("name").and_then(Value::as_str).unwrap_or_default();
+                if COMMAND_CONNECTIONS.contains(&name) {
+                    let counters =
+                        ["in_msgs", "out_msgs"].iter().filter_map(|name| connection.get(name)?.as_f64());
+                    messages.insert((broker, connection.get("cid").and_then(Value::as_u64)), counters.sum());
+                }
+            }
+        }
+        messages
+    }
+
     fn processor_times(&self) -> ProcessorTimes {
         let of =
             |name: &str| self.mesh.programs.usages(name).map(|usage| usage.cpu.as_secs_f64()).sum::<f64>();
@@ -377,6 +405,11 @@ fn bucket_sum(page: &Value, counter: &str) -> u64 {
         name.starts_with("KV_mesh-provisioner_") || name.starts_with("KV_mesh-config_")
     };
     streams.filter(is_for_machines).filter_map(|stream| stream.pointer(counter)?.as_u64()).sum()
+}
+
+fn median(mut figures: Vec<f64>) -> f64 {
+    figures.sort_by(f64::total_cmp);
+    figures.get(figures.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
 /// Waits five times as long as each look takes, to leave the cores to the mesh.

@@ -1,0 +1,169 @@
+//! Records what a restore has lost after each survey, and tells commands which machines the record may lack.
+//!
+//! Every instance adds its reports to the one record on the broker. A machine counts as *heard* once its report
+//! is stored. Brokers and vault can only be restored while they are stopped, so a machine stays heard until
+//! `serve` connects again or the vault restarts.
+
+use std::collections::BTreeSet;
+
+use async_nats::Message;
+use futures::StreamExt as _;
+use quartermaster_proto::choria::subject::is_inbox;
+
+use super::Service;
+use crate::control::survey::{MeshStatus, RestoreLosses};
+use crate::error::MeshError;
+use crate::logged::OrLog as _;
+use crate::wire::key::UNHEARD;
+use crate::wire::message::{decode, encode};
+use crate::wire::restore::{APPLY_NOW, UnheardReply, UnheardRequest};
+
+/// Number of machines in a reply. With more, the command asks all machines.
+const MAX_UNHEARD: usize = 2_000;
+/// Number of concurrent requests. Further ones wait in the NATS client.
+const MAX_REQUESTS: usize = 16;
+
+/// While this stays the same, neither the brokers nor the vault were restored.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct RestoreEpoch {
+    connection: u64,
+    vault_run: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct HeardMachines {
+    epoch: RestoreEpoch,
+    names: BTreeSet<String>,
+}
+
+impl HeardMachines {
+    /// Adds the machines that have replied to a survey which began in this epoch.
+    fn add<'a>(&mut self, epoch: RestoreEpoch, nodes: impl Iterator<Item = &'a String>) {
+        if self.epoch != epoch {
+            *self = Self { epoch, names: BTreeSet::new() };
+        }
+        for node in nodes {
+            if !self.names.contains(node) {
+                self.names.insert(node.clone());
+            }
+        }
+    }
+
+    fn unheard(&self, epoch: RestoreEpoch, mut nodes: BTreeSet<String>) -> UnheardReply {
+        if self.epoch == epoch {
+            nodes.retain(|node| !self.names.contains(node));
+        }
+        UnheardReply { machines: (nodes.len() <= MAX_UNHEARD).then_some(nodes) }
+    }
+}
+
+impl Service {
+    pub(super) fn restore_epoch(&self) -> RestoreEpoch {
+        RestoreEpoch { connection: self.connection_number(), vault_run: *self.vault_runs.borrow() }
+    }
+
+    /// Stores the losses that a survey has `reported`. `known` is this instance's copy of the record, which is
+    /// written back if the broker loses it.
+    pub(super) async fn record_losses(
+        &self,
+        epoch: RestoreEpoch,
+        status: &MeshStatus,
+        reported: &RestoreLosses,
+        known: &mut RestoreLosses,
+    ) -> Result<(), MeshError> {
+        let state = &self.connections.state;
+        let (stored, revision) = RestoreLosses::load(state).await?;
+
+        let snapshot = self.store.latest();
+        known.drop_replaced_revisions(&snapshot);
+        let mut record = stored.clone().unwrap_or_default();
+        record.merge(known);
+        record.merge(reported);
+        record.drop_ended(&self.connections, &snapshot).await?;
+
+        if stored.as_ref() != Some(&record) {
+            match record.save(state, revision).await {
+                // Another instance was faster. The next survey adds what its record lacks.
+                Err(MeshError::Changed(_)) => return Ok(()),
+                saved => saved?,
+            }
+        }
+        log_new_losses(known, &record);
+        *known = record;
+
+        let mut heard = self.heard.lock();
+        heard.names.retain(|node| status.views.contains_key(node) || status.away.contains_key(node));
+        heard.add(epoch, status.views.iter().filter(|(_, view)| view.is_conclusive()).map(|(node, _)| node));
+        Ok(())
+    }
+
+    pub(super) async fn tell_unheard_machines(&self) -> Result<(), String> {
+        let subscribed = self.connections.state.client().queue_subscribe(UNHEARD, "serve".to_owned()).await;
+        let requests = subscribed.map_err(|error| error.to_string())?;
+
+        let answer = async |request| {
+            // Without a reply, the command asks all machines.
+            self.tell_unheard(request).await.or_log("list the unheard machines");
+        };
+        requests.for_each_concurrent(MAX_REQUESTS, answer).await;
+        Err("the subscription ended".to_owned())
+    }
+
+    async fn tell_unheard(&self, request: Message) -> Result<(), MeshError> {
+        // This login may write to buckets, so it must only reply to inboxes.
+        let Some(reply_to) = request.reply.filter(|reply| is_inbox(reply)) else { return Ok(()) };
+        let UnheardRequest { modules } = decode(&request.payload)?;
+
+        // Loading writes back what the broker alone has lost, which the command must not take for a loss.
+        let machines = self.store.load().await?.machines_of(&modules);
+        let reply = self.heard.lock().unheard(self.restore_epoch(), machines);
+
+        self.connections.state.client().publish(reply_to, encode(&reply).into()).await.or_log("send a reply");
+        Ok(())
+    }
+}
+
+fn log_new_losses(known: &RestoreLosses, record: &RestoreLosses) {
+    for module in record.revisions.keys().filter(|module| !known.revisions.contains_key(*module)) {
+        tracing::warn!(
+            module,
+            "recorded that a restore has lost a revision, so changes of the module are refused: run `{APPLY_NOW}`"
+        );
+    }
+    for name in record.secrets.keys().filter(|name| !known.secrets.contains_key(*name)) {
+        tracing::warn!(
+            name,
+            "recorded that a restore has lost a secret: run the command that `quartermaster-mesh status` shows"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(text: &str) -> BTreeSet<String> {
+        text.split_whitespace().map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn machines_are_heard_for_one_epoch() {
+        let first = RestoreEpoch::default();
+        let reconnected = RestoreEpoch { connection: 1, ..first };
+        let new_vault = RestoreEpoch { vault_run: 1, ..first };
+        let mut heard = HeardMachines::default();
+        let unheard = |heard: &HeardMachines, epoch| heard.unheard(epoch, names("a b c")).machines.unwrap();
+
+        heard.add(first, names("a").iter());
+        heard.add(first, names("b").iter());
+        assert_eq!(unheard(&heard, first), names("c"));
+        assert_eq!(unheard(&heard, reconnected), names("a b c"));
+        assert_eq!(unheard(&heard, new_vault), names("a b c"));
+
+        heard.add(reconnected, names("c").iter());
+        assert_eq!(unheard(&heard, reconnected), names("a b"));
+
+        let many = (0..2_001).map(|number| format!("web{number}")).collect();
+        assert_eq!(heard.unheard(reconnected, many).machines, None);
+    }
+}
