@@ -232,7 +232,7 @@ impl FolderArgs {
             site.desired(Some(&operator.connections.mesh), &snapshot.declared(), JinjaRules::Ansible).await?;
         let mut change = self.change(&desired, snapshot.declared());
         let planned =
-            change.plan_with_items(&snapshot, desired.archives(Some(&operator.connections.mesh))).await;
+            change.plan_with_links(&snapshot, desired.archives(Some(&operator.connections.mesh))).await;
         change.check_readable(&snapshot, &planned)?;
         Ok(Proposal { operator, site, desired, members, snapshot, change, planned })
     }
@@ -387,7 +387,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     proposal.change.given_secrets.clone_from(&given_secrets);
     proposal.accept().await?;
 
-    let Proposal { operator, site, desired, members, planned, .. } = proposal;
+    let Proposal { operator, site, desired, members, snapshot, change, planned } = proposal;
     let names = site.secrets.keys().chain(&given_secrets);
     // The declaration notes which modules have secrets for groups, so that later changes of groups are
     // staged.
@@ -410,8 +410,10 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     }
 
     // The vault keeps the secrets of a changed module aside, as a batch, until the declaration names it.
+    let links =
+        change.find_links(&snapshot, &planned, &given_secrets.iter().map(|name| module_of(name)).collect());
     let SentSecrets { names: new_secrets, staged: secrets, batches, secret_batches } =
-        SentSecrets::send(&operator, values, &planned, folder.now).await?;
+        SentSecrets::send(&operator, values, &planned, &links.into_keys().collect(), folder.now).await?;
     // The second part of a secret's name is its module.
     let with_new_secrets: BTreeSet<_> =
         new_secrets.iter().filter_map(|name| name.split('/').nth(1)).collect();

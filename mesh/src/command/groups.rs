@@ -248,11 +248,16 @@ pub(super) fn describe(done: &Declared, has_heading: bool) -> (String, Map<Strin
         let count = counted(*machines, "machine");
         let name = escaped(module);
         let id = &rollout.id;
-        lines.push(if rollout.state == ModuleRolloutState::Paused {
-            format!("the rollout to {count} is paused, like the one that it replaces: run `quartermaster-mesh rollout resume {name}`\n")
-        } else {
-            format!("rolling out to {count}, {limit} at a time: see `quartermaster-mesh rollout status {name} --id {id} --watch`\n")
-        });
+        if rollout.state == ModuleRolloutState::Paused {
+            lines.push(format!("the rollout to {count} is paused, like the one that it replaces: run `quartermaster-mesh rollout resume {name}`\n"));
+        } else if *machines > 0 || rollout.linked.is_empty() {
+            lines.push(format!("rolling out to {count}, {limit} at a time: see `quartermaster-mesh rollout status {name} --id {id} --watch`\n"));
+        }
+        if !rollout.linked.is_empty() {
+            let others = escaped(&Vec::from_iter(rollout.linked.clone()).join(", "));
+            lines
+                .push(format!("{name} shares a program with {others}, so a rollback includes all of them\n"));
+        }
         rollouts.push(json!({"module": module, "machines": machines, "id": id}));
     }
 

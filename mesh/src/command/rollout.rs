@@ -6,7 +6,7 @@
 //!
 //! A finished rollout is superseded once its module has been changed again without a rollout.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use quartermaster_runtime::cli::out::{Out, say};
@@ -170,8 +170,13 @@ async fn change_rollout(
     let store = &operator.store;
     check_declared(&*store.load().await?, name)?;
 
-    let snapshot =
-        store.update_rollouts(name, |rollouts, module| control(command, name, rollouts, module)).await?;
+    let change = |rollouts: &mut ModuleRollouts, module: &ModuleRevisions| {
+        let was_done = rollouts.last.as_ref().is_some_and(|last| last.state == ModuleRolloutState::Done);
+        control(command, name, rollouts, module)?;
+        // `undo` is the only command that is accepted after the end.
+        if was_done { check_linked_undo(&store.latest(), name) } else { Ok(()) }
+    };
+    let snapshot = store.update_rollouts(name, change).await?;
     // The brokers may lose the change, so wait until the service has a copy of it.
     operator.wait_for_copy().await;
 
@@ -179,6 +184,24 @@ async fn change_rollout(
         out.text(&text(&view));
     }
     Ok(Exit::Success)
+}
+
+/// Refuses to undo a finished rollout if a module that was changed together with it can't follow.
+fn check_linked_undo(snapshot: &Snapshot, module: &str) -> Result<(), MeshError> {
+    let linked = snapshot.linked_rollouts(module);
+    let can_follow = |name: &String| {
+        linked
+            .get(name)
+            .is_some_and(|other| other.state.is_undone() || other.can_roll_back(snapshot.has_base(name)))
+    };
+
+    let own = snapshot.rollouts(module).last.map(|last| last.linked).unwrap_or_default();
+    match own.iter().chain(linked.keys().copied()).find(|name| !can_follow(name)) {
+        None => Ok(()),
+        Some(other) => Err(MeshError::refused(format!(
+            "{module} can only be rolled back together with {other}, which has new secrets or was changed since: apply the earlier folder instead"
+        ))),
+    }
 }
 
 fn check_declared(snapshot: &Snapshot, module: &str) -> Result<(), MeshError> {
@@ -345,7 +368,8 @@ async fn retry_during<T>(
 pub(super) enum Following {
     No,
     ToEnd,
-    /// Finish it when only machines that are offline are left.
+    /// Finish it when only machines that are offline are left. Return when it waits for linked rollouts, because
+    /// those may need the same.
     WithoutOffline,
 }
 
@@ -406,6 +430,9 @@ async fn follow(
             return Ok((Exit::Failure, view));
         }
 
+        if following == Following::WithoutOffline && !view.waits_for.is_empty() {
+            return Ok((Exit::Success, view));
+        }
         if following == Following::WithoutOffline && waits_only_for_offline(&view) {
             let since = *stalled_since.get_or_insert_with(Instant::now);
             if since.elapsed() >= RECONNECT_TIME {
@@ -460,11 +487,18 @@ pub(super) async fn follow_rollouts<'a>(
     }
 
     let mut exit = Exit::Success;
-    for (module, id) in ids {
+    let mut queue: VecDeque<_> = ids.into_iter().map(|(module, id)| (module, id, following)).collect();
+    while let Some((module, id, following)) = queue.pop_front() {
         let (ending, view) = follow(operator, &module, &id, following, json, out).await?;
         let allowed = if unchecked.fail_on_unchecked { 0 } else { view.skipped };
         if ending != Exit::Success {
             exit = Exit::Failure;
+            // A rollout that keeps waiting for its machines also keeps the linked ones from ending.
+            if view.state.is_active() {
+                queue.retain(|(other, ..)| !view.linked.contains(other));
+            }
+        } else if view.state.is_active() {
+            queue.push_back((module, id, Following::ToEnd));
         } else if view.unchecked.len() > allowed {
             let machines = counted(view.unchecked.len(), "machine");
             exit =

@@ -36,12 +36,13 @@ pub(super) struct SentSecrets {
 }
 
 impl SentSecrets {
-    /// Sends the secrets of an `apply`. Those of a module with other changes are only prepared, so that
-    /// the new declaration makes all of it take effect.
+    /// Sends the secrets of an `apply`. Those of a module with other changes, or whose rollout is `linked` if
+    /// they are new, are only prepared, so that the new declaration makes all of it take effect.
     pub async fn send(
         operator: &Operator,
         values: Vec<(String, SecretValue)>,
         planned: &BTreeMap<String, ModuleChange>,
+        linked: &BTreeSet<String>,
         at_once: bool,
     ) -> Result<Self, MeshError> {
         let mut sent = Self::default();
@@ -55,7 +56,9 @@ impl SentSecrets {
 
         // `is_new`: the module's part of the declaration changes. `is_started`: that begins a rollout.
         let mut rest = values;
-        for (module, change) in planned.iter().filter(|(_, change)| change.is_new) {
+        for (module, change) in
+            planned.iter().filter(|(name, change)| change.is_new || linked.contains(*name))
+        {
             let values: Vec<_> = rest.extract_if(.., |(name, _)| module_of(name) == module).collect();
             if values.is_empty() {
                 continue;
@@ -63,7 +66,7 @@ impl SentSecrets {
 
             // The secrets join the rollout that this change starts. Without one, the vault stages them if the
             // module's present settings ask for rollouts.
-            let pace = match (at_once, change.is_started) {
+            let pace = match (at_once, change.is_started || linked.contains(module)) {
                 (true, _) => SecretPace::AtOnce,
                 (false, true) => SecretPace::InRollout,
                 (false, false) => SecretPace::ByPolicy,

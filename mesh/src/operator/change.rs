@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use self::patch::Patched;
+use super::links::RolloutLink;
 use super::scopes::ScopedPlans;
 use crate::control::state::{
     ALL, DeclaredState, Groups, Inputs, ModuleRevisions, ModuleRolloutState, ModuleRollouts, ModuleSetting,
@@ -64,6 +65,8 @@ pub(crate) struct Change {
     pub removal: Removal,
     /// For each module whose items change, the policy of their collector. It applies if the module has none.
     pub collector_policies: BTreeMap<String, RolloutPolicy>,
+    /// The modules whose rollouts are linked, because they notify the same program.
+    pub links: BTreeMap<String, RolloutLink>,
     /// The description of the change, which its rollouts show.
     pub what: String,
     /// The names of all secrets that the command sets, whether or not their values are new.
@@ -328,8 +331,9 @@ impl Planner<'_> {
             let borrowed = change.collector_policies.get(module).filter(|_| !both.staged(&[]).is_empty());
             both.policy_for(patched.changed.keys()).or_else(|| borrowed.cloned())
         };
-        let policy =
-            policy_of(&current, &own).or_else(|| policy_of(other.as_ref()?, patched_other.as_ref()?));
+        let policy = policy_of(&current, &own)
+            .or_else(|| policy_of(other.as_ref()?, patched_other.as_ref()?))
+            .or_else(|| self.linked_policy(module, &rollouts, &current, &own));
 
         let restored = self.restored(&next, &own);
         let unstaged = self.unstaged(&next, &current, &own);
@@ -359,11 +363,7 @@ impl Planner<'_> {
         let is_started = policy.is_some();
         if let Some(policy) = policy {
             self.begin(&mut next, &current, revision);
-            let rollout = rollouts.start(change.what.clone(), policy);
-            for secret in change.secrets.iter().filter(|secret| secret.parts().0 == module) {
-                rollout.secrets.retain(|known| known.name != secret.name);
-                rollout.secrets.push(secret.clone());
-            }
+            self.start_rollout(module, policy, &mut rollouts, &mut next);
         } else {
             if let Some(patched) = &patched_other {
                 add_touched(&mut named, &patched.changed);
@@ -402,6 +402,46 @@ impl Planner<'_> {
             is_new,
             was_rolled_back,
         }
+    }
+
+    /// The policy of a module that only has a rollout because it is linked to others.
+    fn linked_policy(
+        &self,
+        module: &str,
+        rollouts: &ModuleRollouts,
+        current: &Revision,
+        patched: &Patched,
+    ) -> Option<RolloutPolicy> {
+        if let Some(link) = self.change.links.get(module) {
+            return Some(link.policy.clone());
+        }
+
+        // A change at once would also become part of the old revision, and so outlast the rollback of the others.
+        let running =
+            rollouts.active().filter(|active| !active.linked.is_empty() && !active.state.is_undone())?;
+        let keeps_module =
+            |node: &String| current.plan_of(node).and(patched.revision.plan_of(node)).is_some();
+        patched.changed.keys().any(keeps_module).then(|| running.policy.clone())
+    }
+
+    /// Starts the module's rollout, with the secrets and links of this change.
+    fn start_rollout(
+        &self,
+        module: &str,
+        policy: RolloutPolicy,
+        rollouts: &mut ModuleRollouts,
+        next: &mut ModuleRevisions,
+    ) {
+        let rollout = rollouts.start(self.change.what.clone(), policy);
+        for secret in self.change.secrets.iter().filter(|secret| secret.parts().0 == module) {
+            rollout.secrets.retain(|known| known.name != secret.name);
+            rollout.secrets.push(secret.clone());
+        }
+
+        if let Some(link) = self.change.links.get(module) {
+            rollout.linked.extend(link.others.iter().cloned());
+        }
+        next.is_linked = !rollout.linked.is_empty();
     }
 
     /// The machines whose earlier removal of the module is repeated, this time with its originals.
@@ -454,6 +494,7 @@ impl Planner<'_> {
     /// Makes a revision the target of a rollout. A machine that gets the module now has the old values first.
     fn begin(&self, next: &mut ModuleRevisions, current: &Revision, target: Revision) {
         let mut base = next.base.take().unwrap_or_else(|| current.clone());
+        let was_linked = next.is_linked;
         let mut plans = ScopedPlans::new(next, &self.before, &self.after);
         let nodes: BTreeSet<_> = base.machines.keys().chain(target.machines.keys()).cloned().collect();
         for node in nodes {
@@ -465,8 +506,13 @@ impl Planner<'_> {
             let mut inputs = self.after.resolve(&base.values, &node);
             plans.add_scope(&node, &mut inputs);
             let mut inputs = Arc::new(inputs);
-            // The machine got the module from the target revision that is now replaced.
-            if will_have_module && !inputs.contains_key(PLAN) && current.plan_of(&node).is_some() {
+            // The machine got the module from the target revision that is now replaced. A linked rollback
+            // must still take it away.
+            if will_have_module
+                && !was_linked
+                && !inputs.contains_key(PLAN)
+                && current.plan_of(&node).is_some()
+            {
                 inputs = current.machines.get(&node).cloned().unwrap_or_default();
             }
             set_inputs(&mut base, &node, inputs);

@@ -260,6 +260,8 @@ impl Operator {
             secrets: old.secret.into_iter().collect(),
             discarded: Vec::new(),
             fingerprint: None,
+            linked: BTreeSet::new(),
+            has_passed: false,
         });
         Ok((module, rollouts))
     }

@@ -84,7 +84,7 @@ impl Operator {
             let before = self.store.load().await?;
             let mut change = edit(before.declared())?;
             let archives = Archives { bus: Some(&self.connections.mesh), known: &BTreeMap::new() };
-            let mut modules = change.plan_with_items(&before, archives).await;
+            let mut modules = change.plan_with_links(&before, archives).await;
 
             change.check_readable(&before, &modules)?;
             check_limits(&change, &modules)?;

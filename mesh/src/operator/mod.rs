@@ -16,6 +16,7 @@ mod declare;
 pub(crate) mod folder;
 mod jinja_rules;
 mod kind;
+mod links;
 mod members;
 mod migrate;
 mod nats_conf;

@@ -1,5 +1,6 @@
 //! Validation, and files that leave a module: by a rollback, a removal, or a move to another module.
 
+mod linked;
 mod vetoes;
 
 use std::fs;

@@ -113,7 +113,7 @@ impl RolloutPhase {
     }
 
     /// Machines that get the target without waiting for a turn, such as those that are new to the module,
-    /// need its secrets too. They are the ones that `progress` doesn't list.
+    /// need its secrets too.
     pub(super) async fn give_secrets_to_others(
         &self,
         revisions: &ModuleRevisions,
@@ -133,7 +133,8 @@ impl RolloutPhase {
             .machines
             .iter()
             .filter(|(node, inputs)| has_new_batch || before.machines.get(*node) != Some(inputs));
-        let others: Vec<_> = changed.filter(|(node, _)| !progress.machines.contains_key(*node)).collect();
+        let needs_no_turn = |node: &str| progress.machines.get(node).is_none_or(|one| one.is_newly_assigned);
+        let others: Vec<_> = changed.filter(|(node, _)| needs_no_turn(node)).collect();
 
         if has_new_batch && !others.is_empty() {
             activate_batches(&self.connections, &self.store).await?;

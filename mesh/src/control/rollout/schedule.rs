@@ -33,7 +33,8 @@ pub(super) struct RollCall {
     pub known: BTreeSet<String>,
 }
 
-/// How a phase ends. With `Passed`, the target has been tried enough, and all remaining machines get it.
+/// How a phase ends. With `Passed`, the target has been tried enough, and all remaining machines get it
+/// once the linked rollouts have passed too.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Ending {
     Passed,
@@ -58,7 +59,8 @@ impl Ending {
     pub fn apply(&self, rollouts: &mut ModuleRollouts, module: &ModuleRevisions) {
         let Some(last) = &mut rollouts.last else { return };
         match self {
-            Self::Passed => last.state = Finishing,
+            Self::Passed if last.linked.is_empty() => last.state = Finishing,
+            Self::Passed => last.has_passed = true,
             Self::Failed { node, reason } => rollouts.roll_back(format!("{node}: {reason}"), Some(module)),
             Self::NoneHealthy => rollouts.roll_back("no machine is healthy".to_owned(), Some(module)),
             Self::Untried => {
@@ -147,7 +149,8 @@ impl Schedule {
                 self.mark_unchecked();
                 Some(Ending::Complete)
             }
-            _ => self.judge(rollout, now),
+            // While it waits for linked rollouts, machines that return still get their turn, and can fail.
+            _ => self.judge(rollout, now).filter(|ending| !(rollout.has_passed && *ending == Ending::Passed)),
         };
 
         match ending {

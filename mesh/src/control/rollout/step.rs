@@ -31,6 +31,9 @@ pub(super) async fn next_step(
         restore(port, node, machine).await
     } else if machine.state == MachineState::Changing {
         change(port, node, machine, min_healthy).await
+    } else if machine.is_newly_assigned {
+        // The module has no earlier state to compare with.
+        Ok(MachineProgress { state: MachineState::Changing, carried: None, ..machine })
     } else {
         prepare(port, node, machine).await
     }

@@ -11,6 +11,7 @@ mod compared;
 mod copy;
 mod declared;
 mod deliver;
+mod linked;
 mod part;
 mod progress;
 mod revision;

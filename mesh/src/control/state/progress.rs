@@ -63,6 +63,9 @@ pub(crate) struct MachineProgress {
     /// Set while it still has a replaced target.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub carried: Option<Carried>,
+    /// It gets the module with a linked rollout. It has the target at once, and is only watched in its turn.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_newly_assigned: bool,
     /// It is getting its old state.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_restoring: bool,
@@ -213,12 +216,22 @@ impl Progress {
         let before = module.revision(Side::Before);
         let is_in_both = |node: &str| module.target.plan_of(node).is_some() && before.plan_of(node).is_some();
 
+        // A rollback takes the module from these machines as it was given, at once.
+        let is_watching = module.is_linked && !rollout.state.is_undone();
+        let is_newly_assigned = |node: &str| {
+            is_watching && module.target.plan_of(node).is_some() && before.plan_of(node).is_none()
+        };
+
         self.machines.retain(|node, machine| {
+            machine.is_newly_assigned = is_newly_assigned(node);
             let is_touched = machine.is_changed() || machine.state == MachineState::Restored;
-            staged.contains(node) || (is_touched && is_in_both(node))
+            staged.contains(node) || machine.is_newly_assigned || (is_touched && is_in_both(node))
         });
         for node in staged {
             self.machines.entry(node).or_default();
+        }
+        for node in module.target.machines.keys().filter(|node| is_newly_assigned(node)) {
+            self.machines.entry(node.clone()).or_default().is_newly_assigned = true;
         }
     }
 
@@ -231,7 +244,7 @@ impl Progress {
             (RollingBack, Some(machine)) if machine.is_restoring => Some(Side::Undo),
             (Running | RollingBack, Some(machine)) if machine.has_target() => Some(Side::Target),
             (Running | RollingBack, Some(machine)) if machine.carried.is_some() => None,
-            (Running, Some(_)) => Some(Side::Before),
+            (Running, Some(machine)) if !machine.is_newly_assigned => Some(Side::Before),
             (RollingBack | RolledBack, _) => Some(Side::Undo),
             // The rollout has passed, or the machine needs no turn in it.
             _ => Some(Side::Target),

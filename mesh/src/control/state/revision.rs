@@ -119,6 +119,9 @@ pub(crate) struct ModuleRevisions {
     /// The last of the `batches` that has set each secret.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secret_batches: BTreeMap<String, BatchId>,
+    /// The rollout from `base` is linked to others, so machines without a policy wait for their turn too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_linked: bool,
 }
 
 impl ModuleRevisions {
@@ -252,7 +255,9 @@ impl ModuleRevisions {
             base.machines.get(*node) != self.target.machines.get(*node)
                 || self.target.plan_of(node).is_some_and(|id| gets_secret(node, id))
         };
-        let with_policy = self.policies(&plans).into_keys().filter(is_changed);
+        let is_in_both = |node: &&String| self.target.plan_of(node).and(base.plan_of(node)).is_some();
+        let linked = self.target.machines.keys().filter(|_| self.is_linked).filter(is_in_both);
+        let with_policy = self.policies(&plans).into_keys().chain(linked).filter(is_changed);
 
         // The revisions only differ if a rollout has begun, which may follow the policy of a collector.
         let has_items = |id: &TextId| plans.get(id).is_some_and(|plan| !plan.contents.items.is_empty());
@@ -282,6 +287,7 @@ impl ModuleRevisions {
             std::mem::swap(&mut self.target, &mut dropped);
         }
         self.earlier.extend(dropped.values.into_keys());
+        self.is_linked = false;
 
         for signatures in self.signatures.values_mut() {
             signatures.before = None;

@@ -6,6 +6,8 @@
 //!
 //! Revisions that were rolled back are remembered, so that `apply` can refuse them.
 
+use std::collections::BTreeSet;
+
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
 
@@ -74,6 +76,12 @@ pub(crate) struct ModuleRollout {
     pub discarded: Vec<StagedSecret>,
     /// Identifies the revision together with the secrets that `apply` was given.
     pub fingerprint: Option<TextId>,
+    /// The modules whose rollouts must end like this one.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub linked: BTreeSet<String>,
+    /// Its machines have tried the target, and it stays `Running` until the linked rollouts have passed too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_passed: bool,
 }
 
 impl ModuleRollout {
@@ -121,8 +129,8 @@ impl ModuleRollouts {
         undone.is_some_and(|last| !last.secrets.is_empty())
     }
 
-    /// Starts a rollout. It replaces an active one, and keeps that one's secrets unless it is being rolled
-    /// back.
+    /// Starts a rollout. It replaces an active one, and keeps that one's secrets and links unless it is being
+    /// rolled back.
     pub fn start(&mut self, what: String, policy: RolloutPolicy) -> &mut ModuleRollout {
         use ModuleRolloutState::{Paused, Replaced, RolledBack, RollingBack, Running};
 
@@ -139,6 +147,8 @@ impl ModuleRollouts {
             secrets: Vec::new(),
             discarded: Vec::new(),
             fingerprint: None,
+            linked: BTreeSet::new(),
+            has_passed: false,
         };
 
         if let Some(mut last) = self.last.take() {
@@ -152,6 +162,7 @@ impl ModuleRollouts {
                 } else {
                     next.state = if last.state == Paused { Paused } else { Running };
                     next.secrets = last.secrets;
+                    next.linked = last.linked;
                     last.state = Replaced;
                     last.reason = Some(format!("replaced by {} ({})", next.id, next.what));
                 }

@@ -17,10 +17,11 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use super::copy::HEAD_FILE;
+use super::linked::{align_linked, linked_group};
 use super::part::Part;
 use super::{
-    Declaration, DeclaredState, Groups, Head, ModuleRevisions, ModuleRolloutState, ModuleRollouts,
-    ModuleSetting, PartName, StateCopy,
+    Declaration, DeclaredState, Groups, Head, ModuleRevisions, ModuleRollout, ModuleRolloutState,
+    ModuleRollouts, ModuleSetting, PartName, StateCopy,
 };
 use crate::bus::entries::{get, get_entry, put, put_in_format, serial_after, unpack};
 use crate::bus::request::purge;
@@ -85,6 +86,19 @@ impl Snapshot {
 
     pub fn rollouts(&self, module: &str) -> ModuleRollouts {
         self.head.as_ref().and_then(|head| head.rollouts.get(module)).cloned().unwrap_or_default()
+    }
+
+    /// The rollouts of other modules that must end like the last one of this module.
+    pub fn linked_rollouts(&self, module: &str) -> BTreeMap<&String, &ModuleRollout> {
+        let mut group =
+            self.head.as_ref().map(|head| linked_group(&head.rollouts, module)).unwrap_or_default();
+        group.retain(|name, _| *name != module);
+        group
+    }
+
+    /// Whether a module still has the revision from before its last rollout.
+    pub fn has_base(&self, module: &str) -> bool {
+        self.modules.get(module).is_some_and(|revisions| revisions.base.is_some())
     }
 
     /// The first of three serial numbers for the assignments of the next change: one each for the old
@@ -484,6 +498,8 @@ impl StateStore {
             }
         }
 
+        align_linked(&mut rollouts, |module| after.has_base(module));
+
         let names =
             after.modules.iter().filter_map(|(module, part)| Some((module.clone(), part.name.clone()?)));
         after.declaration = Declaration {
@@ -507,8 +523,8 @@ impl StateStore {
         written
     }
 
-    /// Changes the rollouts of a module, and returns the state afterwards. `change` is repeated if others
-    /// change it meanwhile.
+    /// Changes the rollouts of a module, which linked rollouts follow, and returns the state afterwards. `change`
+    /// is repeated if others change it meanwhile.
     pub async fn update_rollouts(
         &self,
         module: &str,
@@ -527,6 +543,7 @@ impl StateStore {
             let insert = |head: &mut Head| {
                 head.changed = serial_after(head.changed);
                 head.rollouts.insert(module.to_owned(), rollouts);
+                align_linked(&mut head.rollouts, |module| before.has_base(module));
             };
             match self.write(&before, Snapshot::clone(&before), insert).await {
                 Err(MeshError::Changed(_)) => {}

@@ -40,6 +40,10 @@ pub(crate) struct RolloutView {
     pub jobs: BTreeMap<String, String>,
     /// In Unix seconds.
     pub stalled_since: Option<i64>,
+    /// The modules whose rollouts end like this one.
+    pub linked: Vec<String>,
+    /// Those of them that it waits for, after its own machines have passed.
+    pub waits_for: Vec<String>,
 }
 
 fn stalled_since(snapshot: &Snapshot, state: ModuleRolloutState, progress: &Progress) -> Option<i64> {
@@ -79,7 +83,12 @@ impl RolloutView {
         // The stored progress may still be that of the previous rollout, or lack machines.
         progress.follow(&last, revisions);
         let max_parallel = last.limit(progress.machines.len(), progress.online);
-        let stalled_since = stalled_since(snapshot, last.state, &progress);
+        let stalled_since = stalled_since(snapshot, last.state, &progress).filter(|_| !last.awaits_linked());
+
+        let linked = snapshot.linked_rollouts(&module);
+        let awaited = linked.iter().filter(|(_, other)| last.awaits_linked() && other.holds_back_linked());
+        let waits_for = awaited.map(|(name, _)| (*name).clone()).collect();
+        let linked = linked.into_keys().cloned().collect();
 
         let mut machines = BTreeMap::<_, Vec<_>>::new();
         let mut failures = BTreeMap::new();
@@ -118,6 +127,8 @@ impl RolloutView {
             skipped,
             jobs,
             stalled_since,
+            linked,
+            waits_for,
         }))
     }
 
@@ -136,6 +147,8 @@ impl RolloutView {
             skipped: 0,
             jobs: BTreeMap::new(),
             stalled_since: None,
+            linked: Vec::new(),
+            waits_for: Vec::new(),
         }
     }
 
@@ -165,6 +178,13 @@ impl RolloutView {
             ));
         }
 
+        if !self.waits_for.is_empty() {
+            lines.push(format!(
+                "  has passed, and waits for the linked rollout of {}",
+                self.waits_for.join(", ")
+            ));
+        }
+
         for (node, reason) in failures.iter().take(MAX_NAMED) {
             lines.push(format!("  {node}: {reason}"));
         }
@@ -184,6 +204,7 @@ impl RolloutView {
         }
 
         if *state == ModuleRolloutState::Running
+            && self.waits_for.is_empty()
             && let Some(offline) = self.machines.get(&MachineState::Offline)
         {
             let names = offline.get(..MAX_NAMED).unwrap_or(offline).join(" ");

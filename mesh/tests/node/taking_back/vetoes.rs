@@ -42,7 +42,7 @@ impl OneMachineMesh {
         .await;
     }
 
-    async fn has_files(&self, expected: &str) {
+    pub(super) async fn has_files(&self, expected: &str) {
         Fleet::until(expected.to_owned(), async || self.files()).await;
     }
 }

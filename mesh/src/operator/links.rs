@@ -1,0 +1,160 @@
+//! Finds the modules of one `apply` that notify the same program, and whose rollouts must therefore be linked.
+//!
+//! A program reads the files of all these modules, so one's old revision may not work with another's new one.
+//! If any of them is rolled out, each gets a rollout that can be rolled back, even if it has no policy or is only
+//! added or removed. `control/state/linked.rs` keeps these rollouts together.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::preview::Archives;
+use super::{Change, ChangeOrigin, ModuleChange};
+use crate::control::state::{ALL, ModuleRevisions, Side, Snapshot};
+use crate::wire::plan::{Plan, ProgramName};
+use crate::wire::rollout::{RolloutPolicy, TextId};
+
+#[derive(Debug, Clone)]
+pub(crate) struct RolloutLink {
+    pub others: BTreeSet<String>,
+    /// The module's own policy, or else the strictest of the others.
+    pub policy: RolloutPolicy,
+}
+
+/// The programs that a module notifies before and after a change.
+struct ModulePrograms<'a> {
+    revisions: Vec<&'a ModuleRevisions>,
+    by_plan: BTreeMap<TextId, BTreeSet<ProgramName>>,
+    /// The revision that counts in each of `revisions`.
+    sides: Vec<Side>,
+}
+
+impl<'a> ModulePrograms<'a> {
+    fn new(snapshot: &'a Snapshot, planned: &'a BTreeMap<String, ModuleChange>, name: &str) -> Self {
+        let old = snapshot.modules.get(name).map(|old| (&***old, snapshot.rollouts(name).side()));
+        let new = planned.get(name).map(|new| (&new.revisions, new.rollouts.side()));
+        let (revisions, sides): (Vec<&ModuleRevisions>, _) = old.into_iter().chain(new).unzip();
+
+        let plans = revisions.iter().flat_map(|revisions| revisions.plans());
+        let by_plan = plans.map(|(id, plan)| (id, notified_programs(&plan))).collect();
+        Self { revisions, by_plan, sides }
+    }
+
+    fn machines(&self) -> BTreeSet<&'a String> {
+        self.revisions.iter().flat_map(|revisions| revisions.machines()).collect()
+    }
+
+    fn on(&self, node: &str) -> impl Iterator<Item = &ProgramName> {
+        let declared = self.revisions.iter().zip(&self.sides);
+        let plans = declared.filter_map(move |(revisions, side)| revisions.revision(*side).plan_of(node));
+        plans.filter_map(|id| self.by_plan.get(&id)).flatten()
+    }
+}
+
+fn notified_programs(plan: &Plan) -> BTreeSet<ProgramName> {
+    let files = plan.contents.files.iter().map(|file| &file.on_change);
+    let secrets = plan.contents.secrets.iter().map(|secret| &secret.on_change);
+    let credentials = plan.contents.provisions.iter().map(|provision| &provision.on_change);
+    files.chain(secrets).chain(credentials).filter_map(|action| action.as_ref()?.program()).collect()
+}
+
+/// The groups of `changed` modules that notify the same program on some machine, also through a third module.
+fn sharing_groups<'a>(
+    snapshot: &Snapshot,
+    planned: &BTreeMap<String, ModuleChange>,
+    changed: &BTreeMap<&'a String, &ModuleChange>,
+) -> Vec<BTreeSet<&'a String>> {
+    let collectors = changed.values().flat_map(|module| module.collectors.keys());
+    let names: BTreeSet<&String> = changed.keys().copied().chain(collectors).collect();
+    let programs: BTreeMap<_, _> =
+        names.into_iter().map(|name| (name, ModulePrograms::new(snapshot, planned, name))).collect();
+
+    let machines: BTreeSet<_> = programs.values().flat_map(ModulePrograms::machines).collect();
+    let mut sharing = BTreeSet::new();
+    for node in machines {
+        let mut notifiers = BTreeMap::<&ProgramName, BTreeSet<&String>>::new();
+        for (name, module) in changed {
+            // A changed item notifies the programs of the modules that collect it.
+            let collectors = module.collectors.iter().filter(|(_, nodes)| nodes.contains(node));
+            let writers = collectors.map(|(collector, _)| collector).chain([*name]);
+            for program in writers.filter_map(|writer| programs.get(writer)).flat_map(|one| one.on(node)) {
+                notifiers.entry(program).or_default().insert(*name);
+            }
+        }
+        sharing.extend(notifiers.into_values().filter(|modules| modules.len() > 1));
+    }
+
+    let mut groups = Vec::<BTreeSet<&String>>::new();
+    for modules in sharing {
+        let overlapping: Vec<_> = groups.extract_if(.., |group| !group.is_disjoint(&modules)).collect();
+        groups.push(overlapping.into_iter().flatten().chain(modules).collect());
+    }
+    groups
+}
+
+/// The policy with which a module is rolled out if it is not linked.
+fn own_policy(module: &ModuleChange, has_secrets: bool) -> Option<RolloutPolicy> {
+    if module.is_started {
+        return module.rollouts.last.as_ref().map(|rollout| rollout.policy.clone());
+    }
+    if !has_secrets {
+        return None;
+    }
+
+    // Machines that only now get the module have no secret to go back to.
+    let machines = module.revisions.target.machines.keys();
+    module.revisions.policy_for(machines.filter(|node| !module.changed.contains_key(*node)))
+}
+
+impl Change {
+    /// Like [`Self::plan_with_items`], with linked rollouts.
+    pub async fn plan_with_links(
+        &mut self,
+        snapshot: &Snapshot,
+        archives: Archives<'_>,
+    ) -> BTreeMap<String, ModuleChange> {
+        let planned = self.plan_with_items(snapshot, archives).await;
+
+        let with_secrets = self.batches.keys().map(String::as_str).collect();
+        self.links = self.find_links(snapshot, &planned, &with_secrets);
+        if self.links.is_empty() { planned } else { self.plan_with_items(snapshot, archives).await }
+    }
+
+    /// The links by module. The modules in `with_secrets` get new secrets, and so change in any case.
+    pub fn find_links(
+        &self,
+        snapshot: &Snapshot,
+        planned: &BTreeMap<String, ModuleChange>,
+        with_secrets: &BTreeSet<&str>,
+    ) -> BTreeMap<String, RolloutLink> {
+        let has_secrets = |name: &String| with_secrets.contains(name.as_str());
+        let changed: BTreeMap<_, _> =
+            planned.iter().filter(|(name, module)| !module.changed.is_empty() || has_secrets(name)).collect();
+        if self.origin != ChangeOrigin::Folder || self.at_once || changed.len() < 2 {
+            return BTreeMap::new();
+        }
+
+        let policies: BTreeMap<_, _> = changed
+            .iter()
+            .filter_map(|(name, module)| Some((*name, own_policy(module, has_secrets(name))?)))
+            .collect();
+        if policies.is_empty() {
+            return BTreeMap::new();
+        }
+
+        let machines = self.after.machines(ALL).len();
+        let mut links = BTreeMap::new();
+        for group in sharing_groups(snapshot, planned, &changed) {
+            let candidates = group.iter().filter_map(|name| policies.get(name));
+            let Some(policy) = candidates.min_by_key(|policy| policy.max_parallel.of(machines)) else {
+                continue;
+            };
+
+            for name in &group {
+                let others =
+                    group.iter().filter(|other| *other != name).map(|other| (*other).clone()).collect();
+                let policy = policies.get(name).unwrap_or(policy).clone();
+                links.insert((*name).clone(), RolloutLink { others, policy });
+            }
+        }
+        links
+    }
+}
