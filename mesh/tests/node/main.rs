@@ -27,6 +27,7 @@ mod missing;
 mod notices;
 mod numbers;
 mod outage;
+mod own_programs;
 mod panics;
 mod places;
 mod preview;
