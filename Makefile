@@ -77,7 +77,7 @@ test:
 	  export QM_PYTHON_WITH_PIP="$$(command -v python3)"; \
 	  python="$$(mktemp -d)" && chmod 755 "$$python" || exit; trap 'rm -rf "$$python"' EXIT; \
 	  python3 -m venv --without-pip "$$python" >/dev/null 2>&1; \
-	  $(BUILD_PROGRAMS) && \
+	  $(BUILD_PROGRAMS) $(if $(TEST_ARGS),,--tests) && \
 	  $(CARGO) test --quiet $(WORKSPACE) --doc && \
 	  PATH="$$python/bin:$$PATH" RUST_BACKTRACE=0 tools/run-tests $(WORKSPACE) $(SLOW_TESTS) $(TEST_ARGS)
 
