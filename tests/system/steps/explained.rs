@@ -25,7 +25,7 @@ for request in map(json.loads, sys.stdin):
 "#,
         require::python().display()
     );
-    write_program(&scene.path("new.py"), text);
+    write_program(scene.path("new.py"), text);
     std::fs::rename(scene.path("new.py"), scene.path("dns.py")).unwrap();
 }
 
@@ -82,8 +82,8 @@ steps: {before: [{name: record, provider: dns, action: add, attrs: {key: "${help
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn failed_program_shows_its_standard_error_but_never_its_output() {
     let mut scene = scene_with(
-        r#"providers: {run: {source: builtin/exec}}
-steps: {before: [{name: join, provider: run, action: run, attrs: {command: [sh, DIR/join.sh]}}]}"#,
+        r"providers: {run: {source: builtin/exec}}
+steps: {before: [{name: join, provider: run, action: run, attrs: {command: [sh, DIR/join.sh]}}]}",
     );
     // Both programs run at once, so only the provider knows whose line it is.
     scene.write(
