@@ -145,12 +145,19 @@ async fn killed_background_process_is_reported() {
     assert!(log.lines().any(|line| line.contains("commands/valid") && line.contains(KILLED)), "{log}");
 
     site.command("reload", leave_process);
-    for line in ["config set web1 web word three --wait", "status --fail-on failed"] {
+    let run = |line: &str| {
         let output = site.0.command(line).output().unwrap();
-        let shown = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        assert!(shown.contains(&format!("commands/reload: {KILLED}")), "{line}: {shown}");
-        assert!(shown.contains("systemd unit"), "{line}: {shown}");
-        assert_eq!(output.status.code(), Some(1), "{line}: {shown}");
+        (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    };
+    let waited = run("config set web1 web word three --wait");
+    // An input that arrives after an action is debounced for a second, and the module is behind meanwhile.
+    let settled = || Some(run("status --fail-on failed")).filter(|(_, shown)| !shown.contains("behind"));
+    let status = eventually("the client has processed all inputs", settled).await;
+
+    for (code, shown) in [waited, status] {
+        assert!(shown.contains(&format!("commands/reload: {KILLED}")), "{shown}");
+        assert!(shown.contains("systemd unit"), "{shown}");
+        assert_eq!(code, Some(1), "{shown}");
     }
 }
 
