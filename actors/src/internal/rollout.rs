@@ -14,12 +14,12 @@ use crate::rollout::{Decider, RehearsalPort, Rollout, UnixMillis};
 pub struct RolloutOperations<'r>(pub &'r Rollout);
 
 impl RolloutOperations<'_> {
-    /// Makes the cycles of called servers put them back instead of waiting for the site, because the instance stops.
+    /// Makes running renewals roll their servers back instead of waiting for the helper, because the instance stops.
     pub fn stop_waiting_for_site(self) {
         self.0.begin_stop();
     }
 
-    /// Whether this server was called back, and its record allows putting it back.
+    /// Whether this server got a reprovision request, and its record allows a rollback.
     pub fn has_way_back(self, host: &Identity) -> bool {
         self.0.records.way_back(host).is_some()
     }
@@ -29,13 +29,13 @@ impl RolloutOperations<'_> {
         self.0.staging.note_pause();
     }
 
-    /// Ends an operator's pause or, without one, releases the brakes. `sent_ms` identifies the command. Returns whether
+    /// Ends an operator's pause or, without one, a stop of renewal. `sent_ms` identifies the command. Returns whether
     /// it has changed anything, and whether the other instances can learn of it.
     pub async fn resume(self, is_for_all: bool, sent_ms: Option<u64>) -> (bool, Result<(), String>) {
         self.0.staging.follow_resume(is_for_all, sent_ms).await
     }
 
-    /// Keeps the server of this name from being put back with its present reply.
+    /// Prevents a rollback of the server of this name to its present configuration.
     pub fn discard_reply(self, name: &Identity) {
         self.0.outlook.discard_reply(name);
     }
@@ -45,15 +45,16 @@ impl RolloutOperations<'_> {
         self.0.count_running().await
     }
 
-    /// Rehearses the servers whose result may be out of date, and returns how many are left when the time is over. A
-    /// helper or an inventory behind HTTP changes unnoticed, so its results must be later than `since_ms`, in Unix milliseconds.
+    /// Repeats the preflight checks that may be out of date, and returns how many are left when the time is over. A
+    /// helper or an inventory behind HTTP changes unnoticed, so its results must be later than `since_ms`, in Unix
+    /// milliseconds.
     pub async fn rehearse_since(self, hosts: &BTreeSet<Identity>, since_ms: i64, time: Duration) -> usize {
         let since =
             if self.0.outlook.asks_another_program() { UnixMillis(since_ms) } else { UnixMillis::default() };
         self.0.outlook.refresh_older(hosts, since, time).await
     }
 
-    /// The servers whose rehearsal has this reason.
+    /// The servers whose preflight check has this reason.
     pub fn servers_with_reason(self, reason: RehearsalReason) -> Vec<Identity> {
         self.0.outlook.with_reason(reason)
     }
@@ -86,7 +87,7 @@ impl RolloutOperations<'_> {
         matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp))
     }
 
-    /// The host key that a server has proven, and what a put-back can do for it.
+    /// The host key that a server has proven, and what a rollback can do for it.
     pub fn protection_of(self, host: &Identity) -> (Option<String>, Option<String>) {
         let key = self.0.outlook.proven_key(host).map(|key| key.to_string());
         (key, self.0.outlook.protection(host))
@@ -96,7 +97,7 @@ impl RolloutOperations<'_> {
         self.0.outlook.conditions(host)
     }
 
-    /// What the latest rehearsals of these servers have found about their policies.
+    /// What the latest preflight checks of these servers have found about their policies.
     pub fn policy_warnings_of<'a>(self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {
         self.0.outlook.policy_warnings(hosts)
     }
@@ -111,7 +112,7 @@ impl RolloutOperations<'_> {
         self.0.outlook.stored_facts_warnings(hosts)
     }
 
-    /// Asks these servers again whether they would obey a call.
+    /// Sends the authorization check to these servers again.
     pub async fn ask_again(self, hosts: &[Identity], timeout: Duration) {
         self.0.renewal.ask_again(hosts, timeout).await;
     }
