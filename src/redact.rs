@@ -68,7 +68,9 @@ fn is_secret(key: &str, value: &Value) -> bool {
     // The address of a broker may begin with a password or a token.
     let is_address =
         key == "chu" || key.ends_with("middleware_hosts") || (text.contains("://") && !text.starts_with('{'));
-    if SECRET_KEYS.contains(&key) || (is_address && text.contains('@')) {
+    // A helper may spell its keys in any case.
+    let is_secret_key = SECRET_KEYS.iter().any(|secret| key.eq_ignore_ascii_case(secret));
+    if is_secret_key || (is_address && text.contains('@')) {
         return true;
     }
 
@@ -87,6 +89,13 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn key_is_secret_in_any_case() {
+        let mut value = json!({"Key": "MIIEvQ"});
+        redact(&mut value);
+        assert_eq!(value, json!({"Key": REDACTED}));
+    }
 
     #[test]
     fn address_with_a_login_is_secret() {

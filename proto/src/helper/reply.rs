@@ -1,8 +1,8 @@
 //! The reply of a helper: a JSON object with its decision and the claims for the server token.
 //!
-//! Helpers written for the Choria Provisioner must keep working, so unknown keys are ignored and `null`
-//! counts as missing. Replies contain secrets, so errors name the path of a value, and never repeat a string
-//! value.
+//! Helpers written for the Choria Provisioner must keep working, so unknown keys are ignored, `null` counts
+//! as missing, and the case of a known key doesn't matter. Replies contain secrets, so errors name the path
+//! of a value, and never repeat a string value.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -151,7 +151,11 @@ fn reply<'a>(value: &ReplyValue<'a>) -> Result<HelperReply, HelperReplyError> {
         opa_policies: map("opa_policies", ReplyValue::string_map)?,
         upgrade: text("upgrade")?,
         // Existing helpers may use this key for something else, because the Choria Provisioner ignores it.
-        revision: text("revision").unwrap_or_default(),
+        // For the same reason, only the exact spelling counts.
+        revision: members
+            .get("revision")
+            .and_then(|json| serde_json::from_str(json.get()).ok())
+            .unwrap_or_default(),
     })
 }
 
@@ -340,9 +344,13 @@ impl<'a> ReplyValue<'a> {
         self.read("an object")
     }
 
-    /// Returns a member; `None` if missing or null.
+    /// Returns a field; `None` if missing or null. Like Go, this accepts the key in any case, but the exact
+    /// spelling wins.
     fn member(&self, members: &Members<'a>, key: &'static str) -> Option<Self> {
-        let json = members.get(key).copied().map(RawValue::get).filter(|json| *json != "null")?;
+        let in_any_case = members.iter().filter(|(name, _)| name.eq_ignore_ascii_case(key));
+        let candidates = members.get(key).into_iter().chain(in_any_case.map(|(_, json)| json));
+        let json = candidates.copied().map(RawValue::get).find(|json| *json != "null")?;
+
         let path = match &*self.path {
             "reply" => Cow::Borrowed(key),
             path => Cow::Owned(format!("{path}.{key}")),

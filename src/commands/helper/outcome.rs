@@ -221,7 +221,14 @@ pub(crate) fn missing_policy(reply: &HelperReply, logins: &[PolicyCaller]) -> Op
 /// Warnings about unknown keys in a reply. They are ignored, but often misspelt.
 pub(crate) fn unknown_keys(reply: &Value) -> Vec<String> {
     let Value::Object(members) = reply else { return Vec::new() };
-    let unknown = members.keys().filter(|key| !KEYS.contains(&key.as_str()));
+    // A key in another case stands in for a missing one. That doesn't apply to `revision`.
+    let is_replaceable = |known: &str| known != "revision" && members.get(known).is_none_or(Value::is_null);
+    let is_read = |key: &str| {
+        KEYS.into_iter()
+            .any(|known| key == known || (key.eq_ignore_ascii_case(known) && is_replaceable(known)))
+    };
+
+    let unknown = members.keys().filter(|key| !is_read(key));
     unknown
         .map(|key| format!("unknown key `{}` is ignored{}", key.escape_debug(), hint(near(key, KEYS))))
         .collect()

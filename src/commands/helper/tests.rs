@@ -213,6 +213,12 @@ fn current_version_needs_no_repository() {
 }
 
 #[test]
+fn key_in_another_case_is_only_named_if_it_is_ignored() {
+    let found = unknown_keys(&json!({"Configuration": {}, "Defer": true, "defer": false}));
+    assert!(matches!(found.as_slice(), [only] if only.starts_with("unknown key `Defer`")), "{found:?}");
+}
+
+#[test]
 fn slips_in_keys_are_named() {
     let found = unknown_keys(&json!({"configuraton": {}, "note": 1, "defer": false}));
     assert_eq!(

@@ -81,6 +81,29 @@ fn permissions_that_are_given_count_as_given_even_when_false() {
 }
 
 #[test]
+fn keys_match_in_any_case() {
+    let reply = good(
+        r#"{"Defer":true,"MSG":"m","Configuration":{"Identity":"A","identity":"b"},"Revision":"r",
+            "Action_Policies":{"A.policy":"p"},"Server_Claims":{"OU":"o","Permissions":{"Streams":true}}}"#,
+    );
+
+    assert!(reply.defer);
+    assert_eq!((reply.msg.as_str(), reply.revision.as_str()), ("m", ""));
+    assert_eq!(Vec::from_iter(reply.configuration.keys()), ["Identity", "identity"]);
+    assert_eq!(Vec::from_iter(reply.action_policies.keys()), ["A.policy"]);
+    let claims = reply.server_claims.unwrap();
+    assert_eq!((claims.ou.as_deref(), claims.permissions.unwrap().streams), (Some("o"), true));
+    bad(r#"{"Defer":"yes"}"#, "`defer` should be a boolean but is string");
+}
+
+#[test]
+fn exact_spelling_wins_unless_it_is_null() {
+    assert!(!good(r#"{"defer":false,"Defer":true}"#).defer);
+    assert!(!good(r#"{"Defer":true,"defer":false}"#).defer);
+    assert!(good(r#"{"defer":null,"Defer":true}"#).defer);
+}
+
+#[test]
 fn unknown_keys_are_ignored_at_every_level() {
     let reply = good(r#"{"x":[{"y":1}],"server_claims":{"iss":7,"permissions":{"z":7}},"defer":true}"#);
     assert!(reply.defer);
