@@ -452,16 +452,11 @@ fn usable_name(text: &str) -> String {
     name.split('.').filter(|label| !label.is_empty()).collect::<Vec<_>>().join(".")
 }
 
-/// Parses `[scheme://]host:port` like the Choria Provisioner: with any scheme but WebSockets, and not without
-/// a port.
+/// Parses `[scheme://]host:port` like the Choria Provisioner: not without a port, and with any scheme. Only
+/// `ws` and `wss` have an effect.
 fn parse_address(text: &str) -> Result<ServerAddress, String> {
     // The login is dropped before the path, because a password may contain `/`, `?` and `#`.
     let host_port = match text.split_once("://") {
-        Some((scheme, _)) if ["ws", "wss"].contains(&scheme.to_ascii_lowercase().as_str()) => {
-            return Err(format!(
-                "`{scheme}://` (WebSockets) is not supported: name the broker's NATS port, usually 4222"
-            ));
-        }
         Some((_, rest)) => without_login(rest).split(['/', '?', '#']).next().unwrap_or_default(),
         None => without_login(text),
     };
@@ -486,7 +481,13 @@ fn parse_address(text: &str) -> Result<ServerAddress, String> {
     if host.is_empty() || host.contains(|c: char| c.is_whitespace() || c.is_control()) {
         return Err(format!("{shown} has no host"));
     }
-    Ok(ServerAddress::new(host, port))
+
+    match text.split_once("://") {
+        Some((scheme, _)) if ["ws", "wss"].contains(&scheme.to_ascii_lowercase().as_str()) => {
+            ServerAddress::parse(&format!("{scheme}://{host_port}")).map_err(|error| error.to_string())
+        }
+        _ => Ok(ServerAddress::new(host, port)),
+    }
 }
 
 #[cfg(test)]
@@ -509,7 +510,7 @@ mod tests {
         #[test] fn with_scheme() { address("tls://b:1", "nats://b:1"); address("nats://b:1/", "nats://b:1") }
         #[test] fn ipv6() { address("[::1]:4222", "nats://[::1]:4222"); address("nats://[fe80::1]:1", "nats://[fe80::1]:1") }
         #[test] fn a_password_is_dropped_not_shown() { address("nats://u:secret@b:1", "nats://b:1"); assert!(!parse_address("nats://u:secret@b").unwrap_err().contains("secret")) }
-        #[test] fn websockets() { refused("wss://b:443", "`wss://` (WebSockets) is not supported"); refused("WS://b:80", "WebSockets") }
+        #[test] fn websockets() { address("wss://u:secret@b:443/x", "wss://b:443"); address("WS://b:80", "ws://b:80"); refused("wss://b", "no port") }
         #[test] fn no_port() { refused("broker", "no port"); refused("nats://broker", "no port") }
         #[test] fn no_number() { refused("b:x", "not a number"); refused("b:0", "not a number"); refused("b:70000", "not a number") }
         #[test] fn bare_ipv6() { refused("::1:4222", "brackets"); refused("[x]:1", "IPv6") }

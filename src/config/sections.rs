@@ -142,7 +142,11 @@ impl SettingType for Brokers {
 
         match Self::parse(&text) {
             Ok(brokers) => Some(brokers),
-            Err(error) => faults.reject(key, error.to_string(), "use nats://host:port or tls://host:port"),
+            Err(error) => faults.reject(
+                key,
+                error.to_string(),
+                "use nats://host:port, tls://host:port or wss://host:port",
+            ),
         }
     }
 

@@ -28,6 +28,7 @@ mod settings;
 mod signed;
 mod subscriptions;
 mod values;
+mod websocket;
 mod whereto;
 
 #[cfg(any(test, feature = "testing"))]

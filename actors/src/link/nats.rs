@@ -71,7 +71,11 @@ impl Broker for NatsBroker {
 async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
     let parse =
         |text: &str| text.parse::<ServerAddr>().map_err(|error| ConnectFault::Network(error.to_string()));
-    let target = parse(&attempt.address.to_string())?;
+    // Choria uses TLS with `ws://` too. The library never does, and ignores `require_tls` for WebSockets.
+    let uses_tls = attempt.require_tls || attempt.tls.is_some();
+    let address = if uses_tls { attempt.address.with_websocket_tls() } else { attempt.address };
+
+    let target = parse(&address.to_string())?;
     let nowhere = parse(NOWHERE)?;
     let pool = vec![target.clone(), nowhere.clone()];
 
@@ -98,7 +102,7 @@ async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
     let client = options.connect(pool).await.map_err(|error| connect_fault(&error, attempt.timeout))?;
     Ok(Arc::new(NatsSession {
         client,
-        address: attempt.address,
+        address,
         tls: attempt.tls,
         notices: Mutex::new(Some(notices)),
         refusals: Mutex::new(Some(refusals)),
@@ -322,7 +326,7 @@ impl Session for NatsSession {
 
     fn advertised(&self) -> Vec<ServerAddress> {
         let info = self.client.server_info();
-        info.connect_urls.iter().filter_map(|url| ServerAddress::parse(url).ok()).collect()
+        info.connect_urls.iter().filter_map(|url| self.address.advertised(url)).collect()
     }
 
     fn publish(&self, subject: String, payload: Bytes) -> SessionFuture<'_, ()> {

@@ -36,7 +36,15 @@ pub enum Servers {
 pub struct ServerAddress {
     host: String,
     port: u16,
-    tls: bool,
+    scheme: Scheme,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+enum Scheme {
+    Nats,
+    Tls,
+    Ws,
+    Wss,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -48,11 +56,11 @@ pub struct ServerAddressError {
 
 impl ServerAddress {
     pub fn new(host: impl Into<String>, port: u16) -> Self {
-        Self { host: host.into(), port, tls: false }
+        Self { host: host.into(), port, scheme: Scheme::Nats }
     }
 
-    /// Parses `[scheme://]host:port`. The scheme is `nats` (default), `choria` or `tls`, an IPv6 address
-    /// needs brackets, and the default port is 4222.
+    /// Parses `[scheme://]host:port`. The scheme is `nats` (default), `choria`, `tls`, `ws` or `wss`, and an
+    /// IPv6 address needs brackets. The default port is 4222, except for `ws` (80) and `wss` (443).
     pub fn parse(text: &str) -> Result<Self, ServerAddressError> {
         let fault = |reason| ServerAddressError { text: quotable(text), reason };
 
@@ -61,10 +69,12 @@ impl ServerAddress {
             if trimmed.contains("://") { trimmed.to_owned() } else { format!("nats://{trimmed}") };
         let url = url::Url::parse(&with_scheme).map_err(|_| fault("write it as scheme://host:port"))?;
 
-        let tls = match url.scheme() {
-            "nats" | "choria" => false,
-            "tls" => true,
-            _ => return Err(fault("the scheme must be nats or tls")),
+        let scheme = match url.scheme() {
+            "nats" | "choria" => Scheme::Nats,
+            "tls" => Scheme::Tls,
+            "ws" => Scheme::Ws,
+            "wss" => Scheme::Wss,
+            _ => return Err(fault("the scheme must be nats, tls, ws or wss")),
         };
         if !url.username().is_empty() || url.password().is_some() {
             return Err(fault("it must not contain user and password"));
@@ -79,7 +89,7 @@ impl ServerAddress {
         }
 
         let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
-        Ok(Self { host, port: url.port().unwrap_or(DEFAULT_PORT), tls })
+        Ok(Self { host, port: url.port_or_known_default().unwrap_or(DEFAULT_PORT), scheme })
     }
 
     /// The host name or IP address; an IPv6 address has no brackets.
@@ -91,9 +101,26 @@ impl ServerAddress {
         self.port
     }
 
-    /// True if the scheme is `tls`.
+    /// True if the scheme is `tls` or `wss`.
     pub const fn wants_tls(&self) -> bool {
-        self.tls
+        matches!(self.scheme, Scheme::Tls | Scheme::Wss)
+    }
+
+    /// True if the scheme is `ws` or `wss`.
+    pub const fn is_websocket(&self) -> bool {
+        matches!(self.scheme, Scheme::Ws | Scheme::Wss)
+    }
+
+    /// Turns `ws` into `wss`, on the same port. The other schemes negotiate TLS after the broker's greeting.
+    pub(super) fn with_websocket_tls(self) -> Self {
+        if self.is_websocket() { Self { scheme: Scheme::Wss, ..self } } else { self }
+    }
+
+    /// Parses an address that this broker advertises. It has no scheme, and a WebSocket client is told the
+    /// WebSocket ports.
+    pub(super) fn advertised(&self, text: &str) -> Option<Self> {
+        let scheme = if self.is_websocket() { self.scheme } else { Scheme::Nats };
+        Some(Self { scheme, ..Self::parse(text).ok()? })
     }
 }
 
@@ -108,7 +135,12 @@ fn quotable(text: &str) -> String {
 
 impl fmt::Display for ServerAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let scheme = if self.tls { "tls" } else { "nats" };
+        let scheme = match self.scheme {
+            Scheme::Nats => "nats",
+            Scheme::Tls => "tls",
+            Scheme::Ws => "ws",
+            Scheme::Wss => "wss",
+        };
         let is_ipv6 = self.host.contains(':');
         if is_ipv6 {
             write!(f, "{scheme}://[{}]:{}", self.host, self.port)

@@ -2,7 +2,7 @@
 //!
 //! Only a broker that answers counts, because one with our own name may be down. It is ours if it has one of our
 //! addresses, or the ID of one of ours in the greeting that it sends to whoever connects. This logs in nowhere,
-//! and sends nothing to a broker.
+//! and sends nothing to a broker except the handshakes that a WebSocket port needs.
 //!
 //! A broker logs each such visit as a failed handshake. So an address at which we have a connection is not visited.
 //!
@@ -22,7 +22,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::servers::candidates_with;
-use super::{LinkHandle, LinkState, ServerAddress, Servers, SrvResolver};
+use super::{LinkHandle, LinkState, ServerAddress, Servers, SrvResolver, websocket};
 
 /// Timeout of each look-up and connection.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,6 +53,12 @@ struct Greeting {
     cluster: Option<String>,
 }
 
+/// One of the socket addresses of a broker.
+struct Endpoint {
+    broker: ServerAddress,
+    socket: SocketAddr,
+}
+
 /// The connection on which we listen for servers.
 pub struct OwnConnection {
     link: LinkHandle,
@@ -74,7 +80,7 @@ impl OwnConnection {
         let Ok(broker) = ServerAddress::parse(server) else { return Vec::new() };
 
         if *number != link.connects || known.is_empty() {
-            *known = addresses(&[(broker.host().to_owned(), broker.port())], resolver).await;
+            *known = endpoints(&[broker], resolver).await.iter().map(|found| found.socket).collect();
             *number = link.connects;
         }
         known.clone()
@@ -93,8 +99,8 @@ pub async fn destination(
 
     let began = Instant::now();
     let (their_addresses, our_addresses) =
-        tokio::join!(addresses(&their_names, resolver), addresses(&our_names, resolver));
-    if !connected.is_empty() && connected.iter().all(|address| their_addresses.contains(address)) {
+        tokio::join!(endpoints(&their_names, resolver), endpoints(&our_names, resolver));
+    if !connected.is_empty() && connected.iter().all(|socket| has_socket(&their_addresses, *socket)) {
         return Destination::Ours;
     }
     if our_addresses.is_empty() {
@@ -103,14 +109,14 @@ pub async fn destination(
     if their_addresses.is_empty() {
         // The system doesn't say whether a name is unknown or its look-up has failed. But look-ups work if
         // our own addresses have needed one, and none has timed out.
-        let has_found_a_name = our_names.iter().all(|(host, _)| host.parse::<IpAddr>().is_err());
+        let has_found_a_name = our_names.iter().all(|broker| broker.host().parse::<IpAddr>().is_err());
         let lookups_work = has_found_a_name && !their_names.is_empty() && began.elapsed() < TIMEOUT;
         let is_gone = lookups_work || name_server_answers(servers, resolver).await;
         return if is_gone { Destination::NoAddress } else { Destination::Unclear };
     }
 
-    let shared = their_addresses.iter().filter(|address| our_addresses.contains(address));
-    let mut asked: FuturesUnordered<_> = shared.map(|address| greeting(*address, resolver)).collect();
+    let shared = their_addresses.iter().filter(|endpoint| has_socket(&our_addresses, endpoint.socket));
+    let mut asked: FuturesUnordered<_> = shared.map(|endpoint| greeting(endpoint, resolver)).collect();
     while let Some(found) = asked.next().await {
         if found.is_some() {
             return Destination::Ours;
@@ -120,6 +126,10 @@ pub async fn destination(
     let (their_brokers, our_brokers) =
         tokio::join!(greetings(&their_addresses, resolver), greetings(&our_addresses, resolver));
     compare_greetings(&their_brokers, &our_brokers)
+}
+
+fn has_socket(endpoints: &[Endpoint], socket: SocketAddr) -> bool {
+    endpoints.iter().any(|endpoint| endpoint.socket == socket)
 }
 
 fn compare_greetings(found: &[Greeting], ours: &[Greeting]) -> Destination {
@@ -150,33 +160,43 @@ async fn name_server_answers(servers: &Servers, resolver: &dyn SrvResolver) -> b
     matches!(timeout(TIMEOUT, resolver.srv(name)).await, Ok(Ok(_)))
 }
 
-/// The hosts, in lower case, and their ports.
-async fn names(servers: &Servers, resolver: &dyn SrvResolver) -> Vec<(String, u16)> {
+/// The listed brokers, or those in the SRV records.
+async fn names(servers: &Servers, resolver: &dyn SrvResolver) -> Vec<ServerAddress> {
     let fixed_order = || 0;
     let found = timeout(TIMEOUT, candidates_with(servers, resolver, &fixed_order)).await;
-    let addresses = found.map(|found| found.addresses).unwrap_or_default();
 
-    let name = |address: &ServerAddress| (address.host().to_ascii_lowercase(), address.port());
-    addresses.iter().take(MAX_ADDRESSES).map(name).collect()
+    let mut brokers = found.map(|found| found.addresses).unwrap_or_default();
+    brokers.truncate(MAX_ADDRESSES);
+    brokers
 }
 
 /// Resolves all names at once, and skips those whose look-up fails or times out.
-async fn addresses(names: &[(String, u16)], resolver: &dyn SrvResolver) -> Vec<SocketAddr> {
-    let lookups: Vec<_> =
-        names.iter().map(|name| timeout(TIMEOUT, resolver.addresses(name.clone()))).collect();
-    let found = join_all(lookups).await.into_iter().filter_map(Result::ok);
-    found.flatten().take(MAX_ADDRESSES).collect()
+async fn endpoints(brokers: &[ServerAddress], resolver: &dyn SrvResolver) -> Vec<Endpoint> {
+    let lookups: Vec<_> = brokers.iter().map(|broker| resolve(broker, resolver)).collect();
+    join_all(lookups).await.into_iter().flatten().take(MAX_ADDRESSES).collect()
+}
+
+async fn resolve(broker: &ServerAddress, resolver: &dyn SrvResolver) -> Vec<Endpoint> {
+    let name = (broker.host().to_ascii_lowercase(), broker.port());
+    let sockets = timeout(TIMEOUT, resolver.addresses(name)).await.unwrap_or_default();
+    sockets.into_iter().map(|socket| Endpoint { broker: broker.clone(), socket }).collect()
 }
 
 /// The greetings of the brokers that answer in time.
-async fn greetings(addresses: &[SocketAddr], resolver: &dyn SrvResolver) -> Vec<Greeting> {
-    let connections: Vec<_> = addresses.iter().map(|address| greeting(*address, resolver)).collect();
+async fn greetings(endpoints: &[Endpoint], resolver: &dyn SrvResolver) -> Vec<Greeting> {
+    let connections: Vec<_> = endpoints.iter().map(|endpoint| greeting(endpoint, resolver)).collect();
     join_all(connections).await.into_iter().flatten().collect()
 }
 
-async fn greeting(address: SocketAddr, resolver: &dyn SrvResolver) -> Option<Greeting> {
-    let line = timeout(TIMEOUT, resolver.greeting(address)).await.ok()??;
-    serde_json::from_str(line.strip_prefix("INFO ")?).ok()
+async fn greeting(endpoint: &Endpoint, resolver: &dyn SrvResolver) -> Option<Greeting> {
+    let Endpoint { broker, socket } = endpoint;
+    let line = if broker.is_websocket() {
+        timeout(TIMEOUT, websocket::first_message(broker, *socket)).await
+    } else {
+        timeout(TIMEOUT, resolver.greeting(*socket)).await
+    };
+
+    serde_json::from_str(line.ok()??.strip_prefix("INFO ")?).ok()
 }
 
 pub(super) async fn first_line(address: SocketAddr) -> Option<String> {

@@ -191,8 +191,12 @@ pub(super) fn brokers_of(claims: &ProvisioningClaims) -> Servers {
         return Servers::Srv { domain: claims.chsrv.clone(), services, fallback: Vec::new() };
     }
 
-    let without_logins = claims.chu.split(',').filter_map(|url| url.rsplit('@').next());
-    Servers::List(without_logins.filter_map(|url| ServerAddress::parse(url).ok()).collect())
+    Servers::List(claims.chu.split(',').filter_map(address_without_login).collect())
+}
+
+fn address_without_login(url: &str) -> Option<ServerAddress> {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("nats", url));
+    ServerAddress::parse(&format!("{scheme}://{}", rest.rsplit('@').next()?.trim())).ok()
 }
 
 fn describe(servers: &Servers) -> String {
@@ -209,7 +213,8 @@ fn describe(servers: &Servers) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quartermaster_testkit::broker::BrokerOptions;
+    use quartermaster_testkit::authority::Authority;
+    use quartermaster_testkit::broker::{BrokerOptions, free_port};
     use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
     use super::*;
@@ -275,6 +280,40 @@ mod tests {
                 let found = routes.check(theirs.clone(), RouteNote { brokers, was_visible }).await;
                 assert_eq!(found.map(|(reason, _)| reason), expected, "{theirs:?} {was_visible} {brokers}");
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn websocket_addresses_are_probed() {
+        let folder = tempfile::tempdir().unwrap();
+        let (certificate, key) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
+        let issued = Authority::new("ca").server();
+        std::fs::write(&certificate, issued.certificate).unwrap();
+        std::fs::write(&key, issued.key).unwrap();
+
+        let start = |tls: &str| {
+            let port = free_port();
+            let lines = format!("websocket {{ listen: \"127.0.0.1:{port}\", {tls} }}");
+            (BrokerOptions::new().extra(&lines).start(), port)
+        };
+        let (secure, secure_port) = start(&format!(
+            "tls {{ cert_file: \"{}\", key_file: \"{}\" }}",
+            certificate.display(),
+            key.display()
+        ));
+        let (plain, plain_port) = start("no_tls: true");
+
+        for (theirs, ours, expected) in [
+            (format!("wss://user:pass@127.0.0.1:{secure_port}"), secure.url(), Destination::Ours),
+            (format!("ws://127.0.0.1:{secure_port}"), secure.url(), Destination::Ours),
+            (format!("ws://127.0.0.1:{plain_port}"), plain.url(), Destination::Ours),
+            (secure.url(), format!("wss://127.0.0.1:{secure_port}"), Destination::Ours),
+            (format!("wss://127.0.0.1:{secure_port}"), plain.url(), Destination::OtherBroker),
+            (format!("wss://127.0.0.1:{plain_port}"), plain.url(), Destination::NoAnswer),
+        ] {
+            let list = |url: &str| Servers::List(vec![address_without_login(url).unwrap()]);
+            let found = destination(&list(&theirs), &list(&ours), &[], &OneRecord(0)).await;
+            assert_eq!(found, expected, "{theirs} {ours}");
         }
     }
 

@@ -24,6 +24,7 @@ mod refusal;
 mod relay;
 pub(crate) mod request;
 pub mod seen;
+mod transport;
 
 pub(crate) use async_nats::jetstream::consumer::DeliverPolicy;
 pub(crate) use consumer::{ConsumerError, read_all};
@@ -207,6 +208,8 @@ impl Bus {
         is_retried: bool,
     ) -> Result<Self, ConnectError> {
         let servers = &settings.servers;
+        transport::refuse_websockets(&addresses(servers))?;
+
         let has_login = settings.credentials.is_some() || login.is_some();
         if is_retried && has_login && !wants_tls(servers) && !is_local(servers) {
             tracing::warn!(
@@ -436,6 +439,10 @@ fn options(
         .connection_timeout(if has_single_broker { SINGLE_CONNECT_LIMIT } else { CONNECT_LIMIT })
         .ping_interval(if has_single_broker { SINGLE_PING_EVERY } else { PING_EVERY })
         .reconnect_delay_callback(move |tries| reconnects.lock().delay(tries, std::time::Instant::now()))
+        .reconnect_to_server_callback(|pool, _| {
+            let addresses = pool.into_iter().map(|server| server.addr).collect();
+            std::future::ready(transport::avoid_websockets(addresses, rand::random()))
+        })
         .event_callback(move |event| {
             state.update(&name, &event);
             std::future::ready(())

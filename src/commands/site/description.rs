@@ -395,6 +395,10 @@ pub(super) fn address(text: &str) -> Result<ServerAddress, String> {
     }
 
     let address = ServerAddress::parse(text).map_err(|error| error.to_string())?;
+    if address.is_websocket() {
+        return Err("the brokers of a site directory have no WebSocket port: name the NATS port".to_owned());
+    }
+
     let name = host(address.host()).map_err(|_| ADDRESS_HELP)?;
     Ok(ServerAddress::new(name, address.port()))
 }

@@ -99,7 +99,8 @@ settings! {
     "plugin.security.client_anon_tls": Bool;
     /// Folder with the files for the provider `puppet`. Default: Puppet's.
     "plugin.choria.ssldir": Path;
-    /// Brokers, each as `host:port`.
+    /// Brokers, each as `host:port`, or as `wss://host:port` or `ws://host:port` for a WebSocket port. Both schemes use TLS,
+    /// except for `ws://` with `choria_insecure`.
     "plugin.choria.middleware_hosts": List;
     /// Find brokers by SRV records if `plugin.choria.middleware_hosts` is not set; without records, `puppet:4222` is used.
     /// Default: true.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quartermaster_actors::link::{LinkState, ServerAddress, Servers, SrvTarget};
 
 use crate::support::link::{Host, Link, TestCredentials, at};
-use crate::support::{Authority, BrokerOptions, eventually};
+use crate::support::{Authority, Broker, BrokerOptions, eventually, free_port};
 
 const HOST: &str = "n1.example.net";
 
@@ -47,6 +47,62 @@ async fn it_connects_over_tls_with_a_client_certificate_and_a_password() {
     let connz = broker.monitor("/connz?auth=1");
     assert_eq!(connz["connections"][0]["authorized_user"], "provisioner");
     assert!(connz["connections"][0]["tls_version"].is_string());
+}
+
+/// Starts a broker with a WebSocket port, which has TLS if there is an authority. Returns that port too.
+fn with_websocket(authority: Option<&Authority>) -> (Broker, u16) {
+    let folder = tempfile::tempdir().unwrap();
+    let tls = authority.map_or("no_tls: true".to_owned(), |authority| {
+        let issued = authority.server();
+        let file = folder.path().join("broker.pem");
+        std::fs::write(&file, format!("{}\n{}", issued.certificate, issued.key)).unwrap();
+        format!("tls {{ cert_file: \"{0}\", key_file: \"{0}\" }}", file.display())
+    });
+
+    let port = free_port();
+    let lines = format!("websocket {{ listen: \"127.0.0.1:{port}\", {tls} }}");
+    (BrokerOptions::new().extra(&lines).start(), port)
+}
+
+fn link_to_url(url: &str, authority: Option<&Authority>) -> Link {
+    let credentials = TestCredentials::default();
+    if let Some(authority) = authority {
+        credentials.set_tls(authority, None);
+    }
+
+    Link::start(credentials, |settings| {
+        settings.servers = Servers::List(vec![ServerAddress::parse(url).unwrap()]);
+        settings.require_tls = authority.is_some();
+    })
+}
+
+#[actix::test]
+async fn both_websocket_schemes_use_tls() {
+    let authority = Authority::new("fleet authority");
+    let (broker, port) = with_websocket(Some(&authority));
+    let _host = Host::connect(&broker.url(), HOST, &["pong"]).await;
+
+    for scheme in ["wss", "ws"] {
+        let link = link_to_url(&format!("{scheme}://127.0.0.1:{port}"), Some(&authority));
+        link.ready().await;
+        assert_eq!(link.call(HOST).await, "pong", "{scheme}");
+        link.stop().await;
+    }
+}
+
+#[actix::test]
+async fn websocket_without_tls_gets_no_login_if_tls_is_required() {
+    let (_broker, port) = with_websocket(None);
+    let url = format!("ws://127.0.0.1:{port}");
+
+    let link = link_to_url(&url, Some(&Authority::new("fleet authority")));
+    eventually("it says that the broker has no TLS", || {
+        link.said().iter().any(|line| line.contains("does not speak TLS"))
+    })
+    .await;
+    assert!(link.credentials.nonces().is_empty(), "the credentials were requested");
+
+    link_to_url(&url, None).ready().await;
 }
 
 #[actix::test]

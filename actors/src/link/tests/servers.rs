@@ -30,6 +30,18 @@ fn the_scheme_can_require_tls() {
 }
 
 #[test]
+fn websocket_addresses_keep_their_scheme() {
+    check_address("WSS://broker.example.net:4333", "wss://broker.example.net:4333");
+    check_address("wss://broker.example.net", "wss://broker.example.net:443");
+    check_address("ws://[::1]:80/", "ws://[::1]:80");
+
+    let secured = ServerAddress::parse("ws://a:80").unwrap().with_websocket_tls();
+    assert_eq!(secured.to_string(), "wss://a:80");
+    assert_eq!(secured.advertised("10.0.0.2:4333").unwrap().to_string(), "wss://10.0.0.2:4333");
+    assert_eq!(ServerAddress::new("a", 1).advertised("ws://b:2").unwrap().to_string(), "nats://b:2");
+}
+
+#[test]
 fn ipv4_and_ipv6_addresses_are_parsed() {
     check_address(" nats://10.0.0.1:4222 ", "nats://10.0.0.1:4222");
     check_address("nats://[::1]:4222", "nats://[::1]:4222");
