@@ -294,6 +294,8 @@ pub fn fleet_vault(config: &Config, fleet: &FleetConfig) -> VaultSettings {
     if let Security::Choria { token_file, seed_file, .. } = &mut settings.security {
         *token_file = fleet.token_file.clone().unwrap_or_default();
         *seed_file = fleet.seed_file.clone().unwrap_or_default();
+        // A connection has room for one signature, and a Choria broker requires that of the token's seed.
+        settings.nats_credentials = None;
     }
     settings
 }
@@ -370,6 +372,7 @@ pub fn vault(config: &Config) -> VaultSettings {
     settings.security = config.security.clone();
     settings.broker_user.clone_from(&config.broker.user);
     settings.broker_password.clone_from(&config.broker.password);
+    settings.nats_credentials_key = "plugin.nats.credentials";
     settings.provisioning_token = config.cycle.token.clone();
     settings.previous_token = config.cycle.previous_token.clone();
 
@@ -394,6 +397,7 @@ const fn hint(key: &'static str, help: &'static str) -> Hint {
 
 /// For the provisioning connection.
 pub(super) fn provisioning_hints(config: &Config) -> ConnectHints {
+    let provider = config.choria.text("plugin.security.provider");
     ConnectHints {
         address: match config.broker.servers {
             Servers::List(_) => hint(
@@ -410,7 +414,11 @@ pub(super) fn provisioning_hints(config: &Config) -> ConnectHints {
                 "choria_insecure",
                 "the broker requires TLS: remove `choria_insecure` and set `plugin.security.provider`",
             ),
-            Security::File { .. } if config.choria.text("plugin.security.provider") != Some("file") => hint(
+            Security::File { .. } if provider == Some("certmanager") => hint(
+                "plugin.choria.ssldir",
+                "ca.pem in `plugin.choria.ssldir` must be the CA of the broker's certificate",
+            ),
+            Security::File { .. } if provider != Some("file") => hint(
                 "plugin.choria.ssldir",
                 "certs/ca.pem in `plugin.choria.ssldir` must be the CA of the broker's certificate",
             ),
@@ -431,6 +439,10 @@ pub(super) fn provisioning_hints(config: &Config) -> ConnectHints {
             (Some(_), Some(user)) if user != PROVISIONER_USER => {
                 hint("plugin.nats.pass", "correct `plugin.nats.user` and `plugin.nats.pass`")
             }
+            (None, _) if config.vault.nats_credentials.is_some() => hint(
+                "plugin.nats.credentials",
+                "`plugin.nats.credentials` must belong to a user of the broker",
+            ),
             _ => hint(
                 "broker_provisioning_password",
                 "`broker_provisioning_password` must be the broker's `plugin.choria.network.provisioning.client_password`",

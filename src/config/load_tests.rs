@@ -162,6 +162,7 @@ mod refused {
     #[test] fn no_address() { yaml("listen: here\n").fault(Error, "listen", "here") }
     #[test] fn a_provider_that_is_none() { cfg("plugin.security.provider = fiel\nplugin.choria.middleware_hosts = b:1\n").fault(Error, "plugin.security.provider", "`file`") }
     #[test] fn a_provider_that_is_not_supported() { cfg("plugin.security.provider = pkcs11\nplugin.choria.middleware_hosts = b:1\n").fault(Error, "plugin.security.provider", "not supported") }
+    #[test] fn certmanager_without_a_directory() { cfg("plugin.security.provider = certmanager\nplugin.choria.middleware_hosts = b:1\n").fault(Error, "plugin.choria.ssldir", "not set") }
     #[test] fn a_missing_certificate() { cfg(&FILES.replace("plugin.security.file.ca = /ca.pem\n", "")).fault(Error, "plugin.security.file.ca", "not set") }
     #[test] fn a_missing_seed() { cfg(&ISSUER.replace("plugin.security.choria.seed_file = /t.seed\n", "")).fault(Error, "plugin.security.choria.seed_file", "not set") }
     #[test] fn federation() { cfg(&format!("{FILES}plugin.choria.federation.collectives = a\n")).fault(Error, "plugin.choria.federation.collectives", "federation") }
@@ -491,4 +492,26 @@ fn broker_list_hides_passwords_with_separators() {
         let faults = format!("{:?}", loaded.faults.list());
         assert!(faults.contains("entry 2 is not") && !faults.contains("hunter"), "{faults}");
     }
+}
+
+#[test]
+fn certmanager_uses_existing_files_and_does_not_enroll() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = |name| directory.path().join(name);
+    let mut case = cfg(&format!(
+        "plugin.security.provider = certmanager\nplugin.choria.ssldir = {}\nplugin.choria.middleware_hosts = b:1\n",
+        directory.path().display()
+    ))
+    .env("USER", "choria");
+    case.is_root = false;
+
+    for name in ["cert.pem", "key.pem", "ca.pem"] {
+        let words = format!("{name}` does not exist, and Quartermaster cannot enroll");
+        case.fault(Severity::Error, "plugin.choria.ssldir", &words);
+        std::fs::write(file(name), "").unwrap();
+    }
+
+    let config = case.config();
+    let expected = Security::File { certificate: file("cert.pem"), key: file("key.pem"), ca: file("ca.pem") };
+    assert_eq!((config.security, config.certname.as_str()), (expected, "prov.example.net"));
 }

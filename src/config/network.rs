@@ -1,8 +1,8 @@
 //! Checks the settings from choria.cfg: identity, security provider and brokers.
 //!
 //! `choria_cfg` parses the file. Here its values are combined with the YAML file and the environment, and
-//! stored in the [`Config`]. The *security provider* is Choria's term for the source of credentials: `file`
-//! and `puppet` use certificates, and `choria` uses tokens.
+//! stored in the [`Config`]. The *security provider* is Choria's term for the source of credentials: `file`,
+//! `puppet` and `certmanager` use certificates, and `choria` uses tokens.
 //!
 //! Certificates go with version 1 of Choria's protocol, and tokens with version 2. Defaults follow those of
 //! Choria.
@@ -79,13 +79,13 @@ pub(super) fn complete(
 ) -> bool {
     let mut check = NetworkCheck { cfg: &cfg, system, faults };
     check.refuse_federation();
-    check.refuse_credentials();
 
     let identity = check.identity();
     config.identity = identity.as_ref().map(ToString::to_string).unwrap_or_default();
     (config.security, config.certname) = check.security(config);
     config.broker = check.broker(config);
     config.vault.legacy_names = check.legacy_names(config);
+    config.vault.nats_credentials = cfg.path("plugin.nats.credentials").map(|path| system.absolute(&path));
 
     config.choria = cfg;
     identity.is_some()
@@ -113,15 +113,6 @@ impl NetworkCheck<'_, '_> {
                 "provisioning is not possible through federation collectives"
             };
             self.faults.error(KEY, what, "remove it and connect directly to the broker of the fleet");
-        }
-    }
-
-    fn refuse_credentials(&mut self) {
-        const KEY: &str = "plugin.nats.credentials";
-        if let Some(path) = self.cfg.text(KEY) {
-            let what = format!("`{path}` cannot be used: NATS credentials files are not supported");
-            let help = "remove the line, and use a password, client certificate or token";
-            self.faults.error(KEY, what, help);
         }
     }
 
@@ -181,13 +172,8 @@ impl NetworkCheck<'_, '_> {
         match self.cfg.text(KEY).unwrap_or("puppet") {
             "file" => {
                 let certificate = self.required("plugin.security.file.certificate");
-                let mut certname = self.certname(identity, false);
-                // A name that was only derived from the user may not be in the certificate, and servers would
-                // refuse it. Then a name from the certificate is used.
-                let is_derived = self.system.variable("MCOLLECTIVE_CERTNAME").is_none();
-                if is_derived && let Some(own) = own_certificate(&certificate) {
-                    certname = certified_name(&own, &certname, identity).to_owned();
-                }
+                let derived = self.certname(identity, false);
+                let certname = self.name_in_certificate(&certificate, derived, identity);
 
                 let security = Security::File {
                     certificate,
@@ -198,19 +184,56 @@ impl NetworkCheck<'_, '_> {
             }
             "puppet" => self.puppet(identity),
             "choria" => (self.choria(), identity.to_owned()),
-            other @ ("pkcs11" | "certmanager") => {
-                let what = format!("the provider `{other}` is not supported");
+            "certmanager" => {
+                self.certmanager(identity).unwrap_or_else(|| (Security::Insecure, identity.to_owned()))
+            }
+            "pkcs11" => {
+                let what = "the provider `pkcs11` is not supported";
                 self.faults.error(KEY, what, "use `file` with the same certificate, or `choria`");
                 (Security::Insecure, identity.to_owned())
             }
             other => {
-                let near = near(other, ["file", "choria", "puppet"]);
+                let near = near(other, ["file", "choria", "puppet", "certmanager"]);
                 let help = near
                     .map_or("use `file` or `choria`".to_owned(), |near| format!("did you mean `{near}`?"));
                 self.faults.error(KEY, format!("unknown provider {other:?}"), &help);
                 (Security::Insecure, identity.to_owned())
             }
         }
+    }
+
+    /// A name that was only derived from the user or the identity may not be in the certificate, and servers
+    /// would refuse it. Then a name from the certificate is used.
+    fn name_in_certificate(&self, certificate: &Path, certname: String, identity: &str) -> String {
+        let is_derived = self.system.variable("MCOLLECTIVE_CERTNAME").is_none();
+        match own_certificate(certificate) {
+            Some(own) if is_derived => certified_name(&own, &certname, identity).to_owned(),
+            _ => certname,
+        }
+    }
+
+    /// Uses the files of an earlier enrollment with cert-manager. Choria would enroll if one is missing.
+    fn certmanager(&mut self, identity: &str) -> Option<(Security, String)> {
+        const KEY: &str = "plugin.choria.ssldir";
+        let Some(directory) = self.cfg.path(KEY) else {
+            let help = "set it to the directory that has cert.pem, key.pem and ca.pem";
+            return self.faults.reject(KEY, "it is not set, but the provider `certmanager` needs it", help);
+        };
+
+        let files = ["cert.pem", "key.pem", "ca.pem"].map(|name| directory.join(name));
+        if let Some(missing) = files.iter().find(|file| matches!(file.try_exists(), Ok(false))) {
+            let what = format!(
+                "`{}` does not exist, and Quartermaster cannot enroll with cert-manager",
+                missing.display()
+            );
+            let help = "run `choria enroll` with this choria.cfg first, for example in an init container";
+            return self.faults.reject(KEY, what, help);
+        }
+
+        let [certificate, key, ca] = files;
+        let configured = self.system.variable("MCOLLECTIVE_CERTNAME").unwrap_or_else(|| identity.to_owned());
+        let certname = self.name_in_certificate(&certificate, configured, identity);
+        Some((Security::File { certificate, key, ca }, certname))
     }
 
     fn required(&mut self, key: &str) -> PathBuf {

@@ -76,7 +76,7 @@ fn a_wrong_file_is_told_with_its_line() {
 #[test]
 fn a_login_that_cannot_be_made_is_refused_instead_of_left_out() {
     let cfg = format!("{CFG}\nplugin.nats.credentials = FOLDER/p.yaml\n");
-    checked(YAML, &cfg, 1, &["`plugin.nats.credentials`", "NATS credentials files"]);
+    checked(YAML, &cfg, 1, &["`plugin.nats.credentials`", "does not contain a user JWT"]);
 }
 
 #[test]

@@ -75,7 +75,7 @@ pub fn examine_keys(
         }
     }
     if let Some(path) = &settings.nats_credentials {
-        faults.read_private("control.credentials", path, NatsCredentials::parse);
+        faults.read_private(settings.nats_credentials_key, path, NatsCredentials::parse);
     }
     faults.check_tls(settings);
 

@@ -94,8 +94,10 @@ section! {
         broker_user: Option<String> = None;
         /// The provisioning password of the broker.
         broker_password: Option<SecretString> = None;
-        /// A NATS credentials file, for connections that don't belong to a Choria network.
+        /// A NATS credentials file.
         nats_credentials: Option<PathBuf> = None;
+        /// The setting that names that file, for messages.
+        nats_credentials_key: &'static str = "control.credentials";
         /// TLS files to use instead of those in `security`.
         own_tls: Option<ClientTls> = None;
         /// The token that servers expect in every request.

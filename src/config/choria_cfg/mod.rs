@@ -68,7 +68,7 @@ settings! {
     "ttl": Int;
     /// Seconds for which a discovery waits for answers; also added to the timeout of every request. Default: 2.
     "discovery_timeout": Int;
-    /// `file` or `puppet`: x509 certificates and protocol 1. `choria`: tokens and protocol 2. Default: `puppet`.
+    /// `file`, `puppet` or `certmanager`: x509 certificates and protocol 1. `choria`: tokens and protocol 2. Default: `puppet`.
     "plugin.security.provider": Text;
     /// Client certificate for the provider `file`, which needs it.
     "plugin.security.file.certificate": Path;
@@ -97,7 +97,7 @@ settings! {
     "plugin.security.support_legacy_certificates": Bool;
     /// Accepted, without effect.
     "plugin.security.client_anon_tls": Bool;
-    /// Folder with the files for the provider `puppet`. Default: Puppet's.
+    /// Directory with the files for the provider `puppet` (default: Puppet's) or `certmanager` (cert.pem, key.pem and ca.pem).
     "plugin.choria.ssldir": Path;
     /// Brokers, each as `host:port`, or as `wss://host:port` or `ws://host:port` for a WebSocket port. Both schemes use TLS,
     /// except for `ws://` with `choria_insecure`.
@@ -115,7 +115,7 @@ settings! {
     "plugin.nats.user": Text, "MCOLLECTIVE_NATS_USERNAME";
     /// Password of that user.
     "plugin.nats.pass": Secret, "MCOLLECTIVE_NATS_PASSWORD";
-    /// Not supported: if it is set, the instance does not start.
+    /// NATS credentials file for the broker. The fleet connection uses it too, unless it has a token.
     "plugin.nats.credentials": Text, "MCOLLECTIVE_NATS_CREDENTIALS";
 }
 
