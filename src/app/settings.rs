@@ -37,6 +37,8 @@ const IDLE_STOP: Duration = Duration::from_mins(5);
 const INTERPRETER_VARIABLE: &str = "X_PROVIDER_INTERPRETER";
 /// Concurrent requests on the control connection. It publishes audit records and little else.
 const CONTROL_CALLS: usize = 256;
+/// The file in `state_dir` that lists the issued server tokens.
+const ISSUED_TOKENS: &str = "issued-tokens.jsonl";
 
 /// The settings of the roster.
 pub fn roster(config: &Config) -> RosterSettings {
@@ -375,6 +377,7 @@ pub fn vault(config: &Config) -> VaultSettings {
     settings.nats_credentials_key = "plugin.nats.credentials";
     settings.provisioning_token = config.cycle.token.clone();
     settings.previous_token = config.cycle.previous_token.clone();
+    settings.issued_tokens = config.state_dir.as_ref().map(|state| state.join(ISSUED_TOKENS));
 
     settings.threads = signing_threads(&config.security);
     // All cycles may need signatures at the same time, and none may be refused.

@@ -507,7 +507,7 @@ fn certmanager_uses_existing_files_and_does_not_enroll() {
 
     for name in ["cert.pem", "key.pem", "ca.pem"] {
         let words = format!("{name}` does not exist, and Quartermaster cannot enroll");
-        case.fault(Severity::Error, "plugin.choria.ssldir", &words);
+        case.fault(Error, "plugin.choria.ssldir", &words);
         std::fs::write(file(name), "").unwrap();
     }
 

@@ -80,12 +80,37 @@ fn check_certificate(folder: &Folder) {
     );
 }
 
+/// Compares the list of issued tokens with the claims of the server's token, as Python decodes them.
+fn check_token_list(folder: &Folder) {
+    let file = folder.file(&format!("{SERVER}/server.jwt"));
+    let token = eventually_blocking_within(PATIENCE, "a token", || {
+        std::fs::read_to_string(&file).ok().filter(|token| token.split('.').count() == 3)
+    });
+    let payload = token.split('.').nth(1).unwrap();
+    let script = format!("import base64; print(base64.urlsafe_b64decode('{payload}==').decode())");
+    let claims: Value = serde_json::from_str(&folder.run(&format!("python3 -c \"{script}\""))).unwrap();
+
+    let list = folder.text("provisioner/state/issued-tokens.jsonl");
+    let lines: Vec<Value> = list.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let expected = serde_json::json!({
+        "name": "web1.example.net",
+        "id": claims["jti"],
+        "public_key": claims["public_key"],
+        "issued": claims["iat"],
+        "expires": claims["exp"],
+    });
+    assert!(lines.contains(&expected), "{expected}: {list}");
+    // It has been renewed, after a preflight check whose trial token is not listed.
+    assert!(lines.len() >= 2 && lines.iter().all(|line| line["name"] == "web1.example.net"), "{list}");
+}
+
 #[test]
 fn readme_with_tokens() {
     let mut folder = Folder::new();
     folder.follow(&five_commands()[0]);
     folder.run("mv offline safe");
     serve_and_renew(&mut folder, "server.jwt");
+    check_token_list(&folder);
     folder.client_is_allowed("choria");
 }
 

@@ -15,6 +15,7 @@ mod error;
 pub(crate) mod examine;
 mod expiry;
 mod files;
+mod issued;
 mod network;
 mod presented;
 pub(crate) mod settings;
@@ -216,7 +217,7 @@ impl VaultHandle {
         self.ask(Store::signer_expires).await
     }
 
-    /// Issues a server token. Logs a warning for the host if the validity had to be corrected.
+    /// Issues and records a server token. Logs a warning for the host if the validity had to be corrected.
     pub async fn issue_server_token(&self, order: ServerTokenOrder) -> Result<SecretString, VaultError> {
         let cycle = tracing::Span::current();
         self.ask(move |store| cycle.in_scope(|| store.issue_server_token(&order, None))).await
@@ -282,9 +283,9 @@ impl VaultHandle {
         Ok(())
     }
 
-    /// Shows whether a token can be issued, with one for a key that nobody has.
+    /// Shows whether a token can be issued, with one for a key that nobody has. It is not recorded.
     pub(crate) async fn trial_token(&self) -> Result<SecretString, VaultError> {
-        self.issue_server_token(ServerTokenOrder {
+        let order = ServerTokenOrder {
             identity: TRIAL_NAME.to_owned(),
             public_key: hex::encode(rand::random::<[u8; 32]>()),
             collectives: vec![TRIAL_NAME.to_owned()],
@@ -292,8 +293,8 @@ impl VaultHandle {
             permissions: None,
             pub_subjects: Vec::new(),
             exp: None,
-        })
-        .await
+        };
+        self.ask(move |store| Ok(store.sign_server_token(&order, None)?.jwt)).await
     }
 
     /// Shows whether a local CA can sign. Of Vault, it only reads the CAs; see [`TrialCertificate::ask_vault`].

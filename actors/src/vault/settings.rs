@@ -104,6 +104,8 @@ section! {
         provisioning_token: SecretString = SecretString::default();
         /// The token that some servers still expect instead. Empty if there is none.
         previous_token: SecretString = SecretString::default();
+        /// The file that gets a line for each issued server token.
+        issued_tokens: Option<PathBuf> = None;
         /// Number of signing threads.
         threads: NonZeroUsize = std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN);
         /// Maximum number of requests waiting or in progress. Further ones are rejected.

@@ -12,7 +12,9 @@ use aws_lc_rs::digest::{Digest, SHA256, digest};
 use parking_lot::Mutex;
 use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::certificate::armour;
-use quartermaster_proto::choria::chain::{ServerTokenOrder, TokenIssuer, issue_server_token};
+use quartermaster_proto::choria::chain::{
+    IssuedServerToken, ServerTokenOrder, TokenIssuer, issue_server_token,
+};
 use quartermaster_proto::choria::ecdh::KeyPair;
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::pem::encrypt_private_key;
@@ -25,7 +27,7 @@ use secrecy::{ExposeSecret as _, SecretString};
 use super::certificates::Certifier;
 use super::files::{NatsCredentials, Token, WatchedFile, belongs, parse_verify_key};
 use super::settings::PROVISIONER_USER;
-use super::{Login, SealedKey, Security, TlsMode, VaultEnvironment, VaultError, tls};
+use super::{Login, SealedKey, Security, TlsMode, VaultEnvironment, VaultError, issued, tls};
 use crate::vault::settings::VaultSettings;
 
 /// What requests are signed with.
@@ -214,12 +216,23 @@ impl Store {
         Ok(file.token(self.environment.now())?.claims.standard.exp)
     }
 
-    /// With `until`, in Unix seconds, the token ends then instead of after `server_jwt_validity`.
+    /// Signs a token for a server, and records it in the list of issued tokens.
     pub(super) fn issue_server_token(
         &self,
         order: &ServerTokenOrder,
         until: Option<i64>,
     ) -> Result<SecretString, VaultError> {
+        let token = self.sign_server_token(order, until)?;
+        issued::record_token(self.settings.issued_tokens.as_deref(), &token.claims);
+        Ok(token.jwt)
+    }
+
+    /// With `until`, in Unix seconds, the token ends then instead of after `server_jwt_validity`.
+    pub(super) fn sign_server_token(
+        &self,
+        order: &ServerTokenOrder,
+        until: Option<i64>,
+    ) -> Result<IssuedServerToken, VaultError> {
         let now = self.environment.now();
         let key_file =
             self.signing_key.as_ref().ok_or(VaultError::NotConfigured { what: "jwt_signing_key" })?;
@@ -234,10 +247,10 @@ impl Store {
         let random = self.environment.random()?;
         let token = issue_server_token(order, &issuer, validity, now, *random).map_err(VaultError::Issue)?;
 
-        if let Some(warning) = token.warning {
+        if let Some(warning) = &token.warning {
             tracing::warn!(target: "quartermaster::vault", host = %order.identity, "{warning}");
         }
-        Ok(token.jwt)
+        Ok(token)
     }
 
     pub(super) fn certifier(&self) -> Result<&Certifier, VaultError> {

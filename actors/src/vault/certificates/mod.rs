@@ -11,7 +11,6 @@ mod review;
 mod trial;
 mod watch;
 
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -271,8 +270,7 @@ impl Certifier {
         Ok((ca, authority))
     }
 
-    /// Logs a certificate and appends it to the record. A full disk must not stop renewals, so a failure to
-    /// append is only a warning.
+    /// Logs a certificate and appends it to the record.
     fn record(&self, name: &Identity, certificate: &str) {
         let Some(CertificateFacts { serial, validity, .. }) = CertificateFacts::first(certificate) else {
             return;
@@ -282,10 +280,6 @@ impl Certifier {
         let Some(path) = &self.settings.record else { return };
         let issued = self.environment.now().seconds();
         let line = json!({"name": name, "serial": serial, "issued": issued, "expires": validity.end});
-
-        let file = std::fs::File::options().create(true).append(true).open(path);
-        if let Err(error) = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes())) {
-            tracing::warn!(target: "quartermaster::vault", "could not record a certificate in {}: {error}", path.display());
-        }
+        super::issued::append(path, "certificate", &line);
     }
 }
