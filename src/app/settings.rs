@@ -274,9 +274,6 @@ pub fn fleet_link(config: &Config, fleet: &FleetConfig, collective: &str) -> Lin
     }
     settings.hints = fleet_hints(config, fleet);
 
-    // A discovery ends after a pause of `discovery_window`. A whole fleet answers here, with pauses between
-    // the replies, so it gets all of its time.
-    settings.discovery_window = settings.discovery_timeout;
     // Servers accept a replayed request for as long as it is valid, so this time is short. Protocol 1 allows
     // no less than 30 seconds.
     settings.action_ttl = Some(if settings.generation == Generation::V1 { 30 } else { 10 });

@@ -153,6 +153,11 @@ pub trait Session: Send + Sync + 'static {
         Box::pin(futures::stream::empty())
     }
 
+    /// A number that grows whenever a message is dropped because its subscription's queue is full.
+    fn dropped_messages(&self) -> u64 {
+        0
+    }
+
     /// Waits until all queued messages have been written to the connection.
     fn flush(&self) -> SessionFuture<'_, ()>;
 

@@ -2,6 +2,7 @@
 //!
 //! A discovery pings all servers that have the provisioning agent, and passes each one that replies to the
 //! caller's sink. Nobody knows how many will reply, so it ends when the replies stop, or at its timeout.
+//! The next discovery finds those that it has missed. `scan.rs` does the same for running servers, without gaps.
 
 use std::collections::{BTreeSet, HashSet};
 use std::rc::Rc;
@@ -18,7 +19,7 @@ use super::{Discovered, IdentitySink, LinkError, LinkSettings};
 use crate::model::LinkEvent;
 
 /// Maximum number of replies to one broadcast, as a protection against floods. No real fleet is this large.
-const MAX_REPLIES: usize = 500_000;
+pub(super) const MAX_REPLIES: usize = 500_000;
 
 /// Maximum size of a discovery reply, in bytes. Real ones have a few hundred.
 const MAX_REPLY_BYTES: usize = 64 * 1024;
@@ -80,7 +81,7 @@ impl LinkInstance {
 
     /// Handles a reply to a broadcast.
     pub(super) fn handle_discovery_reply(&self, id: &str, payload: &[u8]) {
-        let (identity, token) = match verify_discovery_reply(payload, id, &self.settings) {
+        let (identity, _) = match verify_discovery_reply(payload, id, &self.settings) {
             Ok(sender) => sender,
             Err(RejectedReply { host, reason }) => return self.report_rejected(&host, reason),
         };
@@ -96,7 +97,7 @@ impl LinkInstance {
             return;
         }
 
-        let delivered = (run.sink)(identity, token);
+        let delivered = (run.sink)(identity);
         if delivered.is_err() {
             run.dropped += 1;
             self.count(|counters| counters.dropped += 1);
@@ -106,14 +107,14 @@ impl LinkInstance {
 }
 
 /// Why a discovery reply is ignored.
-struct RejectedReply {
+pub(super) struct RejectedReply {
     /// The sender that it claims; empty if it could not be decoded.
-    host: String,
-    reason: String,
+    pub(super) host: String,
+    pub(super) reason: String,
 }
 
 /// Validates a discovery reply. Returns its sender, and the server token whose key has signed it, if any.
-fn verify_discovery_reply(
+pub(super) fn verify_discovery_reply(
     payload: &[u8],
     id: &str,
     settings: &LinkSettings,

@@ -48,6 +48,7 @@ struct FakeState {
     silent: bool,
     /// The notices of the next connection.
     notices: Vec<String>,
+    dropped_messages: u64,
 }
 
 /// An in-memory broker. Clones share the same state.
@@ -97,6 +98,12 @@ impl FakeBroker {
     #[cfg(test)]
     pub(crate) fn fall_silent(&self) {
         self.state().silent = true;
+    }
+
+    /// Reports a message as dropped, as if its subscription were full.
+    #[cfg(test)]
+    pub(crate) fn overflow(&self) {
+        self.state().dropped_messages += 1;
     }
 
     /// Delivers a message to the subscribers of its subject. Returns true if there are any.
@@ -238,6 +245,10 @@ impl Session for FakeBroker {
         futures::stream::iter(notices).boxed()
     }
 
+    fn dropped_messages(&self) -> u64 {
+        self.state().dropped_messages
+    }
+
     fn flush(&self) -> SessionFuture<'_, ()> {
         async { Ok(()) }.boxed()
     }
@@ -284,6 +295,22 @@ impl BrokerCredentials for FakeCredentials {
 
     fn sign_request(&self, _: Zeroizing<Vec<u8>>) -> CredentialsFuture<Proof> {
         async { Ok(Proof::Insecure) }.boxed()
+    }
+}
+
+/// An attempt to connect to a real broker that needs neither TLS nor credentials.
+#[cfg(test)]
+pub(crate) fn plain_attempt(address: ServerAddress) -> Attempt {
+    let patience = std::time::Duration::from_mins(1);
+    Attempt {
+        address,
+        tls: None,
+        require_tls: false,
+        name: "test".to_owned(),
+        inbox_prefix: "_INBOX".to_owned(),
+        timeout: patience,
+        ping_interval: patience,
+        credentials: Arc::new(FakeCredentials::new("choria=test")),
     }
 }
 

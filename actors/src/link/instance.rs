@@ -4,8 +4,8 @@
 //! Requests run as futures on the link's own thread. A panic in one of them fails only that request.
 //!
 //! A call is signed, entered into the table of `pending.rs`, and published. Then either `handle_reply` or
-//! `expire` sends its result to the caller. `connecting.rs` and `discovery.rs` have further methods of
-//! [`LinkInstance`].
+//! `expire` sends its result to the caller. `connecting.rs`, `discovery.rs` and `scan.rs` have further methods
+//! of [`LinkInstance`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -28,6 +28,7 @@ use super::discovery::DiscoveryRun;
 use super::messages::{AgentCall, AgentReply, LinkError, LinkSnapshot, LinkState};
 use super::pending::{Expected, PendingRequests, ReplyVerdict};
 use super::reply_digest::ReplyDigests;
+use super::scan::Scans;
 use super::settings::LinkSettings;
 use super::signed::{EncodedRequest, SharedRequests};
 use super::{LinkHandle, LinkParts, LinkShared};
@@ -94,6 +95,7 @@ pub(super) struct LinkInstance {
     pending: RefCell<PendingRequests<Waiter>>,
     shared_requests: RefCell<SharedRequests>,
     pub(super) discoveries: RefCell<HashMap<String, DiscoveryRun>>,
+    pub(super) scans: RefCell<Scans>,
     /// When the last message of any kind arrived.
     heard_at: Cell<Instant>,
     /// True once a message to ourselves has come back. Some logins have no permission to send one.
@@ -121,6 +123,7 @@ impl LinkInstance {
             pending: RefCell::new(pending),
             shared_requests: RefCell::default(),
             discoveries: RefCell::new(HashMap::new()),
+            scans: RefCell::default(),
             heard_at: Cell::new(Instant::now()),
             can_echo: Cell::new(false),
             echoed: Notify::new(),
@@ -314,6 +317,9 @@ impl LinkInstance {
             self.handle_discovery_reply(id, &message.payload);
             return;
         }
+        if self.handle_scan_reply(id, &message.payload) {
+            return;
+        }
 
         let verdict = self.pending.borrow_mut().handle(id, &message.payload, Instant::now().into_std());
         match verdict {
@@ -420,6 +426,7 @@ impl LinkInstance {
             let _ = waiter.send(Err(LinkError::Down));
         }
         self.discoveries.borrow_mut().clear();
+        self.scans.borrow_mut().abandon();
 
         // Once a newer instance has started, the shared state belongs to that one.
         if self.shared.is_current(self.number) {
@@ -438,6 +445,7 @@ impl LinkInstance {
     /// Handles the loss of the connection: open requests now expire after `lost_grace`.
     pub(super) fn connection_lost(&self) {
         self.connected.borrow_mut().take();
+        self.interrupt_scans();
         self.pending.borrow_mut().shorten_deadlines(self.settings.lost_grace, Instant::now().into_std());
         self.deadlines_changed.notify_one();
     }

@@ -216,8 +216,8 @@ impl From<PublishFault> for LinkError {
 /// Receives the events of a link. Must not block.
 pub type LinkObserver = Arc<dyn Fn(LinkEvent) + Send + Sync>;
 
-/// Receives each discovered host once, with the token whose key has signed its reply. Must not block.
-pub type IdentitySink = Arc<dyn Fn(Identity, Option<String>) -> Result<(), super::SinkFull> + Send + Sync>;
+/// Receives each discovered host once. Must not block.
+pub type IdentitySink = Arc<dyn Fn(Identity) -> Result<(), super::SinkFull> + Send + Sync>;
 
 /// Result of a broadcast discovery.
 #[derive(Debug, Clone, PartialEq, Eq)]

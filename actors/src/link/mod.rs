@@ -23,6 +23,7 @@ mod pending;
 mod reply_digest;
 mod resolv_conf;
 mod resolver;
+mod scan;
 mod servers;
 mod settings;
 mod signed;
@@ -51,6 +52,7 @@ pub use messages::{
 };
 pub use nats::NatsBroker;
 pub use resolver::SystemResolver;
+pub(crate) use scan::ScanLoss;
 #[cfg(test)]
 pub(crate) use servers::SrvError;
 pub(crate) use servers::SrvResolver;
@@ -84,6 +86,7 @@ use actix::{
     Actor, ActorContext, ActorFutureExt, AsyncContext, Context, Handler, Message, ResponseFuture, WrapFuture,
 };
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::supervise::{AskError, ChildSpec, ExitNotice, RestartPolicy, Slot};
@@ -165,6 +168,8 @@ struct LinkShared {
     refusals: broadcast::Sender<String>,
     /// See [`LinkHandle::divert_notices`].
     notice_sink: OnceLock<NoticeSink>,
+    /// Why the latest fleet scan is incomplete.
+    scan_loss: Mutex<Option<ScanLoss>>,
 }
 
 impl LinkShared {
@@ -218,6 +223,7 @@ impl LinkHandle {
             condition: watch::Sender::default(),
             refusals: broadcast::Sender::new(REFUSALS_CAPACITY),
             notice_sink: OnceLock::new(),
+            scan_loss: Mutex::new(None),
         };
 
         Self { slot, settings: Arc::new(settings), parts, shared: Arc::new(shared) }
@@ -299,14 +305,6 @@ impl LinkHandle {
     pub async fn discover(
         &self,
         sink: impl Fn(Identity) -> Result<(), SinkFull> + Send + Sync + 'static,
-    ) -> Result<Discovered, LinkError> {
-        self.discover_tokens(move |host, _| sink(host)).await
-    }
-
-    /// Like [`Self::discover`], and also passes the token whose key has signed each reply.
-    pub(crate) async fn discover_tokens(
-        &self,
-        sink: impl Fn(Identity, Option<String>) -> Result<(), SinkFull> + Send + Sync + 'static,
     ) -> Result<Discovered, LinkError> {
         let timeout = self.settings.discovery_timeout;
         self.ask(timeout, move |link| Box::pin(link.discover(Arc::new(sink)))).await

@@ -9,7 +9,7 @@
 use std::error::Error;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_nats::{
@@ -38,8 +38,9 @@ use crate::vault::{BrokerRefusal, Login};
 /// Nothing can listen on port 0, so connecting to it fails at once.
 const NOWHERE: &str = "nats://127.0.0.1:0";
 
-/// Maximum number of messages queued per subscription. Most of them need only a table lookup, so a longer
-/// queue would only hide that the link can't keep up.
+/// Maximum number of messages queued per subscription. That is room for a reply from each of the 50,000 clients
+/// of a Choria broker, even if all arrive at once. If the link read more slowly instead, the broker would
+/// disconnect it as a slow consumer.
 const SUBSCRIPTION_CAPACITY: usize = 65_536;
 
 /// Maximum number of commands queued for the connection's writer. Further publishes wait.
@@ -60,6 +61,7 @@ struct NatsSession {
     tls: Option<Arc<rustls::ClientConfig>>,
     notices: Mutex<Option<mpsc::Receiver<String>>>,
     refusals: Mutex<Option<mpsc::Receiver<Refusal>>>,
+    dropped: Arc<AtomicU64>,
 }
 
 impl Broker for NatsBroker {
@@ -81,6 +83,8 @@ async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
 
     let (notice_sender, notices) = mpsc::channel(NOTICES);
     let (refusal_sender, refusals) = mpsc::channel(NOTICES);
+    let dropped = Arc::new(AtomicU64::new(0));
+    let drop_counter = Arc::clone(&dropped);
 
     let options = login_options(Arc::clone(&attempt.credentials));
     let mut options = connect_only_once(options, target, nowhere)
@@ -92,6 +96,9 @@ async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
         .client_capacity(WRITER_CAPACITY)
         .require_tls(attempt.require_tls)
         .event_callback(move |event| {
+            if matches!(event, Event::SlowConsumer(_)) {
+                drop_counter.fetch_add(1, Ordering::Relaxed);
+            }
             forward_event(&event, &notice_sender, &refusal_sender);
             async {}
         });
@@ -106,6 +113,7 @@ async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
         tls: attempt.tls,
         notices: Mutex::new(Some(notices)),
         refusals: Mutex::new(Some(refusals)),
+        dropped,
     }))
 }
 
@@ -373,6 +381,10 @@ impl Session for NatsSession {
         take_stream(&self.refusals)
     }
 
+    fn dropped_messages(&self) -> u64 {
+        self.dropped.load(Ordering::Relaxed)
+    }
+
     fn flush(&self) -> SessionFuture<'_, ()> {
         self.client.flush().map_err(publish_fault).boxed()
     }
@@ -393,7 +405,11 @@ impl Session for NatsSession {
 
 #[cfg(test)]
 mod tests {
+    use quartermaster_testkit::broker::BrokerOptions;
+    use quartermaster_testkit::wait::eventually;
+
     use super::*;
+    use crate::link::fake::plain_attempt;
 
     fn fault(source: impl Into<async_nats::Error>) -> ConnectFault {
         connect_fault(&async_nats::ConnectError::with_source(ConnectErrorKind::Io, source), Duration::ZERO)
@@ -406,6 +422,19 @@ mod tests {
         assert!(matches!(fault(io::Error::other(rustls::Error::DecryptError)), ConnectFault::Tls(_)));
         assert!(matches!(fault(io::Error::from(io::ErrorKind::UnexpectedEof)), ConnectFault::Tls(_)));
         assert!(matches!(fault(io::Error::other("no route to tls.example.net")), ConnectFault::Network(_)));
+    }
+
+    #[tokio::test]
+    async fn overflow_of_a_subscription_is_counted() {
+        let broker = BrokerOptions::new().start();
+        let session = connect(plain_attempt(ServerAddress::new("127.0.0.1", broker.port()))).await.unwrap();
+        let _unread = session.subscribe("a".to_owned()).await.unwrap();
+        assert_eq!(session.dropped_messages(), 0);
+
+        for _ in 0..=SUBSCRIPTION_CAPACITY {
+            session.publish("a".to_owned(), Bytes::new()).await.unwrap();
+        }
+        eventually("the last message is dropped", || session.dropped_messages() == 1).await;
     }
 
     #[test]

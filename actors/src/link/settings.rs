@@ -110,7 +110,8 @@ pub struct LinkSettings {
     pub action_ttl: Option<u32>,
     /// Timeout of one attempt to connect to one broker.
     pub connect_timeout: Duration,
-    /// Added to each agent's timeout. Also the maximum duration of a discovery.
+    /// Added to each agent's timeout. Also the maximum duration of a discovery, and the time without a reply
+    /// after which a fleet scan ends.
     pub discovery_timeout: Duration,
     /// A broadcast discovery ends if no reply arrives for this long.
     pub discovery_window: Duration,

@@ -21,6 +21,7 @@ mod outlook;
 mod records;
 mod renewal;
 mod report;
+mod scan;
 pub(crate) mod servers;
 pub(crate) mod settings;
 #[cfg(any(test, feature = "testing"))]

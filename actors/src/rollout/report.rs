@@ -279,6 +279,12 @@ impl Rollout {
             warnings.push(format!("{finding}. With a section `staging`, this would pause provisioning"));
         }
 
+        // A broken connection is reported by itself.
+        let servers = self.settings.servers.as_ref().filter(|servers| servers.problem().is_none());
+        if let Some(loss) = servers.and_then(|servers| servers.scan_loss()) {
+            warnings
+                .push(format!("the last fleet scan is incomplete, so no server is marked as absent: {loss}"));
+        }
         // A failed count of the running servers may merely be a consequence of the problems above.
         if warnings.is_empty()
             && let Some(error) = &state.census.error

@@ -4,13 +4,11 @@
 //! `fleet`. The rest of the rollout uses the trait [`RunningServers`], which [`FleetLogin`] implements over
 //! the broker.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use parking_lot::Mutex;
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::agents::{InventoryReply, MessageReply, ShutdownInput, decode_output};
 use quartermaster_proto::choria::rpc::{self, RpcError};
@@ -21,12 +19,11 @@ use serde_json::value::RawValue;
 use zeroize::Zeroizing;
 
 use crate::digest::short_digest;
-use crate::link::{Addressee, AgentCall, ConflictFlag, LinkError, LinkHandle, LinkState, SinkFull};
-use crate::rollout::state::credential::ServerCredential;
+use crate::link::{Addressee, AgentCall, ConflictFlag, LinkError, LinkHandle, LinkState};
+pub use crate::rollout::scan::Census;
+use crate::rollout::scan::scan_collective;
 use crate::vault::{KnownNetwork, VaultHandle};
 
-/// Maximum size of all tokens of one discovery, in bytes: enough for 100,000 servers.
-const MAX_TOKEN_BYTES: usize = 128 << 20;
 /// Maximum length of a server's message, in characters.
 const MAX_MESSAGE: usize = 200;
 
@@ -78,36 +75,13 @@ pub trait RunningServers: Send + Sync {
     /// Returns all running servers.
     fn census(&self) -> BoxFuture<'_, Result<Census, LinkError>>;
 
+    /// Why the latest fleet scan is incomplete. A loss may only become known after the scan has ended.
+    fn scan_loss(&self) -> Option<String> {
+        None
+    }
+
     /// Completes when a connection is made again after this call.
     fn reconnected(&self) -> BoxFuture<'_, ()>;
-}
-
-/// The servers that have answered a discovery.
-#[derive(Default)]
-pub struct Census {
-    /// Each with its token if the organisation has signed it.
-    pub running: Vec<(Identity, Option<ServerCredential>)>,
-    /// The names that several machines answer to.
-    pub twice: BTreeSet<Identity>,
-}
-
-/// The replies to one discovery, each with its unverified token.
-#[derive(Default)]
-struct CensusReplies {
-    bytes: usize,
-    tokens: Vec<(Identity, Option<String>)>,
-}
-
-impl CensusReplies {
-    fn add(&mut self, host: Identity, token: Option<String>) -> Result<(), SinkFull> {
-        self.bytes += host.as_str().len() + token.as_ref().map_or(0, String::len);
-        if self.bytes > MAX_TOKEN_BYTES {
-            return Err(SinkFull);
-        }
-
-        self.tokens.push((host, token));
-        Ok(())
-    }
 }
 
 pub struct FleetLogin {
@@ -180,10 +154,14 @@ impl RunningServers for FleetLogin {
         Box::pin(async move {
             let mut found = Census::default();
             for link in &self.links {
-                self.count_collective(link, &mut found).await?;
+                scan_collective(link, &self.vault, &mut found).await?;
             }
             Ok(found)
         })
+    }
+
+    fn scan_loss(&self) -> Option<String> {
+        self.links.iter().find_map(LinkHandle::scan_loss).map(|loss| loss.to_string())
     }
 
     fn reconnected(&self) -> BoxFuture<'_, ()> {
@@ -199,32 +177,6 @@ impl RunningServers for FleetLogin {
 }
 
 impl FleetLogin {
-    /// Adds the servers of one collective to a census.
-    async fn count_collective(&self, link: &LinkHandle, found: &mut Census) -> Result<(), LinkError> {
-        let replies = Arc::new(Mutex::new(CensusReplies::default()));
-        let sink = Arc::clone(&replies);
-        let discovered = link.discover_tokens(move |host, token| sink.lock().add(host, token)).await?;
-        found.twice.extend(discovered.twice);
-
-        let replies = std::mem::take(&mut *replies.lock());
-        for (host, token) in replies.tokens {
-            let credential = self.credential(&host, token).await;
-            found.running.push((host, credential));
-        }
-        Ok(())
-    }
-
-    /// The dates of a token, if it is valid and was issued to this server.
-    async fn credential(&self, host: &Identity, token: Option<String>) -> Option<ServerCredential> {
-        let token = token?;
-        let claims = self.vault.verify_server_token(token.clone()).await.ok()?;
-        if claims.identity != host.as_str() {
-            return None;
-        }
-
-        ServerCredential::discovered(&claims.standard, &token)
-    }
-
     /// Calls an action that takes only the provisioning token. The server may end before it replies.
     async fn order(
         &self,

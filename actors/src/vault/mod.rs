@@ -18,6 +18,7 @@ mod files;
 mod issued;
 mod network;
 mod presented;
+mod server_tokens;
 pub(crate) mod settings;
 mod store;
 pub(crate) mod throwaway;
@@ -35,6 +36,7 @@ pub(crate) use self::expiry::signing_ends;
 pub(crate) use self::files::{Stamp, is_closed_to_others};
 pub use self::network::KnownNetwork;
 pub use self::presented::PresentedCertificate;
+pub(crate) use self::server_tokens::{ShownToken, VerifiedServerToken};
 pub(crate) use self::verifier::BrokerRefusal;
 pub use self::verifier::LegacyNames;
 pub use error::VaultError;
@@ -55,7 +57,7 @@ use actix::{Actor, Context, Handler, Message, ResponseFuture};
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::chain::ServerTokenOrder;
 use quartermaster_proto::choria::envelope::Proof;
-use quartermaster_proto::choria::token::{ProvisioningClaims, ServerClaims};
+use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::choria::trust::ChainRefusal;
 use quartermaster_runtime::supervise::{ChildSpec, ExitNotice, Liveness, RestartPolicy, Slot};
 use secrecy::{ExposeSecret as _, SecretString};
@@ -207,9 +209,13 @@ impl VaultHandle {
         self.ask(move |store| store.verify_provisioning(&jwt)).await
     }
 
-    /// Verifies that a server token was valid when it was issued. It may have expired since.
-    pub(crate) async fn verify_server_token(&self, jwt: String) -> Result<ServerClaims, VaultError> {
-        self.ask(move |store| store.verify_server_token(&jwt)).await
+    /// Verifies that the tokens of running servers were valid when they were issued. They may have expired
+    /// since. Returns one result for each, in the same order.
+    pub(crate) async fn verify_server_tokens(
+        &self,
+        shown: Arc<[ShownToken]>,
+    ) -> Result<Vec<Option<VerifiedServerToken>>, VaultError> {
+        self.ask(move |store| store.verify_server_tokens(&shown)).await
     }
 
     /// Expiry of `jwt_signing_token`, the token that entitles us to issue those of servers, in Unix seconds.

@@ -19,13 +19,12 @@ use quartermaster_proto::choria::ecdh::KeyPair;
 use quartermaster_proto::choria::envelope::Proof;
 use quartermaster_proto::choria::pem::encrypt_private_key;
 use quartermaster_proto::choria::sign::SigningKey;
-use quartermaster_proto::choria::token::{
-    ProvisioningClaims, ServerClaims, SignedProvisioning, TokenError, VerifyKey, parse_server, verify_server,
-};
+use quartermaster_proto::choria::token::{ProvisioningClaims, SignedProvisioning, TokenError, VerifyKey};
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::certificates::Certifier;
 use super::files::{NatsCredentials, Token, WatchedFile, belongs, parse_verify_key};
+use super::server_tokens::{ServerTokenCache, ShownToken, VerifiedServerToken};
 use super::settings::PROVISIONER_USER;
 use super::{Login, SealedKey, Security, TlsMode, VaultEnvironment, VaultError, issued, tls};
 use crate::vault::settings::VaultSettings;
@@ -70,6 +69,7 @@ pub(super) struct Store {
     nats: Option<WatchedFile<NatsCredentials>>,
     verify: Option<VerifyKeySource>,
     verified: TokenCache,
+    server_tokens: ServerTokenCache,
     signing_key: Option<WatchedFile<SigningKey>>,
     signing_token: Option<WatchedFile<Token>>,
     certifier: Option<Certifier>,
@@ -103,6 +103,7 @@ impl Store {
             signer,
             verify,
             verified: TokenCache::default(),
+            server_tokens: ServerTokenCache::default(),
             nats: WatchedFile::optional("NATS credentials", settings.nats_credentials.as_deref()),
             signing_key: WatchedFile::optional("jwt_signing_key", settings.jwt_signing_key.as_deref()),
             signing_token: WatchedFile::optional("jwt_signing_token", settings.jwt_signing_token.as_deref()),
@@ -203,12 +204,11 @@ impl Store {
         self.verified.verify(jwt, &self.verify_key()?, self.environment.now()).map_err(VaultError::Verify)
     }
 
-    /// Verifies the token as of the time when it was issued, so it may have expired since. It serves to learn
-    /// the dates of a running server's credentials, not to let anybody in.
-    pub(super) fn verify_server_token(&self, jwt: &str) -> Result<ServerClaims, VaultError> {
-        let issued = parse_server(jwt).map_err(VaultError::Verify)?.standard.iat.unwrap_or_default();
-        verify_server(jwt, self.verify_key()?.as_ref(), WallClock::from_seconds(issued))
-            .map_err(VaultError::Verify)
+    pub(super) fn verify_server_tokens(
+        &self,
+        shown: &[ShownToken],
+    ) -> Result<Vec<Option<VerifiedServerToken>>, VaultError> {
+        Ok(self.server_tokens.verify(shown, &self.verify_key()?, self.environment.now()))
     }
 
     pub(super) fn signer_expires(&self) -> Result<Option<i64>, VaultError> {

@@ -66,7 +66,8 @@ settings! {
     "identity": Text;
     /// Seconds for which a request is valid. Default: 60.
     "ttl": Int;
-    /// Seconds for which a discovery waits for answers; also added to the timeout of every request. Default: 2.
+    /// Seconds for which a discovery waits for answers, and after which a fleet scan ends if no further answer arrives;
+    /// also added to the timeout of every request. Default: 2.
     "discovery_timeout": Int;
     /// `file`, `puppet` or `certmanager`: x509 certificates and protocol 1. `choria`: tokens and protocol 2. Default: `puppet`.
     "plugin.security.provider": Text;

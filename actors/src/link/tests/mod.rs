@@ -3,6 +3,7 @@ mod calls;
 mod connecting;
 mod discoveries;
 mod pending;
+mod scans;
 mod servers;
 mod signatures;
 mod srv;

@@ -10,11 +10,12 @@
 //!
 //! `confirm.rs` follows single servers after a change, and `duplicates.rs` handles two machines with one
 //! name. `removed.rs` and `ephemeral.rs` drop the records of machines that have lost their names. `shared.rs`
-//! lets one instance of a cluster take the census for all.
+//! lets one instance of a cluster take the census for all. `incomplete.rs` handles a scan that has lost replies.
 
 mod confirm;
 pub(super) mod duplicates;
 mod ephemeral;
+mod incomplete;
 mod removed;
 mod shared;
 
@@ -110,8 +111,11 @@ impl CensusTaker {
                 self.take_census(servers.as_ref()).await;
             }
 
-            let has_failed = self.records.read().census.error.is_some();
-            let wait = if has_failed {
+            let is_incomplete = servers.scan_loss().is_some();
+            let has_failed = is_incomplete || self.records.read().census.error.is_some();
+            let wait = if is_incomplete {
+                incomplete::RESCAN_AFTER
+            } else if has_failed {
                 RETRY_EVERY
             } else if is_new_connection {
                 connected_at = self.records.now_ms();
@@ -131,6 +135,7 @@ impl CensusTaker {
             };
             report = tokio::select! {
                 () = due => None,
+                () = incomplete::rescan_due(servers.as_ref()) => None,
                 report = self.next_report(), if !has_failed => report,
             };
         }
@@ -153,7 +158,7 @@ impl CensusTaker {
     async fn take_census(&self, servers: &dyn RunningServers) {
         let began = self.records.now_ms();
         let counted = self.find_absent(servers, began).await;
-        let is_counted = counted.is_ok();
+        let is_counted = counted.is_ok() && servers.scan_loss().is_none();
         {
             let census = &mut self.records.change().census;
             census.began = began;
@@ -179,7 +184,9 @@ impl CensusTaker {
             let state = &mut *self.records.change();
             match result {
                 PingResult::Answered { .. } => self.found_running(state, &host, None, began),
-                PingResult::Silent if state.census.silent.contains(&host) => {
+                PingResult::Silent
+                    if state.census.silent.contains(&host) && servers.scan_loss().is_none() =>
+                {
                     self.found_absent(state, &host);
                 }
                 PingResult::Silent | PingResult::Unknown => {}
@@ -196,13 +203,15 @@ impl CensusTaker {
         let began = self.records.now_ms();
         let found = servers.census().await.map_err(|error| chain(&error))?;
         let is_anybody_heard = !found.running.is_empty();
+        let earlier = self.earlier_findings();
         // A removed or replaced machine may still answer, and must not count for the name's record.
         let found = self.without_ousted(servers, found).await;
 
         if let Some(example) = found.twice.first() {
             self.settings.recorder.names_shared(example.as_str(), found.twice.len());
         }
-        self.records.note_clones(&mut self.records.change(), found.twice);
+        let cloned = if found.loss.is_some() { &found.twice | &earlier.cloned } else { found.twice };
+        self.records.note_clones(&mut self.records.change(), cloned);
 
         let mut running = HashSet::new();
         for (name, credential) in found.running {
@@ -210,6 +219,10 @@ impl CensusTaker {
             let host = state.records.recorded_name(&name).clone();
             self.found_running(state, &host, credential, began);
             running.insert(host);
+        }
+
+        if let Some(loss) = found.loss {
+            return Err(self.end_incomplete_scan(earlier, &loss));
         }
 
         let missing = self.note_silence(&running, began);

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::rollout::settings::Percent;
 use crate::rollout::time::UnixSeconds;
 use crate::snapshot::short_digest;
+use crate::vault::VerifiedServerToken;
 
 /// A certificate that expires at most this long before its CA counts as cut short by it. The
 /// gap is also limited to a tenth of its life.
@@ -79,13 +80,13 @@ impl ServerCredential {
     }
 
     /// Describes the token of a running server.
-    pub fn discovered(claims: &StandardClaims, token: &str) -> Option<Self> {
-        Some(Self {
-            issued: UnixSeconds(claims.iat?),
-            expires: token_expiry(claims),
-            token_id: Some(token_id(token)),
+    pub(crate) fn discovered(token: VerifiedServerToken) -> Self {
+        Self {
+            issued: UnixSeconds(token.issued),
+            expires: token.expires.map(UnixSeconds),
+            token_id: Some(token.id),
             ..Self::default()
-        })
+        }
     }
 
     /// Whether this is the token that `shown` describes. Earlier releases only noted its dates.

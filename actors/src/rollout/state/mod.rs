@@ -162,6 +162,13 @@ impl RolloutState {
         self.wake(&[Waiter::Readers]);
     }
 
+    /// Notes that our own fleet scan has lost replies. It replaces another instance's report, so that renewal
+    /// continues, but a name without a record may still be that of a running server.
+    pub fn note_incomplete_scan(&mut self) {
+        self.census.is_reported = false;
+        self.wake(&[Waiter::Readers]);
+    }
+
     pub const fn orders(&self) -> &OperatorOrders {
         &self.orders
     }

@@ -94,6 +94,12 @@ struct World {
     rehearsals: usize,
     inventory: inventory::Inventory,
     ping_timeout: Duration,
+    /// Why fleet scans are incomplete.
+    scan_loss: Option<String>,
+    /// That only becomes known after each scan.
+    is_loss_late: bool,
+    /// The names that answer a fleet scan twice.
+    answering_twice: BTreeSet<Identity>,
 }
 
 #[derive(Clone, Default)]
@@ -317,9 +323,15 @@ impl RunningServers for SimulatedRollout {
 
     fn census(&self) -> BoxFuture<'_, Result<Census, LinkError>> {
         Box::pin(async {
-            let running = self.world().serving.keys().map(|host| (host.clone(), None)).collect();
-            Ok(Census { running, ..Census::default() })
+            let world = self.world();
+            let running = world.serving.keys().map(|host| (host.clone(), None)).collect();
+            let loss = world.scan_loss.clone().filter(|_| !world.is_loss_late);
+            Ok(Census { running, twice: world.answering_twice.clone(), loss })
         })
+    }
+
+    fn scan_loss(&self) -> Option<String> {
+        self.world().scan_loss.clone()
     }
 
     fn reconnected(&self) -> BoxFuture<'_, ()> {

@@ -123,6 +123,52 @@ fn census_finds_unknown_and_absent_servers() {
 }
 
 #[test]
+fn incomplete_scan_marks_no_server_as_absent() {
+    for is_loss_late in [false, true] {
+        simulate(async {
+            let site = SimulatedRollout::renewing(10);
+            site.world().serving.insert(host(77), String::new());
+            site.world().serving.remove(&host(3));
+            site.world().scan_loss = Some("the queue was full".to_owned());
+            site.world().is_loss_late = is_loss_late;
+            let state = || site.rollout().records.record(&host(3)).unwrap().state;
+            let warnings = || site.rollout().warnings().join("\n");
+
+            site.count_servers();
+            sleep(30 * MINUTE).await;
+            assert_eq!(state(), crate::model::HostState::Serving);
+            assert_eq!(site.rollout().with_unknown_expiry(), [host(77)].into());
+            assert!(
+                warnings().contains("scan is incomplete, so no server is marked as absent: the queue was")
+            );
+            assert_eq!(site.rollout().records.read().census.silent.contains(&host(3)), is_loss_late);
+
+            site.world().scan_loss = None;
+            sleep(60 * MINUTE).await;
+            assert_eq!(state(), crate::model::HostState::Absent);
+            assert!(!warnings().contains("incomplete"), "{}", warnings());
+        });
+    }
+}
+
+#[test]
+fn incomplete_scan_is_repeated_soon_and_keeps_known_clones() {
+    simulate(async {
+        let site = SimulatedRollout::renewing(3);
+        let cloned = || site.rollout().records.read().census.cloned.clone();
+        site.world().answering_twice.insert(host(1));
+        site.count_servers();
+        sleep(MINUTE).await;
+        assert_eq!(cloned(), [host(1)].into());
+
+        site.world().answering_twice = [host(2)].into();
+        site.world().scan_loss = Some("the queue was full".to_owned());
+        sleep(MINUTE).await;
+        assert_eq!(cloned(), [host(1), host(2)].into());
+    });
+}
+
+#[test]
 fn probes_avoid_the_broken_batch() {
     simulate(async {
         let site = SimulatedRollout::start(|_| ());
