@@ -32,6 +32,8 @@ pub use crate::model::conditions::{
     CONDITION_REASONS, ConditionGap, ConditionKind, ConditionStatus, RenewalCondition,
 };
 pub use crate::model::failure::{decider, shown_cause};
+use crate::model::network::BrokerSettings;
+pub use crate::model::network::{NetworkDirectory, NetworkFinding, NetworkName, how_to_declare};
 pub use crate::model::reason::FailureReason;
 pub use crate::model::rehearsal::{detail_for, gaps_of, policy_warnings};
 pub use crate::model::shutdowns::{HostShutdown, RecentShutdowns};
@@ -48,6 +50,7 @@ use crate::rules::{EMPTY_PAGE, Rules, RulesError, RulesSite};
 use crate::vault::KnownNetwork;
 pub use crate::vault::certificates::{CertificateSettings, LocalCa, VaultPki};
 pub use crate::vault::examine::{examine_keys, examine_name};
+pub use crate::vault::networks::DeclaredNetworks;
 pub use crate::vault::settings::VaultSettings;
 
 /// `brokers` are those where the site listens for servers in provisioning mode, and `link` is connected to them.
@@ -90,7 +93,27 @@ pub fn reply_check(network: Arc<KnownNetwork>, is_strict: bool, renews: bool) ->
 
 /// Why a server with this reply could not be called back.
 pub fn call_back_obstacle(network: &KnownNetwork, reply: &HelperReply) -> Option<String> {
-    network.call_back_obstacle(reply)
+    network.renewal_obstacle(reply)
+}
+
+/// Adds the entries of `fleet.networks` to the network `default`.
+pub fn with_declared_networks(mut default: KnownNetwork, declared: DeclaredNetworks) -> KnownNetwork {
+    default.declared = declared;
+    default
+}
+
+/// The monitored network to which this configuration sends its server, or else `default`.
+pub fn network_of_reply<'n>(default: &'n KnownNetwork, reply: &HelperReply) -> &'n KnownNetwork {
+    default.of_reply(reply)
+}
+
+pub fn is_sent_to_unmonitored(default: &KnownNetwork, reply: &HelperReply) -> bool {
+    default.placement_of(reply).is_unmonitored
+}
+
+/// Why a server with this configuration may not be found in any declared network.
+pub fn destination_warning(default: &KnownNetwork, reply: &HelperReply) -> Option<String> {
+    default.directory().warning(BrokerSettings::of(reply))
 }
 
 /// The title of each rule that configures servers, and what is known of its reply without a server.
@@ -117,9 +140,9 @@ pub async fn reply_of_rules(rules: &Rules, input: &HelperInput) -> Result<Helper
     rules.pin().await.decide(input).await.map_err(|failure| failure.error)
 }
 
-/// Reads the facts of running servers over these links, as far as the checks of `rehearser` need them.
-pub fn fact_reader(links: Vec<LinkHandle>, rehearser: Arc<Rehearser>) -> FactReader {
-    FactReader { links, are_facts_read: Box::new(move |host| rehearser.reads_facts(host)) }
+/// Reads the facts of running servers, as far as the checks of `rehearser` need them.
+pub fn fact_reader(rehearser: Arc<Rehearser>) -> FactReader {
+    FactReader { are_facts_read: Box::new(move |host| rehearser.reads_facts(host)) }
 }
 
 pub fn policy_warnings_in(calls: &CallPlan) -> &[String] {

@@ -20,7 +20,7 @@ use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkHandle, Sink
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
 use quartermaster_actors::model::{LinkEvent, PausedBy};
 use quartermaster_actors::rehearsal::BindingLookup;
-use quartermaster_actors::rollout::{FleetLogin, Rollout};
+use quartermaster_actors::rollout::{FleetLogin, Rollout, RunningServers};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::{PkiWatch, VaultEnvironment, VaultHandle, VaultKeeper};
 use quartermaster_proto::choria::event::EventKind;
@@ -32,6 +32,7 @@ use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Slot, Supervise
 use tokio::sync::watch;
 
 use super::cluster::{self, ClusterActors};
+use super::fleet_networks::{self, NetworkLinks};
 use super::network::NetworkAccess;
 use super::providers::ProviderFactory;
 use super::rehearsal::{BrokerAccess, SiteDecider, rehearser, site_programs};
@@ -59,6 +60,7 @@ pub(super) struct AppParts {
     pub rollout: Arc<Rollout>,
     pub link: LinkHandle,
     pub fleet_links: Vec<LinkHandle>,
+    pub network_links: Vec<NetworkLinks>,
     pub metrics: MetricsHandle,
     pub cluster: ClusterActors,
     pub service: ControlService,
@@ -140,7 +142,10 @@ pub(super) fn build(
     let mut service = ControlService::build(config, network, &link);
     let mut fleet_link_children = Vec::new();
     let fleet_events = subscriptions(server_events(), &discovery_slot);
-    let fleet_links = rollout::fleet_links(config, network, fleet_events, &mut fleet_link_children);
+    let fleet_links = rollout::fleet_links(config, network, fleet_events.clone(), &mut fleet_link_children);
+    let network_links: Vec<_> = fleet_networks::monitored(config)
+        .map(|further| further.connect(network, fleet_events.clone(), &mut fleet_link_children))
+        .collect();
     service.serve_operators(config, fleet_links.first());
     // A link that doesn't use JetStream would not notice that its broker has lost its peers.
     LinkHandle::leave_together(&fleet_links.iter().chain([&link]).collect::<Vec<_>>());
@@ -166,6 +171,7 @@ pub(super) fn build(
         vault: vault.clone(),
         digest: Arc::clone(&digest),
         logins: rollout::logins(config),
+        network_credentials: fleet_networks::monitored(config).map(|further| further.credentials()).collect(),
         pki: pki.clone(),
         cluster: cluster.clone(),
         connections: [link.clone(), claims_link.clone()],
@@ -193,6 +199,14 @@ pub(super) fn build(
 
     let rehearser = Arc::new(rehearser);
 
+    let running_servers = |links: &[LinkHandle]| -> Arc<dyn RunningServers> {
+        Arc::new(FleetLogin {
+            links: links.to_vec(),
+            provisioning: link.clone(),
+            vault: vault.clone(),
+            token: config.cycle.token.clone(),
+        })
+    };
     let rollout_settings = RolloutSettings {
         staging: config.staging,
         renewal: config.renewal.clone(),
@@ -205,22 +219,20 @@ pub(super) fn build(
         instance: Arc::new(instance),
         admissions,
         shared,
-        servers: config.fleet.is_some().then(|| {
-            Arc::new(FleetLogin {
-                links: fleet_links.clone(),
-                provisioning: link.clone(),
-                vault: vault.clone(),
-                token: config.cycle.token.clone(),
-            }) as _
-        }),
+        servers: config.fleet.is_some().then(|| running_servers(&fleet_links)),
+        networks: network_links
+            .iter()
+            .map(|further| (further.name.clone(), running_servers(&further.links)))
+            .collect(),
+        directory: Arc::new(config.network_directory()),
         fleet: Arc::new(fleet.clone()),
         control: control.clone(),
         journal: journal.clone(),
         recorder: recorder.clone(),
         clock: Arc::new(quartermaster_runtime::clock::now),
         once_steps: config.steps.all().filter(|step| step.once).map(|step| step.name.clone()).collect(),
-        questioner: rollout::questioner(config, &fleet_links),
-        fact_reader: config.fleet.is_some().then(|| fact_reader(fleet_links.clone(), Arc::clone(&rehearser))),
+        questioner: rollout::questioner(config),
+        fact_reader: config.fleet.is_some().then(|| fact_reader(Arc::clone(&rehearser))),
         rehearser: Some(rehearser),
         earlier_digests: Box::new(move || digest.earlier()),
     };
@@ -295,6 +307,7 @@ pub(super) fn build(
         rollout,
         link,
         fleet_links,
+        network_links,
         metrics,
         cluster,
         service,

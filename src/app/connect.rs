@@ -7,7 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quartermaster_actors::internal::{BrokerClient, client_of};
+use futures::future::{join_all, try_join_all};
+use quartermaster_actors::internal::{BrokerClient, NetworkName, client_of};
 use quartermaster_actors::link::{ConnectHints, Hint, Inbox, LinkHandle, LinkSettings, LinkState};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::vault::{PkiReview, VaultEnvironment, VaultError, VaultHandle};
@@ -17,11 +18,12 @@ use quartermaster_runtime::supervise::{
 };
 
 use super::build::build_link;
+use super::fleet_networks::{self, NetworkLinks};
 use super::network::NetworkAccess;
 use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, rollout, service, settings};
 use crate::config::settings::Config;
 use crate::config::{ClaimsConnection, ControlConfig};
-use crate::operate::Finding;
+use crate::operate::{BrokerLogins, Finding};
 
 /// How long to wait for a broker that can't be reached.
 const CONNECT_WITHIN: Duration = Duration::from_secs(15);
@@ -87,6 +89,46 @@ pub(crate) fn connect_check(config: &Config) -> Result<(ConnectReport, LoginFind
         try_signing(config, &vault).await?;
         Ok((report, findings))
     })
+}
+
+/// The result of connecting to one monitored entry of `fleet.networks`.
+pub(crate) struct NetworkCheck {
+    pub name: NetworkName,
+    pub result: Result<(ConnectReport, LoginFindings), ConnectError>,
+}
+
+/// Connects to all monitored entries of `fleet.networks` at the same time, and disconnects.
+pub(crate) fn network_checks(config: &Config) -> Vec<NetworkCheck> {
+    actix_rt::System::new().block_on(async {
+        let access = NetworkAccess::real();
+        let mut children = Vec::new();
+        let networks: Vec<_> = fleet_networks::monitored(config)
+            .map(|network| network.connect(&access, Vec::new(), &mut children))
+            .collect();
+
+        let overseer = Overseer::launch(OverseerSettings::default(), children, Arc::new(|_| ()));
+        let check = async |network: &NetworkLinks| NetworkCheck {
+            name: network.name.clone(),
+            result: check_network(network).await,
+        };
+        let checks = join_all(networks.iter().map(check)).await;
+        overseer.stop(STOP_WITHIN).await;
+        checks
+    })
+}
+
+async fn check_network(network: &NetworkLinks) -> Result<(ConnectReport, LoginFindings), ConnectError> {
+    let reports = try_join_all(network.links.iter().map(|link| connected(link, network.hints))).await?;
+    let report = reports.into_iter().next().ok_or_else(|| ConnectError {
+        key: network.section,
+        what: "it has no collective".to_owned(),
+        help: "set `collectives`".to_owned(),
+    })?;
+
+    tokio::time::sleep(REFUSED_WITHIN).await;
+    let links = network.links.iter().map(|link| (network.section, link.clone())).collect();
+    let logins = BrokerLogins { links, announcements: String::new() };
+    Ok((report, logins.findings(quartermaster_runtime::clock::now().seconds())))
 }
 
 /// Asks the external Vault server that signs certificates about its token, role and CA. It needs no broker.

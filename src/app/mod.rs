@@ -11,6 +11,7 @@ mod build;
 mod cluster;
 mod connect;
 pub(crate) mod daemon;
+pub(crate) mod fleet_networks;
 pub(crate) mod network;
 pub(crate) mod operators;
 pub(crate) mod providers;
@@ -43,7 +44,9 @@ use quartermaster_runtime::telemetry::LogTarget;
 
 pub use self::build::ActorSlots;
 pub use self::connect::ConnectError;
-pub(crate) use self::connect::{ConnectReport, ControlClient, Route, connect_check, pki_check};
+pub(crate) use self::connect::{
+    ConnectReport, ControlClient, Route, connect_check, network_checks, pki_check,
+};
 use self::daemon::Daemon;
 use self::network::NetworkAccess;
 use self::shutdown::fatal;

@@ -18,6 +18,7 @@ use quartermaster_runtime::supervise::{RestartPolicy, SupervisedChild};
 use quartermaster_runtime::text::chain;
 
 use super::cluster::ClusterActors;
+use super::fleet_networks::NetworkCredentials;
 use super::network::NetworkAccess;
 use super::revision::RevisionDigest;
 use super::{service, settings};
@@ -56,6 +57,7 @@ pub(super) struct Instance {
     pub vault: VaultHandle,
     pub digest: Arc<RevisionDigest>,
     pub logins: Vec<LoginFile>,
+    pub network_credentials: Vec<NetworkCredentials>,
     pub pki: PkiWatch,
     pub cluster: ClusterActors,
     /// The connections without which no server can be provisioned: the one to waiting servers, and the one on
@@ -69,7 +71,13 @@ impl InstancePort for Instance {
     }
 
     fn logins(&self) -> Vec<OwnCredential> {
-        self.logins.iter().filter_map(LoginFile::read).chain(self.pki.credentials()).collect()
+        let of_networks = self.network_credentials.iter().flat_map(NetworkCredentials::read);
+        self.logins
+            .iter()
+            .filter_map(LoginFile::read)
+            .chain(of_networks)
+            .chain(self.pki.credentials())
+            .collect()
     }
 
     fn pki_problem(&self) -> Option<String> {
@@ -144,7 +152,7 @@ pub(super) fn admissions(
 }
 
 /// `None` unless servers are asked whether they would obey a call.
-pub(super) fn questioner(config: &Config, links: &[LinkHandle]) -> Option<Questioner> {
+pub(super) fn questioner(config: &Config) -> Option<Questioner> {
     let asks = config.renewal.enabled && config.renewal.ask_servers;
-    asks.then(|| Questioner { links: links.to_vec(), network: settings::network(config) })
+    asks.then(|| Questioner { network: settings::network(config) })
 }

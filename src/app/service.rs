@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quartermaster_actors::discovery::StartDiscovery;
+use quartermaster_actors::internal::RolloutOperations;
 use quartermaster_actors::link::{LinkHandle, LinkObserver};
 use quartermaster_actors::model::LinkEvent;
 use quartermaster_actors::service::{OPEN_TO_ALL, ServiceHandle, ServiceSettings};
@@ -25,7 +26,9 @@ use super::settings;
 use crate::app::responder::{self, ControlResponder};
 use crate::config::ClusterMode;
 use crate::config::settings::Config;
-use crate::operate::{Audit, AuditPublisher, BrokerLogins, ClusterView, FilesInUse, Operator, Peers};
+use crate::operate::{
+    Audit, AuditPublisher, BrokerLogins, ClusterView, FilesInUse, Finding, Operator, Peers,
+};
 
 const JOURNAL_NOT_DURABLE: &str =
     "the journal cannot be written, so changes would be lost at a restart: check the disk of `state_dir`";
@@ -183,14 +186,19 @@ type StatusSource<T> = Arc<dyn Fn() -> T + Send + Sync>;
 
 fn cluster_source(config: &Config, parts: &AppParts) -> StatusSource<ClusterView> {
     let cluster = parts.cluster.clone();
-    let logins = logins(config, &parts.link, &parts.fleet_links, Some(&parts.service.link));
+    let mut logins = logins(config, &parts.link, &parts.fleet_links, Some(&parts.service.link));
+    for network in &parts.network_links {
+        logins.links.extend(network.links.iter().map(|link| (network.section, link.clone())));
+    }
+    let rollout = Arc::clone(&parts.rollout);
     let files = FilesInUse::new(&[&config.yaml_file, &config.choria_file], parts.providers.clone());
     let instance = config.identity.clone();
 
     Arc::new(move || {
         let of_logins = logins.findings(quartermaster_runtime::clock::now().seconds());
         let findings = of_logins.into_iter().map(|(_, finding)| finding).chain(files.findings(&instance));
-        ClusterView { findings: findings.collect(), ..cluster.view() }
+        let of_networks = RolloutOperations(&rollout).network_findings().into_iter().map(Finding::of_network);
+        ClusterView { findings: findings.chain(of_networks).collect(), ..cluster.view() }
     })
 }
 

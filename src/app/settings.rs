@@ -28,6 +28,7 @@ use quartermaster_providers::internal::ProviderSettings;
 use quartermaster_providers::provider::{HELPER_PROVIDER, HELPER_WINDOW, ProviderSource, StartMode};
 use quartermaster_runtime::config::Faults;
 
+use super::fleet_networks;
 use crate::config::settings::Config;
 use crate::config::{Brokers, ClusterMode, ControlConfig, FleetConfig};
 
@@ -65,7 +66,8 @@ pub(crate) fn network(config: &Config) -> Arc<KnownNetwork> {
 
     let brokers = own_brokers(config, &network);
     let callers = fleet.map(|fleet| fleet.callers.clone()).unwrap_or_default();
-    Arc::new(network.with_brokers(brokers).with_callers(callers))
+    let default = network.with_brokers(brokers).with_callers(callers);
+    Arc::new(internal::with_declared_networks(default, fleet_networks::declared(config)))
 }
 
 /// The brokers that trust the CA or the issuer of choria.cfg.
@@ -249,6 +251,14 @@ pub fn link(config: &Config) -> LinkSettings {
     let callers = config.fleet.iter().flat_map(|fleet| &fleet.callers);
     for (_, name) in callers.filter_map(|caller| caller.split_once('=')) {
         settings.reserved_names.add(name);
+    }
+
+    // Networks may share a CA, so the brokers and our client identities in all of them are reserved too.
+    for (_, network) in config.fleet.iter().flat_map(FleetConfig::declared_networks) {
+        network.addresses().iter().for_each(|broker| settings.reserved_names.add(broker.host()));
+    }
+    for name in fleet_networks::monitored(config).filter_map(|network| network.certname()) {
+        settings.reserved_names.add(&name);
     }
     settings
 }

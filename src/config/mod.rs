@@ -15,6 +15,7 @@ pub mod keys;
 pub(crate) mod loading;
 mod login;
 mod network;
+mod networks;
 mod pattern;
 #[cfg(test)]
 mod providers_tests;
@@ -39,6 +40,7 @@ use std::path::{Path, PathBuf};
 pub(crate) use self::keys::default_file;
 pub(crate) use self::login::load_login;
 pub(crate) use self::network::BrokerConfig;
+pub(crate) use self::networks::NetworkConfig;
 pub(crate) use self::pattern::DenyList;
 pub(crate) use self::rollout::FleetConfig;
 pub(crate) use self::schema::SECRET_KEYS;

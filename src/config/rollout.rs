@@ -1,5 +1,6 @@
 //! Defines the section `fleet`, and checks it together with `renewal` and `staging` (docs/renewal.md).
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use quartermaster_runtime::config::fault::Faults;
 use quartermaster_runtime::section;
 
 use super::callers::check_callers;
+use super::networks::NetworkConfig;
 use super::sections::{Brokers, ClaimsConnection, ClusterMode};
 use crate::config::settings::Config;
 
@@ -34,6 +36,9 @@ section! {
         /// Caller IDs of all instances, if their logins have different names. The policy that rules write allows each of them to
         /// call servers back, see docs/clusters.md#logins. Default: only that of this instance.
         callers: Vec<String> = Vec::new(), example "[choria=one.mcollective, choria=two.mcollective]";
+        /// Further broker networks that servers are sent to, each under a name you choose, see docs/networks.md. The network
+        /// of the keys above is named `default`.
+        networks: BTreeMap<String, NetworkConfig> = BTreeMap::new();
     }
 }
 
@@ -62,7 +67,8 @@ impl Config {
 
         fleet.check_token_files(&self.security, faults);
         check_callers(&fleet.callers, faults);
-        fleet.check_collectives(faults);
+        check_collectives("fleet", &fleet.collectives, faults);
+        self.check_networks(faults);
     }
 
     fn check_staging_and_renewal(&self, faults: &mut Faults) {
@@ -134,25 +140,30 @@ impl FleetConfig {
             }
         }
     }
+}
 
-    fn check_collectives(&self, faults: &mut Faults) {
-        if self.collectives.len() > MAX_COLLECTIVES {
-            let what = format!("there are more than {MAX_COLLECTIVES} collectives");
-            faults.error("fleet.collectives", what, "one collective that contains all servers is enough");
-        }
+/// Checks the key `collectives` of this section.
+pub(super) fn check_collectives(section: &str, collectives: &[String], faults: &mut Faults) {
+    if collectives.len() > MAX_COLLECTIVES {
+        let what = format!("there are more than {MAX_COLLECTIVES} collectives");
+        faults.error(
+            &format!("{section}.collectives"),
+            what,
+            "one collective that contains all servers is enough",
+        );
+    }
 
-        for (index, name) in self.collectives.iter().enumerate() {
-            let is_repeated = self.collectives.iter().take(index).any(|earlier| earlier == name);
-            let is_one_token = subject::is_publishable(name) && !name.contains('.');
-            // `provisioning` is the collective of the servers that still wait for their configuration.
-            if !is_one_token || name == "provisioning" || is_repeated {
-                let help = "list each collective of running servers once, without dots or wildcards";
-                faults.error(
-                    &format!("fleet.collectives[{index}]"),
-                    format!("{name:?} cannot be used"),
-                    help,
-                );
-            }
+    for (index, name) in collectives.iter().enumerate() {
+        let is_repeated = collectives.iter().take(index).any(|earlier| earlier == name);
+        let is_one_token = subject::is_publishable(name) && !name.contains('.');
+        // `provisioning` is the collective of the servers that still wait for their configuration.
+        if !is_one_token || name == "provisioning" || is_repeated {
+            let help = "list each collective of running servers once, without dots or wildcards";
+            faults.error(
+                &format!("{section}.collectives[{index}]"),
+                format!("{name:?} cannot be used"),
+                help,
+            );
         }
     }
 }

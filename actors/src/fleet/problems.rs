@@ -11,7 +11,6 @@ use quartermaster_kit::time::whole_ms;
 use super::listing::{HostListing, ListedHost, MAX_LISTED};
 use super::view::rank;
 use super::{Advice, FleetKeeper, Problem, Roster, RosterEntry};
-use crate::model::HostState;
 use crate::model::reason::FailureReason;
 
 impl FleetKeeper {
@@ -31,8 +30,7 @@ impl FleetKeeper {
 
         self.for_each_counted(roster, |host| {
             let recorded = host.recorded.filter(|_| is_shared);
-            let reason =
-                host.problem.map(|(_, reason)| reason).or_else(|| FailureReason::of_state(host.state));
+            let reason = host.problem.map(|(_, reason)| reason).or_else(|| host.reason_of_state());
             let is_news = reason.is_some() || recorded != Some(host.state);
             let list = if reason.is_some() { &mut in_need } else { &mut others };
             if !is_news || list.len() > MAX_LISTED {
@@ -108,9 +106,9 @@ impl FleetKeeper {
         }
 
         let mut hosts = Vec::new();
-        self.for_each_host(&self.roster(), |host, state, _| {
-            if state == HostState::Unconfirmed {
-                hosts.push(host.clone());
+        self.for_each_counted(&self.roster(), |host| {
+            if host.reason_of_state() == Some(FailureReason::Unconfirmed) {
+                hosts.push(host.name.clone());
             }
         });
 

@@ -89,6 +89,7 @@ impl FleetKeeper {
             last_seen_ms,
             credential: record.and_then(|record| record.credential),
             machine: self.binding_view(identity, entry),
+            network: self.rollout().records.network_of(identity).map(String::from),
             failure: failure.or_else(debt),
         }
     }

@@ -86,6 +86,16 @@ pub(super) struct CountedHost<'a> {
     pub entry: Option<&'a RosterEntry>,
     /// The cause and the reason of its failure.
     pub problem: Option<(&'a str, FailureReason)>,
+    /// Its record places it in a network that is not monitored.
+    is_unmonitored: bool,
+}
+
+impl CountedHost<'_> {
+    /// Why its state alone needs attention. A server in an unmonitored network is expected to stay unconfirmed.
+    pub fn reason_of_state(&self) -> Option<FailureReason> {
+        let is_expected = self.is_unmonitored && self.state == HostState::Unconfirmed;
+        FailureReason::of_state(self.state).filter(|_| !is_expected)
+    }
 }
 
 impl FleetKeeper {
@@ -117,6 +127,7 @@ impl FleetKeeper {
                     recorded,
                     entry: Some(entry),
                     problem,
+                    is_unmonitored: recorded == Some(HostState::Unconfirmed) && records.is_unmonitored(name),
                 });
             }
 
@@ -129,6 +140,7 @@ impl FleetKeeper {
                         recorded: Some(state),
                         entry: None,
                         problem: debt(name),
+                        is_unmonitored: state == HostState::Unconfirmed && records.is_unmonitored(name),
                     });
                 }
             }

@@ -265,6 +265,9 @@ pub struct HostView {
     /// The machine behind the name. Null without a section `admission`.
     #[serde(default)]
     pub machine: Option<BindingView>,
+    /// Broker network of the host. Missing without `fleet.networks`, and until the host is configured or found.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
 }
 
 /// The machine behind a name. Keys are fingerprints of SSH host keys.
@@ -299,6 +302,7 @@ impl HostView {
             failure: None,
             credential: None,
             machine: None,
+            network: None,
         }
     }
 

@@ -169,6 +169,7 @@ impl Cycle {
         if !upgrades {
             self.check_reply(&decision)?;
         }
+        self.defer_if_unreachable(&decision).await?;
         self.look_up_row().await?;
         // Only now is the name tied to the host key, so a machine that the helper turns down takes none.
         self.bind_name(&decision).await?;
@@ -186,6 +187,8 @@ impl Cycle {
         };
 
         self.take_slot(digest, &decision, server_token.as_ref()).await?;
+        // The outage may have begun during the wait for a slot.
+        self.defer_if_unreachable(&decision).await?;
         // An update ends the cycle, and a later one configures the new version. If an optional update fails,
         // the reply is sent after all, and needs the check that was skipped above.
         if upgrades {
@@ -418,6 +421,18 @@ impl Cycle {
         settings.check_reply(decision, self.recipient(), now)
     }
 
+    /// Keeps the server in provisioning mode while we can't reach the network to which the configuration sends it.
+    async fn defer_if_unreachable(&self, reply: &HelperReply) -> Result<(), CycleStop> {
+        let records = &self.context.rollout.records;
+        if records.has_several_networks()
+            && let Some(network) = self.context.settings.replies.network.placement_of(reply).network
+            && let Some(message) = records.refusal_of(&network).await
+        {
+            return Err(CycleOutcome::Deferred { message }.into());
+        }
+        Ok(())
+    }
+
     /// Fails if this reply would lock out a server that we have called back, unless an operator has forced that
     /// call. In provisioning mode, it can at least be reached.
     fn spare_called_server(&self, reply: &HelperReply) -> Result<(), CycleError> {
@@ -435,7 +450,8 @@ impl Cycle {
     /// expected its policy to refuse the call, because it has obeyed.
     fn is_safe_after_last_call(&self) -> bool {
         let rollout = &self.context.rollout;
-        let caller = self.context.settings.replies.network.login();
+        let network = rollout.records.network_of(&self.identity);
+        let caller = self.context.settings.replies.network.named(network.as_ref()).login();
         let has_refuted_it = || {
             rollout
                 .outlook
@@ -595,6 +611,7 @@ impl Cycle {
         // The record recognizes the server's replies by the token that signs them.
         let mut change = PlannedChange::new(revision, credential, token.filter(|_| reply.signs_replies()));
         change.serves_as = reply.serves_as();
+        change.placement = self.context.settings.replies.network.placement_of(reply);
         change.accepts_checks = CallQuestion::for_version(version).is_some();
         change.settings = Some(SentParts::open_settings(reply, &self.identity));
         change

@@ -44,6 +44,8 @@ enum PutBackRefusal {
     OtherBrokers,
     #[error("its reply no longer fits this network")]
     Unfit,
+    #[error("its network is unreachable")]
+    NetworkUnreachable,
 }
 
 /// What is known of a machine that has returned under the name of a called server.
@@ -76,7 +78,8 @@ impl ReturnedMachine<'_> {
         let may_be_same_machine = is_proven || earlier_key.is_none() || self.host_keys.is_empty();
         let has_its_name = self.name == self.called_as || reply.serves_as().as_ref() == Some(self.name);
         // Brokers with other names than ours have worked until the call, and count while ours stay the same.
-        let has_our_brokers = kept.own_brokers == network.brokers_digest() || network.is_reached_by(&reply);
+        let has_our_brokers =
+            kept.own_brokers == network.brokers_digest() || network.of_reply(&reply).is_reached_by(&reply);
 
         let guards = [
             (UnixSeconds(last.taken) >= self.restored, PutBackRefusal::Restored),
@@ -197,6 +200,11 @@ impl Cycle {
         }
 
         let reply = last.reply.as_ref()?.reply();
+        let network = settings.replies.network.placement_of(&reply).network;
+        if network.is_some_and(|network| rollout.records.network_problem(&network).is_some()) {
+            return Some(Err(PutBackRefusal::NetworkUnreachable));
+        }
+
         let can_sign = settings.features.ed25519 || settings.certifies(&self.identity, &reply) == Ok(true);
         let fits = can_sign && settings.require_to_come_up(&reply, self.recipient(), returned.now.0).is_ok();
         Some(if fits { Ok(last) } else { Err(PutBackRefusal::Unfit) })

@@ -118,7 +118,7 @@ impl CycleSettings {
     }
 
     fn renewal_obstacle(&self, reply: &HelperReply) -> Option<String> {
-        self.replies.renews.then(|| self.replies.network.call_back_obstacle(reply)).flatten()
+        self.replies.renews.then(|| self.replies.network.renewal_obstacle(reply)).flatten()
     }
 
     /// With `strict`, fails if the server would certainly not come into service. Other problems are warnings.
@@ -171,7 +171,8 @@ impl CycleSettings {
             will_be_certified: server.helper_would_sign || self.certifies(server.identity, reply)?,
         };
 
-        let network = self.replies.network.current();
+        let destination = self.replies.network.of_reply(reply);
+        let network = destination.current();
         // Without knowing whether logins use certificates or tokens, there is nothing to judge the reply by.
         if network.trust == NetworkTrust::Unknown {
             return Ok(Fitness::Fit);
@@ -180,7 +181,7 @@ impl CycleSettings {
         // Our CA or issuer only matters if the reply names our brokers. With the claim `chpd`, a server stays
         // in provisioning mode unless its configuration forbids that. Here, false means "not known".
         let certain = ServerCertainties {
-            joins_network: self.replies.network.is_destination_of(reply),
+            joins_network: destination.is_destination_of(reply),
             provisions_by_default: server.claims.is_some_and(|claims| claims.chpd),
         };
         let problem_given =

@@ -8,6 +8,7 @@ use quartermaster_proto::choria::Identity;
 
 use crate::model::RehearsalReason;
 use crate::model::conditions::RenewalCondition;
+use crate::model::network::NetworkFinding;
 use crate::rollout::{Decider, RehearsalPort, Rollout, UnixMillis};
 
 #[derive(Clone, Copy)]
@@ -38,6 +39,10 @@ impl RolloutOperations<'_> {
     /// Prevents a rollback of the server of this name to its present configuration.
     pub fn discard_reply(self, name: &Identity) {
         self.0.outlook.discard_reply(name);
+    }
+
+    pub fn network_findings(self) -> Vec<NetworkFinding> {
+        self.0.records.network_findings()
     }
 
     /// Asks all running servers to answer now.

@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 use super::RehearsalReason;
 
 /// The values of [`RenewalCondition::reason`] that are no [`RehearsalReason`].
-pub const CONDITION_REASONS: [&str; 13] = [
+pub const CONDITION_REASONS: [&str; 15] = [
     "answered",
     "sent_policy",
     "rehearsed",
@@ -19,6 +19,8 @@ pub const CONDITION_REASONS: [&str; 13] = [
     "login_ends",
     "shuts_down",
     "change_is_held",
+    "network_unreachable",
+    "not_monitored",
     "failed",
 ];
 

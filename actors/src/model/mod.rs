@@ -6,6 +6,7 @@ pub(crate) mod conditions;
 pub(crate) mod failure;
 mod keys;
 mod link;
+pub(crate) mod network;
 mod old_messages;
 mod outcome;
 mod pause;

@@ -127,8 +127,10 @@ impl RehearsalPort for Rehearser {
                 None => 0,
             };
 
-            let network = &self.site.network;
-            format!("{readings} {:?} {:?}", network.login(), network.current().trust)
+            let networks = self.site.network.monitored();
+            let identities: Vec<_> =
+                networks.map(|network| (network.login(), network.current().trust)).collect();
+            format!("{readings} {identities:?}")
         })
     }
 

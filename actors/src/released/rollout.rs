@@ -1,6 +1,6 @@
 //! The sections `staging` and `renewal`, and the ways to create a rollout and its rehearser.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -99,6 +99,8 @@ impl From<RolloutSettings> for living::RolloutSettings {
             is_partial: settings.is_partial,
             instance: settings.instance,
             servers: settings.servers,
+            networks: BTreeMap::new(),
+            directory: Arc::default(),
             shared: settings.shared,
             admissions: settings.admissions,
             fleet: settings.fleet,

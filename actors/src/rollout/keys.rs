@@ -20,13 +20,13 @@ impl Rollout {
     }
 
     /// The keys of the first server after this name, whatever its state. Retired servers, which we have shut
-    /// down, are left out.
+    /// down, are left out, and so are those in unmonitored networks, which no rotation can reach.
     pub fn next_host_keys(&self, after: Option<&Identity>) -> Option<(Identity, HostKeys)> {
         let digest = self.digest();
         let state = self.records.read();
         let start = after.cloned().map_or(Bound::Unbounded, Bound::Excluded);
         let mut later = state.records.all().range((start, Bound::Unbounded));
-        let (host, record) = later.find(|(_, record)| !record.is_retired())?;
+        let (host, record) = later.find(|(_, record)| !record.is_retired() && !record.is_unmonitored())?;
 
         let now = self.records.now_ms();
         let fleet = state.fleet_state(&digest, false, 0, now);

@@ -61,7 +61,7 @@ use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
 
-use self::census::CensusTaker;
+use self::census::{CensusTaker, ScanScope};
 use self::records::Records;
 use self::renewal::Renewal;
 use self::staging::Staging;
@@ -149,6 +149,7 @@ impl Rollout {
                     rollout.renewal.renew_servers().boxed_local(),
                     rollout.renewal.ask_servers().boxed_local(),
                     rollout.records.run().boxed_local(),
+                    rollout.records.watch_networks().boxed_local(),
                     rollout.report().boxed_local(),
                 ];
 
@@ -299,8 +300,10 @@ impl Rollout {
 
     /// Asks all running servers to answer now.
     pub(crate) async fn count_running(&self) -> Result<(), String> {
-        let Some(servers) = &self.settings.servers else { return Ok(()) };
-        self.census.count_running(servers.as_ref()).await.map(drop)
+        if !self.sees_servers() {
+            return Ok(());
+        }
+        self.census.count_running(ScanScope::AllNetworks).await.map(drop)
     }
 
     /// Shuts down a machine that waits in provisioning mode under the name of this running server. Returns

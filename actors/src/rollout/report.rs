@@ -138,7 +138,7 @@ impl Rollout {
             ..CredentialsView::default()
         };
 
-        for (host, record) in state.records.all() {
+        for (host, record) in state.records.all().iter().filter(|(_, record)| !record.is_unmonitored()) {
             let credential = &record.credential;
             if self.records.has_unknown_expiry(state, record) {
                 view.expiry_unknown += 1;
@@ -213,7 +213,7 @@ impl Rollout {
 
     /// Why nothing can be provisioned.
     pub fn obstacles(&self) -> Vec<String> {
-        let login_problem = self.settings.servers.as_ref().and_then(|servers| servers.problem());
+        let login_problem = self.records.fleet_problem();
         let state = self.records.read();
         let mut obstacles = Vec::new();
 
@@ -279,8 +279,10 @@ impl Rollout {
             warnings.push(format!("{finding}. With a section `staging`, this would pause provisioning"));
         }
 
-        // A failed count of the running servers may merely be a consequence of the problems above.
+        // A failed count of the running servers may merely be a consequence of the problems above. Each of several
+        // networks has a finding of its own.
         if warnings.is_empty()
+            && !self.records.has_several_networks()
             && let Some(error) = &state.census.error
         {
             warnings.push(format!("running servers cannot be counted: {error}"));

@@ -33,8 +33,8 @@ const MAX_MESSAGE: usize = 200;
 /// How to address a server that has answered.
 #[derive(Debug, Clone, Default)]
 pub struct ServerRoute {
-    /// A position in `fleet.collectives`.
-    collective: usize,
+    /// The link of the network and collective in which it has answered.
+    link: Option<LinkHandle>,
     /// Seconds by which its clock is ahead. A call is valid so briefly that it has to carry the server's own
     /// time.
     clock_offset: i64,
@@ -110,6 +110,7 @@ impl CensusReplies {
     }
 }
 
+/// The connection to one broker network.
 pub struct FleetLogin {
     /// One for each collective (a group of servers with its own subjects), because servers may only reply
     /// within theirs.
@@ -167,8 +168,8 @@ impl RunningServers for FleetLogin {
         route: ServerRoute,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            let link = self.links.get(route.collective).ok_or("its collective is unknown")?;
-            self.order(link, host, "reprovision", route).await
+            let link = route.link.clone().ok_or("its collective is unknown")?;
+            self.order(&link, host, "reprovision", route).await
         })
     }
 
@@ -262,28 +263,30 @@ impl FleetLogin {
 
 /// Asks running servers whether they would obey a call. Unlike [`FleetLogin`], it doesn't have the provisioning token.
 pub struct Questioner {
-    pub links: Vec<LinkHandle>,
     pub network: Arc<KnownNetwork>,
 }
 
 impl Questioner {
     /// Changes with all of our login by which servers decide.
     pub(super) fn login(&self) -> u64 {
-        let login = self.network.login();
-        let parts: Vec<_> = login.id.into_iter().chain(login.agents.unwrap_or_default()).collect();
+        let logins = self.network.monitored().map(KnownNetwork::login);
+        let mut words: Vec<Vec<_>> = logins
+            .map(|login| login.id.into_iter().chain(login.agents.unwrap_or_default()).collect())
+            .collect();
+        words.dedup();
+        let parts = words.concat();
         short_digest(parts.join(" ").as_bytes())
     }
 
     /// `None` if it has failed for a reason that says nothing about the server.
     pub(super) async fn ask(
-        &self,
         host: &Identity,
         route: ServerRoute,
         question: CallQuestion,
     ) -> Option<CallAnswer> {
         let data = Zeroizing::new(question.data().to_owned());
         let request = call(host, "choria_provision", "reprovision", data, &route.addressee);
-        match self.links.get(route.collective)?.call_with_offset(request, route.clock_offset).await {
+        match route.link?.call_with_offset(request, route.clock_offset).await {
             Ok(reply) => Some(CallAnswer::of_reply(&reply.payload)),
             Err(LinkError::TimedOut { .. } | LinkError::Malformed { .. }) => Some(CallAnswer::Unclear),
             Err(_) => None,
@@ -293,7 +296,6 @@ impl Questioner {
 
 /// Reads the current facts of running servers, for preflight checks.
 pub struct FactReader {
-    pub(crate) links: Vec<LinkHandle>,
     /// Whether the rules, the helper or a step may read the facts of this server. Other servers are not asked.
     pub(crate) are_facts_read: Box<dyn Fn(&Identity) -> bool + Send + Sync>,
 }
@@ -307,8 +309,8 @@ pub(super) enum InventoryAnswer {
 }
 
 impl FactReader {
-    pub(super) async fn inventory(&self, host: &Identity, route: ServerRoute) -> InventoryAnswer {
-        let Some(link) = self.links.get(route.collective) else { return InventoryAnswer::None };
+    pub(super) async fn inventory(host: &Identity, route: ServerRoute) -> InventoryAnswer {
+        let Some(link) = &route.link else { return InventoryAnswer::None };
         let request = call(host, "rpcutil", "inventory", Zeroizing::new("{}".to_owned()), &route.addressee);
         let Ok(reply) = link.call_with_offset(request, route.clock_offset).await else {
             return InventoryAnswer::None;
@@ -324,15 +326,18 @@ impl FactReader {
 async fn ping<'a>(links: &'a [LinkHandle], host: &'a Identity, addressee: Addressee) -> PingResult {
     let addressee = &addressee;
     // Unlike `rpcutil`, this agent needs no action policy.
-    let ping = |(collective, link): (usize, &'a LinkHandle)| async move {
+    let ping = |link: &'a LinkHandle| async move {
         let reply = link.call(call(host, discovery::AGENT, "ping", Zeroizing::default(), addressee)).await?;
-        let route =
-            ServerRoute { collective, clock_offset: link.clock_offset(&reply), addressee: addressee.clone() };
+        let route = ServerRoute {
+            link: Some(link.clone()),
+            clock_offset: link.clock_offset(&reply),
+            addressee: addressee.clone(),
+        };
         Ok(PingResult::Answered { route, token: reply.token })
     };
 
     // The set allocates room for one more future than it has, so boxes make it smaller.
-    let mut pings: FuturesUnordered<_> = links.iter().enumerate().map(ping).map(Box::pin).collect();
+    let mut pings: FuturesUnordered<_> = links.iter().map(ping).map(Box::pin).collect();
     let mut result = PingResult::Silent;
     while let Some(reply) = pings.next().await {
         match reply {

@@ -3,7 +3,7 @@
 //! A rollout would ping them through `servers`, which needs the login `fleet` of the configuration. The field
 //! `fleet` is something else: it is told of the servers that were seen, and ignores them here.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -62,6 +62,8 @@ impl RolloutSettings {
             token_validity: None,
             instance: Arc::new(SingleInstance("4f2a".to_owned())),
             servers: None,
+            networks: BTreeMap::new(),
+            directory: Arc::default(),
             shared: None,
             admissions: None,
             fleet: Arc::new(SingleInstance("4f2a".to_owned())),

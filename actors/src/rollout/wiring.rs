@@ -1,6 +1,6 @@
 //! What a rollout is made from.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +14,7 @@ use crate::control::ControlHandle;
 use crate::discovery::SeenPort;
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
+use crate::model::network::{NetworkDirectory, NetworkName};
 
 /// The configuration of the rollout, and its handles to the rest of the instance.
 pub struct RolloutSettings {
@@ -29,8 +30,11 @@ pub struct RolloutSettings {
     /// Other instances provision servers too, and the records are not shared with them.
     pub is_partial: bool,
     pub instance: Arc<dyn InstancePort>,
-    /// `None` without the login `fleet`.
+    /// Reaches the network `default`, and machines in provisioning mode. `None` without the section `fleet`.
     pub servers: Option<Arc<dyn RunningServers>>,
+    /// The monitored entries of `fleet.networks`.
+    pub networks: BTreeMap<NetworkName, Arc<dyn RunningServers>>,
+    pub directory: Arc<NetworkDirectory>,
     /// `None` if the records are in the journal.
     pub shared: Option<SharedStore>,
     /// Which machine may have which name. `None` without a section `admission`.

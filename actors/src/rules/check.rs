@@ -83,10 +83,12 @@ impl RuleSet {
             |template: &StepTemplate| Some(known_parts(&with_open_policies(template.evaluate(&scope).ok()?)));
 
         let reply = |rule: &Rule| {
-            let defaults = Value::object([("action_policies", site.default_policies())]);
-            let written = merge(merge(defaults, known(&rule.shared)?), known(&rule.own)?);
+            let (shared, own) = (known(&rule.shared)?, known(&rule.own)?);
+            let network = site.destination(&merge(shared.clone(), own.clone()));
+            let defaults = Value::object([("action_policies", RulesSite::default_policies(network))]);
+            let written = merge(merge(defaults, shared), own);
             let mut reply = reply_of_outputs(&tidy(&written)).ok()?;
-            if let Some(collective) = site.network.current().collectives.first() {
+            if let Some(collective) = network.current().collectives.first() {
                 reply.configuration.entry("collectives".to_owned()).or_insert_with(|| collective.clone());
             }
             Some((rule.title.clone(), reply))

@@ -91,7 +91,7 @@ impl RuleSet {
             }
 
             note(true, "matches");
-            let value = rule.value(&scope, || site.defaults(input))?;
+            let value = rule.value(&scope, |written| site.defaults(input, written))?;
             return Ok(reply(&rule.title, value)?);
         }
 
@@ -147,7 +147,7 @@ impl Rule {
     }
 
     /// The reply of this rule for a server that it matches.
-    fn value(&self, scope: &Scope, defaults: impl FnOnce() -> Value) -> Result<Value, RulesError> {
+    fn value(&self, scope: &Scope, defaults: impl FnOnce(&Value) -> Value) -> Result<Value, RulesError> {
         // After an ending, the rest of the reply isn't needed, and may refer to a row that is missing.
         if let Some(reply) = self.ending_reply(scope)? {
             return Ok(reply);
@@ -166,7 +166,7 @@ impl Rule {
         }
 
         // `tidy` removes nulls, and turns the values that a helper would write as text into text.
-        Ok(tidy(&merge(defaults(), written)))
+        Ok(tidy(&merge(defaults(&written), written)))
     }
 
     /// The reply that defers the server or shuts it down, if one of these applies.

@@ -10,6 +10,7 @@ use quartermaster_kit::provider::{Members, Value};
 use quartermaster_proto::choria::token::{DEFAULT_OU, VerifyKey};
 use quartermaster_proto::helper::{HelperInput, NetworkTrust};
 
+use crate::model::network::BROKERS;
 use crate::vault::KnownNetwork;
 
 /// What the default reply needs to know about the site.
@@ -23,9 +24,19 @@ pub struct RulesSite {
 }
 
 impl RulesSite {
-    /// The reply of a rule that says nothing.
-    pub(super) fn defaults(&self, input: &HelperInput) -> Value {
-        let network = self.network.current();
+    /// The network to which the keys that a rule has `written` send the server.
+    pub(super) fn destination(&self, written: &Value) -> &KnownNetwork {
+        let brokers = written.get("configuration").and_then(|settings| settings.get(BROKERS));
+        let mut brokers =
+            brokers.filter(|_| self.network.directory().has_several()).cloned().unwrap_or_default();
+        to_text(&mut brokers);
+        self.network.of_brokers(brokers.as_str())
+    }
+
+    /// The reply of a rule that says nothing, except perhaps the brokers in `written`.
+    pub(super) fn defaults(&self, input: &HelperInput, written: &Value) -> Value {
+        let destination = self.destination(written);
+        let network = destination.current();
         let mut reply = Members::new();
         let mut settings = Members::new();
         let mut set = |key: &str, value: &str| {
@@ -67,15 +78,15 @@ impl RulesSite {
             set("plugin.security.provider", "file");
         }
 
-        reply.insert("action_policies".to_owned(), self.default_policies());
+        reply.insert("action_policies".to_owned(), Self::default_policies(destination));
         reply.insert("configuration".to_owned(), settings.into());
         reply.into()
     }
 
     /// Allows our instances, and nobody else, to send the server back into provisioning mode, where it waits
     /// for a new configuration. That is how its credentials are renewed.
-    pub(super) fn default_policies(&self) -> Value {
-        let callers = self.network.callers().join(" ");
+    pub(super) fn default_policies(network: &KnownNetwork) -> Value {
+        let callers = network.callers().join(" ");
         let policy = format!("policy default deny\nallow\t{callers}\treprovision\t*\t*\n");
         Value::object([("choria_provision.policy", policy.into())])
     }

@@ -98,6 +98,11 @@ impl SentParts {
         self.hidden.keys().any(|name| name.ends_with(".policy)"))
     }
 
+    /// The value of a setting that holds no secret.
+    pub(crate) fn setting(&self, name: &str) -> Option<&str> {
+        self.shown.get(name).map(String::as_str)
+    }
+
     pub fn signer(&self) -> Option<String> {
         self.shown.get(SIGNER).cloned()
     }

@@ -16,6 +16,7 @@ pub(crate) mod examine;
 mod expiry;
 mod files;
 mod network;
+pub(crate) mod networks;
 mod presented;
 pub(crate) mod settings;
 mod store;

@@ -16,6 +16,7 @@ use quartermaster_runtime::clock;
 
 use super::Security;
 use super::files::{self, WatchedFile};
+use super::networks::DeclaredNetworks;
 use crate::digest::short_digest;
 use crate::vault::settings::VaultSettings;
 
@@ -39,6 +40,7 @@ pub struct KnownNetwork {
     brokers: Option<OwnBrokers>,
     /// The groups of running servers that the login `fleet` reaches.
     collectives: Vec<String>,
+    pub(crate) declared: DeclaredNetworks,
 }
 
 #[derive(Debug, Default)]

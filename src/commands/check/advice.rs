@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quartermaster_actors::internal::{call_back_obstacle, known_replies, unknown_roots};
+use quartermaster_actors::internal::{call_back_obstacle, destination_warning, known_replies, unknown_roots};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::Security;
 use quartermaster_kit::time::rounded;
@@ -89,6 +89,11 @@ fn replies(config: &Config, rules: &Rules, faults: &mut Faults) {
         if let Some(obstacle) = call_back_obstacle(&network, &reply).filter(|_| config.renewal.enabled) {
             let help = "correct the rule; until then, no running server is called back for it";
             faults.warning("rules", format!("{rule}: {obstacle}"), help);
+        }
+        if let Some(warning) =
+            destination_warning(&network, &reply).filter(|warning| reported.insert(warning.clone()))
+        {
+            faults.warning("rules", format!("{rule}: {warning}"), "see docs/networks.md");
         }
         for finding in policy_findings(&reply).into_iter().filter(|finding| reported.insert(finding.clone()))
         {

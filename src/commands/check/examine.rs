@@ -31,8 +31,8 @@ use rustix::thread::{CapabilitySet, capabilities};
 use super::service::open_for_service;
 use super::{steps, wrapper};
 use crate::account::{UnixAccount, how_to_close, how_to_read, user_name};
-use crate::app::settings;
 use crate::app::web::{read_certificate, read_token};
+use crate::app::{fleet_networks, settings};
 use crate::config::settings::Config;
 use crate::config::{FleetConfig, ListenAddress, SECRET_KEYS, SystemContext};
 
@@ -128,6 +128,7 @@ fn secrets(config: &Config, faults: &mut Faults) {
     if let Some(FleetConfig { token_file: Some(token), seed_file: Some(seed), .. }) = &config.fleet {
         found.extend(vault::examine_fleet(token, seed, config.staging.shared, clock::now()));
     }
+    found.extend(fleet_networks::monitored(config).flat_map(|network| network.examine()));
 
     // Without a security provider, Choria's default is Puppet's files. If these don't exist, the real mistake
     // is the missing setting, so one error about it replaces those about each file.

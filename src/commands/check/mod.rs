@@ -33,7 +33,7 @@ use quartermaster_runtime::text::chain;
 
 use self::service::InstalledService;
 use crate::account::user_name;
-use crate::app::{ConnectError, ConnectReport, connect_check, pki_check};
+use crate::app::{ConnectError, ConnectReport, connect_check, network_checks, pki_check};
 use crate::config::loading::{Loaded, load};
 use crate::config::settings::Config;
 use crate::config::{
@@ -41,7 +41,7 @@ use crate::config::{
     initialised_file,
 };
 use crate::machine;
-use crate::operate::{FindingKind, FindingLevel};
+use crate::operate::{Finding, FindingKind, FindingLevel};
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
@@ -202,6 +202,7 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
     let (config, rules, mut faults) = load_and_examine(&yaml, choria.as_deref(), system);
 
     let mut broker = None;
+    let mut tested_networks = Vec::new();
     let mut tested_in_vault = Vec::new();
     let mut untested = if args.connect { " Correct the errors to test the login to the broker." } else { "" };
     if let Some(config) = &config {
@@ -212,6 +213,8 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
             if args.connect {
                 untested = "";
                 broker = faults.with_kind(FaultKind::Broker, |faults| connect(config, faults));
+                tested_networks =
+                    faults.with_kind(FaultKind::Broker, |faults| connect_networks(config, faults));
                 tested_in_vault = faults.with_kind(FaultKind::Broker, |faults| ask_vault(config, faults));
             } else if uses_vault(config) {
                 untested =
@@ -227,7 +230,9 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
     let advice =
         config.as_ref().filter(|_| ok).map(|config| advice::next_steps(config, &faults)).unwrap_or_default();
     let tested = match config {
-        Some(config) if ok => [tested(&config, &faults, broker.as_ref()), tested_in_vault].concat(),
+        Some(config) if ok => {
+            [tested(&config, &faults, broker.as_ref()), tested_networks, tested_in_vault].concat()
+        }
         _ => Vec::new(),
     };
     ConfigReport {
@@ -257,16 +262,7 @@ fn examine_startup(config: &Config, service: Option<&InstalledService>, faults: 
 fn connect(config: &Config, faults: &mut Faults) -> Option<ConnectReport> {
     match connect_check(config) {
         Ok((report, findings)) => {
-            for (login, finding) in findings {
-                // The login for provisioning has no section of its name, because it comes from choria.cfg.
-                let key = if login == "provisioning" { "plugin.choria.middleware_hosts" } else { login };
-                // The broker refuses a subscription that the daemon can't work without.
-                let is_unusable =
-                    finding.kind == FindingKind::Subscription && finding.level == FindingLevel::Bad;
-                let severity = if is_unusable { Severity::Error } else { Severity::Warning };
-                faults.about(severity, key, finding.text, &finding.remedy);
-            }
-
+            report_findings(findings, faults);
             if report.control_open_to_all {
                 faults.warning("control.enabled", OPEN_TO_ALL, "");
             }
@@ -276,6 +272,43 @@ fn connect(config: &Config, faults: &mut Faults) -> Option<ConnectReport> {
             faults.error(key, what, &help);
             None
         }
+    }
+}
+
+/// Tests the connection to each entry of `fleet.networks`. Returns a line for each that has no error.
+fn connect_networks(config: &Config, faults: &mut Faults) -> Vec<String> {
+    let Some(fleet) = config.fleet.as_ref().filter(|fleet| !fleet.networks.is_empty()) else {
+        return Vec::new();
+    };
+    let mut tested = Vec::new();
+
+    for check in network_checks(config) {
+        let name = check.name;
+        match check.result {
+            Ok((report, findings)) => {
+                report_findings(findings, faults);
+                tested.push(format!("network {name}: connected to {} ({})", report.broker, report.name));
+            }
+            Err(ConnectError { key, what, help }) => {
+                faults.error(key, format!("network `{name}`: {what}"), &help)
+            }
+        }
+    }
+
+    let unmonitored = fleet.declared_networks().filter(|(_, network)| !network.monitored);
+    tested.extend(unmonitored.map(|(name, _)| format!("network {name}: not monitored, so not contacted")));
+    tested
+}
+
+/// Reports what is wrong with connections that are up.
+fn report_findings(findings: Vec<(&'static str, Finding)>, faults: &mut Faults) {
+    for (login, finding) in findings {
+        // The login for provisioning has no section of its name, because it comes from choria.cfg.
+        let key = if login == "provisioning" { "plugin.choria.middleware_hosts" } else { login };
+        // The broker refuses a subscription that the daemon can't work without.
+        let is_unusable = finding.kind == FindingKind::Subscription && finding.level == FindingLevel::Bad;
+        let severity = if is_unusable { Severity::Error } else { Severity::Warning };
+        faults.about(severity, key, finding.text, &finding.remedy);
     }
 }
 

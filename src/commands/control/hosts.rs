@@ -22,6 +22,7 @@ use crate::operate::{HostReport, HostsReport};
 const EXPIRES_COLUMN: usize = 5;
 const FAILURE_COLUMN: usize = 6;
 const INSTANCE_COLUMN: usize = 7;
+const NETWORK_COLUMN: usize = 9;
 /// On a terminal, a server's failure follows its row, on at most this many lines.
 const MAX_FAILURE_LINES: usize = 2;
 
@@ -60,6 +61,7 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
         "last failure",
         "instance",
         "renewal",
+        "network",
     ]);
 
     // Instances that share their records all list a server. The one that has worked on it knows most, and has
@@ -88,12 +90,18 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
             Cell::new(
                 host.credential.as_ref().map(|credential| renewal(credential, now)).unwrap_or_default(),
             ),
+            Cell::new(host.network.as_deref().unwrap_or_default()),
         ]);
     }
 
     let has_expiry = pages.iter().flat_map(|report| &report.page.hosts).any(|host| host.credential.is_some());
-    let columns =
-        [(EXPIRES_COLUMN, has_expiry), (FAILURE_COLUMN, false), (INSTANCE_COLUMN, pages.len() != 1)];
+    let has_networks = rows.iter().any(|(host, _)| host.network.is_some());
+    let columns = [
+        (EXPIRES_COLUMN, has_expiry),
+        (FAILURE_COLUMN, false),
+        (INSTANCE_COLUMN, pages.len() != 1),
+        (NETWORK_COLUMN, has_networks),
+    ];
     for (index, is_shown) in columns {
         if !is_shown && let Some(column) = table.column_mut(index) {
             column.set_constraint(ColumnConstraint::Hidden);
@@ -241,6 +249,9 @@ fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
     let [first, last, waited] = [now.first_seen_ms, now.last_seen_ms, now.waited_ms].map(span);
     let _ = writeln!(out, "  first seen {first} ago, last seen {last} ago; waited {waited}{unsuccessful}");
 
+    if let Some(network) = &now.network {
+        let _ = writeln!(out, "  network: {network}");
+    }
     if let Some(note) = &now.note {
         let _ = writeln!(out, "  {note}");
     }

@@ -19,7 +19,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quartermaster_actors::helper::{HelperSettings, execute};
-use quartermaster_actors::internal::{HelperWords, examine_name, fleet_logins};
+use quartermaster_actors::internal::{
+    HelperWords, destination_warning, examine_name, fleet_logins, is_sent_to_unmonitored, network_of_reply,
+};
 use quartermaster_actors::rules::{Rules, RulesDecision};
 use quartermaster_actors::vault::Security;
 use quartermaster_kit::provider::Value;
@@ -267,7 +269,8 @@ fn judge(
     let is_unsigned = config.cycle.features.pki && reply.certificate.is_empty() && certifies == Ok(false);
     let would_sign = is_unsigned && report.dry_run == Some(true);
 
-    let network = settings::network(config);
+    let networks = settings::network(config);
+    let network = network_of_reply(&networks, reply);
     let site = ReplyContext {
         features: *config.cycle.features,
         upgrades_repository: &config.cycle.upgrades_repository,
@@ -300,17 +303,19 @@ fn judge(
     // policy must allow that to the names of this login, which are only known with a choria.cfg. A deferred
     // server gets no policy yet, and without `fleet` or a known network there is nothing to judge.
     let knows_callers = config.fleet.is_some() && config.choria_file != Path::new(NO_FILE);
-    let callers = if knows_callers { fleet_logins(&network) } else { vec![PolicyCaller::default()] };
+    let callers = if knows_callers { fleet_logins(network) } else { vec![PolicyCaller::default()] };
     let checks_policy = config.fleet.is_some() || site.network.trust != NetworkTrust::Unknown;
-    if checks_policy && outcome.decision != HelperDecision::Defer {
+    if checks_policy && !is_sent_to_unmonitored(&networks, reply) && outcome.decision != HelperDecision::Defer
+    {
         outcome.warnings.extend(outcome::missing_policy(reply, &callers));
     }
     if outcome.decision == HelperDecision::Configure {
         outcome.warnings.extend(policy_findings(reply));
+        outcome.warnings.extend(destination_warning(&networks, reply).filter(|_| knows_callers));
     }
 
     let is_judged = knows_callers && config.renewal.enabled && outcome.decision == HelperDecision::Configure;
-    if is_judged && quartermaster_actors::internal::call_back_obstacle(&network, reply).is_some() {
+    if is_judged && quartermaster_actors::internal::call_back_obstacle(&networks, reply).is_some() {
         let warning =
             "only new machines get this reply: for a running server, it fails without `reprovision --force`";
         outcome.warnings.push(warning.to_owned());

@@ -11,6 +11,7 @@ mod evidence;
 mod finding;
 mod instances;
 mod logins;
+mod networks;
 mod sentences;
 mod servers;
 #[cfg(test)]

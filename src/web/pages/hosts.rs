@@ -176,6 +176,7 @@ fn figures(host: &HostView, details: Option<&ServerDetails>) -> Markup {
     let credential = host.credential.as_ref();
     let all = [
         ("Choria", Some(details.map_or_else(|| "not known".to_owned(), |details| details.version.clone()))),
+        ("network", host.network.clone()),
         ("credentials issued", Some(credential.map_or_else(|| "–".to_owned(), |known| clock(known.issued)))),
         ("renewal due", credential.and_then(|known| known.renews).map(clock)),
         ("valid until", credential.map(|known| clock(known.expires))),

@@ -83,14 +83,20 @@ pub(in crate::web) fn hosts_parts(list: &HostList, found: &HostsReport) -> Vec<P
         return vec![("list", html! { p.calm { "No server fits. " a href="/hosts" { "Show all" } } })];
     }
 
+    let has_networks = page.hosts.iter().any(|host| host.network.is_some());
     let html = html! {
         p.found {
             @if page.is_approximate { "about " }
             b { (count(page.total)) } @if page.total == 1 { " server" } @else { " servers" }
         }
         table.hosts.servers {
-            thead { tr { @for column in Column::ALL { (heading(list, column)) } } }
-            tbody { @for host in &page.hosts { (row(host, found.has_rules)) } }
+            thead {
+                tr {
+                    @for column in Column::ALL { (heading(list, column)) }
+                    @if has_networks { th scope="col" { "Network" } }
+                }
+            }
+            tbody { @for host in &page.hosts { (row(host, found.has_rules, has_networks)) } }
         }
         p.paging {
             @if !list.is_first_page() { a href=(list.url(list.order)) { "First page" } " " }
@@ -114,7 +120,7 @@ fn heading(list: &HostList, column: Column) -> Markup {
     }
 }
 
-fn row(host: &HostView, has_rules: bool) -> Markup {
+fn row(host: &HostView, has_rules: bool, has_networks: bool) -> Markup {
     html! {
         tr {
             th scope="row" { (host_link(host.identity.as_str())) }
@@ -123,6 +129,7 @@ fn row(host: &HostView, has_rules: bool) -> Markup {
             td.why { (activity(host, has_rules)) }
             td.time.expires { @if let Some(credential) = &host.credential { (clock(credential.expires)) } }
             td.time.seen { (span(host.last_seen_ms / 1000)) " ago" }
+            @if has_networks { td.network { (Text(host.network.as_deref().unwrap_or_default())) } }
         }
     }
 }

@@ -19,7 +19,7 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::EvidenceError;
 use quartermaster_proto::choria::token::ProvisioningClaims;
 use quartermaster_proto::helper::{HelperInput, HelperReply, VerifiedMachine};
-use quartermaster_proto::internal::{CallQuestion, PolicyCaller, policy_findings};
+use quartermaster_proto::internal::{CallQuestion, policy_findings};
 use quartermaster_runtime::clock;
 use quartermaster_runtime::text::chain;
 use secrecy::ExposeSecret as _;
@@ -32,6 +32,7 @@ use crate::admission::Applicant;
 use crate::helper::{DryRun, HelperHandle};
 use crate::host::{HelperWish, ReplyRecipient, ServerSoftware, update_request};
 use crate::model::conditions::{ConditionKind, RehearsalChecks};
+use crate::model::network::BROKERS;
 use crate::model::{CycleError, PartChange, Rehearsal, RehearsalReason as Reason};
 use crate::rehearsal::site::RehearsalSite;
 use crate::rollout::RehearsalCase;
@@ -53,8 +54,6 @@ pub(super) struct RehearsalBatch<'a> {
     helper_failure: Option<Finding>,
     /// One version of the rules for the whole batch. `None` with a helper.
     rules: Option<PinnedRules<'a>>,
-    /// The ID under which servers see our requests.
-    caller: PolicyCaller,
     /// The result of verifying each provisioning.jwt, by its digest.
     claims: Mutex<HashMap<u64, Result<Arc<ProvisioningClaims>, Finding>>>,
     token_signer: OnceCell<Result<Option<Signer>, Finding>>,
@@ -125,7 +124,6 @@ impl<'a> RehearsalBatch<'a> {
             helper_failure: programs.check_helper(),
             provider_failure: programs.check_providers(is_before_call).await,
             rules,
-            caller: site.network.login(),
             claims: Mutex::default(),
             token_signer: OnceCell::new(),
             certificate: OnceCell::new(),
@@ -266,13 +264,14 @@ impl<'a> RehearsalBatch<'a> {
     fn check_policy(&self, server: &mut RehearsedServer<'_>) -> Option<Finding> {
         let snapshot = server.snapshot.as_ref().filter(|_| self.site.calls_back)?;
         let authority = snapshot.authority();
+        let caller = self.site.network.of_brokers(snapshot.sent.setting(BROKERS)).login();
         server.checks.is_askable = CallQuestion::for_version(&snapshot.version).is_some();
-        server.checks.is_allowed = authority.allows(&self.caller) == Some(true);
+        server.checks.is_allowed = authority.allows(&caller) == Some(true);
         if server.checks.is_allowed {
             return None;
         }
 
-        let refusal = authority.refusal(&self.caller)?;
+        let refusal = authority.refusal(&caller)?;
         Some((Reason::CallerDenied, format!("would refuse its call: {refusal}")))
     }
 

@@ -199,6 +199,9 @@ impl CensusTaker {
                 self.settings.recorder.host_retired(host.as_str());
                 self.records.apply(state, host, RecordEvent::Retired);
             }
+            // It only waits for its network, which is no failure.
+            RecordPhase::Expected
+                if is_deferred && record.placement.network.is_some() && self.records.is_cut_off(record) => {}
             // `Returned` is the phase of a server that has arrived in provisioning mode, and stays there.
             RecordPhase::Expected | RecordPhase::Lost if is_deferred || is_refused => {
                 let why = outcome.message().unwrap_or_else(|| "it is deferred".to_owned());
@@ -460,7 +463,8 @@ impl CensusTaker {
             return;
         }
 
-        let is_late = sent >= self.deadline(record, since);
+        let is_cut_off = self.records.is_cut_off(record);
+        let is_late = sent >= self.deadline(record, since) && !is_cut_off;
         // An answer with another token doesn't show that this change has worked.
         let is_serving = match &found {
             Whereabouts::Running(PingResult::Answered { token, .. }) => {
@@ -499,6 +503,26 @@ impl CensusTaker {
                 self.time_out(state, host, RecordFailure::no_return());
             }
             (_, RecordPhase::Lost | RecordPhase::Serving | RecordPhase::Unverified) => {}
+        }
+        self.follow_outage(state, host, is_cut_off);
+    }
+
+    /// Suspends a change while the server's network is unreachable, so that the other networks can continue.
+    fn follow_outage(&self, state: &mut RolloutState, host: &Identity, is_cut_off: bool) {
+        let Some(record) = state.records.get(host).filter(|record| record.phase().is_under_way()) else {
+            return;
+        };
+
+        // Another instance may still reach the network. If it is running, it has had a result by this time.
+        let is_abandoned =
+            self.records.now_ms().since(record.since) > 2 * self.settings.staging.confirm_within;
+        let may_change =
+            (self.records.is_own(record) || is_abandoned) && record.change.is_some() && !record.is_in_cycle();
+        if may_change && record.is_suspended() != is_cut_off {
+            self.records.apply(state, host, RecordEvent::Suspended(is_cut_off));
+        }
+        if is_cut_off {
+            state.records.await_from(host, Instant::now());
         }
     }
 
@@ -547,5 +571,5 @@ async fn locate(records: &Records, servers: &dyn RunningServers, ping: &DuePing)
     if has_changed {
         return Whereabouts::Running(PingResult::Unknown);
     }
-    Whereabouts::Running(records.ping(servers, running).await)
+    Whereabouts::Running(records.ping(running).await)
 }

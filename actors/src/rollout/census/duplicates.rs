@@ -162,10 +162,9 @@ impl CensusTaker {
     /// Whether a server that was called back is still running, so that another machine waits under its name.
     /// [`Self::check_duplicate`] skips called servers, because they keep running for some seconds.
     pub async fn original_still_runs(&self, host: &Identity) -> bool {
-        let Some(servers) = &self.settings.servers else { return false };
         let running = self.records.read().records.running_name(host);
 
-        matches!(self.ping_owner(servers.as_ref(), &running).await, PingResult::Answered { .. })
+        self.records.sees_servers() && matches!(self.ping_owner(&running).await, PingResult::Answered { .. })
     }
 
     /// Pings the name as a running server. `version` is that of its record; a name with a record gets two
@@ -177,9 +176,9 @@ impl CensusTaker {
         version: Option<i64>,
     ) -> PingResult {
         let running = self.records.read().records.running_name(&host);
-        let mut original = self.ping_owner(servers.as_ref(), &running).await;
+        let mut original = self.ping_owner(&running).await;
         if version.is_some() && matches!(original, PingResult::Silent) {
-            original = self.ping_owner(servers.as_ref(), &running).await;
+            original = self.ping_owner(&running).await;
         }
 
         if matches!(original, PingResult::Answered { .. }) {
@@ -190,12 +189,12 @@ impl CensusTaker {
 
     /// Pings the machine that has the name. An answer that may come from a former one counts as silence, or
     /// the rightful machine would be taken for its duplicate.
-    pub async fn ping_owner(&self, servers: &dyn RunningServers, running: &Identity) -> PingResult {
+    pub async fn ping_owner(&self, running: &Identity) -> PingResult {
         if self.records.is_vacant(running) {
             return PingResult::Silent;
         }
 
-        match self.records.ping(servers, running).await {
+        match self.records.ping(running).await {
             // Only its mark, or the age of the token that signs the reply, tells the two apart.
             PingResult::Answered { token: None, .. } if self.lacks_mark(running) => PingResult::Silent,
             result => result,
@@ -241,8 +240,7 @@ impl CensusTaker {
     pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
         let servers = self.settings.servers.as_deref().ok_or(RejectError::NoLogin)?;
         let running = self.records.read().records.running_name(host);
-        let (original, duplicate) =
-            tokio::join!(self.records.ping(servers, &running), servers.ping_waiting(host));
+        let (original, duplicate) = tokio::join!(self.records.ping(&running), servers.ping_waiting(host));
 
         let is_called = self.records.read().records.get(host).is_some_and(ServerRecord::is_in_renewal);
         if is_called {

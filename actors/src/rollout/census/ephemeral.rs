@@ -14,9 +14,9 @@ use super::{CensusTaker, MAX_PINGS};
 use crate::admission::Admissions;
 use crate::discovery::SeenHost;
 use crate::rollout::seconds;
-use crate::rollout::servers::{PingResult, RunningServers};
+use crate::rollout::servers::PingResult;
 use crate::rollout::state::RolloutState;
-use crate::rollout::state::record::{RecordEvent, RecordPhase};
+use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 
 /// A name is free after one interval of silence, in which its machine is pinged this often. The interval is
 /// that of the census, the regular count of all running servers.
@@ -27,7 +27,7 @@ const FORGET_AFTER: u32 = 6;
 impl CensusTaker {
     /// Pings all ephemeral machines, round after round. It needs admission and a login for running servers.
     pub async fn follow_ephemeral(&self) {
-        let (Some(admissions), Some(servers)) = (self.records.admissions(), &self.settings.servers) else {
+        let Some(admissions) = self.records.admissions().filter(|_| self.records.sees_servers()) else {
             return;
         };
 
@@ -42,21 +42,15 @@ impl CensusTaker {
             known.clone_from(&machines);
 
             let check = async |(name, key): (Identity, MachineKey)| {
-                self.check_ephemeral(admissions, servers.as_ref(), &name, &key).await;
+                self.check_ephemeral(admissions, &name, &key).await;
             };
             futures::stream::iter(machines).map(check).buffer_unordered(MAX_PINGS).collect::<()>().await;
             sleep(self.records.census_interval() / PINGS_PER_INTERVAL).await;
         }
     }
 
-    async fn check_ephemeral(
-        &self,
-        admissions: &Admissions,
-        servers: &dyn RunningServers,
-        name: &Identity,
-        key: &MachineKey,
-    ) {
-        if !self.stays_silent(servers, name).await {
+    async fn check_ephemeral(&self, admissions: &Admissions, name: &Identity, key: &MachineKey) {
+        if !self.stays_silent(name).await {
             return;
         }
 
@@ -92,17 +86,19 @@ impl CensusTaker {
     }
 
     /// Pings the machine. Unless it is certainly silent, its time starts again.
-    async fn stays_silent(&self, servers: &dyn RunningServers, name: &Identity) -> bool {
+    async fn stays_silent(&self, name: &Identity) -> bool {
         // Its configuration may have given the server another name than the one that its record has.
         let running = self.records.read().records.running_name(name);
-        let result = self.records.ping(servers, &running).await;
+        let result = self.records.ping(&running).await;
 
         let state = &mut *self.records.change();
         let phase = state.records.phase(state.records.recorded_name(name));
         // A server that we are provisioning, or have sent back to provisioning mode, can't answer.
         let is_being_changed =
             phase.is_some_and(|phase| phase.is_under_way() || phase == RecordPhase::Returned);
-        let is_silent = matches!(result, PingResult::Silent) && !is_being_changed;
+        let is_unmonitored =
+            state.records.get(state.records.recorded_name(name)).is_some_and(ServerRecord::is_unmonitored);
+        let is_silent = matches!(result, PingResult::Silent) && !is_being_changed && !is_unmonitored;
         if !is_silent {
             self.ephemeral_seen(state, name);
         }
@@ -112,8 +108,8 @@ impl CensusTaker {
     /// Pings a machine that is away once more, because another one is about to take its name.
     pub async fn look_for_ephemeral(&self, name: &Identity) {
         let owner = self.records.admissions().and_then(|admissions| admissions.away_as(name));
-        if let (Some(owner), Some(servers)) = (owner, &self.settings.servers) {
-            self.stays_silent(servers.as_ref(), &owner).await;
+        if let Some(owner) = owner.filter(|_| self.records.sees_servers()) {
+            self.stays_silent(&owner).await;
         }
     }
 

@@ -10,11 +10,12 @@
 //!
 //! `confirm.rs` follows single servers after a change, and `duplicates.rs` handles two machines with one
 //! name. `removed.rs` and `ephemeral.rs` drop the records of machines that have lost their names. `shared.rs`
-//! lets one instance of a cluster take the census for all.
+//! lets one instance of a cluster take the census for all, and `networks.rs` joins the scans of several networks.
 
 mod confirm;
 pub(super) mod duplicates;
 mod ephemeral;
+mod networks;
 mod removed;
 mod shared;
 
@@ -24,18 +25,22 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use quartermaster_proto::choria::Identity;
-use quartermaster_runtime::text::chain;
 use tokio::time::{sleep, timeout};
 
+use self::networks::JoinedScan;
+pub use self::networks::ScanScope;
 use crate::discovery::SeenHost;
+use crate::model::network::NetworkName;
 use crate::rollout::records::Records;
-use crate::rollout::servers::{PingResult, RunningServers};
+use crate::rollout::servers::PingResult;
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::credential::ServerCredential;
+use crate::rollout::state::networks::ScanCoverage;
 use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::rollout::time::{UnixMillis, UnixSeconds};
 use crate::rollout::wiring::RolloutSettings;
 
+const NOBODY_ANSWERS: &str = "none of them answers";
 const RETRY_EVERY: Duration = Duration::from_secs(10);
 /// After a broker was away, servers need this long to connect again. A second census follows then.
 const RECONNECT_TIME: Duration = Duration::from_secs(30);
@@ -58,7 +63,9 @@ pub struct MissingServer {
 
 pub struct CensusCount {
     missing: Vec<MissingServer>,
-    is_anybody_heard: bool,
+    coverage: ScanCoverage,
+    /// The scanned networks in which no machine has answered.
+    quiet: Vec<NetworkName>,
 }
 
 /// Finds out which servers are running.
@@ -72,6 +79,7 @@ impl CensusTaker {
         tokio::join!(
             self.confirm_servers(),
             self.take_censuses(),
+            self.retry_failed_networks(),
             self.follow_removals(),
             self.follow_ephemeral()
         );
@@ -79,7 +87,9 @@ impl CensusTaker {
 
     /// Takes a census whenever one is due, unless another instance reports its own first.
     pub async fn take_censuses(&self) {
-        let Some(servers) = &self.settings.servers else { return };
+        if !self.records.sees_servers() {
+            return;
+        }
         {
             let census = &mut self.records.change().census;
             census.is_first_pending = !census.was_taken();
@@ -87,7 +97,7 @@ impl CensusTaker {
 
         // Not being connected yet is no reason for a warning.
         let connected = async {
-            while servers.problem().is_some() {
+            while self.records.connections().any(|(_, servers)| servers.problem().is_some()) {
                 sleep(CONNECTION_POLL).await;
             }
         };
@@ -96,7 +106,7 @@ impl CensusTaker {
         let mut is_new_connection = true;
         let mut connected_at = self.records.now_ms();
         let mut report = None;
-        let mut reconnected = servers.reconnected();
+        let mut reconnected = self.reconnected();
         loop {
             // Otherwise, servers whose records are in the bucket would seem unknown.
             while self.settings.shared.is_some() && !self.records.read().bucket.is_read() {
@@ -106,8 +116,8 @@ impl CensusTaker {
             if let Some(report) = report {
                 self.adopt_report(report);
             } else {
-                reconnected = servers.reconnected();
-                self.take_census(servers.as_ref()).await;
+                reconnected = self.reconnected();
+                self.take_census().await;
             }
 
             let has_failed = self.records.read().census.error.is_some();
@@ -150,28 +160,29 @@ impl CensusTaker {
         }
     }
 
-    async fn take_census(&self, servers: &dyn RunningServers) {
+    async fn take_census(&self) {
         let began = self.records.now_ms();
-        let counted = self.find_absent(servers, began).await;
-        let is_counted = counted.is_ok();
+        let counted = self.find_absent(ScanScope::AllNetworks, began).await;
         {
             let census = &mut self.records.change().census;
             census.began = began;
             census.is_first_pending = false;
-            census.error = counted.err();
+            census.error = counted.as_ref().err().cloned();
         }
 
-        if is_counted && let Err(error) = self.share_census(began).await {
+        if let Ok(coverage) = counted
+            && let Err(error) = self.share_census(began, &coverage).await
+        {
             tracing::debug!(component = "rollout", "each instance has to take its own census: {error}");
         }
     }
 
     /// Counts the running servers, and pings those that have been silent for long.
-    async fn find_absent(&self, servers: &dyn RunningServers, began: UnixMillis) -> Result<(), String> {
-        let CensusCount { missing, is_anybody_heard } = self.count_running(servers).await?;
+    async fn find_absent(&self, scope: ScanScope, began: UnixMillis) -> Result<ScanCoverage, String> {
+        let CensusCount { missing, coverage, mut quiet } = self.count_running(scope).await?;
 
         let ping = async |server: MissingServer| {
-            let result = self.records.ping(servers, &server.running).await;
+            let result = self.records.ping(&server.running).await;
             (server.host, result)
         };
         let mut pings = futures::stream::iter(missing).map(ping).buffer_unordered(MAX_PINGS);
@@ -187,38 +198,48 @@ impl CensusTaker {
         }
 
         // They may all be gone, or we may be unable to hear them. Both have to be said.
-        let is_in_doubt = !is_anybody_heard && self.expects_answers(began);
-        if is_in_doubt { Err("none of them answers".to_owned()) } else { Ok(()) }
+        quiet.retain(|network| self.expects_answers(network, began));
+        let is_all_in_doubt = quiet.len() == coverage.networks.len();
+        let errors = quiet.into_iter().map(|network| (network, NOBODY_ANSWERS.to_owned()));
+        self.records.change().networks.scan_errors.extend(errors);
+
+        if is_all_in_doubt { Err(NOBODY_ANSWERS.to_owned()) } else { Ok(coverage) }
     }
 
     /// Asks all servers at once, and notes who answers.
-    pub async fn count_running(&self, servers: &dyn RunningServers) -> Result<CensusCount, String> {
+    pub async fn count_running(&self, scope: ScanScope) -> Result<CensusCount, String> {
         let began = self.records.now_ms();
-        let found = servers.census().await.map_err(|error| chain(&error))?;
-        let is_anybody_heard = !found.running.is_empty();
+        let JoinedScan { found, coverage, quiet, newly_located } = self.scan_networks(scope, began).await?;
         // A removed or replaced machine may still answer, and must not count for the name's record.
-        let found = self.without_ousted(servers, found).await;
+        let found = self.without_ousted(found, &coverage).await;
 
         if let Some(example) = found.twice.first() {
             self.settings.recorder.names_shared(example.as_str(), found.twice.len());
         }
-        self.records.note_clones(&mut self.records.change(), found.twice);
+        self.records.note_scanned_clones(&mut self.records.change(), found.twice, &coverage);
 
         let mut running = HashSet::new();
         for (name, credential) in found.running {
             let state = &mut *self.records.change();
             let host = state.records.recorded_name(&name).clone();
             self.found_running(state, &host, credential, began);
+            if let Some(network) = newly_located.get(&name) {
+                self.records.assign_network(state, &host, network);
+            }
             running.insert(host);
         }
 
-        let missing = self.note_silence(&running, began);
-        self.records.change().note_census(false);
-        Ok(CensusCount { missing, is_anybody_heard })
+        let missing = self.note_silence(&running, began, &coverage);
+        let state = &mut *self.records.change();
+        state.networks.scanned.extend(coverage.networks.iter().cloned());
+        if scope == ScanScope::AllNetworks {
+            state.note_census(false);
+        }
+        Ok(CensusCount { missing, coverage, quiet })
     }
 
-    /// Whether any server should have answered a census that began at this time.
-    fn expects_answers(&self, began: UnixMillis) -> bool {
+    /// Whether any server in this network should have answered a census that began at this time.
+    fn expects_answers(&self, network: &NetworkName, began: UnixMillis) -> bool {
         let is_expected = |record: &ServerRecord| match record.phase() {
             RecordPhase::Serving => record.since < began,
             // They are only known to be silent, which they would also be if we could not hear them.
@@ -231,7 +252,13 @@ impl CensusTaker {
         };
 
         let state = self.records.read();
-        state.records.all().iter().any(|(host, record)| is_expected(record) && !may_be_gone(host))
+        let is_there =
+            |record: &ServerRecord| state.networks.of(record).unwrap_or(NetworkName::of_default()) == network;
+        state
+            .records
+            .all()
+            .iter()
+            .any(|(host, record)| is_expected(record) && is_there(record) && !may_be_gone(host))
     }
 
     /// Handles an answer to a request that was sent at `asked`. `credential` is the token that has signed it.
@@ -285,7 +312,12 @@ impl CensusTaker {
 
     /// Notes which servers are silent, and drops those that have been absent for long. Returns those that
     /// have been silent long enough to be absent.
-    fn note_silence(&self, running: &HashSet<Identity>, began: UnixMillis) -> Vec<MissingServer> {
+    fn note_silence(
+        &self,
+        running: &HashSet<Identity>,
+        began: UnixMillis,
+        coverage: &ScanCoverage,
+    ) -> Vec<MissingServer> {
         let state = &mut *self.records.change();
         let now = self.records.now();
         let mut missing = Vec::new();
@@ -300,7 +332,7 @@ impl CensusTaker {
 
         for (host, record) in state.records.all() {
             let has_changed_meanwhile = record.since >= began;
-            if running.contains(host) || has_changed_meanwhile {
+            if running.contains(host) || has_changed_meanwhile || !state.is_covered(record, coverage) {
                 continue;
             }
 

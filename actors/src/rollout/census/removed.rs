@@ -15,7 +15,8 @@ use tokio::time::sleep;
 use super::{CensusTaker, MAX_PINGS};
 use crate::discovery::SeenHost;
 use crate::rollout::DuplicatePolicy;
-use crate::rollout::servers::{Census, PingResult, RunningServers};
+use crate::rollout::servers::{Census, PingResult};
+use crate::rollout::state::networks::ScanCoverage;
 
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
@@ -44,7 +45,7 @@ impl CensusTaker {
     }
 
     /// Takes the answers of machines that have lost their names out of a census, and notes these names.
-    pub(super) async fn without_ousted(&self, servers: &dyn RunningServers, mut found: Census) -> Census {
+    pub(super) async fn without_ousted(&self, mut found: Census, coverage: &ScanCoverage) -> Census {
         let mut ousted = BTreeSet::new();
         let mut doubtful = Vec::new();
         for (name, credential) in std::mem::take(&mut found.running) {
@@ -77,7 +78,7 @@ impl CensusTaker {
 
         // A census only has the first answer for each name, so the new owner may be running too. These pings
         // ignore the answers of earlier machines.
-        let ping = async |name: Identity| (self.records.ping(servers, &name).await, name);
+        let ping = async |name: Identity| (self.records.ping(&name).await, name);
         let mut pings = futures::stream::iter(doubtful).map(ping).buffer_unordered(MAX_PINGS);
         while let Some((result, name)) = pings.next().await {
             match result {
@@ -90,7 +91,9 @@ impl CensusTaker {
         }
 
         found.twice.retain(|name| !ousted.contains(name));
-        self.records.change().census.ousted = ousted;
+        let state = &mut *self.records.change();
+        ousted.extend(state.uncovered(&state.census.ousted, coverage));
+        state.census.ousted = ousted;
         found
     }
 

@@ -17,11 +17,14 @@
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
+use quartermaster_proto::choria::Identity;
 use tokio::time::{Instant, sleep};
 
 use super::{CensusTaker, MissingServer};
+use crate::model::network::NetworkName;
 use crate::rollout::records::store::CENSUS;
-use crate::rollout::state::census::CensusReport;
+use crate::rollout::state::census::{CensusReport, NetworkReport};
+use crate::rollout::state::networks::ScanCoverage;
 use crate::rollout::state::record::{RecordPhase, ServerRecord};
 use crate::rollout::time::UnixMillis;
 use crate::stored::encode;
@@ -42,13 +45,17 @@ impl CensusTaker {
     }
 
     /// Tells the other instances of the census that has just ended.
-    pub(super) async fn share_census(&self, began: UnixMillis) -> Result<(), String> {
+    pub(super) async fn share_census(
+        &self,
+        began: UnixMillis,
+        coverage: &ScanCoverage,
+    ) -> Result<(), String> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
         if self.expects_reports() {
             return Ok(());
         }
 
-        let report = encode(&self.report(began)).map_err(|error| error.to_string())?;
+        let report = encode(&self.report(began, coverage)).map_err(|error| error.to_string())?;
         if report.len() > MAX_REPORT_BYTES {
             return Err("too many servers are silent or have no record".to_owned());
         }
@@ -59,18 +66,34 @@ impl CensusTaker {
         Ok(())
     }
 
-    fn report(&self, began: UnixMillis) -> CensusReport {
+    fn report(&self, began: UnixMillis, coverage: &ScanCoverage) -> CensusReport {
         let state = self.records.read();
         let silent: BTreeSet<_> = state.census.silent.all().keys().cloned().collect();
-        let unrecorded = state
+        let unrecorded: BTreeSet<_> = state
             .records
             .all()
             .iter()
-            .filter(|(host, record)| record.is_only_sighted() && !silent.contains(*host))
+            .filter(|(host, record)| {
+                record.is_only_sighted() && !silent.contains(*host) && state.is_covered(record, coverage)
+            })
             .map(|(host, _)| host.clone())
             .collect();
 
+        let network_report = |name: &NetworkName| {
+            let is_there = |host: &&Identity| {
+                !name.is_default()
+                    && state.records.get(host).is_some_and(|record| state.networks.of(record) == Some(name))
+            };
+            NetworkReport {
+                name: name.clone(),
+                unrecorded: unrecorded.iter().filter(is_there).cloned().collect(),
+                foreign: state.networks.foreign_names.get(name).cloned().unwrap_or_default(),
+            }
+        };
+        let networks = coverage.networks.iter().filter(|_| self.records.has_several_networks());
+
         CensusReport {
+            networks: networks.map(network_report).collect(),
             began,
             ended: self.records.now_ms(),
             silent,
@@ -117,14 +140,27 @@ impl CensusTaker {
 
     /// Takes another instance's census in place of our own.
     pub(super) fn adopt_report(&self, report: CensusReport) {
-        let CensusReport { began, silent, unrecorded, cloned, ousted, .. } = report;
+        let CensusReport { began, silent, unrecorded, cloned, mut ousted, mut networks, .. } = report;
+
+        // The other instance may have been given further networks before this one.
+        let is_about_default = networks.is_empty();
+        networks.retain(|network| self.records.connections().any(|(name, _)| *name == network.name));
+        let scanned = networks
+            .iter()
+            .map(|network| &network.name)
+            .chain(is_about_default.then(NetworkName::of_default));
+        let coverage = self.records.coverage(scanned.cloned().collect());
 
         // The other instance may have lacked the record that has a renamed server's name.
         let recorded = |name| self.records.read().records.recorded_name(&name).clone();
-        let mut running: HashSet<_> = unrecorded.into_iter().map(recorded).collect();
-        for (host, record) in self.records.read().records.all() {
-            if record.is_stored() && record.phase() == RecordPhase::Serving && !silent.contains(host) {
-                running.insert(host.clone());
+        let mut running: HashSet<_> = unrecorded.iter().cloned().map(recorded).collect();
+        {
+            let state = self.records.read();
+            for (host, record) in state.records.all() {
+                let is_serving = record.is_stored() && record.phase() == RecordPhase::Serving;
+                if is_serving && !silent.contains(host) && state.is_covered(record, &coverage) {
+                    running.insert(host.clone());
+                }
             }
         }
 
@@ -136,8 +172,9 @@ impl CensusTaker {
                 self.found_running(state, host, None, began);
             }
         }
+        self.adopt_networks(networks, &unrecorded);
         // These have been silent for long enough to count as absent.
-        let missing = self.note_silence(&running, began);
+        let missing = self.note_silence(&running, began, &coverage);
 
         let state = &mut *self.records.change();
         // No removal of an unstored record arrives through the bucket, so it is dropped when the report no
@@ -149,9 +186,30 @@ impl CensusTaker {
             }
         }
 
-        self.records.note_clones(state, cloned);
+        self.records.note_scanned_clones(state, cloned, &coverage);
+        ousted.extend(state.uncovered(&state.census.ousted, &coverage));
         state.census.ousted = ousted;
         state.census.began = began;
         state.note_census(true);
+    }
+
+    /// Takes the foreign names from a report, and the networks of the servers that have no stored record.
+    fn adopt_networks(&self, networks: Vec<NetworkReport>, unrecorded: &BTreeSet<Identity>) {
+        if !self.records.has_several_networks() {
+            return;
+        }
+
+        let state = &mut *self.records.change();
+        for host in unrecorded {
+            let report = networks.iter().find(|network| network.unrecorded.contains(host));
+            if state.records.get(host).is_some_and(ServerRecord::is_only_sighted) {
+                let network = report.map_or(NetworkName::of_default(), |network| &network.name);
+                self.records.assign_network(state, host, network);
+            }
+        }
+        state
+            .networks
+            .foreign_names
+            .extend(networks.into_iter().map(|network| (network.name, network.foreign)));
     }
 }

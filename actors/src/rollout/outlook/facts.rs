@@ -21,7 +21,7 @@ use super::results::Occasion;
 use crate::digest::short_digest;
 use crate::model::conditions::{ConditionKind, FactsVersion, InventoryOutage};
 use crate::model::{Rehearsal, RehearsalReason};
-use crate::rollout::servers::{InventoryAnswer, PingResult};
+use crate::rollout::servers::{FactReader, InventoryAnswer, PingResult};
 use crate::rollout::state::record::RecordPhase;
 use crate::rollout::time::UnixSeconds;
 use crate::snapshot::{SealedSnapshot, ServerSnapshot, SnapshotKeys};
@@ -338,15 +338,9 @@ impl Outlook {
     }
 
     async fn ask_for_inventory(&self, host: &Identity) -> InventoryAnswer {
-        let Some((servers, reader)) =
-            self.settings.servers.as_deref().zip(self.settings.fact_reader.as_ref())
-        else {
-            return InventoryAnswer::None;
-        };
-
         let running = self.records.read().records.running_name(host);
-        match self.records.ping(servers, &running).await {
-            PingResult::Answered { route, .. } => reader.inventory(&running, route).await,
+        match self.records.ping(&running).await {
+            PingResult::Answered { route, .. } => FactReader::inventory(&running, route).await,
             PingResult::Silent | PingResult::Unknown => InventoryAnswer::None,
         }
     }

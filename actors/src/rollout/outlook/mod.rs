@@ -251,7 +251,8 @@ impl Outlook {
     }
 
     fn case(&self, host: &Identity) -> Option<RehearsalCase> {
-        let snapshot = self.records.read().records.get(host)?.snapshot.clone();
+        let snapshot =
+            self.records.read().records.get(host).filter(|record| !record.is_unmonitored())?.snapshot.clone();
         Some(RehearsalCase { host: host.clone(), snapshot })
     }
 

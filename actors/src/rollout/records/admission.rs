@@ -11,9 +11,9 @@ use super::Records;
 use crate::admission::Admissions;
 use crate::link::Addressee;
 use crate::model::PendingMachine;
-use crate::rollout::servers::{PingResult, RunningServers};
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::failure::RecordFailure;
+use crate::rollout::state::networks::ScanCoverage;
 use crate::rollout::state::record::{RecordEvent, ServerRecord};
 
 impl Records {
@@ -45,6 +45,17 @@ impl Records {
         }
     }
 
+    /// The same after a fleet scan, which says nothing about the clones in networks that it has not covered.
+    pub fn note_scanned_clones(
+        &self,
+        state: &mut RolloutState,
+        mut names: BTreeSet<Identity>,
+        coverage: &ScanCoverage,
+    ) {
+        names.extend(state.uncovered(&state.census.cloned, coverage));
+        self.note_clones(state, names);
+    }
+
     pub fn is_removed(&self, name: &Identity) -> bool {
         self.admissions().is_some_and(|admissions| admissions.is_removed(name))
     }
@@ -57,15 +68,6 @@ impl Records {
     /// What tells the owner of this name from machines that had it before.
     pub fn addressee(&self, name: &Identity) -> Option<Addressee> {
         self.admissions()?.addressee(name)
-    }
-
-    /// Pings a running server. Machines that had its name before don't count, as far as they can be told from
-    /// it.
-    pub async fn ping(&self, servers: &dyn RunningServers, name: &Identity) -> PingResult {
-        if self.is_removed(name) {
-            return PingResult::Silent;
-        }
-        servers.ping_only(name, self.addressee(name).unwrap_or_default()).await
     }
 
     /// Forgets a server with its history, as the command `forget` does.

@@ -42,6 +42,10 @@ impl RecordedStates<'_> {
     pub fn get(&self, host: &Identity) -> Option<HostState> {
         self.0.get(host).map(|record| record.phase().state())
     }
+
+    pub fn is_unmonitored(&self, host: &Identity) -> bool {
+        self.0.get(host).is_some_and(ServerRecord::is_unmonitored)
+    }
 }
 
 impl Records {
@@ -168,7 +172,10 @@ impl Records {
             CredentialView {
                 issued: record.credential.issued.0,
                 expires: expires.0,
-                renews: schedule.renews(host, &record.credential).map(|due| in_window(due).0),
+                renews: schedule
+                    .renews(host, &record.credential)
+                    .filter(|_| !record.is_unmonitored())
+                    .map(|due| in_window(due).0),
                 stranded: record.is_stranded(now.seconds()),
                 problem: state.assess(host, record, now).problem().map(|problem| problem.to_string()),
             }
@@ -193,9 +200,29 @@ impl Records {
         }
     }
 
+    /// Explains a state that follows from the server's network.
+    fn network_note(&self, record: &ServerRecord) -> Option<String> {
+        let placement = &record.placement;
+        if let Some(brokers) = &placement.undeclared_brokers
+            && record.failure_kind == Some(RecordFailureKind::NoAnswer)
+        {
+            return Some(format!("{NOT_SEEN}; no network in `fleet.networks` has its broker {brokers}"));
+        }
+
+        let network = placement.network.as_ref()?;
+        if record.is_out_of_sight() {
+            return Some(format!("its network `{network}` is not monitored"));
+        }
+        let is_waiting = record.phase().is_under_way() && self.is_cut_off(record);
+        is_waiting.then(|| format!("it cannot be confirmed while its network `{network}` is unreachable"))
+    }
+
     /// Explains the server's state to operators.
     fn state_note(&self, state: &RolloutState, host: &Identity, record: &ServerRecord) -> Option<String> {
         if let Some(note) = state.note_on_old_name(host) {
+            return Some(note);
+        }
+        if let Some(note) = self.network_note(record) {
             return Some(note);
         }
         if record.phase() == RecordPhase::Serving && state.census.silent.contains(host) {

@@ -9,6 +9,7 @@ mod calls;
 mod digest;
 mod guard;
 mod lookup;
+mod networks;
 mod once;
 pub(super) mod put_back;
 mod seal;
@@ -20,6 +21,7 @@ use std::time::Duration;
 
 use futures::future::OptionFuture;
 use quartermaster_proto::choria::Identity;
+use tokio::time::Instant;
 
 use self::digest::EarlierRevisions;
 use self::guard::SharedState;
@@ -44,6 +46,7 @@ pub struct Records {
     shared: SharedState,
     write_turns: WriteTurns,
     earlier: EarlierRevisions,
+    opened_at: Instant,
 }
 
 impl Records {
@@ -56,9 +59,13 @@ impl Records {
         if let Some(questioner) = &settings.questioner {
             table.ask_as(questioner.login());
         }
-        let shared = SharedState::new(RolloutState::new(table, staging));
+        let mut state = RolloutState::new(table, staging);
+        state.networks.directory = Arc::clone(&settings.directory);
+
+        let shared = SharedState::new(state);
         let earlier = EarlierRevisions::new(&settings.journal);
-        let records = Self { settings, shared, write_turns: WriteTurns::default(), earlier };
+        let records =
+            Self { settings, shared, write_turns: WriteTurns::default(), earlier, opened_at: Instant::now() };
         records.read_journal();
         records
     }
@@ -106,19 +113,24 @@ impl Records {
             record.slot = None;
         }
 
-        self.replace(state, host, record);
+        self.replace(state, host, record.map(ServerRecord::unverified_if_unmonitored));
     }
 
     /// Replaces or removes a server's record, stores that, and frees the slot that it no longer holds.
     pub fn replace(&self, state: &mut RolloutState, host: &Identity, record: Option<ServerRecord>) {
         let slot = record.as_ref().and_then(|record| record.slot);
-        let is_over = record.as_ref().is_none_or(|record| record.phase() == RecordPhase::Serving);
+        let is_over = record
+            .as_ref()
+            .is_none_or(|record| record.phase() == RecordPhase::Serving || record.is_out_of_sight());
         let old = self.adopt(state, host, record);
 
         // While a server is expected, a machine may get its name without proving a host key. That exception
         // ends when the server serves or is forgotten.
-        let was_expected =
-            old.as_ref().is_some_and(|old| old.is_called() || old.phase() == RecordPhase::Restarting);
+        let was_expected = old.as_ref().is_some_and(|old| {
+            old.is_called()
+                || old.phase() == RecordPhase::Restarting
+                || (old.is_unmonitored() && old.is_in_cycle())
+        });
         if is_over
             && was_expected
             && let Some(admissions) = self.admissions()
@@ -145,6 +157,7 @@ impl Records {
         host: &Identity,
         record: Option<ServerRecord>,
     ) -> Option<ServerRecord> {
+        let record = record.map(|record| self.placed(host, record));
         if self.is_shared() {
             self.share_snapshot(host, record.as_ref());
         }

@@ -71,6 +71,7 @@ impl Records {
             }
             // No change counts as recent here, so no record of an earlier release is taken as restarting.
             let record = self.opened(&host, record).upgraded(UnixMillis(i64::MAX), self.settled_phase());
+            let record = self.placed(&host, record);
 
             // A server that serves after a change proves that this instance can see servers come up.
             let was_confirmed = record.phase() == RecordPhase::Serving && record.change.is_some();

@@ -5,7 +5,7 @@
 //! by one at `renewal.rate`. Each is provisioned like any other server when it returns. A call is stored
 //! before it is sent, so that the server is still expected after a crash or a failover.
 //!
-//! No server is called while the connection is down, and afterwards renewal begins with one server again.
+//! No server is called while the connection to its network is down, and afterwards renewal begins with one server again.
 //! While `jwt_signing_token` can't be used, rehearsals fail and hold back all but last calls; without a
 //! rehearser, no server is called.
 //!
@@ -27,7 +27,7 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::internal::spawn;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::census::CensusTaker;
+use super::census::{CensusTaker, ScanScope};
 use super::outlook::Outlook;
 use super::records::Records;
 use super::servers::{PingResult, RunningServers};
@@ -93,7 +93,7 @@ impl Renewal {
             // about to expire is better off waiting in provisioning mode.
             let signer = self.read_signer().await;
             let lacks_signer = signer.is_err() && self.settings.rehearser.is_none();
-            if !self.may_call() || servers.problem().is_some() || lacks_signer {
+            if !self.may_call() || self.records.fleet_problem().is_some() || lacks_signer {
                 // After the interruption, begin with a single server again.
                 self.records.change().restart_slow_start(self.records.now_ms());
                 checked_at = None;
@@ -202,7 +202,7 @@ impl Renewal {
         let counted_at = || self.counted_at.lock();
         let may_count = counted_at().is_none_or(|at| at.elapsed() >= CENSUS_EVERY);
         if may_count && count_silent() >= silent_before + MANY_SILENT {
-            let counted = self.census.count_running(servers.as_ref()).await;
+            let counted = self.census.count_running(ScanScope::AllNetworks).await;
             self.records.change().census.error = counted.err();
             *counted_at() = Some(Instant::now());
         }
@@ -226,7 +226,7 @@ impl Renewal {
             return None;
         }
 
-        let original = self.records.ping(servers.as_ref(), &running);
+        let original = self.records.ping(&running);
         let duplicate = self.census.ping_duplicate(servers.as_ref(), &host);
         match tokio::join!(original, duplicate) {
             (PingResult::Answered { .. }, PingResult::Silent) => {
@@ -297,6 +297,8 @@ impl Renewal {
             }
         };
 
+        // The answer has shown the server's network, if that was not known before.
+        let Some(network) = self.records.connection_to(&host) else { return CallAttempt::Skipped };
         let is_recorded = self.record_call(&host, token.as_deref(), candidates);
         if !is_recorded {
             return CallAttempt::Skipped;
@@ -324,9 +326,8 @@ impl Renewal {
         self.settings.control.finish_called(true);
 
         let records = Arc::clone(&self.records);
-        let servers = Arc::clone(servers);
         spawn(async move {
-            match servers.reprovision(&running, route).await {
+            match network.reprovision(&running, route).await {
                 Ok(()) => records.tell_fleet(SeenHost::CalledBack(host)),
                 Err(why) => records.call_refused(&mut records.change(), &host, RenewalResult::Refused, &why),
             }
@@ -386,7 +387,7 @@ async fn ping_original(
     // A duplicate answers about as quickly as the original.
     let original = async {
         let began = Instant::now();
-        let answer = census.records.ping(servers, running).await;
+        let answer = census.records.ping(running).await;
         sleep(began.elapsed().min(MAX_DUPLICATE_LAG)).await;
         answer
     };

@@ -47,7 +47,7 @@ impl Renewal {
                 && let Some((host, _)) = next
             {
                 self.records.change().records.questions.open.insert(host.clone());
-                open.push(self.ask(questioner, login, host));
+                open.push(self.ask(login, host));
                 last = Instant::now();
                 continue;
             }
@@ -63,9 +63,7 @@ impl Renewal {
 
     fn can_ask(&self) -> bool {
         let is_on = self.records.read().records.questions.asks_as().is_some();
-        is_on
-            && self.may_call()
-            && self.settings.servers.as_ref().is_some_and(|servers| servers.problem().is_none())
+        is_on && self.may_call() && self.records.sees_servers() && self.records.fleet_problem().is_none()
     }
 
     pub(super) fn may_ask(&self) -> bool {
@@ -93,9 +91,9 @@ impl Renewal {
         Some((host, if is_busy { BUSY_GAP } else { GAP }))
     }
 
-    async fn ask(&self, questioner: &Questioner, login: u64, host: Identity) {
+    async fn ask(&self, login: u64, host: Identity) {
         let record = self.records.read().records.get(&host).cloned().unwrap_or_default();
-        let says = self.answer_of(questioner, &host, &record).await;
+        let says = self.answer_of(&host, &record).await;
 
         let now = self.records.now();
         let can_ask = self.can_ask();
@@ -131,12 +129,7 @@ impl Renewal {
     }
 
     /// The error is the time until the next attempt.
-    async fn answer_of(
-        &self,
-        questioner: &Questioner,
-        host: &Identity,
-        record: &ServerRecord,
-    ) -> Result<CallAnswer, Duration> {
+    async fn answer_of(&self, host: &Identity, record: &ServerRecord) -> Result<CallAnswer, Duration> {
         // Unlike the record, its snapshot can't be forged.
         let question = || {
             let snapshot = self.settings.rehearser.as_ref()?.keys().open(host, record.snapshot.as_ref()?)?;
@@ -145,8 +138,7 @@ impl Renewal {
         let question = question().ok_or(DAY)?;
 
         let running = record.serves_as.as_ref().unwrap_or(host);
-        let servers = self.settings.servers.as_deref().ok_or(DAY)?;
-        let PingResult::Answered { route, token } = self.census.ping_owner(servers, running).await else {
+        let PingResult::Answered { route, token } = self.census.ping_owner(running).await else {
             return Err(RETRY_AFTER);
         };
 
@@ -158,7 +150,7 @@ impl Renewal {
         if !is_known || !self.may_ask_server(host) {
             return Err(self.records.census_interval());
         }
-        questioner.ask(running, route, question).await.ok_or(RETRY_AFTER)
+        Questioner::ask(running, route, question).await.ok_or(RETRY_AFTER)
     }
 
     /// Has these servers asked again, and waits at most this long for the answers of a few.

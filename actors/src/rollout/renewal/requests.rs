@@ -264,8 +264,7 @@ impl Renewal {
 
     /// A server that somebody else has provisioned has no record until all running servers are next counted.
     async fn look_for(&self, name: &Identity, asked: UnixMillis) {
-        let Some(servers) = &self.settings.servers else { return };
-        let result = self.records.ping(servers.as_ref(), name).await;
+        let result = self.records.ping(name).await;
         if matches!(result, PingResult::Answered { .. }) {
             self.census.found_running(&mut self.records.change(), name, None, asked);
         }
@@ -277,7 +276,7 @@ impl Renewal {
         let digest = self.records.digest();
         let request = UnixMillis(request);
         let now = self.records.now_ms();
-        let is_connected = self.settings.servers.as_ref().is_some_and(|servers| servers.problem().is_none());
+        let is_connected = self.records.sees_servers() && self.records.fleet_problem().is_none();
         let mut progress =
             CallProgress { is_blocked: !is_connected || !self.may_call(), ..CallProgress::default() };
 

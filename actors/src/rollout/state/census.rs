@@ -8,6 +8,7 @@ use tokio::time::Instant;
 
 use super::renamed::Renaming;
 use super::silence::SilentServers;
+use crate::model::network::NetworkName;
 use crate::rollout::time::UnixMillis;
 
 #[derive(Default)]
@@ -71,4 +72,16 @@ pub struct CensusReport {
     pub cloned: BTreeSet<Identity>,
     /// Names under which a removed or replaced machine has answered.
     pub ousted: BTreeSet<Identity>,
+    /// The networks that were scanned. If it is empty, the report is only about `default`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<NetworkReport>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct NetworkReport {
+    pub name: NetworkName,
+    /// Those of [`CensusReport::unrecorded`] that answered here. Empty for `default`, which has all others.
+    pub unrecorded: BTreeSet<Identity>,
+    /// Some names that answered here, although their servers are recorded in another network.
+    pub foreign: BTreeSet<Identity>,
 }

@@ -76,6 +76,8 @@ pub struct CallSubject<'a> {
     pub record: &'a ServerRecord,
     pub rehearsal: Option<&'a Rehearsal>,
     pub request: Option<CallRequest>,
+    /// Its network, or the one to which it would move, is unreachable or not monitored.
+    pub network_obstacle: Option<Obstacle<'a>>,
     /// When its renewal is due. `None` if it has none.
     pub renews: Option<UnixSeconds>,
     /// It may have newer credentials than its record says.
@@ -203,6 +205,13 @@ fn check_obstacles<'a>(
     let credential = &server.record.credential;
     let is_emergency = server.is_emergency(schedule, now);
 
+    match server.network_obstacle {
+        // Waiting in provisioning mode is better than being locked out.
+        Some(Obstacle::DestinationUnreachable(_)) if is_emergency => {}
+        Some(obstacle) => return Err(obstacle),
+        None => {}
+    }
+
     // New credentials would end no later, and with expired ones it could not even be reprovisioned.
     let waits_for_signer = is_emergency
         && credential.provisioning_expires.is_some()
@@ -210,6 +219,7 @@ fn check_obstacles<'a>(
         && date_obstacle(server.record, schedule, false, now).is_some_and(Obstacle::gains_no_time);
     let urgency = if is_emergency {
         let is_expected_to_wait = waits_for_signer
+            || server.network_obstacle.is_some()
             || server.rehearsal.is_some_and(Rehearsal::would_fail)
             || server.record.put_back.is_some()
             || server.has_known_bad_change(&fleet.pace.tally);

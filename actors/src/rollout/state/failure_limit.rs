@@ -108,7 +108,7 @@ impl fmt::Display for RenewalStop {
 impl ServerRecord {
     /// Whether we have reprovisioned the server, and the result is still open.
     fn is_renewal_in_progress(&self, sends_checks: bool) -> bool {
-        let is_away = self.is_in_renewal() && self.phase().is_under_way();
+        let is_away = self.is_in_renewal() && self.phase().is_under_way() && !self.is_suspended();
         (is_away && !self.is_handed_over()) || (sends_checks && self.awaits_check())
     }
 

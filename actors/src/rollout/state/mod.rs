@@ -17,6 +17,7 @@ pub(super) mod diffs;
 pub(super) mod failure;
 pub(super) mod failure_limit;
 pub(super) mod governor;
+pub(super) mod networks;
 pub(super) mod once;
 pub(super) mod orders;
 pub(super) mod pace;
@@ -42,6 +43,7 @@ use self::bucket::BucketState;
 use self::census::CensusState;
 use self::failure_limit::TallyCache;
 use self::governor::GovernorState;
+use self::networks::NetworkState;
 use self::orders::OperatorOrders;
 use self::queue::{SlotQueue, SlotRequest};
 use self::record::{RecordPhase, ServerRecord};
@@ -74,6 +76,7 @@ pub struct RolloutState {
     pub bucket: BucketState,
     pub governor: GovernorState,
     pub census: CensusState,
+    pub networks: NetworkState,
     pub queue: SlotQueue,
     staging: StagingSettings,
     orders: OperatorOrders,

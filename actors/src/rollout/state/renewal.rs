@@ -65,9 +65,12 @@ impl RolloutState {
         // A rest that seems to begin in the future is from before the clock was set back.
         let rest = self.renewal.resting.get(host).filter(|(since, _)| *since <= now.seconds());
 
+        let rehearsal = self.records.rehearsals.get(host);
+
         CallSubject {
             record,
-            rehearsal: self.records.rehearsals.get(host),
+            rehearsal,
+            network_obstacle: self.networks.obstacle(record, rehearsal),
             request: record.request.filter(|_| !record.is_called()),
             renews: self.records.schedule.renews(host, &record.credential),
             may_be_outdated: self.may_be_outdated(record),
@@ -93,7 +96,9 @@ impl RolloutState {
         let SiteChanges { resumed, data_changed, .. } = self.site_changes(&revision);
         let is_unknown_away = self.records.called().iter().any(|host| {
             self.records.get(host).is_some_and(|record| {
-                record.phase().is_under_way() && record.is_unknown(self.records.rehearsals.get(host))
+                record.phase().is_under_way()
+                    && !record.is_suspended()
+                    && record.is_unknown(self.records.rehearsals.get(host))
             })
         });
 

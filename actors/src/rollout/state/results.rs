@@ -48,6 +48,11 @@ impl ChangeResult {
             return None;
         }
 
+        // Such a change can be neither confirmed nor failed.
+        if record.is_unmonitored() || record.is_suspended() {
+            return None;
+        }
+
         // The cause of this loss is gone.
         if record.corrected_at().is_some() {
             return None;

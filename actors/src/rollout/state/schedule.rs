@@ -354,5 +354,5 @@ fn retry_delay(expires: UnixSeconds, now: UnixSeconds, longest: Duration) -> Dur
 
 /// An `Unverified` server is assumed to run: it was configured by an instance that could not ping it.
 fn is_running(record: &ServerRecord) -> bool {
-    matches!(record.phase(), RecordPhase::Serving | RecordPhase::Unverified)
+    matches!(record.phase(), RecordPhase::Serving | RecordPhase::Unverified) && !record.is_unmonitored()
 }

@@ -17,6 +17,7 @@ use super::rehearsals::Rehearsals;
 use super::results::{ChangeOutcome, ChangeResult};
 use super::schedule::RenewalSchedule;
 use crate::model::RehearsalReason;
+use crate::model::network::{NetworkName, Placement};
 use crate::rollout::time::{UnixMillis, UnixSeconds};
 use crate::snapshot::SealedSnapshot;
 
@@ -57,6 +58,8 @@ pub struct RecordTable {
     open_renewals: BTreeSet<Identity>,
     /// Servers in service that owe a step with `once`.
     owing: BTreeSet<Identity>,
+    /// The number of records that name each network.
+    servers_by_network: BTreeMap<NetworkName, usize>,
     /// The size of all snapshots.
     pub(super) snapshot_bytes: usize,
     /// Servers whose record has changed here, and is not yet in the NATS bucket that instances share.
@@ -88,6 +91,10 @@ impl RecordTable {
 
     pub const fn owing(&self) -> &BTreeSet<Identity> {
         &self.owing
+    }
+
+    pub const fn servers_by_network(&self) -> &BTreeMap<NetworkName, usize> {
+        &self.servers_by_network
     }
 
     pub const fn unwritten(&self) -> &BTreeSet<Identity> {
@@ -222,6 +229,30 @@ impl RecordTable {
         }
     }
 
+    /// Notes a server's network without a write.
+    pub fn note_placement(&mut self, host: &Identity, placement: Placement) {
+        let is_known = self.servers.contains_key(host);
+        self.count_network(host, placement.network.as_ref().filter(|_| is_known));
+        if let Some(record) = self.servers.get_mut(host) {
+            record.placement = placement;
+        }
+    }
+
+    /// Updates the counts for a server whose record is about to name this network.
+    fn count_network(&mut self, host: &Identity, new: Option<&NetworkName>) {
+        if let Some(old) = self.servers.get(host).and_then(|old| old.placement.network.as_ref()) {
+            match self.servers_by_network.get_mut(old) {
+                Some(count) if *count > 1 => *count -= 1,
+                _ => {
+                    self.servers_by_network.remove(old);
+                }
+            }
+        }
+        if let Some(new) = new {
+            *self.servers_by_network.entry(new.clone()).or_default() += 1;
+        }
+    }
+
     fn serving_mut(&mut self, host: &Identity) -> Option<&mut ServerRecord> {
         self.servers.get_mut(host).filter(|record| record.phase() == RecordPhase::Serving)
     }
@@ -325,6 +356,8 @@ impl RecordTable {
 
     /// Updates the indexes and the preflight results for a record that is about to be replaced.
     fn index_calls(&mut self, host: &Identity, new: Option<&ServerRecord>) {
+        self.count_network(host, new.and_then(|new| new.placement.network.as_ref()));
+
         let old = self.servers.get(host);
         let size = |record: Option<&ServerRecord>| {
             record.and_then(|record| record.snapshot.as_ref()).map_or(0, SealedSnapshot::size)
@@ -333,6 +366,7 @@ impl RecordTable {
 
         match (old, new) {
             (_, None) => self.rehearsals.remove(host),
+            (_, Some(new)) if new.is_unmonitored() => self.rehearsals.remove(host),
             (Some(old), Some(new)) if old.snapshot == new.snapshot => {
                 // An answer can refute what was expected of its policy.
                 let is_in_doubt = self
@@ -348,7 +382,9 @@ impl RecordTable {
 
         self.questions.note(host, new);
 
-        let in_service = new.filter(|new| new.is_configured() && new.has_served() && !new.is_in_renewal());
+        let in_service = new.filter(|new| {
+            (new.is_configured() || new.is_out_of_sight()) && new.has_served() && !new.is_in_renewal()
+        });
         if in_service.is_some_and(|new| new.owes_steps() || new.has_unreadable_debt()) {
             self.owing.insert(host.clone());
         } else {

@@ -75,6 +75,7 @@ impl Case {
                 is_silent: false,
                 is_ambiguous: false,
                 rests_until: None,
+                network_obstacle: None,
             },
             rehearsed: Some(at(NOW)),
             is_superseded: self.is_superseded,

@@ -91,6 +91,7 @@ impl Case {
             is_silent: false,
             is_ambiguous: self.is_ambiguous,
             rests_until: None,
+            network_obstacle: None,
         };
         let fleet = FleetState {
             schedule: &self.schedule,

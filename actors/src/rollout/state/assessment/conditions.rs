@@ -83,7 +83,10 @@ pub fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Condition<
     let no_gain = last_moment.and_then(|at| why_no_time_is_gained(record, schedule, false, at.max(now)));
 
     [
-        known.accepts_requests(now).unless(server.is_ambiguous.then_some(Obstacle::Cloned), now),
+        known
+            .accepts_requests(now)
+            .unless(server.network_obstacle, now)
+            .unless(server.is_ambiguous.then_some(Obstacle::Cloned), now),
         known.preflight(Kind::Returns).unless(ending_jwt, now),
         known
             .preflight(Kind::Decided)

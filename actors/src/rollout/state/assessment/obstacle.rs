@@ -25,6 +25,11 @@ pub enum Obstacle<'a> {
     /// Renewal is stopped, and a failed server received the change that this one would get.
     ChangeIsKnownBad,
     Cloned,
+    /// With the name of its network.
+    NotMonitored(&'a str),
+    NetworkUnreachable(&'a str),
+    /// With the name of the network to which its renewal would move it.
+    DestinationUnreachable(&'a str),
     WouldRefuse,
     /// It refused its last reprovision request, with this message.
     Refused(&'a str),
@@ -51,6 +56,8 @@ impl Obstacle<'_> {
             Self::LoginEnds(_) => "login_ends",
             Self::WouldShutDown => "shuts_down",
             Self::ChangeIsKnownBad => "change_is_held",
+            Self::NotMonitored(_) => "not_monitored",
+            Self::NetworkUnreachable(_) | Self::DestinationUnreachable(_) => "network_unreachable",
             _ => "failed",
         }
     }
@@ -71,6 +78,9 @@ impl Obstacle<'_> {
             | Self::LoginEnds(_)
             | Self::WouldShutDown
             | Self::ChangeIsKnownBad
+            | Self::NotMonitored(_)
+            | Self::NetworkUnreachable(_)
+            | Self::DestinationUnreachable(_)
             | Self::Failed(_)
             | Self::OutOfService(_)
             | Self::LockedOut { .. } => None,
@@ -93,6 +103,9 @@ impl Obstacle<'_> {
             Self::LoginEnds(key) => expiry_remedy(key).to_owned(),
             Self::ChangeIsKnownBad => {
                 "correct the rules or the helper, then: quartermaster resume --why corrected".to_owned()
+            }
+            Self::NetworkUnreachable(_) | Self::DestinationUnreachable(_) => {
+                "restore the connection, and renewal continues; see: quartermaster check --connect".to_owned()
             }
             Self::WouldShutDown => {
                 format!("correct the rules or their table; see: quartermaster diff {host}")
@@ -130,6 +143,11 @@ impl fmt::Display for Obstacle<'_> {
             }
             Self::Cloned => "several running machines answer to its name",
             Self::WouldRefuse => "it says that it would refuse its call",
+            Self::NotMonitored(network) => return write!(f, "its network `{network}` is not monitored"),
+            Self::NetworkUnreachable(network) => return write!(f, "its network `{network}` is unreachable"),
+            Self::DestinationUnreachable(network) => {
+                return write!(f, "it would move to the network `{network}`, which is unreachable");
+            }
             Self::LoginEnds(key) => return write!(f, "`{key}` expires before its renewal"),
             Self::RolledBack(cause) => return write!(f, "it was put back without being renewed: {cause}"),
             Self::OutOfService(why) => {

@@ -37,7 +37,7 @@ impl<'a> Assessment<'a> {
     /// For `hosts`: the most important reason why the server won't get new credentials when it is due.
     pub fn problem(&self) -> Option<Obstacle<'a>> {
         if self.out_of_service.is_some() || !self.server.record.is_configured() {
-            return self.out_of_service;
+            return self.out_of_service.or(self.server.network_obstacle);
         }
         self.obstacle().or_else(|| self.needs_request.then_some(Obstacle::ProvisioningJwtUnknown))
     }
@@ -115,6 +115,9 @@ impl<'a> Assessment<'a> {
             {
                 RequestOutcome::Held(Obstacle::Cloned.to_string())
             }
+            CallDecision::Blocked {
+                because: because @ (Obstacle::NetworkUnreachable(_) | Obstacle::DestinationUnreachable(_)),
+            } => RequestOutcome::Held(because.to_string()),
             _ if would_fail => RequestOutcome::Held(PREFLIGHT_FAILS.to_owned()),
             CallDecision::Blocked { because: because @ (Obstacle::ChangeIsKnownBad | Obstacle::Cloned) } => {
                 RequestOutcome::Held(because.to_string())

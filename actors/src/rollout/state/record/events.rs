@@ -3,6 +3,7 @@
 use quartermaster_proto::internal::CallAnswer;
 
 use super::{CallRequest, LossInsight, PlannedChange, RecordPhase, ServerChange, ServerRecord, StagingSlot};
+use crate::model::network::Placement;
 use crate::rollout::state::away::Away;
 use crate::rollout::state::credential::ServerCredential;
 use crate::rollout::state::diffs::ReplyDiff;
@@ -67,6 +68,10 @@ pub enum RecordEvent {
     CheckTimedOut,
     /// A step with `once` has become owed, or was done or undone.
     Steps(Box<OnceSteps>),
+    /// A fleet scan has shown its network.
+    Located(Placement),
+    /// Its network has become unreachable during its change, or with `false`, reachable again.
+    Suspended(bool),
 }
 
 impl ServerRecord {
@@ -175,6 +180,8 @@ impl ServerRecord {
                 });
                 (self.phase(), Self { version, change, ..self.clone() })
             }
+            RecordEvent::Located(placement) => (self.phase(), Self { version, placement, ..self.clone() }),
+            RecordEvent::Suspended(is_suspended) => (self.phase(), self.suspended(is_suspended, version)),
             RecordEvent::WayBackClosed => (self.phase(), Self { version, ..self.without_way_back() }),
             RecordEvent::Explained(insight) => {
                 (self.phase(), Self { version, change: self.change_with(Some(insight)), ..self.clone() })
@@ -253,6 +260,12 @@ impl ServerRecord {
         Some(next.settled())
     }
 
+    /// The slot is given up, so that servers for other networks can use it.
+    fn suspended(&self, is_suspended: bool, version: i64) -> Self {
+        let change = self.change.clone().map(|change| ServerChange { is_suspended, ..change });
+        Self { version, change, slot: None, ..self.clone() }
+    }
+
     fn change_with(&self, insight: Option<LossInsight>) -> Option<ServerChange> {
         self.change.clone().map(|change| ServerChange { insight, ..change })
     }
@@ -277,7 +290,7 @@ impl ServerRecord {
     }
 
     fn configuring(&self, change: ServerChange, planned: PlannedChange, next: Self, now: UnixMillis) -> Self {
-        let PlannedChange { mut credential, token, serves_as, snapshot, .. } = planned;
+        let PlannedChange { mut credential, token, serves_as, placement, snapshot, .. } = planned;
         let before = self.before_cycle();
 
         credential.issued = now.seconds();
@@ -300,6 +313,7 @@ impl ServerRecord {
             credential,
             token,
             serves_as,
+            placement,
             snapshot,
             request: None,
             refusal: None,
@@ -320,7 +334,7 @@ impl ServerRecord {
         next: Self,
         now: UnixMillis,
     ) -> Self {
-        let PlannedChange { credential, token, serves_as, snapshot, put_back, .. } = planned;
+        let PlannedChange { credential, token, serves_as, placement, snapshot, put_back, .. } = planned;
         let before = self.before_cycle();
 
         let away = before.in_cycle(snapshot.as_ref());
@@ -341,6 +355,7 @@ impl ServerRecord {
             credential,
             token,
             serves_as,
+            placement,
             snapshot,
             request: self.request.or(before.request),
             refusal: None,
@@ -355,13 +370,14 @@ impl ServerRecord {
 
     /// A server that updates itself is not configured, so it keeps what it had before this cycle.
     fn updating(&self, next: Self) -> Self {
-        let Self { credential, away, snapshot, request, put_back, change: call, .. } =
+        let Self { credential, away, snapshot, request, put_back, placement, change: call, .. } =
             self.away.before().cloned().unwrap_or_default();
         let way_back = call.and_then(|call| call.way_back);
         let change = self.change.clone().map(|change| ServerChange { way_back, ..change });
 
         Self {
             credential,
+            placement: if placement == Placement::default() { self.placement.clone() } else { placement },
             away: away.in_next_phase(),
             snapshot,
             request,
@@ -384,6 +400,7 @@ impl ServerRecord {
             verified: now.seconds(),
             credential,
             request,
+            placement: Placement { undeclared_brokers: None, ..self.placement.clone() },
             ..Self::default()
         }
     }

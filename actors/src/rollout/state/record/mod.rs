@@ -25,6 +25,7 @@ use super::put_back::PutBack;
 use super::questions::ServerAnswer;
 use super::rescue::ServerRescue;
 use crate::model::HostState;
+use crate::model::network::Placement;
 use crate::rollout::time::{DAY, UnixMillis, UnixSeconds};
 use crate::snapshot::SealedSnapshot;
 
@@ -47,7 +48,8 @@ pub enum RecordPhase {
     /// startup event was seen.
     #[default]
     Serving,
-    /// Not seen in time by an instance without the login `fleet`, which may be unable to see it.
+    /// Not seen in time by an instance without the login `fleet`, which may be unable to see it. Also the phase of
+    /// every configured server in a network that is not monitored.
     Unverified,
     /// Not seen in time after we configured or called it.
     Lost,
@@ -135,6 +137,9 @@ pub struct ServerChange {
     /// What is known about the cause, if its server is lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub insight: Option<LossInsight>,
+    /// The server's network is unreachable, so the change counts against no limit until it can have a result.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_suspended: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -175,6 +180,8 @@ pub struct PlannedChange {
     pub token: Option<String>,
     /// The `identity` in its new configuration.
     pub serves_as: Option<Identity>,
+    /// The network to which its new configuration sends it.
+    pub placement: Placement,
     pub snapshot: Option<SealedSnapshot>,
     pub rescue: Option<ServerRescue>,
     /// See [`ServerChange::settings`].
@@ -217,6 +224,8 @@ pub struct ServerRecord {
     pub credential: ServerCredential,
     #[serde(flatten)]
     pub away: Away,
+    #[serde(flatten)]
+    pub placement: Placement,
     /// It was in service before its present phase.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     served_before: bool,
@@ -289,7 +298,8 @@ impl ServerRecord {
     /// Whether it is out of service through a change of ours, or its credentials have expired.
     pub fn is_stranded(&self, now: UnixSeconds) -> bool {
         let has_expired = self.credential.has_expired(now);
-        self.phase().is_stranded() || (has_expired && self.phase() != RecordPhase::Absent)
+        self.phase().is_stranded()
+            || (has_expired && self.phase() != RecordPhase::Absent && !self.is_unmonitored())
     }
 
     pub fn is_retired(&self) -> bool {
@@ -299,7 +309,46 @@ impl ServerRecord {
     /// Whether it has what we last sent it, as far as we know. It may be switched off.
     pub fn is_configured(&self) -> bool {
         use RecordPhase::{Absent, Restarting, Serving, Unverified};
-        matches!(self.phase(), Restarting | Serving | Unverified | Absent) && !self.is_retired()
+        matches!(self.phase(), Restarting | Serving | Unverified | Absent)
+            && !self.is_retired()
+            && !self.is_unmonitored()
+    }
+
+    pub const fn is_unmonitored(&self) -> bool {
+        self.placement.is_unmonitored
+    }
+
+    /// Whether it has been sent to an unmonitored network, so that we will hear no more of it.
+    pub fn is_out_of_sight(&self) -> bool {
+        self.is_unmonitored() && self.phase() == RecordPhase::Unverified
+    }
+
+    /// Once it is configured, nothing is known about a server in an unmonitored network, so it can neither succeed
+    /// nor fail.
+    pub fn unverified_if_unmonitored(self) -> Self {
+        let is_configured = !matches!(self.phase(), RecordPhase::Expected | RecordPhase::Configuring)
+            && !self.is_called()
+            && !self.is_retired();
+        if !self.is_unmonitored() || !is_configured {
+            return self;
+        }
+
+        Self {
+            phase: Some(RecordPhase::Unverified),
+            away: Away::No,
+            lost: false,
+            slot: None,
+            failure: None,
+            failure_kind: None,
+            failed_at: None,
+            request: None,
+            ..self
+        }
+    }
+
+    /// See [`ServerChange::is_suspended`].
+    pub fn is_suspended(&self) -> bool {
+        self.phase().is_under_way() && self.change.as_ref().is_some_and(|change| change.is_suspended)
     }
 
     pub fn is_foreseen(&self) -> bool {

@@ -1,0 +1,421 @@
+//! The broker networks of a deployment, and the rule that assigns a configuration to one of them.
+//!
+//! Cycles, preflight checks, the rules and `check` all ask the same [`NetworkDirectory`]. It compares addresses as
+//! text and never resolves them, so its answer is the same on every instance and during an outage.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::sync::{Arc, LazyLock};
+
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::helper::HelperReply;
+use serde::{Deserialize, Serialize};
+
+pub const BROKERS: &str = "plugin.choria.middleware_hosts";
+pub const SRV_DOMAIN: &str = "plugin.choria.srv_domain";
+/// Maximum length of a network's name, in bytes.
+const MAX_NAME: usize = 32;
+/// Maximum length of the undeclared brokers in a record or a message, in characters.
+const MAX_BROKERS: usize = 600;
+
+/// A key of `fleet.networks`, or `default` for the network of the section `fleet` itself.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct NetworkName(Arc<str>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the name of a network must have 1 to {MAX_NAME} lower-case letters, digits, `-` or `_`")]
+pub struct InvalidNetworkName;
+
+impl NetworkName {
+    pub fn of_default() -> &'static Self {
+        static DEFAULT: LazyLock<NetworkName> = LazyLock::new(|| NetworkName("default".into()));
+        &DEFAULT
+    }
+
+    pub fn is_default(&self) -> bool {
+        self == Self::of_default()
+    }
+
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    /// The section of the configuration that declares the network.
+    pub fn section(&self) -> String {
+        if self.is_default() { "fleet".to_owned() } else { format!("fleet.networks.{self}") }
+    }
+}
+
+impl TryFrom<String> for NetworkName {
+    type Error = InvalidNetworkName;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let is_allowed =
+            |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-_".contains(&byte);
+        let is_valid = (1..=MAX_NAME).contains(&text.len()) && text.bytes().all(is_allowed);
+        if is_valid { Ok(Self(text.into())) } else { Err(InvalidNetworkName) }
+    }
+}
+
+impl From<NetworkName> for String {
+    fn from(name: NetworkName) -> Self {
+        name.as_str().to_owned()
+    }
+}
+
+impl fmt::Display for NetworkName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// The settings of a server's configuration that say where it connects.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct BrokerSettings<'a> {
+    pub brokers: Option<&'a str>,
+    pub srv_domain: Option<&'a str>,
+}
+
+impl<'a> BrokerSettings<'a> {
+    /// Choria ignores a setting without a value.
+    pub fn read(setting: impl Fn(&str) -> Option<&'a str>) -> Self {
+        let value = |key| setting(key).map(str::trim).filter(|value| !value.is_empty());
+        Self { brokers: value(BROKERS), srv_domain: value(SRV_DOMAIN) }
+    }
+
+    pub fn of(reply: &'a HelperReply) -> Self {
+        Self::read(|key| reply.configuration.get(key).map(String::as_str))
+    }
+}
+
+/// The network of a server, as its record has it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Placement {
+    /// `None` if the deployment has only one network, or until the server's first answer has shown its network.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network: Option<NetworkName>,
+    /// The brokers in its configuration, if no network lists any of them. It is then expected in `default`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub undeclared_brokers: Option<String>,
+    /// Follows from this instance's configuration, so it is not stored.
+    #[serde(skip)]
+    pub is_unmonitored: bool,
+}
+
+/// The declared networks and the addresses of their brokers.
+#[derive(Debug, Clone, Default)]
+pub struct NetworkDirectory {
+    /// The entries of `fleet.networks`, and whether each is monitored.
+    declared: BTreeMap<NetworkName, bool>,
+    /// By `host:port`.
+    brokers: HashMap<String, NetworkName>,
+    /// The domain in whose SRV records the fleet connection finds the brokers of `default`.
+    srv_domain: Option<String>,
+    /// Without the section `fleet`, no network is declared, and so no destination is undeclared.
+    has_fleet: bool,
+}
+
+impl NetworkDirectory {
+    /// A deployment whose network `default` has these brokers, or those of this SRV domain.
+    pub fn new<'a>(brokers: impl IntoIterator<Item = (&'a str, u16)>, srv_domain: Option<&str>) -> Self {
+        let mut directory =
+            Self { srv_domain: srv_domain.map(host_name), has_fleet: true, ..Self::default() };
+        directory.add_brokers(NetworkName::of_default(), brokers);
+        directory
+    }
+
+    /// Adds an entry of `fleet.networks`. Returns one of its addresses that another network has, with that network.
+    pub fn declare<'a>(
+        &mut self,
+        name: &NetworkName,
+        brokers: impl IntoIterator<Item = (&'a str, u16)>,
+        is_monitored: bool,
+    ) -> Option<(String, NetworkName)> {
+        self.declared.insert(name.clone(), is_monitored);
+        self.add_brokers(name, brokers)
+    }
+
+    fn add_brokers<'a>(
+        &mut self,
+        name: &NetworkName,
+        brokers: impl IntoIterator<Item = (&'a str, u16)>,
+    ) -> Option<(String, NetworkName)> {
+        let mut conflict = None;
+        for (host, port) in brokers {
+            let address = address(host, port);
+            let owner = self.brokers.entry(address.clone()).or_insert_with(|| name.clone());
+            if owner != name {
+                conflict.get_or_insert((address, owner.clone()));
+            }
+        }
+        conflict
+    }
+
+    pub fn has_several(&self) -> bool {
+        !self.declared.is_empty()
+    }
+
+    pub fn is_declared(&self, name: &NetworkName) -> bool {
+        name.is_default() || self.declared.contains_key(name)
+    }
+
+    pub fn is_unmonitored(&self, name: &NetworkName) -> bool {
+        self.declared.get(name) == Some(&false)
+    }
+
+    /// The network in which a server is expected. `None` if it may be in any.
+    pub fn network_of<'a>(&self, placement: &'a Placement) -> Option<&'a NetworkName> {
+        placement.network.as_ref().or_else(|| (!self.has_several()).then(NetworkName::of_default))
+    }
+
+    /// The network that lists the first declared one of these brokers.
+    pub fn find(&self, brokers: &str) -> Option<&NetworkName> {
+        addresses(brokers).find_map(|address| self.brokers.get(&address))
+    }
+
+    /// Assigns a configuration to a network.
+    pub fn place(&self, settings: BrokerSettings<'_>) -> Placement {
+        let Some(brokers) = settings.brokers.filter(|_| self.has_fleet) else {
+            let is_default =
+                self.srv_domain.is_some() && settings.srv_domain.map(host_name) == self.srv_domain;
+            return if is_default {
+                self.placement_in(NetworkName::of_default())
+            } else {
+                Placement::default()
+            };
+        };
+
+        match self.find(brokers) {
+            Some(name) => self.placement_in(name),
+            None => Placement {
+                undeclared_brokers: Some(shown_brokers(brokers)),
+                ..self.placement_in(NetworkName::of_default())
+            },
+        }
+    }
+
+    pub fn placement_in(&self, name: &NetworkName) -> Placement {
+        let is_implied = name.is_default() && !self.has_several();
+        // All records of a network share one allocation.
+        let shared = match self.declared.get_key_value(name) {
+            Some((declared, _)) => declared,
+            None if name.is_default() => NetworkName::of_default(),
+            None => name,
+        };
+
+        Placement {
+            network: (!is_implied).then(|| shared.clone()),
+            undeclared_brokers: None,
+            is_unmonitored: self.is_unmonitored(name),
+        }
+    }
+
+    /// Applies today's declarations to a stored placement. `sent` places the configuration that the server was last
+    /// sent, and is only called if the record names no declared network.
+    pub fn update(&self, stored: &Placement, sent: impl FnOnce() -> Option<Placement>) -> Placement {
+        if let Some(brokers) = &stored.undeclared_brokers {
+            return self.place(BrokerSettings { brokers: Some(brokers), srv_domain: None });
+        }
+
+        match &stored.network {
+            Some(name) if self.is_declared(name) => self.placement_in(name),
+            // The network may have been renamed. Otherwise the server stays there, out of our sight.
+            Some(name) => {
+                let is_declared = |found: &Placement| {
+                    found.undeclared_brokers.is_none() && (found.network.is_some() || !self.has_several())
+                };
+                sent().filter(is_declared).unwrap_or_else(|| self.placement_in(name))
+            }
+            None if self.has_several() => sent().unwrap_or_default(),
+            None => Placement::default(),
+        }
+    }
+
+    /// Why a server with this configuration may not be found, for `check` and `helper test`.
+    pub fn warning(&self, settings: BrokerSettings<'_>) -> Option<String> {
+        if let Some(brokers) = self.place(settings).undeclared_brokers {
+            return Some(format!(
+                "no declared network has the broker {brokers}, so the server is only confirmed if that address \
+                 leads to the network of `fleet`; {}",
+                how_to_declare(&brokers)
+            ));
+        }
+
+        let mut networks = addresses(settings.brokers?).filter_map(|address| self.brokers.get(&address));
+        let first = networks.next()?;
+        let other = networks.find(|other| *other != first)?;
+        Some(format!(
+            "`{BROKERS}` has brokers of the networks `{first}` and `{other}`, but the server is only confirmed in \
+             `{first}`; list the brokers of one network"
+        ))
+    }
+}
+
+/// The fix for a configuration with these undeclared brokers.
+pub fn how_to_declare(brokers: &str) -> String {
+    format!(
+        "correct the address if it is wrong, or set `fleet.networks.NAME.server: {brokers}` for another network, or \
+         add it to `fleet.server` if it belongs there"
+    )
+}
+
+/// What is wrong with the networks, for the health summary.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NetworkFinding {
+    Unreachable {
+        network: NetworkName,
+        error: String,
+    },
+    /// The network is connected, but its last fleet scan failed.
+    ScanFailed {
+        network: NetworkName,
+        error: String,
+    },
+    /// Records name a network that the configuration no longer has.
+    Removed {
+        network: NetworkName,
+        servers: usize,
+    },
+    /// A name answers in `found_in`, although its server is in `recorded_in`.
+    ForeignName {
+        host: Identity,
+        found_in: NetworkName,
+        recorded_in: NetworkName,
+    },
+    /// Servers were sent to these undeclared brokers, and did not come into service.
+    Undeclared {
+        brokers: String,
+        servers: usize,
+        example: Identity,
+    },
+    Unmonitored {
+        network: NetworkName,
+        servers: usize,
+    },
+}
+
+fn host_name(host: &str) -> String {
+    host.trim_matches(['[', ']']).trim_end_matches('.').to_ascii_lowercase()
+}
+
+fn address(host: &str, port: impl fmt::Display) -> String {
+    let host = host_name(host);
+    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+}
+
+/// Reduces `[scheme://][user@]host:port[/path]` to `host:port`.
+fn address_of(broker: &str) -> String {
+    let without_user = broker.trim().rsplit('@').next().unwrap_or_default();
+    let without_scheme = without_user.split_once("://").map_or(without_user, |(_, rest)| rest);
+    let authority = without_scheme.split('/').next().unwrap_or_default();
+
+    authority.rsplit_once(':').map_or_else(|| host_name(authority), |(host, port)| address(host, port))
+}
+
+fn addresses(brokers: &str) -> impl Iterator<Item = String> {
+    brokers.split(',').map(address_of)
+}
+
+/// The addresses without credentials. A password may contain a comma, so a list with credentials loses its other
+/// items.
+fn shown_brokers(brokers: &str) -> String {
+    let has_credentials = brokers.contains('@');
+    let items = brokers.split(',').filter(|item| item.contains('@') == has_credentials);
+    escape_bounded(&items.map(address_of).collect::<Vec<_>>().join(","), MAX_BROKERS)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(text: &str) -> NetworkName {
+        text.to_owned().try_into().unwrap()
+    }
+
+    fn single() -> NetworkDirectory {
+        NetworkDirectory::new([("west.example.net", 4222)], Some("example.net"))
+    }
+
+    fn several() -> NetworkDirectory {
+        let mut directory = single();
+        directory.declare(&name("east"), [("east.example.net", 4222), ("2001:db8::1", 4222)], true);
+        directory.declare(&name("customer"), [("east.example.net", 4333)], false);
+        directory
+    }
+
+    fn listing(brokers: &str) -> BrokerSettings<'_> {
+        BrokerSettings { brokers: Some(brokers), srv_domain: None }
+    }
+
+    fn placed(network: Option<&str>, undeclared: Option<&str>) -> Placement {
+        Placement {
+            network: network.map(name),
+            undeclared_brokers: undeclared.map(str::to_owned),
+            is_unmonitored: network == Some("customer"),
+        }
+    }
+
+    #[test]
+    fn first_declared_broker_decides() {
+        for (brokers, network, undeclared) in [
+            ("nats://west.example.net:4222", "default", None),
+            ("wss://user:secret@East.Example.NET.:4222/path", "east", None),
+            ("[2001:DB8::1]:4222", "east", None),
+            ("alias:4222, east.example.net:4222, west.example.net:4222", "east", None),
+            ("east.example.net:4333", "customer", None),
+            ("nats://east.example.net:4223, b:1", "default", Some("east.example.net:4223,b:1")),
+            ("nats://user:sec,r/et@other:4222", "default", Some("other:4222")),
+        ] {
+            assert_eq!(several().place(listing(brokers)), placed(Some(network), undeclared), "{brokers}");
+        }
+    }
+
+    #[test]
+    fn foreign_srv_domain_leaves_the_network_open() {
+        let place = |srv_domain| several().place(BrokerSettings { brokers: None, srv_domain });
+
+        assert_eq!(place(Some("Example.net.")), placed(Some("default"), None));
+        assert_eq!(place(Some("east.example.net")), placed(None, None));
+        assert_eq!(place(None), placed(None, None));
+    }
+
+    #[test]
+    fn single_network_only_records_undeclared_brokers() {
+        assert_eq!(single().place(listing("west.example.net:4222")), placed(None, None));
+        assert_eq!(single().place(listing("typo:4222")), placed(None, Some("typo:4222")));
+        assert_eq!(NetworkDirectory::default().place(listing("typo:4222")), placed(None, None));
+    }
+
+    #[test]
+    fn stored_placement_follows_the_declarations() {
+        for (stored, sent, expected) in [
+            (placed(Some("east"), None), Some("west.example.net:4222"), placed(Some("east"), None)),
+            (placed(None, Some("east.example.net:4333")), None, placed(Some("customer"), None)),
+            (placed(None, Some("typo:1")), None, placed(Some("default"), Some("typo:1"))),
+            // An earlier release has written these.
+            (placed(None, None), Some("east.example.net:4222"), placed(Some("east"), None)),
+            (placed(None, None), None, placed(None, None)),
+            // The network was renamed, or removed.
+            (placed(Some("asia"), None), Some("east.example.net:4222"), placed(Some("east"), None)),
+            (placed(Some("asia"), None), Some("asia.example.net:4222"), placed(Some("asia"), None)),
+        ] {
+            let directory = several();
+            let updated = directory.update(&stored, || sent.map(|brokers| directory.place(listing(brokers))));
+            assert_eq!(updated, expected, "{stored:?} {sent:?}");
+        }
+    }
+
+    #[test]
+    fn warns_of_undeclared_and_mixed_brokers() {
+        let warning = |brokers| several().warning(listing(brokers));
+
+        assert_eq!(warning("east.example.net:4222,alias:4222"), None);
+        assert!(warning("nats://typo:4222").unwrap().contains("`fleet.networks.NAME.server: typo:4222`"));
+        assert!(
+            warning("east.example.net:4222,west.example.net:4222").unwrap().contains("`east` and `default`")
+        );
+    }
+}

@@ -1,0 +1,274 @@
+//! Keeps the broker networks apart: each server is only pinged in the network that its record names.
+//!
+//! All other requests follow the route of a ping, so the provisioning token only goes to that network too. A server
+//! whose network is not known yet is pinged in all of them, and its first answer decides.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use quartermaster_proto::choria::Identity;
+use tokio::time::sleep;
+
+use super::Records;
+use crate::link::Addressee;
+use crate::model::network::{BrokerSettings, NetworkFinding, NetworkName, Placement};
+use crate::rollout::servers::{PingResult, RunningServers};
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::credential::token_digest;
+use crate::rollout::state::networks::ScanCoverage;
+use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
+
+const WATCH_EVERY: Duration = Duration::from_millis(500);
+/// After the start of the instance, cycles wait this long for a network that is not connected yet.
+const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+/// Maximum number of findings about undeclared brokers.
+const MAX_UNDECLARED: usize = 5;
+
+impl Records {
+    /// The monitored networks, `default` first. Empty without the section `fleet`.
+    pub fn connections(&self) -> impl Iterator<Item = (&NetworkName, &Arc<dyn RunningServers>)> {
+        let default = self.settings.servers.iter().map(|servers| (NetworkName::of_default(), servers));
+        default.chain(&self.settings.networks)
+    }
+
+    fn connection(&self, network: &NetworkName) -> Option<&Arc<dyn RunningServers>> {
+        if network.is_default() {
+            self.settings.servers.as_ref()
+        } else {
+            self.settings.networks.get(network)
+        }
+    }
+
+    /// The connection to the network of this server. `None` if that is unknown or not monitored.
+    pub fn connection_to(&self, host: &Identity) -> Option<Arc<dyn RunningServers>> {
+        let state = self.read();
+        self.connection(state.networks.of(state.records.get(host)?)?).cloned()
+    }
+
+    pub fn has_several_networks(&self) -> bool {
+        self.settings.directory.has_several()
+    }
+
+    /// Why no network at all can be reached.
+    pub fn fleet_problem(&self) -> Option<String> {
+        let problems: Option<Vec<_>> = self.connections().map(|(_, servers)| servers.problem()).collect();
+        problems?.into_iter().next()
+    }
+
+    /// Why this network is unreachable. The outage of a deployment's only network is a [`Self::fleet_problem`].
+    pub fn network_problem(&self, network: &NetworkName) -> Option<String> {
+        self.connection(network).filter(|_| self.has_several_networks())?.problem()
+    }
+
+    /// Whether the server can't be seen, although servers in other networks may be.
+    pub fn is_cut_off(&self, record: &ServerRecord) -> bool {
+        match &record.placement.network {
+            Some(network) => {
+                !self.settings.directory.is_declared(network) || self.network_problem(network).is_some()
+            }
+            None => self.connections().any(|(network, _)| self.network_problem(network).is_some()),
+        }
+    }
+
+    /// Why no server may be sent to this network now.
+    pub async fn refusal_of(&self, network: &NetworkName) -> Option<String> {
+        while self.network_problem(network).is_some() && self.opened_at.elapsed() < CONNECT_WITHIN {
+            sleep(WATCH_EVERY).await;
+        }
+        self.network_problem(network).map(|_| format!("its network `{network}` is unreachable"))
+    }
+
+    pub fn coverage(&self, networks: BTreeSet<NetworkName>) -> ScanCoverage {
+        let is_whole = self.connections().all(|(network, _)| networks.contains(network));
+        ScanCoverage { networks, is_whole }
+    }
+
+    /// The network that operators see for a server, if there are several.
+    pub fn network_of(&self, host: &Identity) -> Option<NetworkName> {
+        self.read().records.get(host)?.placement.network.clone()
+    }
+
+    /// Applies this instance's declarations to a record from anywhere. Releases up to 0.5.0 drop the network when
+    /// they write a record, but keep its snapshot, which has the brokers.
+    pub(super) fn placed(&self, host: &Identity, mut record: ServerRecord) -> ServerRecord {
+        let directory = &self.settings.directory;
+        let sent = || {
+            let snapshot = self.keys()?.open(host, record.snapshot.as_ref()?)?;
+            Some(directory.place(BrokerSettings::read(|key| snapshot.sent.setting(key))))
+        };
+
+        record.placement = directory.update(&record.placement, sent);
+        record.unverified_if_unmonitored()
+    }
+
+    /// Records the network in which a fleet scan has found a server whose network was not known.
+    pub fn assign_network(&self, state: &mut RolloutState, host: &Identity, network: &NetworkName) {
+        let Some(record) = state.records.get(host) else { return };
+        // Only a ping shows whether an answer has the token of a change that is under way.
+        if record.placement.network.is_some() || record.phase().is_under_way() {
+            return;
+        }
+
+        let placement = self.settings.directory.placement_in(network);
+        if record.is_stored() {
+            self.apply(state, host, RecordEvent::Located(placement));
+        } else {
+            state.records.note_placement(host, placement);
+        }
+    }
+
+    /// Pings a running server in its network. Machines that had its name before don't count, as far as they can be
+    /// told from it.
+    pub async fn ping(&self, name: &Identity) -> PingResult {
+        if self.is_removed(name) {
+            return PingResult::Silent;
+        }
+
+        let addressee = self.addressee(name).unwrap_or_default();
+        let placement = {
+            let records = &self.read().records;
+            let record = records.get(records.recorded_name(name));
+            // Until a cycle has configured it, a server that is being moved can only answer in its old network.
+            let record =
+                record.map(|record| if record.is_in_cycle() { record.before_cycle() } else { record });
+            record.map(|record| record.placement.clone()).unwrap_or_default()
+        };
+        match self.settings.directory.network_of(&placement) {
+            Some(_) if placement.is_unmonitored => PingResult::Silent,
+            Some(network) => self.ping_in(network, name, addressee).await,
+            None => Box::pin(self.ping_everywhere(name, addressee)).await,
+        }
+    }
+
+    async fn ping_in(&self, network: &NetworkName, name: &Identity, addressee: Addressee) -> PingResult {
+        // A ping would wait for the link to reconnect, and so hold up the pings in other networks.
+        match self.connection(network).filter(|_| self.network_problem(network).is_none()) {
+            Some(servers) => servers.ping_only(name, addressee).await,
+            None => PingResult::Unknown,
+        }
+    }
+
+    async fn ping_everywhere(&self, name: &Identity, addressee: Addressee) -> PingResult {
+        let mut pings = FuturesUnordered::new();
+        for (network, _) in self.connections() {
+            let addressee = addressee.clone();
+            pings.push(async move { (network, self.ping_in(network, name, addressee).await) });
+        }
+
+        let mut result = PingResult::Silent;
+        while let Some((network, found)) = pings.next().await {
+            match &found {
+                PingResult::Answered { token, .. } if self.accept_answer(name, network, token.as_deref()) => {
+                    return found;
+                }
+                PingResult::Unknown => result = PingResult::Unknown,
+                PingResult::Answered { .. } | PingResult::Silent => {}
+            }
+        }
+        result
+    }
+
+    /// Whether this answer is the server's. If it is the first, the record gets its network, which is stored with
+    /// its next change.
+    fn accept_answer(&self, name: &Identity, network: &NetworkName, token: Option<&str>) -> bool {
+        let state = &mut *self.change();
+        let host = state.records.recorded_name(name).clone();
+        let Some(record) = state.records.get(&host) else { return true };
+
+        if let Some(known) = &record.placement.network {
+            return known == network;
+        }
+        let has_its_token = record.token.is_none() || record.token == token.map(token_digest);
+        if has_its_token {
+            state.records.note_placement(&host, self.settings.directory.placement_in(network));
+        }
+        has_its_token
+    }
+
+    /// Tells renewal which networks are unreachable. A network counts as reachable again once it has been scanned.
+    pub async fn watch_networks(&self) {
+        while self.has_several_networks() {
+            sleep(WATCH_EVERY).await;
+
+            let state = &mut *self.change();
+            // Until then, no server is reprovisioned anyway.
+            if state.census.is_first_pending {
+                continue;
+            }
+
+            let is_unreachable = |network: &&NetworkName| {
+                let awaits_scan = state.networks.unreachable().contains(*network)
+                    && !state.networks.scanned.contains(*network);
+                awaits_scan || self.network_problem(network).is_some()
+            };
+            let networks = self.connections().map(|(network, _)| network);
+            let unreachable = networks.filter(is_unreachable).cloned().collect();
+            state.set_unreachable(unreachable, self.now_ms());
+        }
+    }
+
+    pub fn network_findings(&self) -> Vec<NetworkFinding> {
+        let directory = &self.settings.directory;
+        let state = self.read();
+        let mut findings = Vec::new();
+
+        for (network, _) in self.connections().filter(|_| directory.has_several()) {
+            let network = network.clone();
+            if let Some(error) = self.network_problem(&network) {
+                findings.push(NetworkFinding::Unreachable { network, error });
+            } else if let Some(error) = state.networks.scan_errors.get(&network).cloned() {
+                findings.push(NetworkFinding::ScanFailed { network, error });
+            }
+        }
+
+        for (network, &servers) in state.records.servers_by_network() {
+            let network = network.clone();
+            if !directory.is_declared(&network) {
+                findings.push(NetworkFinding::Removed { network, servers });
+            } else if directory.is_unmonitored(&network) {
+                findings.push(NetworkFinding::Unmonitored { network, servers });
+            }
+        }
+
+        findings.extend(foreign_names(&state));
+        findings.extend(undeclared(&state));
+        findings
+    }
+}
+
+/// One name for each network. The record may have been forgotten or moved since the scan.
+fn foreign_names(state: &RolloutState) -> impl Iterator<Item = NetworkFinding> {
+    state.networks.foreign_names.iter().filter_map(|(found_in, names)| {
+        names.iter().find_map(|name| {
+            let Placement { network, .. } = &state.records.get(state.records.recorded_name(name))?.placement;
+            let recorded_in = network.clone().filter(|network| network != found_in)?;
+            Some(NetworkFinding::ForeignName { host: name.clone(), found_in: found_in.clone(), recorded_in })
+        })
+    })
+}
+
+/// An undeclared address is only a problem if its servers are lost, because it may be an alias.
+fn undeclared(state: &RolloutState) -> Vec<NetworkFinding> {
+    let mut by_brokers = BTreeMap::new();
+    for (host, record) in state.records.awaited_records() {
+        if let Some(brokers) = &record.placement.undeclared_brokers
+            && record.phase() == RecordPhase::Lost
+            && !record.is_called()
+            && record.change.is_some()
+        {
+            let (servers, example) = by_brokers.entry(brokers).or_insert((0, host));
+            *servers += 1;
+            *example = host.min(*example);
+        }
+    }
+
+    let finding = |(brokers, (servers, example)): (&String, (usize, &Identity))| NetworkFinding::Undeclared {
+        brokers: brokers.clone(),
+        servers,
+        example: example.clone(),
+    };
+    by_brokers.into_iter().take(MAX_UNDECLARED).map(finding).collect()
+}

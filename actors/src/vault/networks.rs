@@ -1,0 +1,73 @@
+//! Extends [`KnownNetwork`] to the entries of `fleet.networks`.
+//!
+//! Each network can have its own collectives, CA or issuer, and client identity. A configuration is completed and
+//! checked with those of the network to which it sends its server.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quartermaster_proto::helper::HelperReply;
+
+use super::KnownNetwork;
+use crate::model::network::{BrokerSettings, NetworkDirectory, NetworkName, Placement};
+
+#[derive(Debug, Default)]
+pub struct DeclaredNetworks {
+    pub directory: Arc<NetworkDirectory>,
+    /// The monitored entries of `fleet.networks`.
+    pub monitored: BTreeMap<NetworkName, KnownNetwork>,
+}
+
+impl KnownNetwork {
+    pub(crate) fn directory(&self) -> &NetworkDirectory {
+        &self.declared.directory
+    }
+
+    pub(crate) fn placement_of(&self, reply: &HelperReply) -> Placement {
+        self.directory().place(BrokerSettings::of(reply))
+    }
+
+    /// The monitored network with this name, or else `default`.
+    pub(crate) fn named(&self, name: Option<&NetworkName>) -> &Self {
+        name.and_then(|name| self.declared.monitored.get(name)).unwrap_or(self)
+    }
+
+    /// The monitored network that lists one of these brokers, or else `default`.
+    pub(crate) fn of_brokers(&self, brokers: Option<&str>) -> &Self {
+        let brokers = brokers.filter(|_| self.directory().has_several());
+        self.named(brokers.and_then(|brokers| self.directory().find(brokers)))
+    }
+
+    pub(crate) fn of_reply(&self, reply: &HelperReply) -> &Self {
+        self.of_brokers(BrokerSettings::of(reply).brokers)
+    }
+
+    /// `default`, followed by the other monitored networks.
+    pub(crate) fn monitored(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.declared.monitored.values())
+    }
+
+    /// Why a server with this configuration could not be renewed in its network. That is intended if the network is
+    /// not monitored.
+    pub(crate) fn renewal_obstacle(&self, reply: &HelperReply) -> Option<String> {
+        if !self.directory().has_several() {
+            return self.call_back_obstacle(reply);
+        }
+
+        let placement = self.placement_of(reply);
+        match placement.network.filter(|name| !name.is_default()) {
+            _ if placement.is_unmonitored => None,
+            Some(name) => {
+                let obstacle = self.named(Some(&name)).call_back_obstacle(reply)?;
+                Some(format!("{obstacle} (for the network in `{}`)", name.section()))
+            }
+            // Any network may turn out to be the server's.
+            None if BrokerSettings::of(reply).brokers.is_none() => {
+                let obstacles: Option<Vec<_>> =
+                    self.monitored().map(|network| network.call_back_obstacle(reply)).collect();
+                obstacles?.into_iter().next()
+            }
+            None => self.call_back_obstacle(reply),
+        }
+    }
+}

@@ -1,0 +1,63 @@
+//! The findings of the health summary about broker networks. Each instance reports its own.
+
+use quartermaster_actors::internal::{NetworkFinding, how_to_declare};
+
+use super::{Finding, FindingKind, by_number, servers};
+
+const CHECK: &str = "quartermaster check --connect";
+
+impl Finding {
+    pub(crate) fn of_network(found: NetworkFinding) -> Self {
+        match found {
+            NetworkFinding::Unreachable { network, error } => {
+                let summary = format!("the network `{network}` is unreachable");
+                let text = format!(
+                    "{summary}, so no server is sent there, and none there is confirmed or renewed: {error}"
+                );
+                Self::bad(FindingKind::NotConnected, summary).text(text).remedy(CHECK)
+            }
+            NetworkFinding::ScanFailed { network, error } => Self::bad(
+                FindingKind::Warning,
+                format!("the servers in the network `{network}` cannot be scanned"),
+            )
+            .because(&error)
+            .remedy(format!("check that they run, and `{}.collectives`; see: {CHECK}", network.section())),
+            NetworkFinding::Removed { network, servers: count } => {
+                let are = by_number(count, "is", "are");
+                let summary = format!(
+                    "{} {are} in the network `{network}`, which is no longer declared",
+                    servers(count)
+                );
+                let remedy = format!(
+                    "restore `{}`, with `monitored: false` if it is not yours any more",
+                    network.section()
+                );
+                Self::bad(FindingKind::Warning, summary).remedy(remedy)
+            }
+            NetworkFinding::ForeignName { host, found_in, recorded_in } => {
+                let summary =
+                    format!("{host} answers in the network `{found_in}`, but belongs to `{recorded_in}`");
+                let remedy = format!(
+                    "switch that machine off or rename it; if the server has moved: quartermaster forget {host} --why moved"
+                );
+                Self::bad(FindingKind::Warning, summary).remedy(remedy)
+            }
+            NetworkFinding::Undeclared { brokers, servers: count, example } => {
+                let summary = format!("no declared network has the broker {brokers}");
+                let text = format!(
+                    "{summary}, and {} did not come into service with it, such as {example}",
+                    servers(count)
+                );
+                Self::bad(FindingKind::Warning, summary).text(text).remedy(how_to_declare(&brokers))
+            }
+            NetworkFinding::Unmonitored { network, servers: count } => {
+                let are = by_number(count, "is", "are");
+                let text =
+                    format!("{} {are} in the network `{network}`, which is not monitored", servers(count));
+                Self::note(FindingKind::Absent, format!("{count} not monitored in `{network}`"))
+                    .text(text)
+                    .remedy("Quartermaster neither confirms nor renews servers there; see docs/networks.md")
+            }
+        }
+    }
+}
