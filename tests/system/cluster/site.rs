@@ -75,7 +75,8 @@ impl Member {
     pub async fn command(&self, arguments: &[&str]) -> Ran {
         let [config, choria] = [&self.config, &self.choria].map(|file| file.to_str().unwrap());
         // With this timeout, it waits for instances that are up to 1.5 s slower than the others.
-        let timeout: &[&str] = if arguments[0] == "check" { &[] } else { &["--timeout", "30s"] };
+        let timeout: &[&str] =
+            if ["check", "helper"].contains(&arguments[0]) { &[] } else { &["--timeout", "30s"] };
         verb(&[arguments, &["--config", config, "--choria-config", choria], timeout].concat()).await
     }
 

@@ -11,6 +11,7 @@ mod decision;
 mod events;
 mod failure_limit;
 mod inventory;
+mod networks;
 mod recovery;
 mod rehearsed;
 mod replayed;
@@ -29,6 +30,7 @@ use crate::control::{ControlHandle, RunState};
 use crate::journal::JournalHandle;
 use crate::link::LinkError;
 use crate::metrics::Recorder;
+use crate::model::network::BrokerSettings;
 use crate::model::{CallFailure, CycleError, CycleOutcome, RehearsalReason, Step};
 use crate::rollout::settings::RenewalSettings;
 use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
@@ -94,6 +96,7 @@ struct World {
     rehearsals: usize,
     inventory: inventory::Inventory,
     ping_timeout: Duration,
+    networks: networks::Networks,
 }
 
 #[derive(Clone, Default)]
@@ -104,7 +107,11 @@ struct SimulatedRollout {
 
 impl SimulatedRollout {
     fn start(change: impl FnOnce(&mut RolloutSettings)) -> Self {
-        let site = Self::default();
+        Self::default().started(change)
+    }
+
+    fn started(self, change: impl FnOnce(&mut RolloutSettings)) -> Self {
+        let site = self;
         let (journal, recorder) = (JournalHandle::in_memory(), Recorder::new("test").unwrap());
         let state = Arc::new(watch::Sender::new(RunState::working()));
         let control = ControlHandle::new(state, recorder.clone(), journal.clone());
@@ -208,6 +215,11 @@ impl SimulatedRollout {
             ServerCredential { expires, ca_expires, ..credential },
             Some(&token),
         );
+        let brokers = self.world().networks.brokers.get(&host).cloned();
+        change.placement = rollout
+            .settings
+            .directory
+            .place(BrokerSettings { brokers: brokers.as_deref(), srv_domain: None });
         if self.world().has_rescue {
             match rollout.staging.examine_return(&host, &change, |_, _| false) {
                 Ok(rescue) => change.rescue = rescue,
@@ -241,6 +253,8 @@ impl SimulatedRollout {
             rollout.census.cycle_ended(&host, &CycleOutcome::Interrupted, false);
             return self.retry(host);
         }
+        let network = brokers.map(|brokers| (host.clone(), brokers.replace(":4222", "")));
+        self.world().networks.location.extend(network);
         let position = self.world().configured.len();
         self.world().configured.push(Instant::now());
         // Servers are not equally fast, so their results arrive one by one.
