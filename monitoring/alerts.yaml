@@ -118,7 +118,7 @@ groups:
       # List the servers with `quartermaster hosts --state unconfirmed`, and continue with
       # [unconfirmed](reasons.md#unconfirmed).
       - alert: QuartermasterServersUnconfirmed
-        expr: 'quartermaster_hosts{state="unconfirmed"} > 0 and on (job, instance, site) quartermaster_hosts{state="serving"} > 0'
+        expr: '((quartermaster_hosts{state="unconfirmed"} - on (job, instance, site) group_left () quartermaster_hosts_unmonitored) or on (job, instance, site) quartermaster_hosts{state="unconfirmed"}) > 0 and on (job, instance, site) quartermaster_hosts{state="serving"} > 0'
         for: 5m
         labels:
           severity: warning

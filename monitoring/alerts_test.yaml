@@ -423,6 +423,31 @@ tests:
   - interval: 1m
     input_series:
       - series: 'quartermaster_hosts{instance="prov1", job="quartermaster", site="lab", state="unconfirmed"}'
+        values: '40x20 43x40'
+      - series: 'quartermaster_hosts_unmonitored{instance="prov1", job="quartermaster", site="lab"}'
+        values: '40x60'
+      - series: 'quartermaster_hosts{instance="prov1", job="quartermaster", site="lab", state="serving"}'
+        values: '497x60'
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: QuartermasterServersUnconfirmed
+        exp_alerts: []
+      - eval_time: 30m
+        alertname: QuartermasterServersUnconfirmed
+        exp_alerts:
+          - exp_labels:
+              severity: warning
+              instance: prov1
+              job: quartermaster
+              site: lab
+              state: unconfirmed
+            exp_annotations:
+              summary: '3 servers of prov1 did not come up after their restart'
+              description: 'They were configured and told to restart, and have not been seen since, while others have.'
+              runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserversunconfirmed'
+  - interval: 1m
+    input_series:
+      - series: 'quartermaster_hosts{instance="prov1", job="quartermaster", site="lab", state="unconfirmed"}'
         values: '500x60'
       - series: 'quartermaster_hosts{instance="prov1", job="quartermaster", site="lab", state="serving"}'
         values: '0x60'

@@ -195,8 +195,9 @@ impl MonitoredNetwork<'_> {
         }
 
         let in_own_section = |fault: VaultFault| {
-            let name = last_part(fault.key);
-            self.own.sets_credential(name).then(|| VaultFault { key: self.key(name), ..fault })
+            let name = Some(last_part(fault.key)).filter(|name| self.own.sets_credential(name))?;
+            let key = self.key(name);
+            Some(VaultFault { key, message: fault.message.replace(fault.key, key), ..fault })
         };
         found.into_iter().filter_map(in_own_section).collect()
     }

@@ -38,7 +38,7 @@ section! {
         callers: Vec<String> = Vec::new(), example "[choria=one.mcollective, choria=two.mcollective]";
         /// Further broker networks that servers are sent to, each under a name you choose, see docs/networks.md. The network
         /// of the keys above is named `default`.
-        networks: BTreeMap<String, NetworkConfig> = BTreeMap::new();
+        networks: BTreeMap<String, NetworkConfig> = BTreeMap::new(), example "{east: {server: 'nats://east.example.net:4222'}}";
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quartermaster_actors::admission::{AdmissionSettings, Admissions};
 use quartermaster_actors::control::{ControlHandle, RunState};
+use quartermaster_actors::internal::{NetworkFinding, RolloutOperations};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::FailureReason;
@@ -91,6 +92,25 @@ fn reasons_snapshots_and_requests_are_kept() {
     let progress = rollout.progress(record["request"]["at"].as_i64().unwrap());
     assert_eq!(progress.retired, 1);
     assert_eq!(progress.waiting + progress.stuck.len(), 1);
+}
+
+/// The expected values are those in the description of the sample. This instance declares no networks.
+#[test]
+fn networks_of_servers_are_kept() {
+    let sample = samples::unpack("next", "networks");
+    let folder = sample.path().join("networks/state");
+    let (journal, _) = JournalHandle::open(&folder, HistoryLimits::STANDARD, 0).unwrap();
+    let rollout = Rollout::for_tests(&journal, &Recorder::new("test").unwrap());
+
+    let removed = |name: &str, servers| NetworkFinding::Removed {
+        network: name.to_owned().try_into().unwrap(),
+        servers,
+    };
+    assert_eq!(RolloutOperations(&rollout).network_findings(), [removed("customer", 1), removed("east", 2)]);
+
+    let record = |name| journal.values::<Value>(&format!("credential.{name}")).remove(0).1;
+    assert_eq!(record("east2")["change"]["is_suspended"], true);
+    assert_eq!(record("typo1")["undeclared_brokers"], "typo.invalid:4222");
 }
 
 #[test]

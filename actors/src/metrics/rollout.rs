@@ -21,6 +21,8 @@ metric_group! {
         overdue: IntGauge = gauge("quartermaster_credentials_overdue"),
         /// Servers whose credentials have expired, or that are not serving since they were configured or called back
         stranded: IntGauge = gauge("quartermaster_hosts_stranded"),
+        /// Servers that were sent to a network that is not monitored. Their state is unconfirmed
+        unmonitored: IntGauge = gauge("quartermaster_hosts_unmonitored"),
         /// Servers that would get something else if they were provisioned now
         outdated: IntGauge = gauge("quartermaster_hosts_outdated"),
         /// Servers whose call back would fail, by reason
@@ -111,6 +113,10 @@ impl Recorder {
         self.metrics.rollout.blocked.set(is_blocked.into());
         self.pending_counted(view.pending_after_call);
         self.metrics.rollout.count(view, pause, now);
+    }
+
+    pub(crate) fn unmonitored_counted(&self, servers: usize) {
+        set(&self.metrics.rollout.unmonitored, servers);
     }
 
     pub(crate) fn paused_automatically(&self, reason: &str) {

@@ -42,6 +42,11 @@ impl NetworkName {
         &self.0
     }
 
+    /// The name of the network whose entry in `fleet.networks` has this configuration key.
+    pub fn in_key(key: &str) -> Option<&str> {
+        key.strip_prefix("fleet.networks.")?.split('.').next()
+    }
+
     /// The section of the configuration that declares the network.
     pub fn section(&self) -> String {
         if self.is_default() { "fleet".to_owned() } else { format!("fleet.networks.{self}") }

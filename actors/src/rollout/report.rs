@@ -442,6 +442,7 @@ impl Rollout {
                 self.records.now().0,
             );
             self.settings.recorder.outlook_counted(&self.outlook.summary());
+            self.settings.recorder.unmonitored_counted(self.records.count_unmonitored());
 
             let _ = tokio::time::timeout(REPORT_EVERY, run_state.changed()).await;
         }

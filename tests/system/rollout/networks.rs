@@ -136,6 +136,7 @@ async fn unmonitored_network_is_never_contacted() {
         status.contains('✓') && status.contains("1 not monitored in `customer`")
     })
     .await;
+    eventually("it is counted", || instance.process().metric("quartermaster_hosts_unmonitored") == 1).await;
     assert!(customer.accept().is_err());
 }
 

@@ -91,6 +91,14 @@ impl Records {
         self.read().records.get(host)?.placement.network.clone()
     }
 
+    /// The number of servers that have been sent to unmonitored networks.
+    pub fn count_unmonitored(&self) -> usize {
+        let records = &self.read().records;
+        let has_any =
+            records.servers_by_network().keys().any(|name| self.settings.directory.is_unmonitored(name));
+        if has_any { records.all().values().filter(|record| record.is_out_of_sight()).count() } else { 0 }
+    }
+
     /// Applies this instance's declarations to a record from anywhere. Releases up to 0.5.0 drop the network when
     /// they write a record, but keep its snapshot, which has the brokers.
     pub(super) fn placed(&self, host: &Identity, mut record: ServerRecord) -> ServerRecord {

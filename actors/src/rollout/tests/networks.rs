@@ -295,6 +295,21 @@ fn due_server_does_not_move_to_an_unreachable_network() {
 }
 
 #[test]
+fn expiring_credentials_of_a_network_only_block_its_servers() {
+    simulate(async {
+        let site = deployment();
+        site.send(0..1, "east", MINUTE).await;
+        site.send(1..2, "default", MINUTE).await;
+
+        let records = &site.rollout().records;
+        let token = OwnCredential { key: "fleet.networks.east.token_file".to_owned(), expires: START + DAY };
+        records.change().note_logins(vec![token], None, records.now());
+
+        assert_eq!(site.rollout().outlook.with_condition("login_ends"), [host(0)].into());
+    });
+}
+
+#[test]
 fn unmonitored_servers_count_for_nothing() {
     simulate(async {
         let site = deployment();

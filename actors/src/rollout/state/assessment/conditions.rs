@@ -8,6 +8,7 @@ use quartermaster_proto::internal::CallAnswer;
 
 use super::Obstacle;
 use crate::model::conditions::ConditionKind as Kind;
+use crate::model::network::NetworkName;
 use crate::model::{OwnCredential, RehearsalReason, VAULT_TOKEN};
 use crate::rollout::state::decision::{CallSubject, can_return, why_no_time_is_gained};
 use crate::rollout::state::questions::ServerAnswer;
@@ -72,9 +73,12 @@ pub fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Condition<
     let record = server.record;
     let due = server.renews.filter(|_| !server.may_be_outdated).map(|due| due.max(now));
 
-    // We extend Vault's token ourselves.
+    // We extend Vault's token ourselves, and the credentials for a network only matter to its servers.
+    let network = record.placement.network.as_ref().map(NetworkName::as_str);
+    let is_needed =
+        |key: &str| key != VAULT_TOKEN && NetworkName::in_key(key).is_none_or(|name| Some(name) == network);
     let ending_login =
-        known.logins.iter().find(|login| login.key != VAULT_TOKEN && Some(UnixSeconds(login.expires)) <= due);
+        known.logins.iter().find(|login| is_needed(&login.key) && Some(UnixSeconds(login.expires)) <= due);
     let ending_jwt = due
         .filter(|due| !can_return(record, schedule, *due))
         .map(|_| Obstacle::ProvisioningJwtEnds { is_now: !can_return(record, schedule, now) });
