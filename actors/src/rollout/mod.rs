@@ -62,7 +62,7 @@ use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
 
-use self::census::CensusTaker;
+use self::census::{CensusTaker, ScanScope};
 use self::records::Records;
 use self::renewal::Renewal;
 use self::staging::Staging;
@@ -150,6 +150,7 @@ impl Rollout {
                     rollout.renewal.renew_servers().boxed_local(),
                     rollout.renewal.ask_servers().boxed_local(),
                     rollout.records.run().boxed_local(),
+                    rollout.records.watch_networks().boxed_local(),
                     rollout.report().boxed_local(),
                 ];
 
@@ -300,8 +301,12 @@ impl Rollout {
 
     /// Asks all running servers to answer now.
     pub(crate) async fn count_running(&self) -> Result<(), String> {
-        let Some(servers) = &self.settings.servers else { return Ok(()) };
-        self.census.count_running(servers.as_ref()).await.map(drop)
+        if !self.sees_servers() {
+            return Ok(());
+        }
+
+        self.census.count_running(ScanScope::AllNetworks).await?;
+        self.census.scan_loss().map_or(Ok(()), |loss| Err(format!("the fleet scan is incomplete: {loss}")))
     }
 
     /// Shuts down a machine that waits in provisioning mode under the name of this running server. Returns

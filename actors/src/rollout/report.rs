@@ -138,7 +138,7 @@ impl Rollout {
             ..CredentialsView::default()
         };
 
-        for (host, record) in state.records.all() {
+        for (host, record) in state.records.all().iter().filter(|(_, record)| !record.is_unmonitored()) {
             let credential = &record.credential;
             if self.records.has_unknown_expiry(state, record) {
                 view.expiry_unknown += 1;
@@ -213,7 +213,7 @@ impl Rollout {
 
     /// Why nothing can be provisioned.
     pub fn obstacles(&self) -> Vec<String> {
-        let login_problem = self.settings.servers.as_ref().and_then(|servers| servers.problem());
+        let login_problem = self.records.fleet_problem();
         let state = self.records.read();
         let mut obstacles = Vec::new();
 
@@ -279,14 +279,11 @@ impl Rollout {
             warnings.push(format!("{finding}. With a section `staging`, this would pause provisioning"));
         }
 
-        // A broken connection is reported by itself.
-        let servers = self.settings.servers.as_ref().filter(|servers| servers.problem().is_none());
-        if let Some(loss) = servers.and_then(|servers| servers.scan_loss()) {
-            warnings
-                .push(format!("the last fleet scan is incomplete, so no server is marked as absent: {loss}"));
-        }
-        // A failed count of the running servers may merely be a consequence of the problems above.
+        warnings.extend(self.census.incomplete_scan_warnings());
+        // A failed count of the running servers may merely be a consequence of the problems above. Each of several
+        // networks has a finding of its own.
         if warnings.is_empty()
+            && !self.records.has_several_networks()
             && let Some(error) = &state.census.error
         {
             warnings.push(format!("running servers cannot be counted: {error}"));
@@ -446,6 +443,7 @@ impl Rollout {
                 self.records.now().0,
             );
             self.settings.recorder.outlook_counted(&self.outlook.summary());
+            self.settings.recorder.unmonitored_counted(self.records.count_unmonitored());
 
             let _ = tokio::time::timeout(REPORT_EVERY, run_state.changed()).await;
         }

@@ -17,6 +17,7 @@ mod expiry;
 mod files;
 mod issued;
 mod network;
+pub(crate) mod networks;
 mod presented;
 mod server_tokens;
 pub(crate) mod settings;
