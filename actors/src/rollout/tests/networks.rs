@@ -291,7 +291,8 @@ fn outage_stops_renewal_only_in_its_network() {
             |network| site.world().networks.requests.iter().filter(|(name, _)| *name == network).count();
         assert_eq!((count("east"), count("default")), (1, 10));
         assert_eq!((site.place_of(0).0, site.place_of(1)), (RecordPhase::Restarting, serving("east")));
-        assert_eq!(site.rollout().outlook.summary().failed, 0);
+        let summary = site.rollout().outlook.summary();
+        assert_eq!((summary.failed, summary.silent), (0, 0));
 
         site.set_down("east", false);
         sleep(10 * MINUTE).await;
