@@ -114,20 +114,15 @@ impl ChildProcess {
         Usage::of(self.child.id()?)
     }
 
-    /// The processor time of its children that still run, and of theirs that have ended.
+    /// The CPU time of all its descendants that still run, and of their children that have ended.
     pub(crate) fn running_children_cpu(&self) -> Duration {
-        let threads = self.child.id().and_then(|pid| std::fs::read_dir(format!("/proc/{pid}/task")).ok());
-        let lists: Vec<_> = threads
-            .into_iter()
-            .flatten()
-            .filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("children")).ok())
-            .collect();
-
-        let children = lists.iter().flat_map(|list| list.split_whitespace());
-        children
-            .filter_map(|pid| Usage::of(pid.parse().ok()?))
-            .map(|usage| usage.cpu + usage.children_cpu)
-            .sum()
+        let mut unvisited = self.child.id().map(children_of).unwrap_or_default();
+        let mut total = Duration::ZERO;
+        while let Some(pid) = unvisited.pop() {
+            total += Usage::of(pid).map_or(Duration::ZERO, |usage| usage.cpu + usage.children_cpu);
+            unvisited.extend(children_of(pid));
+        }
+        total
     }
 
     /// The last lines of its log.
@@ -144,6 +139,14 @@ impl ChildProcess {
         let all: Vec<&str> = text.lines().collect();
         all.iter().skip(all.len().saturating_sub(lines)).map(|line| (*line).to_owned()).collect()
     }
+}
+
+/// The running children of all threads of a process.
+fn children_of(pid: u32) -> Vec<u32> {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let lists: Vec<_> =
+        threads.filter_map(|thread| std::fs::read_to_string(thread.path().join("children")).ok()).collect();
+    lists.iter().flat_map(|list| list.split_whitespace()).filter_map(|pid| pid.parse().ok()).collect()
 }
 
 /// Resource usage of a process. Figures that aren't available are `None`.
