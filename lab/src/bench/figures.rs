@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::probe::Latency;
 use super::renewal::RenewalFigures;
+use super::restart::RestartFigures;
 use crate::stage::Usage;
 
 /// Resource usage of one process.
@@ -111,6 +112,9 @@ pub(crate) struct RunFigures {
     /// With `--renew`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) renewal: Option<RenewalFigures>,
+    /// With `--restart`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) restart: Option<RestartFigures>,
 }
 
 impl RunFigures {
@@ -159,7 +163,7 @@ impl Spread {
 type ReadFigure = fn(&RunFigures) -> Option<f64>;
 
 /// The compared figures: name, whether a higher or a lower value is better, and the value.
-const COMPARED: [(&str, Better, ReadFigure); 20] = [
+const COMPARED: [(&str, Better, ReadFigure); 23] = [
     ("servers a minute", Better::More, |run| Some(run.per_minute)),
     ("elapsed, s", Better::Less, |run| Some(run.elapsed_s)),
     ("provisioner's CPU time, s", Better::Less, |run| Some(run.provisioner.cpu_s)),
@@ -180,6 +184,9 @@ const COMPARED: [(&str, Better, ReadFigure); 20] = [
     ("renewal of all, s", Better::Less, |run| Some(run.renewal?.all_s)),
     ("CPU time for the renewal of all, s", Better::Less, |run| Some(run.renewal?.cpu_s)),
     ("median time out of service, s", Better::Less, |run| Some(run.renewal?.median_outage_s)),
+    ("after a restart: servers checked", Better::More, |run| Some(run.restart?.checked as f64)),
+    ("after a restart: time until healthy, s", Better::Less, |run| Some(run.restart?.healthy_s)),
+    ("after a restart: peak memory, MiB", Better::Less, |run| Some(run.restart?.provisioner.peak_rss_mib)),
 ];
 
 /// Each compared figure over several runs. Leaves out those that no run has.

@@ -34,6 +34,17 @@ pub(super) fn set_key(file: &Path, key: &str, value: &serde_json::Value) -> Resu
     changed.and_then(|text| std::fs::write(file, text)).map_err(StageError::setup("the configuration"))
 }
 
+/// Replaces text in a file that `init` has written. It is an error if the file doesn't contain it.
+pub(super) fn replace_in(file: &Path, old: &str, new: &str) -> Result<(), StageError> {
+    let replaced = std::fs::read_to_string(file).and_then(|text| {
+        if !text.contains(old) {
+            return Err(std::io::Error::other(format!("{} does not contain {old:?}", file.display())));
+        }
+        std::fs::write(file, text.replace(old, new))
+    });
+    replaced.map_err(StageError::setup("the configuration"))
+}
+
 pub(super) fn write_script(file: &Path, text: &str) -> Result<(), StageError> {
     use std::os::unix::fs::PermissionsExt as _;
     std::fs::write(file, format!("#!/bin/sh\n{text}\n"))

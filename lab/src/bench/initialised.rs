@@ -69,7 +69,7 @@ impl BenchRun<'_> {
 
     /// Starts a broker on each port, with the certificate that `init` made for it. Several brokers form a
     /// cluster. Several instances of the provisioner need JetStream, in which they share their work.
-    async fn start_brokers(
+    pub(super) async fn start_brokers(
         &self,
         network: &Path,
         ports: &[u16],

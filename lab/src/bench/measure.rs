@@ -178,6 +178,8 @@ impl BenchRun<'_> {
             let setup = self.initialise(children).await?;
             self.configure_admission(&setup.network)?;
             self.configure_renewal(&setup.network)?;
+            self.make_rules_read_facts(&setup.network)?;
+            self.add_second_network(&setup.network, children).await?;
             self.adapt_initialised(&setup)?;
             return Ok(setup);
         }
@@ -325,6 +327,9 @@ impl BenchRun<'_> {
         command.args(["--servers", &servers.to_string(), "--identity-format", format]);
         if !self.setting.few_facts {
             command.args(["--fault", "facter=all"]);
+        }
+        if self.has_two_networks() {
+            command.args(["--fault", "dials_brokers=all"]);
         }
         self.show_evidence(&mut command);
         command
@@ -486,11 +491,13 @@ impl BenchRun<'_> {
                 .and_then(|lone| lone.latest.times.worked_ms)
                 .map(|ms| Duration::from_millis(ms).as_secs_f64()),
             renewal: None,
+            restart: None,
         };
 
         let renewal = self.measure_renewal(network, &mut fleet, children).await?;
+        let restart = self.measure_restart(network, &mut fleet, children).await?;
         let duplicate_configures = fleet.latest.totals.repeated_configures;
-        Ok(RunFigures { duplicate_configures, renewal, ..figures })
+        Ok(RunFigures { duplicate_configures, renewal, restart, ..figures })
     }
 }
 

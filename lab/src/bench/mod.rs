@@ -11,10 +11,12 @@ mod files;
 mod helpers;
 mod initialised;
 mod measure;
+mod networks;
 mod probe;
 mod progress;
 mod renewal;
 mod report;
+mod restart;
 mod rules;
 mod soak;
 pub(crate) mod table;
@@ -131,6 +133,14 @@ fn commands(args: &BenchArgs) -> Result<[Option<Vec<String>>; 2], String> {
         }
         kind if args.setting.renew && (kind != "init" || args.staging != [StagingMode::Fleet]) => {
             return Err("--renew needs --network init and --staging fleet".to_owned());
+        }
+        kind if (args.setting.restart || args.setting.two_networks)
+            && (kind != "init" || helper != "rules" || args.staging != [StagingMode::Fleet]) =>
+        {
+            return Err(
+                "--restart and --two-networks need --network init, --helper rules and --staging fleet"
+                    .to_owned(),
+            );
         }
         _ => {}
     }
@@ -323,6 +333,13 @@ pub struct BenchSetting {
     /// With --network init --staging fleet: afterwards renew one server and then all, and measure that too
     #[arg(long, conflicts_with_all = ["soak", "proven", "diff", "lone", "fault"])]
     pub(crate) renew: bool,
+    /// With --network init --helper rules --staging fleet: afterwards restart the instance, and measure it until
+    /// it has scanned the fleet and checked every server with its stored facts
+    #[arg(long, conflicts_with_all = ["soak", "diff", "fault", "instances"])]
+    pub(crate) restart: bool,
+    /// With --network init --helper rules --staging fleet: send half of the servers to a second broker network
+    #[arg(long, conflicts_with_all = ["soak", "brokers"])]
+    pub(crate) two_networks: bool,
     /// With `renew`: turns `renewal.ask_servers` off.
     #[arg(skip)]
     #[serde(skip)]

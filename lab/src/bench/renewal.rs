@@ -9,6 +9,7 @@ use serde::Serialize;
 use tokio::process::Command;
 use tokio::time::{Instant, timeout};
 
+use super::files::replace_in;
 use super::measure::{BenchRun, Children};
 use super::progress::FleetOutput;
 use crate::emulate::{NetworkFiles, ProgressLine};
@@ -41,10 +42,7 @@ impl BenchRun<'_> {
         }
 
         let start = format!("\nrenewal: {{rate: {RATE}, ask_servers: {}, ", !self.setting.skips_questions);
-        let text =
-            std::fs::read_to_string(&network.config).map_err(StageError::setup("the configuration"))?;
-        let changed = text.replace("\nrenewal: {", &start);
-        std::fs::write(&network.config, changed).map_err(StageError::setup("the configuration"))
+        replace_in(&network.config, "\nrenewal: {", &start)
     }
 
     /// Other provisioners can't renew.

@@ -66,15 +66,17 @@ impl Connector {
 
     /// Connects, with any number of attempts, and subscribes. Completes when the broker has processed the
     /// subscriptions, however long that takes. The client reconnects by itself when the connection is lost.
+    /// `brokers` replaces those of the fleet.
     pub(super) async fn connect(
         &self,
         name: Option<String>,
         login: BrokerLogin,
+        brokers: Option<Vec<String>>,
         subjects: Vec<String>,
     ) -> Result<(Client, Vec<async_nats::Subscriber>), FleetConnectError> {
         // The semaphore is never closed.
         let permit = self.handshakes.acquire().await.ok();
-        let client = self.open(name, login).await?;
+        let client = self.open(name, login, brokers).await?;
         let mut subscribers = Vec::with_capacity(subjects.len());
         for subject in subjects {
             subscribers.push(client.subscribe(subject).await.map_err(FleetConnectError::Subscribe)?);
@@ -94,13 +96,18 @@ impl Connector {
         Ok((client, subscribers))
     }
 
-    async fn open(&self, name: Option<String>, login: BrokerLogin) -> Result<Client, FleetConnectError> {
+    async fn open(
+        &self,
+        name: Option<String>,
+        login: BrokerLogin,
+        brokers: Option<Vec<String>>,
+    ) -> Result<Client, FleetConnectError> {
         let network = &self.settings.network;
         // Tests can ask that waiting servers use the brokers in their provisioning token, as real ones do.
-        let brokers = match login {
+        let brokers = brokers.unwrap_or_else(|| match login {
             BrokerLogin::Provisioning if network.is_dialled => network.brokers(),
             _ => self.settings.brokers.clone(),
-        };
+        });
 
         let settings = Arc::clone(&self.settings);
         let mut options = ConnectOptions::with_auth_callback(move |nonce| {

@@ -43,6 +43,7 @@ pub(super) enum ServerFault {
     /// Bytes.
     Facts(usize),
     Facter,
+    DialsBrokers,
 }
 
 pub struct FaultKind {
@@ -165,6 +166,12 @@ pub const FAULTS: &[FaultKind] = &[
         false,
         Argument::None(ServerFault::Facter),
         "has 9 kB of facts like Facter's, all its own",
+    ),
+    kind(
+        "dials_brokers",
+        false,
+        Argument::None(ServerFault::DialsBrokers),
+        "once provisioned, connects to the brokers in its configuration",
     ),
 ];
 

@@ -7,15 +7,18 @@
 //! In provisioning mode, a server's subjects begin with `COLLECTIVE`, and `index` finds it by its original
 //! name. In normal mode, it has the collectives and the name from its configuration, and `serving` finds it.
 //! Broadcasts have a subject for each agent.
+//!
+//! Servers that dial the brokers in their configuration share one further connection for each list of brokers.
+//! A server only hears and answers requests on the connection that it is on.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::connection::State;
 use async_nats::{Client, Message, Subscriber};
 use futures::StreamExt as _;
-use futures::stream::SelectAll;
+use futures::stream::{Repeat, SelectAll, Zip, repeat};
 use parking_lot::Mutex;
 use quartermaster_proto::choria::envelope::{OpenRequest, open_request};
 use quartermaster_proto::choria::subject;
@@ -29,6 +32,13 @@ use super::server::{AGENTS, COLLECTIVE, EmulatedServer, ServerAction, Serving};
 
 /// Number of servers handled before the task yields and releases the lock.
 const BATCH: usize = 256;
+/// No further request is read while this many broadcasts are being delivered.
+const MAX_BROADCASTS: usize = 8;
+
+/// The position of a connection in [`GroupConnection::clients`].
+type ClientIndex = usize;
+/// The connection to the fleet's own brokers, or the only one of a single server.
+const FIRST: ClientIndex = 0;
 
 pub(super) struct Group {
     servers: Mutex<Vec<EmulatedServer>>,
@@ -94,18 +104,32 @@ pub(super) struct GroupTask {
 
 /// What a timer does: publish a delayed message, or start or wake the server at this position.
 enum Due {
-    Publish(String, Vec<u8>),
+    Publish(ClientIndex, String, Vec<u8>),
     Start(usize),
     Wake(usize),
 }
 
-/// The open connection and what is scheduled.
+/// A broadcast that has not reached all servers yet.
+struct Broadcast {
+    client: ClientIndex,
+    request: OpenRequest,
+    /// The position of the next server.
+    next: usize,
+}
+
+/// The open connections and what is scheduled.
 #[derive(Default)]
 struct GroupConnection {
-    client: Option<Client>,
-    inbox: SelectAll<Subscriber>,
+    clients: Vec<Client>,
+    /// The further connections, by their brokers.
+    dialled: HashMap<Vec<String>, ClientIndex>,
+    /// The connections of the servers that are not on the first, by position.
+    placed: HashMap<usize, ClientIndex>,
+    inbox: SelectAll<Zip<Repeat<ClientIndex>, Subscriber>>,
+    /// They take turns, because the servers of a real network don't wait for those of another.
+    broadcasts: VecDeque<Broadcast>,
     /// The subjects that provisioned servers have added to a shared connection.
-    joined: HashSet<String>,
+    joined: HashSet<(ClientIndex, String)>,
     /// Positions by the names that servers have in normal mode.
     serving: HashMap<String, usize>,
     /// By time and a number that keeps the order.
@@ -130,9 +154,15 @@ impl GroupTask {
         }
         loop {
             let due = session.timers.first_key_value().map(|((at, _), _)| *at);
+            let can_read = !session.inbox.is_empty() && session.broadcasts.len() < MAX_BROADCASTS;
             tokio::select! {
-                Some(message) = session.inbox.next(), if !session.inbox.is_empty() => {
-                    self.arrived(&mut session, message).await?;
+                Some((client, message)) = session.inbox.next(), if can_read => {
+                    self.arrived(&mut session, client, message).await?;
+                }
+                () = tokio::task::yield_now(), if !session.broadcasts.is_empty() => {
+                    if let Some(broadcast) = session.broadcasts.pop_front() {
+                        self.deliver_batch(&mut session, broadcast).await?;
+                    }
                 }
                 () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     self.fire(&mut session).await?;
@@ -155,7 +185,7 @@ impl GroupTask {
     fn hang_up(&self, session: &mut GroupConnection) {
         session.inbox = SelectAll::new();
         // A dropped client emits no event.
-        if session.client.take().is_some_and(|client| client.connection_state() == State::Connected) {
+        if session.clients.pop().is_some_and(|client| client.connection_state() == State::Connected) {
             self.totals.add(FleetEvent::Disconnected);
         }
     }
@@ -165,12 +195,15 @@ impl GroupTask {
         session: &mut GroupConnection,
         name: Option<String>,
         login: BrokerLogin,
+        brokers: Option<Vec<String>>,
         subjects: Vec<String>,
     ) -> Result<(), FleetConnectError> {
         self.hang_up(session);
-        let (client, subscribers) = self.connector.connect(name, login, subjects).await?;
-        session.client = Some(client);
-        session.inbox.extend(subscribers);
+        let (client, subscribers) = self.connector.connect(name, login, brokers, subjects).await?;
+        session.clients.push(client);
+        for subscriber in subscribers {
+            session.listen(FIRST, subscriber);
+        }
         Ok(())
     }
 
@@ -185,11 +218,17 @@ impl GroupTask {
             subjects.extend(self.group.index.keys().map(|name| format!("{COLLECTIVE}.node.{name}")));
         }
         let name = self.group.index.keys().next().filter(|_| self.own_connection).cloned();
-        self.reconnect(session, name, BrokerLogin::Provisioning, subjects).await
+        self.reconnect(session, name, BrokerLogin::Provisioning, None, subjects).await
     }
 
     /// Subscribes in the collectives of a provisioned server. With a connection of its own, it logs in again.
-    async fn serve(&self, session: &mut GroupConnection, serving: Serving) -> Result<(), FleetConnectError> {
+    async fn serve(
+        &self,
+        session: &mut GroupConnection,
+        position: usize,
+        serving: Serving,
+    ) -> Result<(), FleetConnectError> {
+        let brokers = self.group.servers.lock().get(position).and_then(EmulatedServer::own_brokers);
         let login = serving.login.map_or(BrokerLogin::None, |(jwt, seed)| BrokerLogin::Server { jwt, seed });
         let node = if self.wildcard { ">" } else { &serving.identity };
         let mut subjects = Vec::new();
@@ -198,16 +237,41 @@ impl GroupTask {
             subjects.push(format!("{collective}.node.{node}"));
         }
         if self.own_connection {
-            return self.reconnect(session, Some(serving.identity), login, subjects).await;
+            return self.reconnect(session, Some(serving.identity), login, brokers, subjects).await;
         }
+
+        if let Some(brokers) = brokers {
+            let index = self.dial(session, brokers).await?;
+            session.placed.insert(position, index);
+        }
+        let index = session.client_of(position);
         for subject in subjects {
-            if let Some(client) = &session.client
-                && session.joined.insert(subject.clone())
+            if let Some(client) = session.clients.get(index)
+                && session.joined.insert((index, subject.clone()))
             {
-                session.inbox.push(client.subscribe(subject).await.map_err(FleetConnectError::Subscribe)?);
+                let subscriber = client.subscribe(subject).await.map_err(FleetConnectError::Subscribe)?;
+                session.listen(index, subscriber);
             }
         }
         Ok(())
+    }
+
+    /// The shared connection to these brokers, which is opened for the first server that needs it.
+    async fn dial(
+        &self,
+        session: &mut GroupConnection,
+        brokers: Vec<String>,
+    ) -> Result<ClientIndex, FleetConnectError> {
+        if let Some(&index) = session.dialled.get(&brokers) {
+            return Ok(index);
+        }
+
+        let (client, _) =
+            self.connector.connect(None, BrokerLogin::None, Some(brokers.clone()), Vec::new()).await?;
+        let index = session.clients.len();
+        session.clients.push(client);
+        session.dialled.insert(brokers, index);
+        Ok(index)
     }
 
     async fn start(&self, session: &mut GroupConnection, ramp: Duration) -> Result<(), FleetConnectError> {
@@ -229,6 +293,7 @@ impl GroupTask {
     async fn arrived(
         &self,
         session: &mut GroupConnection,
+        client: ClientIndex,
         message: Message,
     ) -> Result<(), FleetConnectError> {
         let Ok(open) = open_request(&message.payload) else {
@@ -239,12 +304,25 @@ impl GroupTask {
             let index = if collective == COLLECTIVE { &self.group.index } else { &session.serving };
             // The wildcard also receives requests for other fleets on this broker.
             let Some(&position) = index.get(identity) else { return Ok(()) };
-            return self.deliver(session, position, &open).await;
+            return self.deliver(session, client, position, &open).await;
         }
-        // A broadcast goes to all servers, and each checks whether it is meant.
-        for position in 0..self.group.index.len() {
-            self.deliver(session, position, &open).await?;
-            yield_after_batch(position).await;
+        self.deliver_batch(session, Broadcast { client, request: open, next: 0 }).await
+    }
+
+    /// A broadcast goes to all servers, and each checks whether it is meant.
+    async fn deliver_batch(
+        &self,
+        session: &mut GroupConnection,
+        broadcast: Broadcast,
+    ) -> Result<(), FleetConnectError> {
+        let servers = self.group.index.len();
+        let end = servers.min(broadcast.next + BATCH);
+        for position in broadcast.next..end {
+            self.deliver(session, broadcast.client, position, &broadcast.request).await?;
+        }
+
+        if end < servers {
+            session.broadcasts.push_back(Broadcast { next: end, ..broadcast });
         }
         Ok(())
     }
@@ -252,9 +330,13 @@ impl GroupTask {
     async fn deliver(
         &self,
         session: &mut GroupConnection,
+        client: ClientIndex,
         position: usize,
         open: &OpenRequest,
     ) -> Result<(), FleetConnectError> {
+        if session.client_of(position) != client {
+            return Ok(());
+        }
         self.run_server(session, position, |server| server.receive(open, clock::now())).await
     }
 
@@ -262,7 +344,9 @@ impl GroupTask {
         let now = Instant::now();
         while let Some(entry) = session.timers.first_entry().filter(|entry| entry.key().0 <= now) {
             match entry.remove() {
-                Due::Publish(subject, payload) => self.publish(session, subject, payload).await,
+                Due::Publish(client, subject, payload) => {
+                    self.publish(session, client, subject, payload).await
+                }
                 Due::Start(position) => {
                     self.run_server(session, position, |server| server.start(clock::now())).await?;
                 }
@@ -289,18 +373,21 @@ impl GroupTask {
             match action {
                 ServerAction::Note(note) => self.totals.add(note),
                 ServerAction::Publish { subject, payload, delay } if delay.is_zero() => {
-                    self.publish(session, subject, payload).await;
+                    self.publish(session, session.client_of(position), subject, payload).await;
                 }
                 ServerAction::Publish { subject, payload, delay } => {
-                    session.schedule(Instant::now() + delay, Due::Publish(subject, payload));
+                    let publish = Due::Publish(session.client_of(position), subject, payload);
+                    session.schedule(Instant::now() + delay, publish);
                 }
                 ServerAction::Wake(delay) => session.schedule(Instant::now() + delay, Due::Wake(position)),
                 // On a shared connection the other servers stay connected. A stopped server ignores all
                 // requests.
-                ServerAction::Leave | ServerAction::ComeBack if !self.own_connection => {}
+                ServerAction::Leave | ServerAction::ComeBack if !self.own_connection => {
+                    session.placed.remove(&position);
+                }
                 ServerAction::Leave => {
                     // Send what was just published first.
-                    if let Some(client) = &session.client {
+                    if let Some(client) = session.clients.first() {
                         let _ = client.flush().await;
                     }
                     self.hang_up(session);
@@ -309,16 +396,22 @@ impl GroupTask {
                 ServerAction::ComeBack => self.connect(session).await?,
                 ServerAction::Serve(serving) => {
                     session.serving.insert(serving.identity.clone(), position);
-                    self.serve(session, serving).await?;
+                    self.serve(session, position, serving).await?;
                 }
             }
         }
         Ok(())
     }
 
-    async fn publish(&self, session: &GroupConnection, subject: String, payload: Vec<u8>) {
+    async fn publish(
+        &self,
+        session: &GroupConnection,
+        client: ClientIndex,
+        subject: String,
+        payload: Vec<u8>,
+    ) {
         // A request without a reply subject gets no reply.
-        let Some(client) = session.client.as_ref().filter(|_| !subject.is_empty()) else { return };
+        let Some(client) = session.clients.get(client).filter(|_| !subject.is_empty()) else { return };
         if client.publish(subject, payload.into()).await.is_err() {
             self.totals.add(FleetEvent::Unsendable);
         }
@@ -326,6 +419,14 @@ impl GroupTask {
 }
 
 impl GroupConnection {
+    fn client_of(&self, position: usize) -> ClientIndex {
+        self.placed.get(&position).copied().unwrap_or(FIRST)
+    }
+
+    fn listen(&mut self, client: ClientIndex, subscriber: Subscriber) {
+        self.inbox.push(repeat(client).zip(subscriber));
+    }
+
     fn schedule(&mut self, at: Instant, due: Due) {
         self.next_timer += 1;
         self.timers.insert((at, self.next_timer), due);

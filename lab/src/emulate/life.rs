@@ -216,8 +216,17 @@ impl EmulatedServer {
     /// emulator's broker.
     fn has_dead_brokers(&self) -> bool {
         let is_dead = |url: &str| url.trim().split(':').any(|part| part.ends_with(".invalid"));
-        let urls = self.disk.config.as_ref().and_then(|config| config.get("plugin.choria.middleware_hosts"));
-        urls.is_some_and(|urls| urls.split(',').all(is_dead))
+        self.configured_brokers().is_some_and(|urls| urls.split(',').all(is_dead))
+    }
+
+    fn configured_brokers(&self) -> Option<&String> {
+        self.disk.config.as_ref()?.get("plugin.choria.middleware_hosts")
+    }
+
+    /// The brokers that the provisioned server connects to, if they are not those of its fleet.
+    pub(super) fn own_brokers(&self) -> Option<Vec<String>> {
+        let urls = self.configured_brokers().filter(|_| self.has("", &ServerFault::DialsBrokers))?;
+        Some(urls.split(',').map(|url| url.trim().to_owned()).collect())
     }
 
     /// Whether its configuration enables provisioning mode; `None` if it doesn't say. Parsed like Choria

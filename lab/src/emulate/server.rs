@@ -332,7 +332,8 @@ impl EmulatedServer {
                 | ServerFault::Relapse(_)
                 | ServerFault::NoReturn
                 | ServerFault::Facts(_)
-                | ServerFault::Facter => {}
+                | ServerFault::Facter
+                | ServerFault::DialsBrokers => {}
             }
         }
         changes

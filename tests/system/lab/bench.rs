@@ -250,6 +250,16 @@ fn renewals_are_measured_slow() {
 }
 
 #[test]
+fn two_networks_are_measured_with_a_restart() {
+    let line = "--network init --helper rules --staging fleet --two-networks --restart --servers 6 --runs 1";
+    measured(&line.split(' ').collect::<Vec<_>>(), |_, report| {
+        let run = &report["runs"][0];
+        assert_eq!([&run["confirmed"], &run["restart"]["checked"]], [6, 6], "{report}");
+        assert!(run["restart"]["provisioner"]["peak_rss_mib"].as_f64() > Some(0.0), "{report}");
+    });
+}
+
+#[test]
 fn provisioners_take_turns() {
     let other = concat!("'", env!("CARGO_BIN_EXE_quartermaster"), "'");
     let other = other.to_owned() + " run --config {config} --choria-config={choria_config}";

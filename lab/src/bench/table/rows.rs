@@ -123,7 +123,7 @@ impl FigureTable {
         match self {
             // Rows that are compared run one after the other.
             Self::Init => vec![
-                with_helper(Current, "rules", "rules"),
+                with_helper(Current, "rules", "rules").against(Older, "rules"),
                 with_helper(Older, "rules", "rules"),
                 with_helper(Current, "Python helper, preloaded", "preload").against(Choria, PYTHON),
                 with_helper(Choria, PYTHON, "python"),
