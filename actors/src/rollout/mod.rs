@@ -68,7 +68,7 @@ use self::renewal::Renewal;
 use self::staging::Staging;
 use crate::admission::Admissions;
 use crate::journal::SavedState;
-use crate::model::{CredentialsView, HostState, OwnCredential, PausedBy};
+use crate::model::{HostState, OwnCredential, PausedBy};
 
 // Paths of earlier releases.
 #[doc(hidden)]
@@ -101,8 +101,7 @@ pub struct Rollout {
     pub(crate) census: Arc<CensusTaker>,
     pub outlook: Arc<Outlook>,
     pub(crate) renewal: Arc<Renewal>,
-    /// The last summary of the credentials, and the generation of the records then.
-    credentials: Mutex<Option<(u64, CredentialsView)>>,
+    credentials: Mutex<Option<report::CachedCredentials>>,
     /// The instance is about to end or to hand over, so called servers no longer wait for the site.
     is_stopping: AtomicBool,
 }

@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::Identity;
+use tokio::time::Instant;
 
 use super::records::Records;
 use super::state::brake::AppliedBrake;
-use super::time::{DAY, UnixSeconds};
+use super::time::{DAY, UnixSeconds, summary_lifetime};
 use super::{Rollout, counted, seconds};
 use crate::model::{
     CredentialsView, EXPIRY_DAYS, OwnCredential, RENEW_LOGIN, RolloutView, VAULT_CA, expiry_remedy,
@@ -36,6 +37,15 @@ struct CredentialLifetime {
     /// Seconds until it expires; negative afterwards.
     left: i64,
     remedy: &'static str,
+}
+
+/// The last summary of the servers' credentials.
+pub(super) struct CachedCredentials {
+    /// The generation of the records when it was made.
+    generation: u64,
+    /// Until then it is reused whatever changes.
+    fresh_until: Instant,
+    summary: CredentialsView,
 }
 
 /// Formats a number of seconds without its sign.
@@ -115,14 +125,16 @@ impl Rollout {
     /// A summary visits every record, so it is reused until a record changes or [`Self::report`] discards it.
     fn cached_summary(&self, state: &RolloutState) -> CredentialsView {
         let mut last = self.credentials.lock();
-        if let Some((generation, summary)) = &*last
-            && *generation == state.records.generation()
+        let generation = state.records.generation();
+        if let Some(cached) = &*last
+            && (cached.generation == generation || Instant::now() < cached.fresh_until)
         {
-            return summary.clone();
+            return cached.summary.clone();
         }
 
         let summary = self.summarize(state);
-        *last = Some((state.records.generation(), summary.clone()));
+        let fresh_until = Instant::now() + summary_lifetime(state.records.all().len());
+        *last = Some(CachedCredentials { generation, fresh_until, summary: summary.clone() });
         summary
     }
 
@@ -424,7 +436,7 @@ impl Rollout {
             // An error is kept in the state, where `obstacles` finds it.
             drop(self.renewal.read_signer().await);
             self.renewal.read_logins();
-            *self.credentials.lock() = None;
+            self.credentials.lock().take_if(|cached| Instant::now() >= cached.fresh_until);
             {
                 // The lock keeps a call from being recorded between these two.
                 let state = self.records.read();

@@ -70,3 +70,9 @@ impl UnixMillis {
         UnixSeconds(self.0 / 1000)
     }
 }
+
+/// How long a summary of the fleet is reused although records change: 50 ms for each full thousand of servers.
+/// Making one visits every record under the lock, so a large fleet would otherwise spend its time on summaries.
+pub(super) fn summary_lifetime(servers: usize) -> Duration {
+    Duration::from_millis(50) * u32::try_from(servers / 1_000).unwrap_or(u32::MAX)
+}

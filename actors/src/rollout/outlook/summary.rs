@@ -14,6 +14,7 @@ use crate::model::{FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason};
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::assessment::{Assessment, OutlookCounts};
 use crate::rollout::state::record::{RecordPhase, ServerRecord};
+use crate::rollout::time::summary_lifetime;
 
 /// How long a summary is reused while no record and no result changes.
 const SUMMARY_KEPT: Duration = Duration::from_secs(1);
@@ -24,6 +25,13 @@ pub(super) struct CachedOutlook {
     generation: [u64; 2],
     made_at: Instant,
     summary: FleetOutlook,
+}
+
+impl CachedOutlook {
+    fn is_usable(&self, generation: [u64; 2], servers: usize) -> bool {
+        let age = self.made_at.elapsed();
+        age < summary_lifetime(servers) || (self.generation == generation && age < SUMMARY_KEPT)
+    }
 }
 
 impl Outlook {
@@ -121,8 +129,7 @@ impl Outlook {
         let generation = [state.records.generation(), state.records.rehearsals.generation()];
         let mut last = self.summary.lock();
         if let Some(cached) = &*last
-            && cached.generation == generation
-            && cached.made_at.elapsed() < SUMMARY_KEPT
+            && cached.is_usable(generation, state.records.all().len())
         {
             return self.with_present_figures(&state, cached.summary.clone());
         }
