@@ -5,7 +5,8 @@
 
 use std::borrow::Cow;
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
+use base64::Engine;
+use base64::engine::general_purpose;
 use quartermaster_kit::json;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -125,17 +126,32 @@ pub(super) fn filled(frame: &[u8], bytes: &[u8]) -> Zeroizing<Vec<u8>> {
     out.extend_from_slice(before);
     out.resize(place + length, 0);
     // This can't fail, because the room has the exact length.
-    let _ = STANDARD.encode_slice(bytes, out.get_mut(place..).unwrap_or_default());
+    let _ = engine().encode_slice(bytes, out.get_mut(place..).unwrap_or_default());
     out.extend_from_slice(after);
     out
 }
 
+/// Standard base64 with the CPU's vector instructions. Every message is encoded in three layers.
+#[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]
+fn engine() -> &'static impl Engine {
+    use base64::engine::Simd;
+    use std::sync::LazyLock;
+
+    static ENGINE: LazyLock<Simd> = LazyLock::new(|| Simd::standard(general_purpose::PAD));
+    &*ENGINE
+}
+
+#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+fn engine() -> &'static impl Engine {
+    &general_purpose::STANDARD
+}
+
 /// Encodes bytes that may be secret.
 pub(super) fn encode(bytes: &[u8]) -> Zeroizing<String> {
-    Zeroizing::new(STANDARD.encode(bytes))
+    Zeroizing::new(engine().encode(bytes))
 }
 
 /// Decodes a base64 field that may be secret.
 pub(super) fn decode(layer: Layer, field: &'static str, text: &str) -> Result<Zeroizing<Vec<u8>>, WireError> {
-    STANDARD.decode(text).map(Zeroizing::new).map_err(|_| WireError::Base64 { layer, field })
+    engine().decode(text).map(Zeroizing::new).map_err(|_| WireError::Base64 { layer, field })
 }
