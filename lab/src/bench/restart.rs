@@ -104,14 +104,15 @@ impl BenchRun<'_> {
         Err(StageError::TooLate { what, limit: self.setting.timeout, log: log.collect() })
     }
 
-    /// Whether `quartermaster status` succeeds, and what it prints.
+    /// Whether `quartermaster status` succeeds, and the instance's answer in what it prints.
     async fn status(&self, network: &NetworkFiles) -> Result<(bool, Value), StageError> {
         let mut command = Command::new(&self.programs.provisioner);
         command.args(["status", "--json", "--config"]).arg(&network.config).kill_on_drop(true);
         let output = command.output().await;
         let output = output.map_err(|source| StageError::Start { name: "status".to_owned(), source })?;
 
-        Ok((output.status.success(), serde_json::from_slice(&output.stdout).unwrap_or_default()))
+        let printed: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+        Ok((output.status.success(), printed.pointer("/answers/0").cloned().unwrap_or_default()))
     }
 }
 
