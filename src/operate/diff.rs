@@ -251,7 +251,8 @@ async fn snapshots(
     operator: Arc<Operator>,
     request: SnapshotsRequest,
 ) -> Result<SnapshotsPage, OperateError> {
-    let outlook = &operator.rollout.outlook;
+    let began = tokio::time::Instant::now();
+    let unreadable = |error: String| OperateError::not_now(format!("unable to return snapshots: {error}"));
     let entry = |name: &Identity, snapshot| HostSnapshot {
         name: name.clone(),
         snapshot,
@@ -266,17 +267,18 @@ async fn snapshots(
 
     if let Some(name) = &request.name {
         let name = super::verbs::identity(name)?;
-        page.hosts.push(entry(&name, outlook.latest_snapshot(&name)));
+        page.hosts.push(entry(&name, operator.running().latest_snapshot(&name).await.map_err(unreadable)?));
         return Ok(page);
     }
 
     let selection = Selection::of_configured(&operator, &request.names).await?;
     let mut size = 0;
     for name in selection.after(request.after.as_deref()) {
-        let host = entry(name, outlook.snapshot(name));
+        let host = entry(name, operator.running().snapshot(name).await.map_err(unreadable)?);
         size += json_size(&host);
         page.hosts.push(host);
-        if size > MAX_PAGE_BYTES {
+        // In a cluster, the facts of each server may need a request to JetStream.
+        if size > MAX_PAGE_BYTES || began.elapsed() > REHEARSE_FOR {
             break;
         }
     }

@@ -83,8 +83,8 @@ fn check_journal(site: &CommandFolder, killed_at: i64) {
         let host = Identity::parse(&format!("{name}.example.net")).unwrap();
         let (_, sealed) = journal.values(&format!("snapshot.{name}")).remove(0);
         let snapshot = SnapshotKeys::new(Vec::new(), Some(&state), false).open(&host, &sealed).unwrap();
-        let inventory: Value = serde_json::from_str(&snapshot.helper_input().unwrap().inventory).unwrap();
-        assert_eq!(inventory["facts"]["role"], "web");
+        assert!(snapshot.helper_input().is_none(), "the conversion takes the facts out of the snapshot");
+        assert_eq!(journal.details(&host).unwrap().facts["role"], "web");
     }
 
     let clock = Arc::new(move || WallClock::from_seconds(killed_at));

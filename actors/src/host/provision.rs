@@ -42,7 +42,7 @@ use crate::model::{
     RemoteAction, RetryRule, SHUTDOWN, Step, UPDATE,
 };
 use crate::rollout::{DuplicateAction, DuplicateCheck, PlannedChange, ServerCredential};
-use crate::snapshot::SentParts;
+use crate::snapshot::{SealedFacts, SentParts};
 use crate::vault::{IssuedCertificate, SealedKey};
 
 /// Maximum length of the helper's message, in characters.
@@ -64,6 +64,8 @@ pub(super) struct ServerData {
     pub(super) has_unrecorded_input: bool,
     /// The journal can read its facts from the snapshot for its record.
     pub(super) has_facts_in_snapshot: bool,
+    /// The stored facts of its previous provisioning, unless its record contains them.
+    pub(super) earlier_facts: Option<SealedFacts>,
     /// We have signed its certificate.
     pub(super) is_certified: bool,
     ecdh_public: String,
@@ -134,6 +136,8 @@ impl Cycle {
             facts = self.unless_hopeless(facts)?;
         }
         self.refuse_duplicate(duplicate).await?;
+        self.server.earlier_facts =
+            self.unless_stopped(self.context.rollout.records.earlier_facts(&self.identity)).await?;
 
         let result = match (facts, interrupted_step) {
             (Ok(()), None) => self.decide_and_configure().await,
@@ -612,6 +616,7 @@ impl Cycle {
         let mut change = PlannedChange::new(revision, credential, token.filter(|_| reply.signs_replies()));
         change.serves_as = reply.serves_as();
         change.placement = self.context.settings.replies.network.placement_of(reply);
+        change.earlier_facts.clone_from(&self.server.earlier_facts);
         change.accepts_checks = CallQuestion::for_version(version).is_some();
         change.settings = Some(SentParts::open_settings(reply, &self.identity));
         change

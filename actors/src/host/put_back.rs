@@ -182,8 +182,8 @@ impl Cycle {
         let rollout = &self.context.rollout;
         let settings = &self.context.settings;
         let way_back = rollout.records.way_back(&self.identity)?;
-        let last =
-            rollout.outlook.rehearser_for_records()?.keys().open(&way_back.name, &way_back.snapshot)?;
+        let sealed = way_back.snapshot.with_facts(self.server.earlier_facts.clone());
+        let last = rollout.outlook.rehearser_for_records()?.keys().open(&way_back.name, &sealed)?;
 
         let returned = ReturnedMachine {
             name: &self.identity,
@@ -295,10 +295,7 @@ impl Cycle {
         let put_back = rollout.records.next_put_back(&self.identity, cause);
         let mut change = self.plan_change(put_back.revision.clone(), reply, token);
         change.put_back = Some(put_back);
-        change.snapshot = rollout
-            .outlook
-            .rehearser_for_records()
-            .and_then(|port| port.keys().seal(&self.identity, &mut snapshot));
+        change.snapshot = self.seal(&mut snapshot);
         self.record_change(change).await
     }
 }

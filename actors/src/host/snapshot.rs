@@ -1,14 +1,12 @@
 //! Keeps what a cycle has learned of its server, as a snapshot that is encrypted into the server's record.
 //! Rehearsals need that, and so does `helper test`, which tries the helper on a real server's input.
-//!
-//! All snapshots are kept in memory, so their total size is limited.
 
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_proto::internal::CallAuthority;
 
 use super::cycle::Cycle;
 use crate::rollout::ServerCredential;
-use crate::snapshot::{SealedSnapshot, SentParts, ServerSnapshot, Signer};
+use crate::snapshot::{FACTS_LIMIT, SealedSnapshot, SentParts, ServerSnapshot, Signer};
 
 impl Cycle {
     /// A snapshot with only what the server has reported.
@@ -59,16 +57,28 @@ impl Cycle {
         {
             snapshot.route = rehearser.route(claims).await;
         }
-        // All snapshots are kept in memory, so their total size is limited.
-        if !outlook.has_room_for_facts() {
-            snapshot.drop_facts();
-        }
 
         self.server.has_unrecorded_input = false;
-        let sealed = rehearser.keys().seal(&self.identity, &mut snapshot)?;
+        let has_facts = snapshot.has_facts();
+        let sealed = self.seal(&mut snapshot)?;
+        if snapshot.has_oversized_facts {
+            tracing::warn!(host = %self.identity, "its facts are not stored, because they exceed {FACTS_LIMIT}");
+        }
+
         let is_for_journal = self.context.rollout.records.prepare_journal(&self.identity, &sealed);
-        self.server.has_facts_in_snapshot = is_for_journal && snapshot.has_facts();
+        self.server.has_facts_in_snapshot = is_for_journal && has_facts && !snapshot.has_oversized_facts;
         Some(sealed)
+    }
+
+    /// Encrypts the snapshot for the server's record.
+    pub(super) fn seal(&self, snapshot: &mut ServerSnapshot) -> Option<SealedSnapshot> {
+        let rollout = &self.context.rollout;
+        let keys = rollout.outlook.rehearser_for_records()?.keys();
+        if rollout.records.keeps_facts_in_records() {
+            keys.seal(&self.identity, snapshot)
+        } else {
+            keys.seal_apart(&self.identity, snapshot)
+        }
     }
 
     /// Keeps the helper's input for a while, unless the server's record has it. So `helper test` also finds

@@ -10,6 +10,7 @@ use crate::model::RehearsalReason;
 use crate::model::conditions::RenewalCondition;
 use crate::model::network::NetworkFinding;
 use crate::rollout::{Decider, RehearsalPort, Rollout, UnixMillis};
+use crate::snapshot::SealedSnapshot;
 
 #[derive(Clone, Copy)]
 pub struct RolloutOperations<'r>(pub &'r Rollout);
@@ -23,6 +24,19 @@ impl RolloutOperations<'_> {
     /// Whether this server got a reprovision request, and its record allows a rollback.
     pub fn has_way_back(self, host: &Identity) -> bool {
         self.0.records.way_back(host).is_some()
+    }
+
+    /// The server's snapshot with its facts, encrypted for a command. The error says why they can't be read.
+    pub async fn snapshot(self, host: &Identity) -> Result<Option<SealedSnapshot>, String> {
+        self.0.outlook.read_snapshot(host).await.map_err(|error| error.to_string())
+    }
+
+    /// Like [`Self::snapshot`], but for the server's latest cycle, even if that has failed.
+    pub async fn latest_snapshot(self, host: &Identity) -> Result<Option<SealedSnapshot>, String> {
+        match self.0.outlook.recent_snapshot(host) {
+            Some(recent) => Ok(Some(recent)),
+            None => self.snapshot(host).await,
+        }
     }
 
     /// Notes that an operator has paused this instance.

@@ -14,6 +14,7 @@ use time::OffsetDateTime;
 use time::macros::format_description;
 
 use super::attempts::HistoryLimits;
+use super::facts::{FactsFile, SplitSnapshot};
 use super::journal::{Journal, RowChange};
 use super::secrets::{KEY_BYTES, Seal};
 use super::store::{FORMAT, JournalFile, StoreError};
@@ -136,11 +137,12 @@ impl StateFolder {
         JournalFile::open(&path)
     }
 
-    /// Writes a new journal with these contents and replaces the old one.
-    pub(super) fn renew(&self, writes: &[RowChange]) -> Result<JournalFile, StoreError> {
+    /// Writes a new journal with these contents and their facts, and replaces the old one.
+    pub(super) fn renew(&self, writes: &[RowChange], facts: &FactsFile) -> Result<JournalFile, StoreError> {
         self.replace(|file, path| {
             drop(file);
             let store = JournalFile::open(path)?;
+            facts.copy_to(&store, writes)?;
             store.write(writes)?;
             store.write(&[origin::stamping(path)])?;
             Ok(store)
@@ -214,9 +216,16 @@ impl StateFolder {
         Ok(files)
     }
 
+    /// Opens the journal, or else the last file that was set aside, only to read facts.
+    pub(super) fn last_facts(&self) -> FactsFile {
+        let journal = Some(self.path.join(FILE)).filter(|file| file.exists());
+        let last = journal.or_else(|| self.files_aside().ok()?.pop());
+        FactsFile::of(last.and_then(|path| inspect::read_only(&path).ok()).as_ref())
+    }
+
     /// The last file that was set aside, if no new one could be written since. It is out of date, but still
     /// says when the credentials of servers expire and whether the instance was paused.
-    pub(super) fn outdated(&self, limits: HistoryLimits) -> Option<Journal> {
+    pub(super) fn outdated(&self, limits: HistoryLimits, split: SplitSnapshot) -> Option<Journal> {
         let last = self.files_aside().ok()?.pop()?;
         if self.path.join(FILE).exists() {
             return None;
@@ -224,7 +233,7 @@ impl StateFolder {
 
         match inspect::format(&last).ok()?? {
             FORMAT => {}
-            old @ ..FORMAT => migrate::convert_file(&last, old).ok()?,
+            old @ ..FORMAT => migrate::convert_file(self, &last, old, split).ok()?,
             _ => return None,
         }
         inspect::contents(&last, limits).ok()

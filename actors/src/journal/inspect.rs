@@ -23,12 +23,15 @@ pub(super) fn format(path: &Path) -> Result<Option<u64>, StoreError> {
 
 /// The state in a journal of today's format. This works on a full disk too.
 pub(super) fn contents(path: &Path, limits: HistoryLimits) -> Result<Journal, StoreError> {
+    let mut journal = Journal::new(limits);
+    read_only(path)?.read(&mut journal)?;
+    Ok(journal)
+}
+
+pub(super) fn read_only(path: &Path) -> Result<JournalFile, StoreError> {
     let overlay = Overlay::of(path).map_err(StoreError::Io)?;
     let database = open_database(|builder| Ok(builder.create_with_backend(overlay)?))?;
-
-    let mut journal = Journal::new(limits);
-    JournalFile { database }.read(&mut journal)?;
-    Ok(journal)
+    Ok(JournalFile { database: database.into() })
 }
 
 /// A file that is only read, as it would be after the changes.

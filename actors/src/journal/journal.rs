@@ -43,6 +43,8 @@ pub enum RowChange {
     DropSteps { host: Identity, entries: u32 },
     /// A value that another module stores under a key of its choice.
     Value { key: String, text: Option<Arc<str>> },
+    /// The encrypted facts of a host.
+    Facts { host: Identity, sealed: Option<Arc<[u8]>> },
     /// The operator's pause.
     Pause(Option<String>),
     /// A copy of a row that can't be read. It is kept even if the row itself is overwritten.
@@ -143,6 +145,8 @@ pub struct Journal {
     /// What other modules store by key, as JSON. It includes the *details*: what each server has reported and
     /// was sent.
     pub(super) values: BTreeMap<String, Arc<str>>,
+    /// The changes of facts that are not in the file yet.
+    pub(super) unwritten_facts: BTreeMap<Identity, Option<Arc<[u8]>>>,
     /// How many bytes of details may be written before their size is checked.
     pub(super) details_room: usize,
     pub(super) paused: Option<PausedBy>,
@@ -417,6 +421,7 @@ impl Journal {
             RowChange::DropCycle { .. }
             | RowChange::DropAttempt { .. }
             | RowChange::DropSteps { .. }
+            | RowChange::Facts { .. }
             | RowChange::Server { text: None, .. }
             | RowChange::Material { sealed: None, .. }
             | RowChange::Pause(None) => {}
@@ -450,7 +455,7 @@ impl Journal {
         self.writes.extend(gone.into_iter().map(|cycle| RowChange::DropAttempt { cycle }));
     }
 
-    /// The whole state, to write to an empty file.
+    /// The whole state, to write to an empty file. It lacks the facts that are in the present file.
     pub(super) fn all(&self) -> Vec<RowChange> {
         let mut writes = Vec::new();
         for (cycle, open) in &self.cycles {
@@ -476,6 +481,9 @@ impl Journal {
         }
         for (key, text) in &self.values {
             writes.push(RowChange::Value { key: key.clone(), text: Some(text.clone()) });
+        }
+        for (host, sealed) in &self.unwritten_facts {
+            writes.push(RowChange::Facts { host: host.clone(), sealed: sealed.clone() });
         }
         for ((table, key), text) in &self.copies {
             writes.push(RowChange::Unreadable { table: table.clone(), key: key.clone(), text: text.clone() });

@@ -13,8 +13,9 @@ use quartermaster_runtime::supervise::{ChildSpec, ExitNotice, RestartPolicy};
 use quartermaster_runtime::text::chain;
 use tokio::time::Instant;
 
+use super::facts::FactsFile;
 use super::store::{JournalFile, StoreError};
-use super::{JournalHandle, JournalState};
+use super::{JournalHandle, JournalState, RowChange};
 use crate::metrics::Recorder;
 
 /// Mailbox capacity. One wake-up is enough, however many entries there are.
@@ -126,10 +127,28 @@ impl JournalKeeper {
         match file.write(&writes) {
             Ok(()) => {
                 self.recorder.journal_committed(writes.len(), began.elapsed());
+                self.note_written(&writes);
                 self.end_batch(true);
             }
             Err(error) => self.degrade(&error.into()),
         }
+    }
+
+    fn note_written(&self, writes: &[RowChange]) {
+        self.if_current(|state| state.journal.note_written(writes));
+    }
+
+    /// Changes the state, unless this instance has been replaced.
+    fn if_current(&self, change: impl FnOnce(&mut JournalState)) {
+        let mut state = self.journal.lock();
+        if state.generation == self.generation {
+            change(&mut state);
+        }
+    }
+
+    /// The previous file is closed without the lock, because that writes to the disk.
+    fn read_facts_from(&self, mut file: FactsFile) {
+        self.if_current(|state| std::mem::swap(&mut state.facts_file, &mut file));
     }
 
     /// Switches to memory only. Returns false if this instance has been replaced.
@@ -155,7 +174,10 @@ impl JournalKeeper {
 
         self.report(error);
         if let Some(folder) = &self.journal.folder {
+            // After an error, the database refuses reads too, so the file has to be opened again.
+            self.read_facts_from(FactsFile::Closed);
             log_unwritable(error, &folder.set_aside((self.wall_ms)()));
+            self.read_facts_from(folder.last_facts());
         }
     }
 
@@ -181,10 +203,18 @@ impl JournalKeeper {
         });
         let Some(writes) = writes else { return };
 
-        let renewed = folder.renew(&writes);
+        let mut facts = self.journal.lock().facts_file.clone();
+        if !matches!(facts, FactsFile::Open(_)) {
+            facts = folder.last_facts();
+            self.read_facts_from(facts.clone());
+        }
+
+        let renewed = folder.renew(&writes, &facts);
         self.next_attempt = Instant::now() + (began.elapsed() * REST_FACTOR).min(REPORT_EVERY);
         match renewed {
             Ok(file) => {
+                self.read_facts_from(FactsFile::of(Some(&file)));
+                self.note_written(&writes);
                 self.file = Some(file);
                 self.end_batch(true);
                 self.recorder.journal_durable(true);
@@ -242,6 +272,10 @@ impl Actor for JournalKeeper {
         if !std::thread::panicking() {
             self.next_attempt = Instant::now();
             self.commit();
+            // A database that is still open when the process ends needs a repair.
+            if self.journal.folder.is_some() {
+                self.read_facts_from(FactsFile::Closed);
+            }
         }
     }
 }

@@ -15,6 +15,7 @@ use redb::{ReadableTable as _, WriteTransaction};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::facts::{SplitSnapshot, split_snapshots};
 use super::folder::{FILE, StateFolder};
 use super::store::{
     ATTEMPTS, CYCLES, FORMAT, META, ROSTER, STEPS, StoreError, UNREADABLE, VALUES, open_database,
@@ -22,12 +23,12 @@ use super::store::{
 use crate::model::reason::FailureReason;
 
 /// Replaces the folder's journal by one of today's format. After an error, the old one is unchanged.
-pub(super) fn convert(folder: &StateFolder, old: u64) -> Result<(), StoreError> {
+pub(super) fn convert(folder: &StateFolder, old: u64, split: SplitSnapshot) -> Result<(), StoreError> {
     if old < 5 {
-        folder.replace_by_copy(|path| convert_file(path, old))?;
+        folder.replace_by_copy(|path| convert_file(folder, path, old, split))?;
     } else {
-        // Only the number changes. After a crash, a copy of a journal that knows its file would count as restored.
-        convert_file(&folder.path.join(FILE), old)?;
+        // After a crash, a copy of a journal that knows its file would count as restored.
+        convert_file(folder, &folder.path.join(FILE), old, split)?;
     }
 
     tracing::info!(path = %folder.path.display(), "converted the journal to format {FORMAT}");
@@ -35,7 +36,12 @@ pub(super) fn convert(folder: &StateFolder, old: u64) -> Result<(), StoreError> 
 }
 
 /// Converts a file in one transaction.
-pub(super) fn convert_file(path: &Path, old: u64) -> Result<(), StoreError> {
+pub(super) fn convert_file(
+    folder: &StateFolder,
+    path: &Path,
+    old: u64,
+    split: SplitSnapshot,
+) -> Result<(), StoreError> {
     open_database(|builder| {
         let database = builder.open(path)?;
         let transaction = database.begin_write()?;
@@ -57,6 +63,10 @@ pub(super) fn convert_file(path: &Path, old: u64) -> Result<(), StoreError> {
             add_reasons(&transaction)?;
         }
         // Format 6 has the rows that 0.4.0 wrote under the number 5. Version 0.3.0 would drop their owed steps.
+        // Format 7 has the facts in a table of their own.
+        if let Some(seal) = &folder.seal {
+            split_snapshots(&transaction, seal, split)?;
+        }
 
         transaction.open_table(META)?.insert("format", FORMAT)?;
         Ok(transaction.commit()?)

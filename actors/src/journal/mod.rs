@@ -2,6 +2,7 @@
 //! retry delays, an operator's pause, and the running cycles with their provider steps.
 //!
 //! The state in memory is the truth, and the file follows it. Only the methods that say so wait for the disk.
+//! The exception are the facts of servers, which `facts.rs` reads from the file.
 //!
 //! `journal.rs` keeps the state and the changes to write, without side effects. [`JournalHandle`] is used by
 //! all other code, `keeper.rs` writes the changes in batches to the file in `store.rs`, and `folder.rs`
@@ -14,6 +15,7 @@
 pub(crate) mod attempts;
 mod details;
 mod entry;
+mod facts;
 mod folder;
 mod inspect;
 #[expect(clippy::module_inception, reason = "the file has the journal itself")]
@@ -32,6 +34,7 @@ pub use details::ServerDetails;
 pub(crate) use details::{REDACTED, is_open_setting};
 pub(crate) use entry::{AttemptFailure, LastCommand};
 pub use entry::{Clocks, CycleStarted, Intent, SavedServer, SavedState, ServerHistory, Unfinished};
+pub(crate) use facts::{SITE_KEYS, SNAPSHOT};
 pub(crate) use folder::existing_key;
 pub use folder::{StateDirError, examine, is_in_use, read_key};
 pub(crate) use journal::{InterruptedCycle, Journal, RowChange};
@@ -52,6 +55,7 @@ use quartermaster_runtime::text::chain;
 use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
+use self::facts::{FactsFile, SplitSnapshot};
 use self::folder::{FILE, StateFolder, is_full, journal_format};
 use self::keeper::{WritesDue, log_unwritable};
 use self::secrets::{decode_ledger, encode_record};
@@ -110,6 +114,7 @@ struct JournalState {
     has_failed: bool,
     /// The file opened at the start, for the first instance of the actor.
     file: Option<JournalFile>,
+    facts_file: FactsFile,
 }
 
 /// A handle of the journal. Clones share the same journal. Only the methods that say so wait for the disk.
@@ -128,13 +133,12 @@ impl JournalHandle {
         Self::new(Journal::default(), None, None)
     }
 
-    /// Locks the state folder and reads its journal, after converting it if an earlier release wrote it. A
-    /// damaged journal is renamed and logged. An unusable folder, a journal of a newer version and a failed
-    /// conversion are errors.
-    pub fn open(
+    /// Implements [`Self::open`]. `split` converts the snapshots of an earlier release.
+    pub(crate) fn open_with(
         path: &Path,
         limits: HistoryLimits,
         now_ms: i64,
+        split: SplitSnapshot,
     ) -> Result<(Self, RestoredState), StateDirError> {
         let folder = StateFolder::take(path)?;
         let old_format = journal_format(path)?.filter(|format| *format < FORMAT);
@@ -145,7 +149,7 @@ impl JournalHandle {
 
         let not_converted = |source| StateDirError::Conversion { path: path.join(FILE), source };
         if let Some(old) = old_format {
-            migrate::convert(&folder, old).map_err(not_converted)?;
+            migrate::convert(&folder, old, split).map_err(not_converted)?;
         }
         if folder.seal.is_none() {
             tracing::error!(
@@ -154,7 +158,7 @@ impl JournalHandle {
             );
         }
 
-        let (mut journal, file) = match read(&folder, limits, now_ms) {
+        let (mut journal, file) = match read(&folder, limits, now_ms, split) {
             Ok(found) => found,
             // `journal_format` could not tell the format above. The file is not damaged, so it must not be
             // set aside.
@@ -183,8 +187,19 @@ impl JournalHandle {
         let durable = file.is_some();
         let writes = journal.take_writes();
         let queue = if durable { writes } else { Vec::new() };
-        let state =
-            JournalState { journal, queue, durable, has_failed: !durable, file, ..JournalState::default() };
+        let facts_file = match &folder {
+            Some(folder) if !durable => folder.last_facts(),
+            _ => FactsFile::of(file.as_ref()),
+        };
+        let state = JournalState {
+            journal,
+            queue,
+            durable,
+            has_failed: !durable,
+            file,
+            facts_file,
+            ..JournalState::default()
+        };
 
         Self {
             state: Arc::new(Mutex::new(state)),
@@ -306,27 +321,29 @@ impl JournalHandle {
     /// The saved values whose key starts with `prefix`, each with the rest of its key. Keeps a copy of those
     /// that can't be read.
     pub fn values<T: serde::de::DeserializeOwned>(&self, prefix: &str) -> Vec<(String, T)> {
-        let mut values = Vec::new();
-        let mut unreadable = Vec::new();
+        self.each_value(prefix).collect()
+    }
 
-        self.change(|journal| {
-            for (key, text) in &journal.values {
-                let Some(rest) = key.strip_prefix(prefix) else { continue };
-                match serde_json::from_str(text) {
-                    Ok(value) => values.push((rest.to_owned(), value)),
-                    Err(error) => {
-                        tracing::error!(key, "a value in the journal cannot be read and is ignored: {error}");
-                        unreadable.push((key.clone(), text.clone()));
-                    }
+    /// Like [`Self::values`], but parses one value at a time.
+    pub(crate) fn each_value<T: serde::de::DeserializeOwned>(
+        &self,
+        prefix: &str,
+    ) -> impl Iterator<Item = (String, T)> {
+        self.keys(prefix).into_iter().filter_map(move |rest| {
+            let key = format!("{prefix}{rest}");
+            let text = self.text(&key)?;
+            match serde_json::from_str(&text) {
+                Ok(value) => Some((rest, value)),
+                Err(error) => {
+                    tracing::error!(key, "a value in the journal cannot be read and is ignored: {error}");
+                    self.change(|journal| {
+                        let copy = journal.keep_copy("values", &key, &text);
+                        journal.writes.extend(copy);
+                    });
+                    None
                 }
             }
-
-            for (key, text) in &unreadable {
-                let copy = journal.keep_copy("values", key, text);
-                journal.writes.extend(copy);
-            }
-        });
-        values
+        })
     }
 
     /// The saved value with this key, as JSON.
@@ -337,7 +354,8 @@ impl JournalHandle {
     /// The rest of each key that starts with `prefix`.
     pub(crate) fn keys(&self, prefix: &str) -> Vec<String> {
         let values = &self.lock().journal.values;
-        values.keys().filter_map(|key| key.strip_prefix(prefix)).map(str::to_owned).collect()
+        let later = values.range(prefix.to_owned()..);
+        later.map_while(|(key, _)| key.strip_prefix(prefix)).map(str::to_owned).collect()
     }
 
     /// The changes that wait for the disk.
@@ -415,12 +433,13 @@ fn read(
     folder: &StateFolder,
     limits: HistoryLimits,
     now_ms: i64,
+    split: SplitSnapshot,
 ) -> Result<(Journal, Option<JournalFile>), StoreError> {
     // After a disk error, the last run may have renamed the file without creating a new one.
-    if let Some(outdated) = folder.outdated(limits) {
+    if let Some(outdated) = folder.outdated(limits, split) {
         let mut journal = salvage(outdated, limits);
         journal.set_value(origin::OUTDATED_AT.to_owned(), Some(now_ms.to_string()));
-        let file = folder.renew(&journal.all()).ok();
+        let file = folder.renew(&journal.all(), &folder.last_facts()).ok();
         return Ok((journal, file));
     }
 

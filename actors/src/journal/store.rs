@@ -1,10 +1,12 @@
 //! The journal's file: a redb database, with one transaction per batch.
 //!
-//! It is read once at the start, into a [`Journal`] in memory. After that it only receives [`RowChange`]s.
+//! It is read once at the start, into a [`Journal`] in memory. After that it receives [`RowChange`]s, and
+//! only facts are read from it.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
+use std::sync::Arc;
 
 use quartermaster_proto::choria::identity::Identity;
 use redb::{
@@ -15,8 +17,8 @@ use super::journal::{Journal, RowChange};
 use super::secrets::public_part;
 
 /// Version of the file format, stored in the table `meta`. It also identifies the file as a journal.
-pub(super) const FORMAT: u64 = 6;
-/// Size of the database's page cache, in bytes. A small one is enough, because everything is read only once.
+pub(super) const FORMAT: u64 = 7;
+/// Size of the database's page cache, in bytes. A small one is enough, because rows are rarely read twice.
 const CACHE_BYTES: usize = 1 << 20;
 /// Minimum file size for compacting the file when it is opened, in bytes.
 const COMPACT_FROM: u64 = 16 << 20;
@@ -34,6 +36,8 @@ const MATERIALS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("materi
 pub(super) const STEPS: TableDefinition<'_, (&str, u32), &str> = TableDefinition::new("steps");
 /// What other modules store by key.
 pub(super) const VALUES: TableDefinition<'_, &str, &str> = TableDefinition::new("values");
+/// The encrypted facts of each server, by its name.
+pub(super) const FACTS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("facts");
 /// Has one row while provisioning is paused.
 const PAUSE: TableDefinition<'_, (), &str> = TableDefinition::new("pause");
 /// Copies of rows that can't be read, by table and key. They are kept even if the original row is
@@ -42,7 +46,7 @@ pub(super) const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefi
 
 #[derive(Debug)]
 pub(super) struct JournalFile {
-    pub(super) database: Database,
+    pub(super) database: Arc<Database>,
 }
 
 /// Calls `open` with a builder that checks the integrity of the whole file.
@@ -102,7 +106,7 @@ impl JournalFile {
         } else if Self::allocated(&database)? >= COMPACT_FROM {
             database.compact()?;
         }
-        Ok(Self { database })
+        Ok(Self { database: Arc::new(database) })
     }
 
     fn allocated(database: &Database) -> Result<u64, redb::Error> {
@@ -227,6 +231,7 @@ impl JournalFile {
             let mut attempts = transaction.open_table(ATTEMPTS)?;
             let mut materials = transaction.open_table(MATERIALS)?;
             let mut values = transaction.open_table(VALUES)?;
+            let mut facts = transaction.open_table(FACTS)?;
             let mut pauses = transaction.open_table(PAUSE)?;
             let mut steps = transaction.open_table(STEPS)?;
             let mut unreadable = transaction.open_table(UNREADABLE)?;
@@ -258,6 +263,7 @@ impl JournalFile {
                         }
                     }
                     RowChange::Value { key, text } => set(&mut values, &key.as_str(), text.as_deref())?,
+                    RowChange::Facts { host, sealed } => set(&mut facts, &host.as_str(), sealed.as_deref())?,
                     RowChange::Pause(text) => set(&mut pauses, &(), text.as_deref())?,
                     RowChange::Unreadable { table, key, text } => {
                         unreadable.insert((table.as_str(), key.as_str()), text.as_str())?;

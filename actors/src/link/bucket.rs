@@ -271,6 +271,20 @@ struct ApiError {
 #[derive(Deserialize)]
 struct StreamInfo {
     config: StreamConfig,
+    #[serde(default)]
+    state: StreamState,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct StreamState {
+    bytes: u64,
+}
+
+/// The size of a bucket, and its limit.
+pub struct BucketUsage {
+    pub bytes: u64,
+    pub max_bytes: Option<u64>,
 }
 
 #[derive(Deserialize)]
@@ -278,6 +292,9 @@ struct StreamConfig {
     /// Nanoseconds; 0 for no limit.
     #[serde(default)]
     max_age: u64,
+    /// 0 or less for no limit.
+    #[serde(default)]
+    max_bytes: i64,
 }
 
 #[derive(Deserialize)]
@@ -338,6 +355,19 @@ impl LinkHandle {
         let reply = self.ask_broker(key.api("STREAM.INFO"), None, Vec::new(), &key.bucket, timeout).await?;
         let info: StreamInfo = reply.result(&key.bucket)?;
         Ok(Duration::from_nanos(info.config.max_age))
+    }
+
+    pub(crate) async fn bucket_usage(
+        &self,
+        bucket: &str,
+        timeout: Duration,
+    ) -> Result<BucketUsage, CasFault> {
+        let subject = format!("$JS.API.STREAM.INFO.KV_{bucket}");
+        let reply = self.ask_broker(subject, None, Vec::new(), bucket, timeout).await?;
+        let StreamInfo { config, state } = reply.result(bucket)?;
+
+        let max_bytes = u64::try_from(config.max_bytes).ok().filter(|max| *max > 0);
+        Ok(BucketUsage { bytes: state.bytes, max_bytes })
     }
 
     /// Writes the key if its last write has the sequence number `after`; 0 means that the key does not exist

@@ -155,6 +155,9 @@ rehearsal_reasons! {
     /// renewed one at a time, and are known afterwards. To do that now, run
     /// `quartermaster reprovision NAME --why check`.
     ///
+    /// If the facts exceed the limit for one server, 36 KiB compressed or 1 MiB uncompressed,
+    /// `quartermaster diff NAME` says so. Reduce them first, because reprovisioning alone changes nothing.
+    ///
     /// If only some instances of a cluster report this, give all of them the same `facts_key_file`.
     FactsUnknown = "facts_unknown",
     /// Quartermaster can't tell where the addresses in the server's provisioning.jwt lead. The server may
@@ -276,7 +279,11 @@ impl RehearsalReason {
                 "switch the clones off and wait for the next fleet scan, or: quartermaster reprovision {host} --force --why cloned"
             }
             Self::CannotSign => "quartermaster check --connect",
-            Self::FactsUnknown | Self::RouteUnknown => {
+            Self::FactsUnknown => {
+                "if its facts exceed the size limit, reduce them first; its next renewal stores them, or: \
+                 quartermaster reprovision {host} --why check"
+            }
+            Self::RouteUnknown => {
                 "its next renewal shows it, or: quartermaster reprovision {host} --why check"
             }
             Self::HelperDecides => {

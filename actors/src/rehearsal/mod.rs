@@ -134,6 +134,16 @@ impl RehearsalPort for Rehearser {
         })
     }
 
+    fn needs_facts(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            let decides_by_facts = match &self.site.rules {
+                Some(rules) => rules.pin().await.reads_facts,
+                None => self.programs.helper.is_some(),
+            };
+            decides_by_facts || self.programs.steps.iter().any(|step| !step.once)
+        })
+    }
+
     fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
         Box::pin(self.rehearse_batch(cases, false))
     }

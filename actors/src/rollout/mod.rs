@@ -184,9 +184,11 @@ impl Rollout {
         (running != *name).then_some(running)
     }
 
-    /// Writes all records that have changed.
+    /// Writes all records that have changed, and their facts.
     pub async fn write_records(&self) -> Result<(), String> {
-        self.records.write_records().await
+        self.records.write_records().await?;
+        self.records.write_facts().await;
+        Ok(())
     }
 
     /// Whether this server was called back and has not been configured since. Such a server is provisioned

@@ -265,6 +265,7 @@ impl Rollout {
         let state = self.records.read();
         warnings.extend(self.settings.instance.pki_problem());
         warnings.extend(view.renewal_held);
+        warnings.extend(self.records.facts_warnings());
         if view.has_admission && !self.records.is_shared() && !self.settings.journal.is_durable() {
             warnings.push(
                 "the bindings of names are in memory only, so a restart frees all names: check `state_dir`"
@@ -318,7 +319,7 @@ impl Rollout {
             let is_outdated = |record: &ServerRecord| {
                 record.phase() == RecordPhase::Serving && state.may_be_outdated(record)
             };
-            let consequence = if state.records.all().values().any(is_outdated) {
+            let consequence = if state.records.all().values().map(Box::as_ref).any(is_outdated) {
                 "because the state is from a backup or a full disk".to_owned()
             } else {
                 format!("so {they_are} not renewed")

@@ -1,39 +1,80 @@
 //! Keeps snapshots in the journal: all those of a single instance, and in a cluster those of the servers that
 //! this instance has configured.
 //!
-//! A server's facts are stored once. While the journal has a snapshot with them, its details have none, and
+//! A server's facts are stored once. While the journal has a snapshot and its facts, its details have none, and
 //! are completed when they are read. The facts are copied into the details before the snapshot is deleted.
 //!
 //! A cluster's snapshots are sealed with a site key. The journal keeps that key, encrypted with its own, so
 //! that it can be read without the site's configuration.
 
+use std::path::Path;
+use std::sync::Arc;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use quartermaster_proto::choria::Identity;
 
-use super::{SealedSnapshot, SnapshotKeys};
-use crate::journal::{JournalHandle, Seal, ServerDetails};
+use super::keys::split;
+use super::{SealedFacts, SealedSnapshot, SnapshotKeys};
+use crate::journal::{
+    HistoryLimits, JournalHandle, RestoredState, SITE_KEYS, SNAPSHOT, Seal, ServerDetails, StateDirError,
+};
 
-/// A server's name follows. A snapshot is large, and changes less often than the rest of its record.
-pub(crate) const SNAPSHOT: &str = "snapshot.";
-/// The site keys, the latest first, each encrypted and in Base64.
-const SITE_KEYS: &str = "site_keys";
 /// Binds the encrypted keys to their purpose. No server's name has a space.
 const SITE_KEY_LABEL: &str = "site key";
 /// A snapshot gets the latest key soon after a change, so few are in use at once.
 const MAX_SITE_KEYS: usize = 4;
 
+/// `text` is the value of [`SITE_KEYS`]: the keys, the latest first, each encrypted and in Base64.
+fn parse_site_keys(text: Option<&str>) -> Vec<String> {
+    text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+}
+
+/// The first result of `open`, with the site keys and then the journal's `own`.
+fn try_keys<T>(own: &Seal, site_keys: &[String], open: impl Fn(&Seal) -> Option<T>) -> Option<T> {
+    let with_site_key = |text: &String| {
+        let encrypted = STANDARD_NO_PAD.decode(text).ok()?;
+        let key = own.open_bytes(SITE_KEY_LABEL, &encrypted)?;
+        open(&Seal::new(&key)?)
+    };
+    site_keys.iter().find_map(with_site_key).or_else(|| open(own))
+}
+
+/// Converts a snapshot in the journal of an earlier release. It keeps its key.
+fn split_stored(
+    own: &Seal,
+    site_keys: Option<&str>,
+    host: &Identity,
+    json: &str,
+) -> Option<(Arc<str>, SealedFacts)> {
+    let whole = SealedSnapshot::from_json(json.into())?;
+    let mut sealed =
+        try_keys(own, &parse_site_keys(site_keys), |key| split(key, host, whole.open(key, host)?))?;
+    Some((sealed.json(), sealed.take_facts()?))
+}
+
 impl JournalHandle {
+    /// Locks the state folder and reads its journal, after converting it if an earlier release wrote it. A
+    /// damaged journal is renamed and logged. An unusable folder, a journal of a newer version and a failed
+    /// conversion are errors.
+    pub fn open(
+        path: &Path,
+        limits: HistoryLimits,
+        now_ms: i64,
+    ) -> Result<(Self, RestoredState), StateDirError> {
+        Self::open_with(path, limits, now_ms, split_stored)
+    }
+
     pub fn details(&self, host: &Identity) -> Option<ServerDetails> {
         self.details_from_snapshot(host).or_else(|| self.stored_details(host))
     }
 
     /// `None` if the details have facts of their own, or are newer than the snapshot.
     fn details_from_snapshot(&self, host: &Identity) -> Option<ServerDetails> {
-        let text = self.text(&format!("{SNAPSHOT}{host}"))?;
+        let sealed = self.snapshot(host)?;
         let stored = self.stored_details(host).filter(|stored| stored.facts.is_empty())?;
 
-        let sealed: SealedSnapshot = serde_json::from_str(&text).ok()?;
+        let sealed = sealed.with_facts(self.facts(host).ok().flatten());
         let snapshot = self.try_keys(|key| sealed.open(key, host))?;
         if snapshot.taken < stored.at {
             return None;
@@ -70,19 +111,17 @@ impl JournalHandle {
         true
     }
 
-    /// The first result of `open`, with the site keys and then the journal's own.
     fn try_keys<T>(&self, open: impl Fn(&Seal) -> Option<T>) -> Option<T> {
-        let own = self.seal()?;
-        let with_site_key = |text: &String| {
-            let encrypted = STANDARD_NO_PAD.decode(text).ok()?;
-            let key = own.open_bytes(SITE_KEY_LABEL, &encrypted)?;
-            open(&Seal::new(&key)?)
-        };
-        self.site_keys().iter().find_map(with_site_key).or_else(|| open(own))
+        try_keys(self.seal()?, &self.site_keys(), open)
     }
 
     fn site_keys(&self) -> Vec<String> {
-        self.text(SITE_KEYS).and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
+        parse_site_keys(self.text(SITE_KEYS).as_deref())
+    }
+
+    /// It shares the journal's memory, and has no facts attached.
+    pub(crate) fn snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
+        SealedSnapshot::from_json(self.text(&format!("{SNAPSHOT}{host}"))?)
     }
 
     pub(crate) fn has_snapshot(&self, host: &Identity) -> bool {
@@ -106,6 +145,10 @@ impl JournalHandle {
         snapshot: &SealedSnapshot,
         keys: &SnapshotKeys,
     ) {
+        if self.seal().is_none() {
+            return;
+        }
+
         let is_unchanged = self.text(&format!("{SNAPSHOT}{host}")) == Some(snapshot.json());
         if is_unchanged || self.learn_key(host, snapshot, keys) {
             self.put_snapshot(host, snapshot);
@@ -114,24 +157,24 @@ impl JournalHandle {
         }
     }
 
+    /// Also deletes its facts.
     pub(crate) fn delete_snapshot(&self, host: &Identity) {
         if let Some(details) = self.details_from_snapshot(host) {
             self.save_details(host, details);
         }
         self.delete(&format!("{SNAPSHOT}{host}"));
+        self.delete_facts(host);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::path::Path;
-    use std::sync::Arc;
 
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::journal::{HistoryLimits, RowChange};
+    use crate::journal::RowChange;
     use crate::snapshot::ServerSnapshot;
 
     /// A journal without a writer, in which a server has reported `facts` and has them in its snapshot.

@@ -24,25 +24,36 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
-use super::ServerSnapshot;
+use super::facts::seal_apart;
+use super::{SealedFacts, ServerSnapshot};
 use crate::journal::{Seal, existing_key};
 
 /// Maximum size of an encrypted snapshot, in bytes. With the rest of the server's record, it fits into a
 /// bucket for values of 64 KiB.
-const MAX_SEALED: usize = 48 << 10;
+pub(super) const MAX_SEALED: usize = 48 << 10;
 /// Maximum size before compression, in bytes.
-const MAX_OPEN: usize = 1 << 20;
+pub(super) const MAX_OPEN: usize = 1 << 20;
 /// 100,000 rounds, because the secret may be a password, and running servers may be able to read what was
 /// encrypted with it.
 const PBKDF2_ROUNDS: NonZeroU32 = NonZeroU32::MIN.saturating_add(99_999);
 
 /// An encrypted snapshot, in Base64. It only opens under the name of its server.
-#[derive(Clone, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Deserialize)]
 #[serde(from = "String")]
 pub struct SealedSnapshot {
     /// As a JSON string, so that the journal needs no copy of its own.
     json: Arc<str>,
+    /// Its separate facts, on their way to or from their store. They are neither serialized nor compared.
+    facts: Option<SealedFacts>,
 }
+
+impl PartialEq for SealedSnapshot {
+    fn eq(&self, other: &Self) -> bool {
+        self.json == other.json
+    }
+}
+
+impl Eq for SealedSnapshot {}
 
 impl SealedSnapshot {
     /// The length of the Base64 text in bytes, without the quotes of JSON.
@@ -55,6 +66,21 @@ impl SealedSnapshot {
         self.size() + other.size() <= MAX_SEALED
     }
 
+    /// Shares the memory of this JSON string. `None` if it is none.
+    pub(crate) fn from_json(json: Arc<str>) -> Option<Self> {
+        serde_json::from_str::<Cow<'_, str>>(&json).ok()?;
+        Some(Self { json, facts: None })
+    }
+
+    /// Attaches facts, unless it has some.
+    pub(crate) fn with_facts(self, facts: Option<SealedFacts>) -> Self {
+        Self { json: self.json, facts: self.facts.or(facts) }
+    }
+
+    pub(crate) const fn take_facts(&mut self) -> Option<SealedFacts> {
+        self.facts.take()
+    }
+
     pub(crate) fn json(&self) -> Arc<str> {
         Arc::clone(&self.json)
     }
@@ -64,7 +90,15 @@ impl SealedSnapshot {
     }
 
     pub(crate) fn open(&self, key: &Seal, host: &Identity) -> Option<ServerSnapshot> {
-        decompress(&decrypt(key, host, self)?)
+        self.decode(&decrypt(key, host, self)?)
+    }
+
+    fn decode(&self, compressed: &[u8]) -> Option<ServerSnapshot> {
+        let mut snapshot: ServerSnapshot = decompress(compressed)?;
+        if let Some(facts) = &self.facts {
+            snapshot.add_facts(facts);
+        }
+        Some(snapshot)
     }
 
     fn text(&self) -> Cow<'_, str> {
@@ -79,7 +113,7 @@ impl SealedSnapshot {
 
 impl From<String> for SealedSnapshot {
     fn from(text: String) -> Self {
-        Self { json: serde_json::Value::String(text).to_string().into() }
+        Self { json: serde_json::Value::String(text).to_string().into(), facts: None }
     }
 }
 
@@ -158,27 +192,30 @@ impl SnapshotKeys {
         if self.is_shared { self.common() } else { self.own.as_ref() }
     }
 
-    /// Leaves the facts out if it is too large, and then the reply.
+    /// Seals the snapshot as one value, which is the only form that earlier releases read facts from.
     pub(crate) fn seal(&self, host: &Identity, snapshot: &mut ServerSnapshot) -> Option<SealedSnapshot> {
-        let key = self.for_records()?;
-        let seal = |snapshot: &ServerSnapshot| {
-            let compressed = compress(snapshot)?;
-            let sealed = encrypt(key, host, &compressed);
-            wipe(compressed);
-            sealed
-        };
+        seal_whole(self.for_records()?, host, snapshot)
+    }
 
-        if let Some(sealed) = seal(snapshot) {
-            return Some(sealed);
-        }
+    /// Seals the snapshot without its facts, which are attached to the result instead.
+    pub(crate) fn seal_apart(
+        &self,
+        host: &Identity,
+        snapshot: &mut ServerSnapshot,
+    ) -> Option<SealedSnapshot> {
+        seal_apart(self.for_records()?, host, snapshot)
+    }
 
-        snapshot.drop_facts();
-        if let Some(sealed) = seal(snapshot) {
-            return Some(sealed);
-        }
+    /// Converts the result of [`Self::seal`] to that of [`Self::seal_apart`]. `None` if it contains no facts.
+    pub(crate) fn split(&self, host: &Identity, whole: &SealedSnapshot) -> Option<SealedSnapshot> {
+        split(self.for_records()?, host, self.open(host, whole)?)
+    }
 
-        snapshot.reply = None;
-        seal(snapshot)
+    /// The reverse of [`Self::split`]. `None` if no facts are attached.
+    pub(crate) fn joined(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
+        sealed.facts.as_ref()?;
+        let mut snapshot = self.open(host, sealed)?;
+        self.seal(host, &mut snapshot).filter(|_| snapshot.has_facts())
     }
 
     /// `None` if it has no reply, or can't be opened.
@@ -190,7 +227,7 @@ impl SnapshotKeys {
 
     /// `None` if it was encrypted with none of these keys.
     pub fn open(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<ServerSnapshot> {
-        decompress(&self.decrypt(host, sealed)?)
+        sealed.decode(&self.decrypt(host, sealed)?)
     }
 
     /// Encrypts the snapshot again for a command, which has the site's configuration but not our own key.
@@ -198,7 +235,7 @@ impl SnapshotKeys {
     pub(crate) fn for_command(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
         let mut snapshot = self.open(host, sealed)?;
         snapshot.reply = None;
-        encrypt(self.common()?, host, &compress(&snapshot)?)
+        seal_whole(self.common()?, host, &mut snapshot)
     }
 
     /// The site key that opens this snapshot.
@@ -246,15 +283,56 @@ impl SnapshotKeys {
     }
 }
 
+/// Leaves the facts out if the snapshot is too large, and then the reply.
+pub(super) fn seal_whole(
+    key: &Seal,
+    host: &Identity,
+    snapshot: &mut ServerSnapshot,
+) -> Option<SealedSnapshot> {
+    let seal = |snapshot: &ServerSnapshot| {
+        let compressed = compress(snapshot)?;
+        let sealed = encrypt(key, host, &compressed);
+        wipe(compressed);
+        sealed
+    };
+
+    if let Some(sealed) = seal(snapshot) {
+        return Some(sealed);
+    }
+
+    snapshot.has_oversized_facts |= snapshot.has_facts();
+    snapshot.drop_facts();
+    if let Some(sealed) = seal(snapshot) {
+        return Some(sealed);
+    }
+
+    snapshot.reply = None;
+    seal(snapshot)
+}
+
+/// `None` if the snapshot has no facts, or would lose them.
+pub(super) fn split(key: &Seal, host: &Identity, mut snapshot: ServerSnapshot) -> Option<SealedSnapshot> {
+    if !snapshot.has_facts() {
+        return None;
+    }
+    seal_apart(key, host, &mut snapshot).filter(|_| snapshot.has_separate_facts())
+}
+
 fn compress(value: &impl Serialize) -> Option<Zeroizing<Vec<u8>>> {
     let text = json::to_secret_bytes(value);
+    let compressed = deflate(&text);
+    wipe(text);
+    compressed
+}
+
+/// `None` if the text exceeds [`MAX_OPEN`].
+pub(super) fn deflate(text: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     if text.len() > MAX_OPEN {
         return None;
     }
 
     let mut compressed = Zeroizing::new(Vec::with_capacity(text.len()));
-    DeflateEncoder::new(text.as_slice(), Compression::fast()).read_to_end(&mut compressed).ok()?;
-    wipe(text);
+    DeflateEncoder::new(text, Compression::fast()).read_to_end(&mut compressed).ok()?;
     Some(compressed)
 }
 
@@ -275,7 +353,7 @@ fn label(host: &Identity) -> String {
 fn encrypt(key: &Seal, host: &Identity, compressed: &[u8]) -> Option<SealedSnapshot> {
     let text = STANDARD_NO_PAD.encode(key.close_bytes(&label(host), compressed)?);
     // Base64 needs no escapes.
-    (text.len() <= MAX_SEALED).then(|| SealedSnapshot { json: format!("\"{text}\"").into() })
+    (text.len() <= MAX_SEALED).then(|| SealedSnapshot { json: format!("\"{text}\"").into(), facts: None })
 }
 
 fn decrypt(key: &Seal, host: &Identity, sealed: &SealedSnapshot) -> Option<Zeroizing<Vec<u8>>> {

@@ -2,8 +2,9 @@
 //! repeats the decisions from it, to predict what the server would get now.
 //!
 //! Facts and provisioning.jwt may be secret, so a snapshot is encrypted wherever it is kept or sent
-//! (`keys.rs`).
+//! (`keys.rs`). The facts are most of its size, and are stored separately (`facts.rs`).
 
+mod facts;
 mod fingerprint;
 mod in_journal;
 mod kept;
@@ -20,8 +21,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use zeroize::Zeroize as _;
 
+pub(crate) use self::facts::{FACTS_LIMIT, SealedFacts};
 pub use self::fingerprint::{key_fingerprint, root_fingerprints, signer_fingerprint, token_fingerprint};
-pub(crate) use self::in_journal::SNAPSHOT;
 pub(crate) use self::kept::KeptReply;
 pub use self::keys::{SealedSnapshot, SnapshotKeys};
 pub(crate) use self::recent::RecentSnapshots;
@@ -33,8 +34,8 @@ pub struct ServerSnapshot {
     /// Unix seconds.
     pub taken: i64,
     /// The input of the site's rules or helper program. It lacks the claims, which follow from
-    /// `provisioning_jwt`. The inventory, which has the facts, is as the server sent it, or empty if there
-    /// was no room for it.
+    /// `provisioning_jwt`. The inventory, which has the facts, is as the server sent it, or empty if it is
+    /// stored separately or was too large.
     pub(crate) input: HelperInput,
     /// The server's login for provisioning mode, which also names its brokers. Empty if it was not fetched.
     pub(crate) provisioning_jwt: String,
@@ -53,6 +54,12 @@ pub struct ServerSnapshot {
     /// Only with `renewal.put_back`, and if we have signed its credentials.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) reply: Option<KeptReply>,
+    /// The key of its facts in Base64, while they are not in `input`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    facts_key: Option<String>,
+    /// Its facts were not stored, because they exceed [`FACTS_LIMIT`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_oversized_facts: bool,
 }
 
 /// What we knew about the brokers in a server's provisioning.jwt when the server last reached us through
@@ -105,6 +112,17 @@ impl ServerSnapshot {
         !self.input.inventory.is_empty()
     }
 
+    /// Completes "facts unknown: " for a snapshot without facts.
+    pub(crate) fn why_no_facts(&self) -> String {
+        if self.has_oversized_facts {
+            format!("they exceed {FACTS_LIMIT}")
+        } else if self.has_separate_facts() {
+            "the stored facts are missing, or belong to another provisioning".to_owned()
+        } else {
+            "none were stored when it was provisioned".to_owned()
+        }
+    }
+
     pub(crate) fn drop_facts(&mut self) {
         wipe(std::mem::take(&mut self.input.inventory).into_bytes().into());
     }
@@ -113,6 +131,7 @@ impl ServerSnapshot {
 impl Drop for ServerSnapshot {
     fn drop(&mut self) {
         self.provisioning_jwt.zeroize();
+        self.facts_key.zeroize();
         self.drop_facts();
     }
 }

@@ -38,7 +38,9 @@ pub fn real_input(config: &Config, name: &Identity) -> Result<(HelperInput, Stri
     }
 
     let (snapshot, instance) = found.into_iter().max_by_key(|(snapshot, _)| snapshot.taken).ok_or(why)?;
-    let input = snapshot.helper_input().ok_or("its facts were too large to keep")?;
+    let input = snapshot
+        .helper_input()
+        .ok_or("its facts exceed the limit for one server, or are missing from the store")?;
     Ok((input, format!("its real input of {}, from {instance}", rfc3339(snapshot.taken))))
 }
 

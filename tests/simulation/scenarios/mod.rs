@@ -28,6 +28,7 @@ mod shutdowns;
 mod signer;
 mod staging;
 mod steps;
+mod stored_facts;
 mod traffic;
 mod views;
 mod window;

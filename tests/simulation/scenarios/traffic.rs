@@ -58,8 +58,9 @@ fn cluster_shares_a_few_small_values_for_a_server() {
         let mut site = Site::shared(json!({"staging": {"canary": 500}, "renewal": {"ask_servers": false}}));
         site.share(3).await;
         let client = site.client();
-        let [mut claims, mut records, mut requests] =
-            [CLAIMS, CREDENTIALS, "mcollective.node.>"].map(|subject| client.tap(subject));
+        let [mut claims, mut records, mut stored_facts, mut requests] =
+            [CLAIMS, CREDENTIALS, "$KV.QUARTERMASTER_FLEET.facts.>", "mcollective.node.>"]
+                .map(|subject| client.tap(subject));
 
         let facts = FaultPlan::parse("facter=all").unwrap();
         site.servers_with("web", SERVERS, |settings| settings.faults = facts).await;
@@ -72,10 +73,15 @@ fn cluster_shares_a_few_small_values_for_a_server() {
         assert_eq!(claims.len(), 3 * SERVERS);
         assert!(claims.iter().all(|claim| claim.payload.len() < 128));
 
-        // A record is written as `configuring`, `restarting` and `serving`. Its 9 kB of facts are compressed.
+        // A record is written as `configuring`, `restarting` and `serving`.
         let sizes: Vec<_> = records.arrived().iter().map(|record| record.payload.len()).collect();
         assert_eq!(sizes.len(), 3 * SERVERS);
-        assert!(sizes.iter().all(|size| (2_000..8_000).contains(size)), "{sizes:?}");
+        assert!(sizes.iter().all(|size| *size < 2_500), "{sizes:?}");
+
+        // Its 9 kB of facts are compressed, and written once.
+        let sizes: Vec<_> = stored_facts.arrived().iter().map(|facts| facts.payload.len()).collect();
+        assert_eq!(sizes.len(), SERVERS);
+        assert!(sizes.iter().all(|size| (2_000..5_000).contains(size)), "{sizes:?}");
 
         // Only the instance that has configured a server pings it.
         let mut askers = BTreeSet::new();

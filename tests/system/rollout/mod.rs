@@ -1,6 +1,7 @@
 //! Tests staging and renewal.
 
 mod cluster;
+mod facts;
 mod networks;
 pub mod staging;
 mod upgrade;

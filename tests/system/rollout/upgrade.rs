@@ -3,6 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use quartermaster_lab::emulate::Fleet;
 use quartermaster_testkit::{repository, require};
 use tempfile::TempDir;
@@ -110,5 +111,88 @@ async fn share_limit_and_pause(release: &str) {
     assert_eq!(pause.code, Some(0), "{pause:?}");
     for member in &mut members {
         member.becomes("paused").await;
+    }
+}
+
+/// Prepares two instances that roll servers back. Each has rules that read these facts.
+fn with_rules(facts: [&str; 2]) -> (Vec<Member>, Site, TempDir, String) {
+    let program =
+        require::success("83087a68", Command::new(repository().join("tools/get-release")).arg("83087a68"));
+    let (site, dir) = site();
+
+    let key = site.path("facts.key");
+    std::fs::write(&key, "a secret that all instances have").unwrap();
+    for (number, fact) in (1..).zip(facts) {
+        let rules =
+            format!("rules: [{{names: ['web*'], configuration: {{role: '${{server.facts.{fact}}}'}}}}]");
+        std::fs::write(dir.path().join(format!("p{number}.own.rules.yaml")), rules).unwrap();
+    }
+
+    let yaml = format!(
+        "cluster: {{mode: shared, ttl: 6s}}\nstate_dir: OWN.state\n{FLEET_LOGIN}\nhelper: null\nrules: OWN.rules.yaml\n\
+         renewal: {{enabled: true, rate: 600, put_back: true}}\nfacts_key_file: {}",
+        key.display()
+    );
+    (members(&site, &dir, 2, &yaml), site, dir, program)
+}
+
+/// The servers have no verified host key, so 0.5.0 only rolls them back if it can compare their facts.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "long"]
+async fn old_instance_rolls_back_a_server_with_separate_facts() {
+    let (mut members, site, _dir, program) = with_rules(["role", "absent"]);
+    members[0].start();
+    let fleet = site.servers("web", 12, |_| ()).await;
+    eventually_within(FLEET_PATIENCE, "all are checked", || {
+        members[0].process().status()["outlook"]["same"] == 12
+    })
+    .await;
+
+    members[1].start_program(&program);
+    wait_until_sharing(&mut members).await;
+    members[0].command(&["reprovision", "--all", "--why", "test"]).await;
+
+    eventually_within(FLEET_PATIENCE, "0.5.0 rolls a server back", || {
+        let log = members[1].log();
+        assert!(!log.contains("cannot be put back"), "{log}");
+        log.contains("putting it back")
+    })
+    .await;
+    fleet.wait_until_all_provisioned(FLEET_PATIENCE).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "long"]
+async fn facts_stay_in_records_until_the_renewing_instance_is_upgraded() {
+    let (mut members, site, _dir, program) = with_rules(["role", "role"]);
+    members[0].start_program(&program);
+    members[1].start();
+    wait_until_sharing(&mut members).await;
+
+    let context = async_nats::jetstream::new(async_nats::connect(site.broker.url()).await.unwrap());
+    let bucket = context.get_key_value("QUARTERMASTER_FLEET").await.unwrap();
+    let has_key = async |key: String| {
+        let mut values = bucket.watch_with_history(key).await.unwrap();
+        tokio::time::timeout(FLEET_PATIENCE, values.next()).await.unwrap().unwrap().unwrap();
+    };
+    has_key("census".to_owned()).await;
+
+    let _fleet = site.servers("web", 12, |_| ()).await;
+    eventually_within(FLEET_PATIENCE, "0.5.0 checks all", || {
+        members[0].process().status()["outlook"]["same"] == 12
+    })
+    .await;
+    assert_ne!(members[1].process().status()["fleet"]["provisioned_total"], 0);
+
+    members[0].kill();
+    members[0].start();
+    for number in 1..=12 {
+        has_key(format!("facts.web{number}.example.net")).await;
+    }
+    for member in &mut members {
+        eventually_within(FLEET_PATIENCE, "all are checked", || {
+            member.process().status()["outlook"]["same"] == 12
+        })
+        .await;
     }
 }

@@ -127,6 +127,7 @@ fn file(entries: &[Entry]) -> Vec<RowChange> {
             }
             RowChange::Pause(Some(_)) => drop(rows.insert("p".into(), write)),
             RowChange::Pause(None) => drop(rows.remove("p")),
+            RowChange::Facts { .. } => panic!("no facts are stored"),
             RowChange::Unreadable { .. } => panic!("everything can be read"),
         }
     }

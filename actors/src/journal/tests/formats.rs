@@ -57,10 +57,10 @@ fn attempt(cycle: u64, ending: &str) -> Value {
 }
 
 #[test]
-fn new_journal_has_format_5() {
+fn new_journal_has_format_7() {
     let home = tempfile::tempdir().unwrap();
     drop(open(home.path()));
-    assert_eq!(stored_format(home.path()), 6);
+    assert_eq!(stored_format(home.path()), 7);
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn every_old_ending_is_converted() {
             .iter()
             .all(|attempt| attempt.cause.as_deref() == Some("undo") && attempt.steps[0].step == "undo")
     );
-    assert_eq!(stored_format(home.path()), 6);
+    assert_eq!(stored_format(home.path()), 7);
 }
 
 /// The reasons that are restored for a failure: from a server's own row, and from the start of its cycle.
@@ -241,12 +241,12 @@ fn check_refused(folder: &Path, words: &str) {
 
 #[test]
 fn newer_journal_is_refused_and_untouched() {
-    check_refused(folder(7, |_| {}).path(), "it has format 7, and this version writes format 6");
+    check_refused(folder(8, |_| {}).path(), "it has format 8, and this version writes format 7");
 }
 
 #[test]
 fn newer_journal_is_untouched_after_a_crash() {
-    let (home, crashed) = (folder(7, |_| {}), folder(5, |_| {}));
+    let (home, crashed) = (folder(8, |_| {}), folder(5, |_| {}));
     let database = Database::open(home.path().join(FILE)).unwrap();
     let transaction = database.begin_write().unwrap();
     transaction.open_table(STEPS).unwrap().insert(("web1", 0), "{}").unwrap();
@@ -254,7 +254,7 @@ fn newer_journal_is_untouched_after_a_crash() {
     // A copy of an open database needs a repair.
     std::fs::copy(home.path().join(FILE), crashed.path().join(FILE)).unwrap();
     assert!(redb::ReadOnlyDatabase::open(crashed.path().join(FILE)).is_err());
-    check_refused(crashed.path(), "format 7");
+    check_refused(crashed.path(), "format 8");
 }
 
 #[test]
@@ -276,5 +276,5 @@ fn journal_of_0_4_gets_a_number_that_0_3_refuses() {
     let (journal, found) = open(home.path());
     drop(journal);
 
-    assert_eq!((stored_format(home.path()), found.paused), (6, None));
+    assert_eq!((stored_format(home.path()), found.paused), (7, None));
 }

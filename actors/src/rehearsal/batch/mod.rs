@@ -77,7 +77,11 @@ struct RehearsedServer<'a> {
 
 impl RehearsedServer<'_> {
     fn unknown(&self) -> Finding {
-        (Reason::FactsUnknown, format!("facts unknown: {}", self.why_unknown))
+        let why = match &self.snapshot {
+            Some(snapshot) if !snapshot.has_facts() => snapshot.why_no_facts(),
+            _ => self.why_unknown.to_owned(),
+        };
+        (Reason::FactsUnknown, format!("facts unknown: {why}"))
     }
 
     fn note_rules_failure(&mut self, RulesFailure { error, outage }: RulesFailure) -> Finding {

@@ -100,6 +100,7 @@ impl CensusTaker {
             unrecorded,
             cloned: state.census.cloned.clone(),
             ousted: state.census.ousted.clone(),
+            reads_separate_facts: true,
         }
     }
 

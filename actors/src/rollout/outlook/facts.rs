@@ -296,9 +296,8 @@ impl Outlook {
 
     async fn fetch(&self, host: &Identity, batch_end: Instant) {
         let Some(keys) = self.settings.rehearser.as_ref().map(|rehearser| rehearser.keys()) else { return };
-        let Some(stored) = self.sealed_snapshot(host).and_then(|sealed| keys.open(host, &sealed)) else {
-            return;
-        };
+        let Ok(Some(sealed)) = self.snapshot_with_facts(host).await else { return };
+        let Some(stored) = keys.open(host, &sealed) else { return };
 
         let answer = if !stored.has_facts() {
             // Alone, the current facts might lack those that only exist in provisioning mode.

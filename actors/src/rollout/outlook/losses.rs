@@ -102,8 +102,17 @@ fn snapshots_to_compare(state: &RolloutState) -> (Snapshots, Snapshots) {
     let serves = |(host, record): &(&Identity, &ServerRecord)| {
         record.phase() == RecordPhase::Serving && !state.is_silent(host) && !state.may_be_outdated(record)
     };
-    let earlier = state.records.all().range::<Identity, _>(..first).rev().filter(serves).take(MAX_OPENED / 2);
-    let later = state.records.all().range::<Identity, _>(first..).filter(serves).take(MAX_OPENED / 2);
+    let unboxed = |(host, record)| (host, Box::as_ref(record));
+    let earlier = state
+        .records
+        .all()
+        .range::<Identity, _>(..first)
+        .rev()
+        .map(unboxed)
+        .filter(serves)
+        .take(MAX_OPENED / 2);
+    let later =
+        state.records.all().range::<Identity, _>(first..).map(unboxed).filter(serves).take(MAX_OPENED / 2);
     let serving = earlier.chain(later).filter_map(with_snapshot).collect();
     (lost, serving)
 }

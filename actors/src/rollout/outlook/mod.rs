@@ -9,6 +9,7 @@ mod host_keys;
 mod losses;
 pub(super) mod port;
 mod results;
+mod stored_facts;
 mod summary;
 mod sweep;
 
@@ -28,6 +29,7 @@ use self::fact_store::FactStore;
 use self::facts::is_blocked_by_facts;
 use self::port::{Decider, RehearsalCase, RehearsalPort};
 use self::results::{FinishedBatch, Occasion};
+use self::stored_facts::ConversionPass;
 use self::summary::CachedOutlook;
 use self::sweep::{BatchTally, SweepPace};
 use super::records::Records;
@@ -55,8 +57,6 @@ const ALL_EVERY: Duration = Duration::from_hours(24);
 /// The longest time between two samples. They notice what no file shows, such as a change in DNS or an
 /// expiry.
 const SAMPLE_EVERY: Duration = Duration::from_secs(30);
-/// Beyond this size of all snapshots, new ones have no facts. In bytes.
-const MAX_SNAPSHOT_BYTES: usize = 256 << 20;
 
 /// Whether the result may change without a change of our files, and then allow a renewal.
 fn is_blocked(found: &Rehearsal) -> bool {
@@ -88,6 +88,7 @@ impl Outlook {
         let mut pace = SweepPace::new(sample_every, Instant::now());
         let mut position = None;
         let mut owes_sample = false;
+        let mut conversion = ConversionPass::default();
 
         loop {
             self.follow_edition().await;
@@ -102,6 +103,7 @@ impl Outlook {
             pace.note_batch(tally, Instant::now());
             position = self.position_after(&stale).or(position);
             self.rekey(&stale);
+            self.move_facts_out_of_records(&stale, &mut conversion);
 
             let is_time_to_sample = sampled_at.elapsed() >= sample_every;
             owes_sample |= is_time_to_sample;
@@ -218,9 +220,11 @@ impl Outlook {
         self.rehearse_for(Occasion::Question, hosts).await;
     }
 
-    /// The same for a server that is about to be called. Returns whether the inventory's quota was in the way.
-    pub(super) async fn rehearse_call(&self, host: &Identity) -> bool {
-        self.rehearse_for(Occasion::Call, std::slice::from_ref(host)).await.is_limited
+    /// The same for a server that is about to be called. Returns whether the inventory's quota was in the way, or
+    /// `None` if the stored facts could not be read.
+    pub(super) async fn rehearse_call(&self, host: &Identity) -> Option<bool> {
+        let tally = self.rehearse_for(Occasion::Call, std::slice::from_ref(host)).await;
+        (!tally.has_unreadable_facts).then_some(tally.is_limited)
     }
 
     /// The same for those of the next servers to be called that have no current result. Each is rehearsed again
@@ -244,10 +248,21 @@ impl Outlook {
         let edition = self.records.read().records.rehearsals.edition().to_owned();
         let began = self.records.now_ms();
         let cases: Vec<_> = hosts.iter().filter_map(|host| self.case(host)).collect();
+        let digests: Vec<_> = hosts.iter().map(|host| self.records.shared_facts_digest(host)).collect();
+        let (cases, unreadable) =
+            if rehearser.needs_facts().await { self.load_facts(cases).await } else { (cases, Vec::new()) };
         let found = self.check_cases(rehearser.as_ref(), occasion, &cases).await;
 
         let results = cases.into_iter().zip(found).collect();
-        self.keep_batch(FinishedBatch { occasion, edition, began, results })
+        let tally = self.keep_batch(FinishedBatch { occasion, edition, began, results, unreadable });
+
+        // Facts reach the bucket after their record, and so may have arrived during the check.
+        for (host, digest) in hosts.iter().zip(digests) {
+            if self.records.shared_facts_digest(host) != digest {
+                self.records.change().records.rehearsals.doubt(host);
+            }
+        }
+        tally
     }
 
     fn case(&self, host: &Identity) -> Option<RehearsalCase> {
@@ -382,10 +397,6 @@ impl Outlook {
         (self.records.sees_servers() || rehearser.decider() != Decider::Helper).then_some(rehearser)
     }
 
-    pub(crate) fn has_room_for_facts(&self) -> bool {
-        self.records.read().records.snapshot_bytes() < MAX_SNAPSHOT_BYTES
-    }
-
     /// Keeps the snapshot of a server's latest cycle in memory, for [`Self::latest_snapshot`].
     pub(crate) fn keep_recent(&self, host: &Identity, mut snapshot: ServerSnapshot) {
         let Some(rehearser) = &self.settings.rehearser else { return };
@@ -415,19 +426,21 @@ impl Outlook {
     }
 
     /// The snapshot in a server's record, encrypted again for a command, which has the site's configuration
-    /// but not this instance's own key.
+    /// but not this instance's own key. It has the facts if the journal has them.
     pub fn snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
         let rehearser = self.settings.rehearser.as_ref()?;
-        let sealed = self.case(host)?.snapshot?;
+        let sealed = self.sealed_snapshot(host)?.with_facts(self.settings.journal.facts(host).ok().flatten());
         rehearser.keys().for_command(host, &sealed)
     }
 
     /// Like [`Self::snapshot`], but for the server's latest cycle, even if that has failed.
     pub fn latest_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
-        let recent = self.records.read().records.rehearsals.recent.get(host).cloned();
-        match recent {
-            Some(recent) => self.settings.rehearser.as_ref()?.keys().for_command(host, &recent),
-            None => self.snapshot(host),
-        }
+        self.recent_snapshot(host).or_else(|| self.snapshot(host))
+    }
+
+    /// The snapshot of the server's latest cycle for a command, unless its record has that.
+    pub(crate) fn recent_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
+        let recent = self.records.read().records.rehearsals.recent.get(host).cloned()?;
+        self.rehearser()?.keys().for_command(host, &recent)
     }
 }

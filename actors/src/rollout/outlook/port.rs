@@ -67,6 +67,11 @@ pub trait RehearsalPort: Send + Sync {
     /// Gives all later calls of providers new processes.
     fn reload_providers(&self) {}
 
+    /// Whether a check may read facts. If not, they are not loaded for it.
+    fn needs_facts(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { true })
+    }
+
     /// Returns one result for each case, in the same order.
     fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>>;
 

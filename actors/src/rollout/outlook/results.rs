@@ -13,6 +13,7 @@ use super::port::RehearsalCase;
 use super::sweep::BatchTally;
 use crate::model::conditions::InventoryOutage;
 use crate::model::{Rehearsal, RehearsalReason};
+use crate::rollout::records::facts::FactsUnreadable;
 use crate::rollout::state::RolloutState;
 use crate::rollout::time::UnixMillis;
 
@@ -39,6 +40,8 @@ pub(super) struct FinishedBatch {
     pub edition: String,
     pub began: UnixMillis,
     pub results: Vec<(RehearsalCase, Rehearsal)>,
+    /// The servers that were not checked.
+    pub unreadable: Vec<(RehearsalCase, FactsUnreadable)>,
 }
 
 /// What a new result says about the other servers.
@@ -123,6 +126,18 @@ impl Outlook {
 
             news = news.max(self.keep(state, &host, found, batch.began));
             settled.push(host);
+        }
+
+        for (RehearsalCase { host, snapshot }, error) in batch.unreadable {
+            tally.has_unreadable_facts = true;
+            let is_current = state.records.get(&host).is_some_and(|record| record.snapshot == snapshot);
+            // An operator must not take the earlier result for a new one.
+            if is_current && batch.occasion == Occasion::Question {
+                let unknown =
+                    Rehearsal::new(Some((RehearsalReason::NotRehearsed, error.to_string())), Vec::new());
+                state.keep_rehearsal(&host, unknown, batch.began);
+            }
+            state.records.rehearsals.doubt(&host);
         }
 
         // While results are stale, a change is expected.

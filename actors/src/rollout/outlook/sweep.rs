@@ -27,6 +27,8 @@ pub(super) struct BatchTally {
     pub has_postponed: bool,
     /// Its quota is used up.
     pub is_limited: bool,
+    /// Some servers were not checked, because their stored facts could not be read.
+    pub has_unreadable_facts: bool,
 }
 
 impl BatchTally {

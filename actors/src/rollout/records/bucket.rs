@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::Records;
 use super::once::{keep_later_steps, steps_version};
+use super::shared_facts::FACTS;
 use super::store::{CENSUS, OLD_STAGES, ORDERS, OldStages};
 use crate::link::{BucketSpec, GovernorSpec, GovernorUsage, LinkHandle};
 use crate::mirror::{BucketCopy, BucketError, MirroredBucket, QUIET, in_batches, write_back};
@@ -37,7 +38,7 @@ use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::stored::{decode, encode, why_unreadable};
 
 /// Timeout of one request to the broker.
-const TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long changes are collected before they are written.
 const GATHER: Duration = Duration::from_millis(100);
 /// How often the orders are compared with the bucket, in case the watch is dead without saying so.
@@ -51,7 +52,7 @@ pub struct SharedStore {
 }
 
 impl SharedStore {
-    const fn mirrored(&self) -> MirroredBucket<'_> {
+    pub(super) const fn mirrored(&self) -> MirroredBucket<'_> {
         MirroredBucket { link: &self.link, spec: &self.bucket, request_timeout: TIMEOUT }
     }
 
@@ -97,6 +98,7 @@ impl SharedStore {
 
 impl BucketCopy for Records {
     fn watch_restarted(&self) {
+        self.shared_facts.note_watch_restarted();
         let bucket = &mut self.change().bucket;
 
         // The last watch may have ended before it delivered our own writes.
@@ -109,6 +111,10 @@ impl BucketCopy for Records {
         let state = &mut *self.change();
         let is_replayed = sequence <= state.bucket.highest_seen;
         state.bucket.highest_seen = state.bucket.highest_seen.max(sequence);
+
+        if let Some(name) = key.strip_prefix(FACTS) {
+            return self.facts_delivered(state, name, sequence, value);
+        }
 
         // The watch also delivers our own writes.
         if state.bucket.knows(key, sequence) {
@@ -126,11 +132,12 @@ impl BucketCopy for Records {
     }
 
     /// Runs when the watch has delivered all values, to find the records that the bucket has lost.
-    fn compare(&self, _: &HashSet<String>) {
+    fn compare(&self, keys: &HashSet<String>) {
         let state = &mut *self.change();
 
         state.note_bucket_read();
         self.drop_unrecorded_snapshots(state);
+        self.compare_facts(state, keys);
         // Earlier releases kept the requests to call servers back beside the records, and not in them.
         self.convert_requests(state);
     }
@@ -174,7 +181,13 @@ impl Records {
             copies.extend(bindings);
             shared.mirrored().follow(">", &copies).await;
         };
-        tokio::join!(write, follow, self.purge_removed(shared));
+        tokio::join!(
+            write,
+            follow,
+            self.purge_removed(shared),
+            self.share_facts(shared),
+            self.purge_deleted_facts(shared)
+        );
     }
 
     /// Reads the doubted records from the stream's leader, which is never behind.
@@ -337,6 +350,7 @@ impl Records {
         let is_still_current = state.records.get(host).map_or(0, |record| record.version) == version;
         if is_still_current {
             state.mark_written(host);
+            self.shared_facts.note_record_written(host);
             // It may have come from the journal of a single instance.
             self.delete_from_journal(host);
         }
@@ -393,7 +407,12 @@ impl Records {
     fn changed_elsewhere(&self, state: &mut RolloutState, key: &str, sequence: u64, value: &[u8]) {
         match key {
             ORDERS => state.change_orders(|orders| orders.merge(decode(value).unwrap_or_default())),
-            CENSUS => state.census.report = decode(value).ok(),
+            CENSUS => {
+                state.census.report = decode(value).ok();
+                let is_earlier =
+                    state.census.report.as_ref().is_some_and(|report| !report.reads_separate_facts);
+                self.shared_facts.note_renewer(is_earlier);
+            }
             OLD_STAGES => state.inherit_pause(decode::<OldStages>(value).ok().and_then(|old| old.paused)),
             _ => {
                 let Some(Ok(host)) = key.strip_prefix(RECORD).map(Identity::parse) else { return };

@@ -32,7 +32,7 @@ pub struct RecordView {
 }
 
 /// The states of all recorded servers at one moment.
-pub struct RecordedStates<'a>(&'a BTreeMap<Identity, ServerRecord>);
+pub struct RecordedStates<'a>(&'a BTreeMap<Identity, Box<ServerRecord>>);
 
 impl RecordedStates<'_> {
     pub fn iter(&self) -> impl Iterator<Item = (&Identity, HostState)> {

@@ -7,12 +7,14 @@ mod admission;
 pub(super) mod bucket;
 mod calls;
 mod digest;
+pub(super) mod facts;
 mod guard;
 mod lookup;
 mod networks;
 mod once;
 pub(super) mod put_back;
 mod seal;
+mod shared_facts;
 pub(super) mod store;
 mod turns;
 
@@ -20,11 +22,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::OptionFuture;
+use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
 use self::digest::EarlierRevisions;
+use self::facts::FactsUnreadable;
 use self::guard::SharedState;
+use self::shared_facts::SharedFacts;
 use self::turns::WriteTurns;
 use crate::discovery::SeenHost;
 use crate::rollout::state::RolloutState;
@@ -47,6 +52,9 @@ pub struct Records {
     write_turns: WriteTurns,
     earlier: EarlierRevisions,
     opened_at: Instant,
+    shared_facts: SharedFacts,
+    /// Why and when the last attempt to read facts has failed, if it has.
+    facts_read_error: Mutex<Option<(FactsUnreadable, Instant)>>,
 }
 
 impl Records {
@@ -64,8 +72,15 @@ impl Records {
 
         let shared = SharedState::new(state);
         let earlier = EarlierRevisions::new(&settings.journal);
-        let records =
-            Self { settings, shared, write_turns: WriteTurns::default(), earlier, opened_at: Instant::now() };
+        let records = Self {
+            settings,
+            shared,
+            write_turns: WriteTurns::default(),
+            earlier,
+            opened_at: Instant::now(),
+            shared_facts: SharedFacts::default(),
+            facts_read_error: Mutex::default(),
+        };
         records.read_journal();
         records
     }
@@ -117,7 +132,8 @@ impl Records {
     }
 
     /// Replaces or removes a server's record, stores that, and frees the slot that it no longer holds.
-    pub fn replace(&self, state: &mut RolloutState, host: &Identity, record: Option<ServerRecord>) {
+    pub fn replace(&self, state: &mut RolloutState, host: &Identity, mut record: Option<ServerRecord>) {
+        let facts = record.as_mut().and_then(|record| record.snapshot.as_mut()?.take_facts());
         let slot = record.as_ref().and_then(|record| record.slot);
         let is_over = record
             .as_ref()
@@ -148,6 +164,9 @@ impl Records {
         }
 
         self.store(state, host, old.as_ref());
+        if let Some(facts) = facts {
+            self.store_facts(state, host, facts);
+        }
     }
 
     /// Takes over a record, from wherever it comes. Returns the previous one.
@@ -159,7 +178,7 @@ impl Records {
     ) -> Option<ServerRecord> {
         let record = record.map(|record| self.placed(host, record));
         if self.is_shared() {
-            self.share_snapshot(host, record.as_ref());
+            self.share_snapshot(host, state.records.get(host), record.as_ref());
         }
         let old = state.set_record(host, record);
 
@@ -193,6 +212,10 @@ impl Records {
             Some(record) if record.credential.expires.is_none() => {
                 state.discard_record(host);
                 self.settings.journal.delete(&format!("{RECORD}{host}"));
+                // Operators can still see the facts of a snapshot on disk.
+                if !self.settings.journal.has_snapshot(host) {
+                    self.settings.journal.delete_facts(host);
+                }
             }
             Some(record) if record.phase() == RecordPhase::Serving => {
                 self.apply(state, host, RecordEvent::Unseen);

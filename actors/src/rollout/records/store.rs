@@ -4,7 +4,6 @@
 //! here, and `bucket.rs` writes them to JetStream. The journal then only shares the snapshots of the servers
 //! that this instance has configured, for their facts. What earlier releases have stored is converted when read.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
@@ -20,7 +19,7 @@ use crate::rollout::state::orders::OperatorOrders;
 use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::rollout::state::silence::{SILENT, SilentServers};
 use crate::rollout::time::UnixMillis;
-use crate::snapshot::{SNAPSHOT, SealedSnapshot};
+use crate::snapshot::SealedSnapshot;
 
 /// Operators' requests to provision a server again, which earlier releases kept beside the records. A
 /// server's name follows the dot.
@@ -58,15 +57,8 @@ impl Records {
         );
         state.census.silent = SilentServers::restored(self.by_host(SILENT).collect(), journal.clone());
 
-        let mut snapshots: HashMap<_, SealedSnapshot> = self.by_host(SNAPSHOT).collect();
-        // The journal keeps its values in memory too. Putting the same text again writes nothing, but makes
-        // the journal share our allocation, so that each snapshot is in memory only once.
-        for (host, snapshot) in &snapshots {
-            journal.put_snapshot(host, snapshot);
-        }
-
         for (host, mut record) in self.by_host::<ServerRecord>(RECORD) {
-            if let Some(snapshot) = snapshots.remove(&host) {
+            if let Some(snapshot) = journal.snapshot(&host) {
                 record.snapshot = Some(snapshot);
             }
             // No change counts as recent here, so no record of an earlier release is taken as restarting.
@@ -126,7 +118,7 @@ impl Records {
 
     /// The journal's values whose keys consist of this prefix and a server's name.
     pub fn by_host<T: DeserializeOwned>(&self, prefix: &str) -> impl Iterator<Item = (Identity, T)> {
-        let values = self.settings.journal.values(prefix).into_iter();
+        let values = self.settings.journal.each_value(prefix);
         values.filter_map(|(name, value)| Some((Identity::parse(&name).ok()?, value)))
     }
 
@@ -182,16 +174,23 @@ impl Records {
 
     /// Keeps the snapshot in the journal of a cluster's instance that of the server's record, from our first
     /// cycle on.
-    pub(super) fn share_snapshot(&self, host: &Identity, record: Option<&ServerRecord>) {
+    pub(super) fn share_snapshot(
+        &self,
+        host: &Identity,
+        old: Option<&ServerRecord>,
+        new: Option<&ServerRecord>,
+    ) {
         let journal = &self.settings.journal;
-        let is_ours = record.is_some_and(ServerRecord::is_in_cycle) || journal.has_snapshot(host);
-        if !is_ours {
-            return;
-        }
+        let [old_snapshot, snapshot] = [old, new].map(|record| record?.snapshot.as_ref());
+        let is_ours = new.is_some_and(ServerRecord::is_in_cycle) || journal.has_snapshot(host);
 
-        match record.and_then(|record| record.snapshot.as_ref()).zip(self.keys()) {
-            Some((snapshot, keys)) => journal.put_shared_snapshot(host, snapshot, keys),
-            None => journal.delete_snapshot(host),
+        match snapshot.zip(self.keys()) {
+            Some((snapshot, keys)) if is_ours => journal.put_shared_snapshot(host, snapshot, keys),
+            None if is_ours || old_snapshot.is_some() => journal.delete_snapshot(host),
+            _ => {}
+        }
+        if old_snapshot != snapshot && (is_ours || old_snapshot.is_some()) {
+            self.shared_facts.enqueue(host);
         }
     }
 

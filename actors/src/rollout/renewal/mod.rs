@@ -38,6 +38,7 @@ use crate::discovery::SeenHost;
 use crate::model::{Rehearsal, RenewalResult};
 use crate::rollout::state::record::{RecordEvent, ServerChange};
 use crate::rollout::wiring::RolloutSettings;
+use crate::snapshot::SealedSnapshot;
 use crate::vault::signing_ends;
 
 /// Candidates that have waited this long are chosen and checked again.
@@ -278,7 +279,14 @@ impl Renewal {
         candidates: usize,
     ) -> CallAttempt {
         // The table in which the rules look the server up may have changed while it waited for its turn.
-        let has_met_quota = self.outlook.rehearse_call(&host).await;
+        let checked = self.outlook.rehearse_call(&host).await;
+        let for_rollback =
+            if self.records.puts_back() { self.outlook.snapshot_with_facts(&host).await } else { Ok(None) };
+        let (Some(has_met_quota), Ok(for_rollback)) = (checked, for_rollback) else {
+            // The stored facts can't be read, so the preflight check or a rollback would lack them.
+            self.records.change().plan_again(&host);
+            return CallAttempt::Made(Instant::now());
+        };
         if self.in_line([host.clone()]).is_empty() {
             // Without a pause, all other candidates would meet the inventory's quota too.
             return if has_met_quota { CallAttempt::Made(Instant::now()) } else { CallAttempt::Skipped };
@@ -299,7 +307,7 @@ impl Renewal {
 
         // The answer has shown the server's network, if that was not known before.
         let Some(network) = self.records.connection_to(&host) else { return CallAttempt::Skipped };
-        let is_recorded = self.record_call(&host, token.as_deref(), candidates);
+        let is_recorded = self.record_call(&host, token.as_deref(), candidates, for_rollback.as_ref());
         if !is_recorded {
             return CallAttempt::Skipped;
         }
@@ -336,8 +344,14 @@ impl Renewal {
     }
 
     /// Notes the call in the record of a server that has just answered with `token`. Returns false if it is not to
-    /// be called now after all.
-    fn record_call(&self, host: &Identity, token: Option<&str>, candidates: usize) -> bool {
+    /// be called now after all. `for_rollback` is its snapshot with the facts attached.
+    fn record_call(
+        &self,
+        host: &Identity,
+        token: Option<&str>,
+        candidates: usize,
+        for_rollback: Option<&SealedSnapshot>,
+    ) -> bool {
         let digest = self.records.digest();
         let now = self.records.now_ms();
         let state = &mut *self.records.change();
@@ -373,6 +387,9 @@ impl Renewal {
             ..ServerChange::default()
         };
         self.records.apply(state, host, RecordEvent::Calling(change));
+        if let Some(loaded) = for_rollback.filter(|_| has_way_back) {
+            self.outlook.move_facts_into_record(state, host, loaded);
+        }
         true
     }
 }

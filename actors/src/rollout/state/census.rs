@@ -72,6 +72,9 @@ pub struct CensusReport {
     pub cloned: BTreeSet<Identity>,
     /// Names under which a removed or replaced machine has answered.
     pub ousted: BTreeSet<Identity>,
+    /// False if the instance that renews has 0.5.0 or earlier, and only finds the facts that are in records.
+    #[serde(default)]
+    pub reads_separate_facts: bool,
     /// The networks that were scanned. If it is empty, the report is only about `default`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub networks: Vec<NetworkReport>,

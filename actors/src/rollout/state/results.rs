@@ -97,7 +97,7 @@ impl ChangeResult {
             return Some(latest);
         }
 
-        let (change, at) = record.admitted.clone()?;
+        let (change, at) = *record.admitted.clone()?;
         Some(Self { change, outcome: ChangeOutcome::Confirmed, at, is_reply_blameless: false })
     }
 

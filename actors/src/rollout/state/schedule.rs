@@ -223,7 +223,7 @@ impl RenewalSchedule {
     }
 
     /// Plans backwards from the last expiry, so that only servers that expire close together add up.
-    fn update_lead_times(&mut self, servers: &BTreeMap<Identity, ServerRecord>, now: UnixSeconds) {
+    fn update_lead_times(&mut self, servers: &BTreeMap<Identity, Box<ServerRecord>>, now: UnixSeconds) {
         // Servers that wait after their last call still count, so that they remain about to expire.
         let counted = servers.values().filter(|record| is_running(record) || record.is_called());
         let mut counts = BTreeMap::<UnixSeconds, usize>::new();
@@ -278,7 +278,7 @@ impl RenewalSchedule {
     /// Takes out the due server that expires first, with its expiry. [`Self::look_again`] puts it back in.
     pub fn pop_due(
         &mut self,
-        servers: &BTreeMap<Identity, ServerRecord>,
+        servers: &BTreeMap<Identity, Box<ServerRecord>>,
         now: UnixSeconds,
     ) -> Option<(Identity, UnixSeconds)> {
         let was_clock_set_back = now < self.last_checked;

@@ -19,7 +19,6 @@ use super::schedule::RenewalSchedule;
 use crate::model::RehearsalReason;
 use crate::model::network::{NetworkName, Placement};
 use crate::rollout::time::{UnixMillis, UnixSeconds};
-use crate::snapshot::SealedSnapshot;
 
 const MAX_SERVERS: usize = 500_000;
 
@@ -34,7 +33,8 @@ pub struct Awaited {
 
 #[derive(Default)]
 pub struct RecordTable {
-    servers: BTreeMap<Identity, ServerRecord>,
+    /// Records are large, and the nodes of the map are often half empty, so they are boxed.
+    servers: BTreeMap<Identity, Box<ServerRecord>>,
     /// The names of servers that serve under another, by that name.
     renamed: HashMap<Identity, Identity>,
     /// Servers with a change under way, or out of service after one (stranded).
@@ -60,8 +60,6 @@ pub struct RecordTable {
     owing: BTreeSet<Identity>,
     /// The number of records that name each network.
     servers_by_network: BTreeMap<NetworkName, usize>,
-    /// The size of all snapshots.
-    pub(super) snapshot_bytes: usize,
     /// Servers whose record has changed here, and is not yet in the NATS bucket that instances share.
     pub(super) unwritten: BTreeSet<Identity>,
     /// Counts the changes, so that readers know when to count again.
@@ -101,23 +99,19 @@ impl RecordTable {
         &self.unwritten
     }
 
-    pub const fn snapshot_bytes(&self) -> usize {
-        self.snapshot_bytes
-    }
-
     pub const fn generation(&self) -> u64 {
         self.generation
     }
 
     pub fn get(&self, host: &Identity) -> Option<&ServerRecord> {
-        self.servers.get(host)
+        self.servers.get(host).map(Box::as_ref)
     }
 
     pub fn phase(&self, host: &Identity) -> Option<RecordPhase> {
         self.get(host).map(ServerRecord::phase)
     }
 
-    pub const fn all(&self) -> &BTreeMap<Identity, ServerRecord> {
+    pub const fn all(&self) -> &BTreeMap<Identity, Box<ServerRecord>> {
         &self.servers
     }
 
@@ -254,7 +248,7 @@ impl RecordTable {
     }
 
     fn serving_mut(&mut self, host: &Identity) -> Option<&mut ServerRecord> {
-        self.servers.get_mut(host).filter(|record| record.phase() == RecordPhase::Serving)
+        self.servers.get_mut(host).map(Box::as_mut).filter(|record| record.phase() == RecordPhase::Serving)
     }
 
     /// Passes on a record that another instance wrote just before our attempt to provision the server. If
@@ -270,7 +264,7 @@ impl RecordTable {
         self.generation += 1;
         self.index_calls(host, new.as_ref());
 
-        let old = self.servers.remove(host);
+        let old = self.servers.remove(host).map(|old| *old);
         if let Some(name) = old.as_ref().and_then(|old| old.serves_as.as_ref()) {
             self.renamed.remove(name);
         }
@@ -310,7 +304,7 @@ impl RecordTable {
         }
 
         self.schedule.add(host, &new);
-        self.servers.insert(host.clone(), new);
+        self.servers.insert(host.clone(), Box::new(new));
         old
     }
 
@@ -359,10 +353,6 @@ impl RecordTable {
         self.count_network(host, new.and_then(|new| new.placement.network.as_ref()));
 
         let old = self.servers.get(host);
-        let size = |record: Option<&ServerRecord>| {
-            record.and_then(|record| record.snapshot.as_ref()).map_or(0, SealedSnapshot::size)
-        };
-        self.snapshot_bytes = self.snapshot_bytes + size(new) - size(old);
 
         match (old, new) {
             (_, None) => self.rehearsals.remove(host),
@@ -376,6 +366,12 @@ impl RecordTable {
                 if old.verified != new.verified || (is_in_doubt && old.answer != new.answer) {
                     self.rehearsals.doubt(host);
                 }
+            }
+            // Its facts move into the record for a reprovision request, which needs the result.
+            (Some(old), Some(new))
+                if (old.is_called() || new.is_called()) && old.credential.issued == new.credential.issued =>
+            {
+                self.rehearsals.doubt(host);
             }
             (_, Some(_)) => self.rehearsals.reset(host),
         }

@@ -55,7 +55,7 @@ pub enum RecordEvent {
     Cancelled,
     /// Its call had no effect, for this reason.
     Refused(String),
-    /// Its snapshot is encrypted with another key, or has lost its reply.
+    /// Its snapshot is encrypted with another key, has lost its reply, or has its facts in another place.
     Resealed(SealedSnapshot),
     /// It has shown the token in its record.
     Verified,
@@ -274,7 +274,7 @@ impl ServerRecord {
         // Its result as a new machine is kept, because that still counts for its revision.
         let admitted = match &self.change {
             Some(first) if !first.is_renewal && !self.phase().is_stranded() => {
-                Some((first.clone(), self.since))
+                Some(Box::new((first.clone(), self.since)))
             }
             _ => self.admitted.clone(),
         };
@@ -290,7 +290,8 @@ impl ServerRecord {
     }
 
     fn configuring(&self, change: ServerChange, planned: PlannedChange, next: Self, now: UnixMillis) -> Self {
-        let PlannedChange { mut credential, token, serves_as, placement, snapshot, .. } = planned;
+        let PlannedChange { mut credential, token, serves_as, placement, snapshot, earlier_facts, .. } =
+            planned;
         let before = self.before_cycle();
 
         credential.issued = now.seconds();
@@ -305,7 +306,7 @@ impl ServerRecord {
         let is_cut_short = credential.ca_expires.is_some_and(|ca| credential.ends_with(ca));
         credential.not_extended = has_same_end && was_to_extend && !is_cut_short;
 
-        let away = before.in_cycle(snapshot.as_ref());
+        let away = before.in_cycle(snapshot.as_ref(), earlier_facts);
 
         Self {
             version: next.version.max(now.0),
@@ -334,10 +335,12 @@ impl ServerRecord {
         next: Self,
         now: UnixMillis,
     ) -> Self {
-        let PlannedChange { credential, token, serves_as, placement, snapshot, put_back, .. } = planned;
+        let PlannedChange {
+            credential, token, serves_as, placement, snapshot, earlier_facts, put_back, ..
+        } = planned;
         let before = self.before_cycle();
 
-        let away = before.in_cycle(snapshot.as_ref());
+        let away = before.in_cycle(snapshot.as_ref(), earlier_facts);
 
         let old = before.credential;
         let credential = ServerCredential {

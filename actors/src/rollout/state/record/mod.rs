@@ -27,7 +27,7 @@ use super::rescue::ServerRescue;
 use crate::model::HostState;
 use crate::model::network::Placement;
 use crate::rollout::time::{DAY, UnixMillis, UnixSeconds};
-use crate::snapshot::SealedSnapshot;
+use crate::snapshot::{SealedFacts, SealedSnapshot};
 
 /// How long `--force` holds. Whoever gave it knew the site as it was then.
 const FORCED_FOR: Duration = DAY;
@@ -183,6 +183,8 @@ pub struct PlannedChange {
     /// The network to which its new configuration sends it.
     pub placement: Placement,
     pub snapshot: Option<SealedSnapshot>,
+    /// The facts that those of `snapshot` replace. They are stored again if the cycle changes nothing.
+    pub earlier_facts: Option<SealedFacts>,
     pub rescue: Option<ServerRescue>,
     /// See [`ServerChange::settings`].
     pub settings: Option<u64>,
@@ -238,7 +240,7 @@ pub struct ServerRecord {
     /// After a renewal: its change as a new machine, and when that was confirmed. It still counts for its
     /// revision.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub admitted: Option<(ServerChange, UnixMillis)>,
+    pub admitted: Option<Box<(ServerChange, UnixMillis)>>,
     /// Digest of the token that its replies must carry.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
@@ -385,11 +387,14 @@ impl ServerRecord {
     }
 
     /// The state of a successor that a cycle gives `snapshot`. It keeps this record if that has a way back, and both
-    /// snapshots fit.
-    fn in_cycle(&self, snapshot: Option<&SealedSnapshot>) -> Away {
+    /// snapshots fit. `facts` are those of this record.
+    fn in_cycle(&self, snapshot: Option<&SealedSnapshot>, facts: Option<SealedFacts>) -> Away {
         let has_way_back = self.is_called() && self.way_back().is_some();
         let has_room = self.snapshot.as_ref().zip(snapshot).is_none_or(|(old, new)| old.fits_beside(new));
-        Away::InCycle { before: Box::new(self.clone()), keeps_call: has_way_back && has_room }
+
+        let mut before = Box::new(self.clone());
+        before.snapshot = before.snapshot.take().map(|snapshot| snapshot.with_facts(facts));
+        Away::InCycle { before, keeps_call: has_way_back && has_room }
     }
 
     /// Whether an emergency renewal keeps the server in provisioning mode, instead of sending its change.
@@ -520,7 +525,9 @@ impl ServerRecord {
         }
 
         self.away = if self.is_in_cycle() {
-            other.in_cycle(self.snapshot.as_ref())
+            let facts = self.away.before_mut().and_then(|before| before.snapshot.as_mut()?.take_facts());
+            let has_same_facts = self.before_cycle().snapshot == other.snapshot;
+            other.in_cycle(self.snapshot.as_ref(), facts.filter(|_| has_same_facts))
         } else {
             Away::Called { before: Some(Box::new(other)) }
         };

@@ -1,0 +1,169 @@
+//! Keeps the encrypted facts of servers in the journal's file. Unlike all other rows, they are not in memory.
+//!
+//! Facts stay in memory only until they are on disk, or while there is no usable file. A row belongs to the
+//! server's snapshot among the values, and a new file gets no facts without one.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use quartermaster_proto::choria::identity::Identity;
+use quartermaster_runtime::text::chain;
+use redb::{
+    Database, ReadOnlyTable, ReadableDatabase as _, ReadableTable as _, TableError, WriteTransaction,
+};
+
+use super::journal::{Journal, RowChange};
+use super::store::{FACTS, JournalFile, StoreError, VALUES};
+use super::{JournalHandle, Seal};
+
+/// The key of a snapshot among the values. A server's name follows.
+pub const SNAPSHOT: &str = "snapshot.";
+/// The key of the value with the keys of a cluster's snapshots.
+pub const SITE_KEYS: &str = "site_keys";
+
+/// Takes the journal's key, the value of [`SITE_KEYS`], and the snapshot of a server. Returns that snapshot
+/// without its facts, and the facts. `None` if it has none, or can't be opened.
+pub type SplitSnapshot = fn(&Seal, Option<&str>, &Identity, &str) -> Option<(Arc<str>, Arc<[u8]>)>;
+
+/// Where facts are read from.
+#[derive(Debug, Clone, Default)]
+pub(super) enum FactsFile {
+    #[default]
+    None,
+    /// The journal's file or, after a disk error, the one that was set aside.
+    Open(Arc<Database>),
+    /// The writer has stopped.
+    Closed,
+}
+
+impl FactsFile {
+    pub(super) fn of(file: Option<&JournalFile>) -> Self {
+        file.map_or(Self::None, |file| Self::Open(Arc::clone(&file.database)))
+    }
+
+    fn table(&self) -> Result<Option<ReadOnlyTable<&'static str, &'static [u8]>>, redb::Error> {
+        let database = match self {
+            Self::None => return Ok(None),
+            Self::Open(database) => database,
+            Self::Closed => return Err(redb::Error::DatabaseClosed),
+        };
+
+        match database.begin_read()?.open_table(FACTS) {
+            // The table only exists after the first write.
+            Err(TableError::TableDoesNotExist(_)) => Ok(None),
+            table => Ok(Some(table?)),
+        }
+    }
+
+    fn read(&self, host: &str) -> Result<Option<Arc<[u8]>>, redb::Error> {
+        let Some(table) = self.table()? else { return Ok(None) };
+        Ok(table.get(host)?.map(|facts| facts.value().into()))
+    }
+
+    /// Copies the facts of the snapshots in `rows` to a new file, one server at a time.
+    pub(super) fn copy_to(&self, file: &JournalFile, rows: &[RowChange]) -> Result<(), redb::Error> {
+        let hosts = rows.iter().filter_map(|row| match row {
+            RowChange::Value { key, .. } => key.strip_prefix(SNAPSHOT),
+            _ => None,
+        });
+
+        let transaction = file.database.begin_write()?;
+        let mut table = transaction.open_table(FACTS)?;
+        let mut errors = HashSet::new();
+        for host in hosts {
+            match self.read(host) {
+                Ok(Some(facts)) => drop(table.insert(host, &*facts)?),
+                Ok(None) => {}
+                // A damaged old file must not prevent the new one.
+                Err(error) => drop(errors.insert(chain(&StoreError::from(error)))),
+            }
+        }
+        drop(table);
+        transaction.commit()?;
+
+        for error in errors {
+            tracing::error!(
+                "could not copy all stored facts to the new journal, so they are unknown: {error}"
+            );
+        }
+        Ok(())
+    }
+}
+
+impl Journal {
+    fn set_facts(&mut self, host: &Identity, sealed: Option<Arc<[u8]>>) {
+        self.unwritten_facts.insert(host.clone(), sealed.clone());
+        self.writes.push(RowChange::Facts { host: host.clone(), sealed });
+    }
+
+    /// Frees the memory of the facts that these changes have written, unless newer ones are waiting.
+    pub(super) fn note_written(&mut self, writes: &[RowChange]) {
+        for write in writes {
+            if let RowChange::Facts { host, sealed } = write
+                && self.unwritten_facts.get(host) == Some(sealed)
+            {
+                self.unwritten_facts.remove(host);
+            }
+        }
+    }
+}
+
+impl JournalHandle {
+    pub(crate) fn facts(&self, host: &Identity) -> Result<Option<Arc<[u8]>>, StoreError> {
+        let file = {
+            let state = self.lock();
+            if let Some(unwritten) = state.journal.unwritten_facts.get(host) {
+                return Ok(unwritten.clone());
+            }
+            state.facts_file.clone()
+        };
+        Ok(file.read(host.as_str())?)
+    }
+
+    /// Replaces the server's facts. An empty value deletes them.
+    pub(crate) fn put_facts(&self, host: &Identity, sealed: Arc<[u8]>) {
+        if sealed.is_empty() {
+            self.delete_facts(host);
+        } else {
+            self.change(|journal| journal.set_facts(host, Some(sealed)));
+        }
+    }
+
+    pub(crate) fn delete_facts(&self, host: &Identity) {
+        if self.folder.is_none() {
+            self.lock().journal.unwritten_facts.remove(host);
+        } else if !matches!(self.facts(host), Ok(None)) {
+            self.change(|journal| journal.set_facts(host, None));
+        }
+    }
+}
+
+/// Converts the snapshots of format 6, which contain their facts, one server at a time.
+pub(super) fn split_snapshots(
+    transaction: &WriteTransaction,
+    seal: &Seal,
+    split: SplitSnapshot,
+) -> Result<(), redb::Error> {
+    let mut values = transaction.open_table(VALUES)?;
+    let mut facts = transaction.open_table(FACTS)?;
+    let site_keys = values.get(SITE_KEYS)?.map(|keys| keys.value().to_owned());
+
+    let mut hosts = Vec::new();
+    for row in values.range(SNAPSHOT..)? {
+        let (key, _) = row?;
+        let Some(name) = key.value().strip_prefix(SNAPSHOT) else { break };
+        hosts.extend(Identity::parse(name).ok());
+    }
+
+    for host in hosts {
+        let key = format!("{SNAPSHOT}{host}");
+        let parts = values
+            .get(key.as_str())?
+            .and_then(|whole| split(seal, site_keys.as_deref(), &host, whole.value()));
+        if let Some((snapshot, sealed)) = parts {
+            values.insert(key.as_str(), &*snapshot)?;
+            facts.insert(host.as_str(), &*sealed)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,128 @@
+//! Reads the stored facts for preflight checks and commands, and moves facts into and out of records.
+//!
+//! A record contains its facts while its server is being reprovisioned and may be rolled back. The rollback then
+//! depends on no other value, and instances of earlier releases can carry it out.
+
+use std::ops::Bound;
+
+use futures::future::join_all;
+use quartermaster_proto::choria::Identity;
+
+use super::port::RehearsalCase;
+use super::{BATCH, Outlook};
+use crate::rollout::records::facts::FactsUnreadable;
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::record::RecordEvent;
+use crate::snapshot::SealedSnapshot;
+
+/// One pass over all records, in the order of their names.
+#[derive(Default)]
+pub(super) struct ConversionPass {
+    last: Option<Identity>,
+    has_ended: bool,
+}
+
+impl ConversionPass {
+    fn next_batch(&mut self, state: &RolloutState) -> Vec<Identity> {
+        if self.has_ended {
+            return Vec::new();
+        }
+
+        let start = self.last.take().map_or(Bound::Unbounded, Bound::Excluded);
+        let later = state.records.all().range((start, Bound::Unbounded));
+        let batch: Vec<_> = later.take(BATCH).map(|(host, _)| host.clone()).collect();
+        self.last = batch.last().cloned();
+        self.has_ended = batch.len() < BATCH;
+        batch
+    }
+}
+
+impl Outlook {
+    /// Attaches the stored facts to each case. Returns those separately whose facts can't be read.
+    pub(super) async fn load_facts(
+        &self,
+        cases: Vec<RehearsalCase>,
+    ) -> (Vec<RehearsalCase>, Vec<(RehearsalCase, FactsUnreadable)>) {
+        let loads: Vec<_> =
+            cases.iter().map(|case| self.with_facts(&case.host, case.snapshot.clone())).collect();
+        let snapshots = join_all(loads).await;
+
+        let mut loaded = Vec::new();
+        let mut unreadable = Vec::new();
+        for (case, snapshot) in cases.into_iter().zip(snapshots) {
+            match snapshot {
+                Ok(snapshot) => loaded.push(RehearsalCase { snapshot, ..case }),
+                Err(error) => unreadable.push((case, error)),
+            }
+        }
+        (loaded, unreadable)
+    }
+
+    /// The snapshot in the server's record, with its facts attached.
+    pub(crate) async fn snapshot_with_facts(
+        &self,
+        host: &Identity,
+    ) -> Result<Option<SealedSnapshot>, FactsUnreadable> {
+        self.with_facts(host, self.sealed_snapshot(host)).await
+    }
+
+    async fn with_facts(
+        &self,
+        host: &Identity,
+        sealed: Option<SealedSnapshot>,
+    ) -> Result<Option<SealedSnapshot>, FactsUnreadable> {
+        let Some(sealed) = sealed else { return Ok(None) };
+        self.records.with_facts(host, sealed).await.map(Some)
+    }
+
+    /// Like [`Self::snapshot`], but also reads facts that only JetStream has.
+    pub(crate) async fn read_snapshot(
+        &self,
+        host: &Identity,
+    ) -> Result<Option<SealedSnapshot>, FactsUnreadable> {
+        let sealed = self.snapshot_with_facts(host).await?;
+        Ok(sealed.zip(self.rehearser()).and_then(|(sealed, port)| port.keys().for_command(host, &sealed)))
+    }
+
+    /// Puts the facts that are attached to `loaded` into the server's record, if that has this snapshot.
+    pub(crate) fn move_facts_into_record(
+        &self,
+        state: &mut RolloutState,
+        host: &Identity,
+        loaded: &SealedSnapshot,
+    ) {
+        let is_current =
+            state.records.get(host).is_some_and(|record| record.snapshot.as_ref() == Some(loaded));
+        if is_current && let Some(whole) = self.rehearser().and_then(|port| port.keys().joined(host, loaded))
+        {
+            self.records.apply(state, host, RecordEvent::Resealed(whole));
+        }
+    }
+
+    /// Separates the facts from records, where an earlier release or a reprovision request has left them: from
+    /// those of the `changed` servers, and from the next part of the `pass`. In a cluster, only the instance that
+    /// renews does so, because that has to be able to find them.
+    pub(super) fn move_facts_out_of_records(&self, changed: &[Identity], pass: &mut ConversionPass) {
+        let Some(rehearser) = &self.settings.rehearser else { return };
+        let may_convert = self.records.is_responsible() || !self.records.is_shared();
+        if !may_convert || !self.records.accepts_more_facts() {
+            *pass = ConversionPass::default();
+            return;
+        }
+
+        let next = pass.next_batch(&self.records.read());
+        for host in changed.iter().chain(&next) {
+            let Some(whole) = self.sealed_snapshot(host) else { continue };
+            let Some(split) = rehearser.keys().split(host, &whole) else { continue };
+
+            let state = &mut *self.records.change();
+            let is_at_rest = state.records.get(host).is_some_and(|record| {
+                let is_changing = record.phase().is_under_way() || record.is_in_renewal();
+                !is_changing && record.snapshot.as_ref() == Some(&whole)
+            });
+            if is_at_rest {
+                self.records.apply(state, host, RecordEvent::Resealed(split));
+            }
+        }
+    }
+}

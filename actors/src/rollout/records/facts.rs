@@ -1,0 +1,93 @@
+//! Stores the facts of servers separately from their records, and reads them when they are needed.
+//!
+//! A cycle attaches the facts to its snapshot, and they go to the journal when its record is stored. In a cluster,
+//! `shared_facts.rs` then copies them to the bucket. A store has one value for each server, so new facts replace
+//! the old ones. Only opening them with a snapshot shows whether they belong to it.
+
+use std::time::Duration;
+
+use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::text::chain;
+use tokio::time::Instant;
+
+use super::Records;
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::record::ServerRecord;
+use crate::snapshot::{SealedFacts, SealedSnapshot};
+
+/// How long a failed read is reported. Checks repeat theirs sooner.
+const ERROR_LASTS: Duration = Duration::from_mins(1);
+
+/// The store of the facts could not be read, so it is unknown whether it has them.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("stored facts cannot be read: {0}")]
+pub struct FactsUnreadable(String);
+
+impl Records {
+    /// Whether new facts have to stay in the record, because an earlier release renews the cluster's servers.
+    pub fn keeps_facts_in_records(&self) -> bool {
+        self.shared_facts.has_earlier_renewer() && !self.is_responsible()
+    }
+
+    /// Stores the facts that were attached to the server's present record.
+    pub(super) fn store_facts(&self, state: &RolloutState, host: &Identity, facts: SealedFacts) {
+        let journal = &self.settings.journal;
+        let snapshot = state.records.get(host).and_then(|record| record.snapshot.as_ref());
+        let Some(snapshot) = snapshot else { return };
+
+        if let Some(keys) = self.keys().filter(|_| self.is_shared()) {
+            journal.put_shared_snapshot(host, snapshot, keys);
+        }
+        journal.put_facts(host, facts);
+        if self.is_shared() {
+            self.shared_facts.enqueue(host);
+        }
+    }
+
+    /// The snapshot with its facts attached. It stays as it is if it contains them, or if they are missing.
+    pub async fn with_facts(
+        &self,
+        host: &Identity,
+        sealed: SealedSnapshot,
+    ) -> Result<SealedSnapshot, FactsUnreadable> {
+        let loaded = self.attach_facts(host, sealed).await;
+        *self.facts_read_error.lock() = loaded.as_ref().err().map(|error| (error.clone(), Instant::now()));
+        loaded
+    }
+
+    async fn attach_facts(
+        &self,
+        host: &Identity,
+        sealed: SealedSnapshot,
+    ) -> Result<SealedSnapshot, FactsUnreadable> {
+        let opened = self.keys().and_then(|keys| keys.open(host, &sealed));
+        let Some(snapshot) = opened.filter(|snapshot| snapshot.has_separate_facts()) else {
+            return Ok(sealed);
+        };
+
+        let mut found =
+            self.settings.journal.facts(host).map_err(|error| format!("journal: {}", chain(&error)));
+        let is_found = matches!(&found, Ok(Some(facts)) if snapshot.owns(facts));
+        if !is_found && let Some(shared) = &self.settings.shared {
+            found = shared.read_facts(host).await;
+        }
+
+        Ok(sealed.with_facts(found.map_err(FactsUnreadable)?.filter(|facts| snapshot.owns(facts))))
+    }
+
+    /// The facts of the record that the server had before its present cycle. `None` unless they are stored
+    /// separately and can be read.
+    pub async fn earlier_facts(&self, host: &Identity) -> Option<SealedFacts> {
+        let sealed = self.read().records.get(host).map(ServerRecord::before_cycle)?.snapshot.clone()?;
+        self.attach_facts(host, sealed).await.ok()?.take_facts()
+    }
+
+    /// What operators need to know about the store of the facts.
+    pub fn facts_warnings(&self) -> Vec<String> {
+        let recent = self.facts_read_error.lock().clone().filter(|(_, at)| at.elapsed() < ERROR_LASTS);
+        let unreadable = recent.map(|(error, _)| {
+            format!("{error}; servers whose preflight check needs them are not reprovisioned until that is repaired")
+        });
+        self.shared_facts.warning().into_iter().chain(unreadable).collect()
+    }
+}

@@ -1,0 +1,405 @@
+//! Keeps the facts of a cluster's servers in the bucket of their records, under the keys `facts.NAME`.
+//!
+//! Released broker permissions allow no other bucket. Its watch therefore delivers facts too, of which an instance
+//! keeps only a digest. The instance that has configured a server has a copy in its journal, from which it writes
+//! the bucket, also after that has lost its data.
+//!
+//! Any change only queues the server's name, and [`Records::sync_facts`] works out what to write or delete. No
+//! cycle waits for that. Facts are written after their record, and leave room for records in a limited bucket.
+
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ops::Bound;
+use std::time::Duration;
+
+use futures::future::join_all;
+use parking_lot::Mutex;
+use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::text::chain;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::Records;
+use super::bucket::{SharedStore, TIMEOUT};
+use crate::digest::short_digest;
+use crate::mirror::{BucketError, ROUND};
+use crate::rollout::counted;
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::bucket::RECORD;
+use crate::rollout::state::record::ServerRecord;
+use crate::snapshot::{SealedFacts, SealedSnapshot};
+use crate::stored::decode;
+
+/// The key of a server's facts. Its name follows.
+pub(super) const FACTS: &str = "facts.";
+/// Maximum number of servers whose facts are in memory for writing.
+const BATCH: usize = 128;
+/// How long changes are collected. Until they are written, only this instance has the facts.
+const GATHER: Duration = Duration::from_millis(5);
+/// Maximum number of keys that are remembered. Servers may be able to write any number of them.
+const MAX_KEYS: usize = 600_000;
+
+/// What the bucket has for one server.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct FactsStamp {
+    sequence: u64,
+    /// `None` if the facts were deleted.
+    digest: Option<u64>,
+}
+
+impl FactsStamp {
+    fn of(sequence: u64, value: &[u8]) -> Self {
+        Self { sequence, digest: (!value.is_empty()).then(|| short_digest(value)) }
+    }
+}
+
+#[derive(Default)]
+struct SyncState {
+    stored: HashMap<Identity, FactsStamp>,
+    queued: BTreeSet<Identity>,
+    /// The servers whose last write has failed, and the latest error.
+    failed: BTreeSet<Identity>,
+    error: String,
+    /// The watch has delivered all values since it was last interrupted.
+    is_current: bool,
+    /// How many bytes facts may still take if the bucket has a limit, and when that was measured.
+    room: Option<u64>,
+    measured_at: Option<Instant>,
+    has_earlier_renewer: bool,
+}
+
+/// Its lock is taken after that of the records.
+#[derive(Default)]
+pub(super) struct SharedFacts {
+    state: Mutex<SyncState>,
+    changed: Notify,
+}
+
+impl SharedFacts {
+    pub fn enqueue(&self, host: &Identity) {
+        self.state.lock().queued.insert(host.clone());
+        self.changed.notify_one();
+    }
+
+    pub fn note_record_written(&self, host: &Identity) {
+        if self.state.lock().queued.contains(host) {
+            self.changed.notify_one();
+        }
+    }
+
+    pub fn note_watch_restarted(&self) {
+        self.state.lock().is_current = false;
+    }
+
+    /// Notes whether the instance that renews servers is of a release that only finds facts in records.
+    pub fn note_renewer(&self, is_earlier: bool) {
+        self.state.lock().has_earlier_renewer = is_earlier;
+    }
+
+    pub fn has_earlier_renewer(&self) -> bool {
+        self.state.lock().has_earlier_renewer
+    }
+
+    pub fn warning(&self) -> Option<String> {
+        let SyncState { failed, error, .. } = &*self.state.lock();
+        let name = failed.first()?;
+        let servers = counted(failed.len(), "server", "servers");
+        Some(format!(
+            "the facts of {servers}, such as {name}, cannot be written to JetStream: {error}. Provisioning \
+             continues, but other instances cannot check these servers with their facts: raise the limits of the \
+             bucket, or allow writes to its keys `facts.>`"
+        ))
+    }
+
+    fn stamp(&self, host: &Identity) -> FactsStamp {
+        self.state.lock().stored.get(host).copied().unwrap_or_default()
+    }
+
+    fn reserve_room(&self, bytes: usize) -> Result<(), String> {
+        if let Some(room) = &mut self.state.lock().room {
+            let left = room.checked_sub(bytes as u64);
+            *room = left.ok_or("the bucket is three quarters full, and the rest is reserved for records")?;
+        }
+        Ok(())
+    }
+}
+
+impl SharedStore {
+    pub(super) async fn read_facts(&self, host: &Identity) -> Result<Option<SealedFacts>, String> {
+        let read = self.mirrored().read(&format!("{FACTS}{host}")).await;
+        let (_, value) = read.map_err(|BucketError(error)| error)?;
+        Ok((!value.is_empty()).then(|| value.into()))
+    }
+}
+
+impl Records {
+    /// Changes whenever the bucket gets other facts of this server.
+    pub fn shared_facts_digest(&self, host: &Identity) -> Option<u64> {
+        self.shared_facts.stamp(host).digest
+    }
+
+    /// Whether the latest writes of facts have succeeded.
+    pub fn accepts_more_facts(&self) -> bool {
+        let facts = self.shared_facts.state.lock();
+        !self.is_shared() || (facts.is_current && facts.failed.is_empty())
+    }
+
+    pub(super) fn facts_delivered(&self, state: &mut RolloutState, name: &str, sequence: u64, value: &[u8]) {
+        let known = state.records.all().get_key_value(name);
+        let has_snapshot = known.is_some_and(|(_, record)| record.snapshot.is_some());
+        // The name of the record saves an allocation.
+        let Some(host) = known.map(|(host, _)| host.clone()).or_else(|| Identity::parse(name).ok()) else {
+            return;
+        };
+
+        let stamp = FactsStamp::of(sequence, value);
+        let (old, is_current) = {
+            let facts = &mut *self.shared_facts.state.lock();
+            if facts.stored.len() >= MAX_KEYS && !has_snapshot {
+                return;
+            }
+            (facts.stored.insert(host.clone(), stamp).unwrap_or_default(), facts.is_current)
+        };
+        if old.digest == stamp.digest {
+            return;
+        }
+
+        state.records.rehearsals.doubt(&host);
+        if is_current && (!has_snapshot || self.settings.journal.has_snapshot(&host)) {
+            self.shared_facts.enqueue(&host);
+        }
+    }
+
+    /// Queues the servers whose facts the bucket may lack, and those whose facts have outlived their snapshot.
+    /// `keys` are all that the bucket has.
+    pub(super) fn compare_facts(&self, state: &RolloutState, keys: &HashSet<String>) {
+        let own = self.settings.journal.snapshot_hosts();
+        let SyncState { stored, queued, is_current, .. } = &mut *self.shared_facts.state.lock();
+        stored.retain(|host, _| keys.contains(&format!("{FACTS}{host}")));
+
+        let is_orphan =
+            |host: &&Identity| state.records.get(host).is_none_or(|record| record.snapshot.is_none());
+        queued.extend(stored.keys().filter(is_orphan).cloned());
+        queued.extend(own);
+        *is_current = true;
+        self.shared_facts.changed.notify_one();
+    }
+
+    /// Writes the queued changes, and repeats those that have failed. Never ends.
+    pub(super) async fn share_facts(&self, shared: &SharedStore) {
+        let mut retry_at = Instant::now();
+        let mut last_retried = None;
+
+        loop {
+            let _ = timeout(ROUND, self.shared_facts.changed.notified()).await;
+            sleep(GATHER).await;
+            self.write_facts().await;
+
+            while retry_at <= Instant::now() {
+                let batch = self.next_failed(last_retried.take());
+                last_retried = batch.last().cloned();
+                if batch.is_empty() || !self.sync_batch(shared, &batch).await {
+                    retry_at = Instant::now() + ROUND;
+                }
+            }
+        }
+    }
+
+    /// Writes all queued changes whose records are written.
+    pub async fn write_facts(&self) {
+        let Some(shared) = &self.settings.shared else { return };
+
+        loop {
+            let batch = self.next_queued();
+            if batch.is_empty() {
+                return;
+            }
+            self.sync_batch(shared, &batch).await;
+            // A batch may need no request at all.
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn next_queued(&self) -> Vec<Identity> {
+        let state = self.read();
+        let facts = &mut *self.shared_facts.state.lock();
+        if !facts.is_current {
+            return Vec::new();
+        }
+
+        let is_ready = |host: &Identity| !state.records.unwritten().contains(host);
+        facts.queued.extract_if(.., is_ready).take(BATCH).collect()
+    }
+
+    /// The failed servers take turns, so that one value that is always refused holds up no others.
+    fn next_failed(&self, after: Option<Identity>) -> Vec<Identity> {
+        let facts = self.shared_facts.state.lock();
+        let later = facts.failed.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        let batch: Vec<_> = later.take(BATCH).cloned().collect();
+        if batch.is_empty() { facts.failed.iter().take(BATCH).cloned().collect() } else { batch }
+    }
+
+    /// Returns whether all have succeeded.
+    async fn sync_batch(&self, shared: &SharedStore, hosts: &[Identity]) -> bool {
+        self.measure_room(shared).await;
+        let results = join_all(hosts.iter().map(|host| self.sync_facts(shared, host))).await;
+        let has_succeeded = results.iter().all(Result::is_ok);
+
+        let facts = &mut *self.shared_facts.state.lock();
+        for (host, result) in hosts.iter().zip(results) {
+            let Err(error) = result else {
+                facts.failed.remove(host);
+                continue;
+            };
+            if facts.failed.is_empty() {
+                tracing::warn!(%host, "could not write facts to JetStream, and will try again: {error}");
+            }
+            facts.failed.insert(host.clone());
+            facts.error = error;
+        }
+        has_succeeded
+    }
+
+    /// If the broker doesn't answer, the last measurement stays.
+    async fn measure_room(&self, shared: &SharedStore) {
+        let measured_at = self.shared_facts.state.lock().measured_at;
+        if measured_at.is_some_and(|at| at.elapsed() < ROUND) {
+            return;
+        }
+
+        if let Ok(usage) = shared.link.bucket_usage(&shared.bucket.name, TIMEOUT).await {
+            let facts = &mut *self.shared_facts.state.lock();
+            facts.room = usage.max_bytes.map(|max| (max / 4 * 3).saturating_sub(usage.bytes));
+            facts.measured_at = Some(Instant::now());
+        }
+    }
+
+    fn snapshot_of(&self, host: &Identity) -> Option<SealedSnapshot> {
+        self.read().records.get(host)?.snapshot.clone()
+    }
+
+    /// Makes the bucket and the journal agree with the server's present snapshot.
+    async fn sync_facts(&self, shared: &SharedStore, host: &Identity) -> Result<(), String> {
+        let journal = &self.settings.journal;
+        let stamp = self.shared_facts.stamp(host);
+        let Some(sealed) = self.snapshot_of(host) else {
+            return self.delete_facts(shared, host, stamp).await;
+        };
+        let later = self.exchange_facts(shared, host, stamp, &sealed).await?;
+
+        // The lock keeps a cycle from storing newer facts in between.
+        let state = self.read();
+        if state.records.get(host).is_none_or(|record| record.snapshot.as_ref() != Some(&sealed)) {
+            return Ok(());
+        }
+        if !journal.has_snapshot(host) {
+            // Without a state directory, the journal would keep them in memory.
+            journal.delete_facts(host);
+        } else if let Some(later) = later {
+            journal.put_facts(host, later);
+        }
+        Ok(())
+    }
+
+    /// Writes our facts to the bucket if they belong to the snapshot, and deletes superseded ones. Returns those of
+    /// the bucket if the journal needs them, because another instance has provisioned the server since.
+    async fn exchange_facts(
+        &self,
+        shared: &SharedStore,
+        host: &Identity,
+        stamp: FactsStamp,
+        sealed: &SealedSnapshot,
+    ) -> Result<Option<SealedFacts>, String> {
+        let journal = &self.settings.journal;
+        let own = journal.facts(host).map_err(|error| format!("journal: {}", chain(&error)))?;
+        if own.as_deref().map(short_digest) == stamp.digest {
+            return Ok(None);
+        }
+        let Some(snapshot) = self.keys().and_then(|keys| keys.open(host, sealed)) else { return Ok(None) };
+
+        if let Some(own) = own.filter(|own| snapshot.owns(own)) {
+            self.shared_facts.reserve_room(own.len())?;
+            self.put_facts(shared, host, stamp, Some(sealed), &own).await?;
+        } else if stamp.digest.is_some() && !snapshot.has_separate_facts() && !snapshot.has_facts() {
+            self.put_facts(shared, host, stamp, Some(sealed), &[]).await?;
+        } else if snapshot.has_separate_facts() && journal.has_snapshot(host) {
+            return Ok(shared.read_facts(host).await?.filter(|facts| snapshot.owns(facts)));
+        }
+        Ok(None)
+    }
+
+    /// Deletes the facts of a server without a snapshot. Our watch may be behind, so the stream's leader has to
+    /// confirm that.
+    async fn delete_facts(
+        &self,
+        shared: &SharedStore,
+        host: &Identity,
+        stamp: FactsStamp,
+    ) -> Result<(), String> {
+        if stamp.digest.is_none() {
+            return Ok(());
+        }
+
+        let read = shared.mirrored().read(&format!("{RECORD}{host}")).await;
+        let (_, record) = read.map_err(|BucketError(error)| error)?;
+        if record.is_empty() || decode::<ServerRecord>(&record).is_ok_and(|record| record.snapshot.is_none())
+        {
+            self.put_facts(shared, host, stamp, None, &[]).await?;
+        }
+        Ok(())
+    }
+
+    /// Replaces the value with this `stamp`, unless the server's record no longer has this `snapshot`.
+    async fn put_facts(
+        &self,
+        shared: &SharedStore,
+        host: &Identity,
+        stamp: FactsStamp,
+        snapshot: Option<&SealedSnapshot>,
+        value: &[u8],
+    ) -> Result<(), String> {
+        let mut is_first_try = true;
+        let mut is_stored = false;
+        let change = |stored: &[u8]| {
+            let has_read = !std::mem::take(&mut is_first_try);
+            let is_there = has_read && stored == value;
+            // Facts that have arrived in the meantime may belong to a record that we have yet to see.
+            let is_wanted = self.snapshot_of(host).as_ref() == snapshot && !(has_read && value.is_empty());
+            is_stored = is_there || is_wanted;
+            Ok::<_, BucketError>((is_wanted && !is_there).then(|| value.to_vec()))
+        };
+
+        let written = shared.mirrored().update(&format!("{FACTS}{host}"), Some(stamp.sequence), change).await;
+        let sequence = written.map_err(|BucketError(error)| error)?;
+
+        // The watch may have delivered this write already, and later ones too.
+        let facts = &mut *self.shared_facts.state.lock();
+        if is_stored && facts.stored.get(host).copied().unwrap_or_default() == stamp {
+            facts.stored.insert(host.clone(), FactsStamp::of(sequence, value));
+        }
+        Ok(())
+    }
+
+    /// Purges the empty values that deleted facts leave, like those of records. Never ends.
+    pub(super) async fn purge_deleted_facts(&self, shared: &SharedStore) {
+        loop {
+            let deleted: Vec<_> = {
+                let stored = &self.shared_facts.state.lock().stored;
+                let deleted = stored.iter().filter(|(_, stamp)| stamp.digest.is_none());
+                deleted.map(|(host, stamp)| (host.clone(), *stamp)).collect()
+            };
+            sleep(self.census_interval()).await;
+
+            for (host, stamp) in deleted {
+                let key = format!("{FACTS}{host}");
+                if self.is_responsible() && shared.mirrored().purge(&key, stamp.sequence).await.is_err() {
+                    break;
+                }
+
+                let stored = &mut self.shared_facts.state.lock().stored;
+                if stored.get(&host) == Some(&stamp) {
+                    stored.remove(&host);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Separates a server's facts from its snapshot, so that instances need not keep them in memory.
+//!
+//! The facts are encrypted with a random key that only their snapshot contains. They therefore open with that
+//! snapshot and no other, and need no new encryption when the key of the snapshots changes.
+
+use std::io::Read as _;
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use flate2::bufread::DeflateDecoder;
+use quartermaster_proto::choria::Identity;
+use zeroize::Zeroizing;
+
+use super::keys::{MAX_OPEN, MAX_SEALED, deflate, seal_whole};
+use super::{SealedSnapshot, ServerSnapshot};
+use crate::journal::Seal;
+
+/// The limits [`MAX_SEALED`] and [`MAX_OPEN`], as operators read them.
+pub const FACTS_LIMIT: &str = "the limit for one server (36 KiB compressed, 1 MiB uncompressed)";
+const LABEL: &str = "facts";
+
+/// Compressed and encrypted facts. An empty value says that the server has none, and deletes the stored ones.
+pub type SealedFacts = Arc<[u8]>;
+
+impl ServerSnapshot {
+    /// Whether these facts are the ones that were separated from this snapshot.
+    pub(crate) fn owns(&self, facts: &[u8]) -> bool {
+        self.decrypt_facts(facts).is_some()
+    }
+
+    /// Whether its facts are stored separately, and have not been added.
+    pub(crate) const fn has_separate_facts(&self) -> bool {
+        self.facts_key.is_some()
+    }
+
+    /// Adds the separate facts, unless they belong to another snapshot.
+    pub(super) fn add_facts(&mut self, facts: &[u8]) {
+        let Some(compressed) = self.decrypt_facts(facts) else { return };
+
+        let mut inventory = String::with_capacity(4 * compressed.len());
+        let mut decoder = DeflateDecoder::new(compressed.as_slice()).take(MAX_OPEN as u64);
+        if decoder.read_to_string(&mut inventory).is_ok() {
+            self.input.inventory = inventory;
+            self.forget_facts_key();
+        }
+    }
+
+    fn decrypt_facts(&self, facts: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
+        let key = Zeroizing::new(STANDARD_NO_PAD.decode(self.facts_key.as_ref()?).ok()?);
+        Seal::new(&key)?.open_bytes(LABEL, facts)
+    }
+
+    /// Moves the facts out of the snapshot. `None` if they are too large.
+    fn separate_facts(&mut self) -> Option<SealedFacts> {
+        let compressed = deflate(self.input.inventory.as_bytes());
+        self.drop_facts();
+
+        let key = Seal::make_key()?;
+        let sealed = Seal::new(&key)?.close_bytes(LABEL, &compressed?)?;
+        self.facts_key = Some(STANDARD_NO_PAD.encode(&key));
+        Some(sealed.into())
+    }
+
+    fn forget_facts_key(&mut self) {
+        drop(self.facts_key.take().map(Zeroizing::new));
+    }
+}
+
+/// Seals the snapshot without its facts, and attaches them. Both together have to fit into one record, which
+/// contains them during a renewal.
+pub(super) fn seal_apart(
+    key: &Seal,
+    host: &Identity,
+    snapshot: &mut ServerSnapshot,
+) -> Option<SealedSnapshot> {
+    // The facts that it refers to are stored already.
+    if snapshot.has_separate_facts() {
+        return seal_whole(key, host, snapshot);
+    }
+
+    if snapshot.has_facts() {
+        if let Some(facts) = snapshot.separate_facts()
+            && let Some(sealed) = seal_whole(key, host, snapshot)
+            && sealed.size() + facts.len().div_ceil(3) * 4 <= MAX_SEALED
+        {
+            return Some(sealed.with_facts(Some(facts)));
+        }
+        snapshot.forget_facts_key();
+        snapshot.has_oversized_facts = true;
+    }
+    Some(seal_whole(key, host, snapshot)?.with_facts(Some(SealedFacts::default())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::snapshot::SnapshotKeys;
+
+    fn seal(keys: &SnapshotKeys, inventory: &str) -> (SealedSnapshot, SealedFacts) {
+        let mut snapshot = ServerSnapshot::default();
+        inventory.clone_into(&mut snapshot.input.inventory);
+        let mut sealed = keys.seal_apart(&web1(), &mut snapshot).unwrap();
+        let facts = sealed.take_facts().unwrap();
+        (sealed, facts)
+    }
+
+    fn web1() -> Identity {
+        Identity::parse("web1").unwrap()
+    }
+
+    #[test]
+    fn facts_open_only_with_their_own_snapshot() {
+        let keys = SnapshotKeys::new(Vec::new(), None, false);
+        let (sealed, facts) = seal(&keys, "rack 17");
+        let (_, earlier) = seal(&keys, "rack 17");
+        let inventory = |facts: Option<SealedFacts>| {
+            keys.open(&web1(), &sealed.clone().with_facts(facts)).unwrap().input.inventory.clone()
+        };
+
+        assert_eq!(inventory(Some(Arc::clone(&facts))), "rack 17");
+        for other in [None, Some(earlier), Some(facts[1..].into()), Some(SealedFacts::default())] {
+            assert_eq!(inventory(other), "");
+        }
+    }
+
+    #[test]
+    fn oversized_facts_are_noted_and_delete_the_stored_ones() {
+        let keys = SnapshotKeys::new(Vec::new(), None, false);
+        let random = |count| (0..count).map(|_| uuid::Uuid::new_v4().to_string()).collect::<String>();
+
+        for (inventory, fits) in [(random(1000), true), (random(2500), false), ("x".repeat(2 << 20), false)] {
+            let (sealed, facts) = seal(&keys, &inventory);
+            let opened = keys.open(&web1(), &sealed).unwrap();
+
+            assert!(sealed.size() < 500);
+            assert_eq!(
+                [!facts.is_empty(), opened.has_separate_facts(), !opened.has_oversized_facts],
+                [fits; 3]
+            );
+        }
+    }
+}
