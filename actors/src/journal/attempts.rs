@@ -8,7 +8,6 @@
 use std::collections::{BTreeMap, HashMap};
 
 use quartermaster_proto::choria::identity::Identity;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -136,7 +135,7 @@ impl Default for HistoryLimits {
     }
 }
 
-/// Attempts are stored as JSON, as in the file. That needs a third of the memory.
+/// Attempts are stored as JSON, as in the file, until they are written. `reader.rs` then reads them from there.
 #[derive(Debug, Default)]
 pub struct AttemptHistory {
     limits: HistoryLimits,
@@ -153,7 +152,10 @@ pub struct AttemptHistory {
 struct StoredAttempt {
     host: Identity,
     began_ms: i64,
-    json: Box<str>,
+    /// The length of its JSON.
+    bytes: usize,
+    /// `None` once it is in the file.
+    json: Option<Box<str>>,
 }
 
 impl AttemptHistory {
@@ -187,11 +189,16 @@ impl AttemptHistory {
                 .insert(cycle, HostShutdown { name: host.clone(), at_ms, message: attempt.error.clone() });
         }
 
-        let stored = StoredAttempt { host: host.clone(), began_ms, json: json.into_boxed_str() };
-        self.bytes = self.bytes.saturating_add(stored.json.len());
+        let stored = StoredAttempt {
+            host: host.clone(),
+            began_ms,
+            bytes: json.len(),
+            json: Some(json.into_boxed_str()),
+        };
+        self.bytes = self.bytes.saturating_add(stored.bytes);
 
         if let Some(before) = self.attempts.insert(cycle, stored) {
-            self.bytes = self.bytes.saturating_sub(before.json.len());
+            self.bytes = self.bytes.saturating_sub(before.bytes);
         } else {
             let cycles = self.of_host.entry(host.clone()).or_default();
             let place = cycles.partition_point(|known| *known < cycle);
@@ -199,25 +206,50 @@ impl AttemptHistory {
         }
     }
 
-    /// The stored JSON of an attempt.
+    /// The JSON of an attempt, if it is in memory.
     pub fn stored(&self, cycle: u64) -> Option<&str> {
-        self.attempts.get(&cycle).map(|stored| &*stored.json)
+        self.attempts.get(&cycle)?.json.as_deref()
     }
 
-    /// All attempts: cycle, host and stored JSON.
+    /// All attempts that are in memory: cycle, host and stored JSON.
     pub fn all(&self) -> impl Iterator<Item = (u64, &Identity, &str)> {
-        self.attempts.iter().map(|(cycle, stored)| (*cycle, &stored.host, &*stored.json))
+        self.attempts
+            .iter()
+            .filter_map(|(cycle, stored)| Some((*cycle, &stored.host, stored.json.as_deref()?)))
     }
 
-    /// The attempts of a host, oldest first.
+    /// The attempts of a host that are in memory, oldest first.
+    #[cfg(test)]
     pub fn of(&self, host: &Identity) -> Vec<AttemptRecord> {
-        self.parsed(host)
+        self.texts(host).into_iter().filter_map(|(_, text)| serde_json::from_str(&text?).ok()).collect()
     }
 
-    pub(crate) fn parsed<T: DeserializeOwned>(&self, host: &Identity) -> Vec<T> {
+    /// The cycles of a host's attempts, oldest first, each with its JSON if that is in memory.
+    pub(super) fn texts(&self, host: &Identity) -> Vec<(u64, Option<Box<str>>)> {
         let cycles = self.of_host.get(host).map(Vec::as_slice).unwrap_or_default();
-        let stored = cycles.iter().filter_map(|cycle| self.attempts.get(cycle));
-        stored.filter_map(|stored| serde_json::from_str(&stored.json).ok()).collect()
+        cycles.iter().map(|cycle| (*cycle, self.stored(*cycle).map(Box::from))).collect()
+    }
+
+    /// Frees the memory of an attempt that is in the file.
+    pub(super) fn release(&mut self, cycle: u64) {
+        if let Some(stored) = self.attempts.get_mut(&cycle) {
+            stored.json = None;
+        }
+    }
+
+    /// Brings the released attempts back into memory, and drops those that `read` doesn't find.
+    pub(super) fn reload(&mut self, read: impl Fn(u64) -> Option<Box<str>>) {
+        let mut missing = Vec::new();
+        for (cycle, stored) in self.attempts.iter_mut().filter(|(_, stored)| stored.json.is_none()) {
+            stored.json = read(*cycle);
+            if stored.json.is_none() {
+                missing.push(*cycle);
+            }
+        }
+
+        for cycle in missing {
+            self.drop_one(cycle, &mut Vec::new());
+        }
     }
 
     /// The shutdown of a host, if its latest attempt ended in one.
@@ -242,7 +274,7 @@ impl AttemptHistory {
         for cycle in &cycles {
             self.shutdowns.remove(cycle);
             if let Some(stored) = self.attempts.remove(cycle) {
-                self.bytes = self.bytes.saturating_sub(stored.json.len());
+                self.bytes = self.bytes.saturating_sub(stored.bytes);
             }
         }
         cycles
@@ -265,7 +297,7 @@ impl AttemptHistory {
 
     fn drop_one(&mut self, cycle: u64, gone: &mut Vec<u64>) {
         let Some(stored) = self.attempts.remove(&cycle) else { return };
-        self.bytes = self.bytes.saturating_sub(stored.json.len());
+        self.bytes = self.bytes.saturating_sub(stored.bytes);
         self.shutdowns.remove(&cycle);
         gone.push(cycle);
 

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use utoipa::ToSchema;
 
+use super::value::StoredValue;
 use super::{Journal, JournalHandle};
 
 const PREFIX: &str = "details.";
@@ -193,6 +194,27 @@ fn add(list: &mut BTreeMap<String, String>, room: &mut usize, name: &str, text: 
     list.insert(name, text);
 }
 
+/// When these details were reported, and the length of their text.
+fn time_and_size(value: &StoredValue) -> (i64, usize) {
+    match value {
+        StoredValue::Text(text) => {
+            // Each text begins with its time.
+            let at = text.strip_prefix(r#"{"at":"#).and_then(|rest| rest.split_once(',')?.0.parse().ok());
+            (at.unwrap_or_default(), text.len())
+        }
+        StoredValue::OnDisk { at, bytes } => (*at, *bytes),
+        StoredValue::Binary(bytes) => (0, bytes.len()),
+    }
+}
+
+/// Frees the memory of a value that is in the file, if it has the details of a server.
+pub(super) fn release_details(key: &str, value: &mut StoredValue) {
+    if key.starts_with(PREFIX) {
+        let (at, bytes) = time_and_size(value);
+        *value = StoredValue::OnDisk { at, bytes };
+    }
+}
+
 impl Journal {
     pub(super) fn forget_details(&mut self, host: &Identity) {
         self.set_value(format!("{PREFIX}{host}"), None);
@@ -201,21 +223,20 @@ impl Journal {
     /// Removes the oldest details until the others fit.
     fn limit_details(&mut self, max_bytes: usize) {
         let all = || self.values.range(PREFIX.to_owned()..).take_while(|(key, _)| key.starts_with(PREFIX));
-        let mut size: usize = all().map(|(_, text)| text.len()).sum();
+        let mut size: usize = all().map(|(_, value)| time_and_size(value).1).sum();
         if size <= max_bytes {
             return;
         }
 
-        // Each text begins with its time, so the oldest sorts first.
-        let mut oldest: Vec<_> = all().map(|(key, text)| (text, key)).collect();
+        let mut oldest: Vec<_> = all().map(|(key, value)| (time_and_size(value), key)).collect();
         oldest.sort_unstable();
 
         let mut surplus = Vec::new();
-        for (text, key) in oldest {
+        for ((_, bytes), key) in oldest {
             if size <= max_bytes {
                 break;
             }
-            size -= text.len();
+            size -= bytes;
             surplus.push(key.clone());
         }
 

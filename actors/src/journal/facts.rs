@@ -1,4 +1,4 @@
-//! Keeps the encrypted facts of servers in the journal's file. Unlike all other rows, they are not in memory.
+//! Keeps the encrypted facts of servers in the journal's file.
 //!
 //! Facts stay in memory only until they are on disk, or while there is no usable file. A row belongs to the
 //! server's snapshot among the values, and a new file gets no facts without one.
@@ -8,11 +8,10 @@ use std::sync::Arc;
 
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::text::chain;
-use redb::{
-    Database, ReadOnlyTable, ReadableDatabase as _, ReadableTable as _, TableError, WriteTransaction,
-};
+use redb::{ReadableTable as _, WriteTransaction};
 
 use super::journal::{Journal, RowChange};
+use super::reader::JournalReader;
 use super::store::{FACTS, JournalFile, StoreError, VALUES};
 use super::{JournalHandle, Seal};
 
@@ -25,43 +24,9 @@ pub const SITE_KEYS: &str = "site_keys";
 /// without its facts, and the facts. `None` if it has none, or can't be opened.
 pub type SplitSnapshot = fn(&Seal, Option<&str>, &Identity, &str) -> Option<(Arc<str>, Arc<[u8]>)>;
 
-/// Where facts are read from.
-#[derive(Debug, Clone, Default)]
-pub(super) enum FactsFile {
-    #[default]
-    None,
-    /// The journal's file or, after a disk error, the one that was set aside.
-    Open(Arc<Database>),
-    /// The writer has stopped.
-    Closed,
-}
-
-impl FactsFile {
-    pub(super) fn of(file: Option<&JournalFile>) -> Self {
-        file.map_or(Self::None, |file| Self::Open(Arc::clone(&file.database)))
-    }
-
-    fn table(&self) -> Result<Option<ReadOnlyTable<&'static str, &'static [u8]>>, redb::Error> {
-        let database = match self {
-            Self::None => return Ok(None),
-            Self::Open(database) => database,
-            Self::Closed => return Err(redb::Error::DatabaseClosed),
-        };
-
-        match database.begin_read()?.open_table(FACTS) {
-            // The table only exists after the first write.
-            Err(TableError::TableDoesNotExist(_)) => Ok(None),
-            table => Ok(Some(table?)),
-        }
-    }
-
-    fn read(&self, host: &str) -> Result<Option<Arc<[u8]>>, redb::Error> {
-        let Some(table) = self.table()? else { return Ok(None) };
-        Ok(table.get(host)?.map(|facts| facts.value().into()))
-    }
-
+impl JournalReader {
     /// Copies the facts of the snapshots in `rows` to a new file, one server at a time.
-    pub(super) fn copy_to(&self, file: &JournalFile, rows: &[RowChange]) -> Result<(), redb::Error> {
+    pub(super) fn copy_facts(&self, file: &JournalFile, rows: &[RowChange]) -> Result<(), redb::Error> {
         let hosts = rows.iter().filter_map(|row| match row {
             RowChange::Value { key, .. } => key.strip_prefix(SNAPSHOT),
             _ => None,
@@ -71,7 +36,7 @@ impl FactsFile {
         let mut table = transaction.open_table(FACTS)?;
         let mut errors = HashSet::new();
         for host in hosts {
-            match self.read(host) {
+            match self.facts(host) {
                 Ok(Some(facts)) => drop(table.insert(host, &*facts)?),
                 Ok(None) => {}
                 // A damaged old file must not prevent the new one.
@@ -95,17 +60,6 @@ impl Journal {
         self.unwritten_facts.insert(host.clone(), sealed.clone());
         self.writes.push(RowChange::Facts { host: host.clone(), sealed });
     }
-
-    /// Frees the memory of the facts that these changes have written, unless newer ones are waiting.
-    pub(super) fn note_written(&mut self, writes: &[RowChange]) {
-        for write in writes {
-            if let RowChange::Facts { host, sealed } = write
-                && self.unwritten_facts.get(host) == Some(sealed)
-            {
-                self.unwritten_facts.remove(host);
-            }
-        }
-    }
 }
 
 impl JournalHandle {
@@ -115,9 +69,9 @@ impl JournalHandle {
             if let Some(unwritten) = state.journal.unwritten_facts.get(host) {
                 return Ok(unwritten.clone());
             }
-            state.facts_file.clone()
+            state.reader.clone()
         };
-        Ok(file.read(host.as_str())?)
+        Ok(file.facts(host.as_str())?)
     }
 
     /// Replaces the server's facts. An empty value deletes them.

@@ -14,8 +14,9 @@ use time::OffsetDateTime;
 use time::macros::format_description;
 
 use super::attempts::HistoryLimits;
-use super::facts::{FactsFile, SplitSnapshot};
+use super::facts::SplitSnapshot;
 use super::journal::{Journal, RowChange};
+use super::reader::JournalReader;
 use super::secrets::{KEY_BYTES, Seal};
 use super::store::{FORMAT, JournalFile, StoreError};
 use super::{inspect, migrate, origin};
@@ -138,11 +139,11 @@ impl StateFolder {
     }
 
     /// Writes a new journal with these contents and their facts, and replaces the old one.
-    pub(super) fn renew(&self, writes: &[RowChange], facts: &FactsFile) -> Result<JournalFile, StoreError> {
+    pub(super) fn renew(&self, writes: &[RowChange], old: &JournalReader) -> Result<JournalFile, StoreError> {
         self.replace(|file, path| {
             drop(file);
             let store = JournalFile::open(path)?;
-            facts.copy_to(&store, writes)?;
+            old.copy_facts(&store, writes)?;
             store.write(writes)?;
             store.write(&[origin::stamping(path)])?;
             Ok(store)
@@ -216,11 +217,11 @@ impl StateFolder {
         Ok(files)
     }
 
-    /// Opens the journal, or else the last file that was set aside, only to read facts.
-    pub(super) fn last_facts(&self) -> FactsFile {
+    /// Opens the journal, or else the last file that was set aside, only for reading.
+    pub(super) fn last_reader(&self) -> JournalReader {
         let journal = Some(self.path.join(FILE)).filter(|file| file.exists());
         let last = journal.or_else(|| self.files_aside().ok()?.pop());
-        FactsFile::of(last.and_then(|path| inspect::read_only(&path).ok()).as_ref())
+        JournalReader::of(last.and_then(|path| inspect::read_only(&path).ok()).as_ref())
     }
 
     /// The last file that was set aside, if no new one could be written since. It is out of date, but still

@@ -12,6 +12,7 @@ use quartermaster_proto::choria::identity::Identity;
 
 use super::attempts::{AttemptHistory, AttemptRecord, ExplainedAttempt, HistoryLimits};
 use super::entry::{CycleStarted, Intent, SavedServer, Unfinished};
+use super::value::StoredValue;
 use crate::model::{AttemptResult, PausedBy};
 
 /// Once this step is about to start, the host may be configured.
@@ -144,7 +145,7 @@ pub struct Journal {
     pub(super) steps: BTreeMap<Identity, BTreeMap<u32, String>>,
     /// What other modules store by key, as JSON. It includes the *details*: what each server has reported and
     /// was sent.
-    pub(super) values: BTreeMap<String, Arc<str>>,
+    pub(super) values: BTreeMap<String, StoredValue>,
     /// The changes of facts that are not in the file yet.
     pub(super) unwritten_facts: BTreeMap<Identity, Option<Arc<[u8]>>>,
     /// How many bytes of details may be written before their size is checked.
@@ -321,17 +322,18 @@ impl Journal {
     }
 
     pub(crate) fn set_value(&mut self, key: String, text: Option<String>) {
-        self.share_value(key, text.map(Arc::from));
+        let value = text.map(|text| StoredValue::new(&key, text.into()));
+        self.share_value(key, value);
     }
 
-    /// Like [`Self::set_value`], without a copy of the text.
-    pub(super) fn share_value(&mut self, key: String, text: Option<Arc<str>>) {
-        let old = match text.clone() {
-            Some(text) => self.values.insert(key.clone(), text),
+    /// Like [`Self::set_value`], without a copy.
+    pub(super) fn share_value(&mut self, key: String, value: Option<StoredValue>) {
+        let old = match value.clone() {
+            Some(value) => self.values.insert(key.clone(), value),
             None => self.values.remove(&key),
         };
-        if old != text {
-            self.writes.push(RowChange::Value { key, text });
+        if old != value {
+            self.writes.push(RowChange::Value { key, text: value.as_ref().and_then(StoredValue::text) });
         }
     }
 
@@ -414,7 +416,10 @@ impl Journal {
                 self.paused = Some(PausedBy { who: "unknown".to_owned(), why, since: 0, automatic: false });
                 self.paused = Some(parse("the pause", text)?);
             }
-            RowChange::Value { key, text } => self.share_value(key.clone(), text.clone()),
+            RowChange::Value { key, text: Some(text) } => {
+                self.values.insert(key.clone(), StoredValue::new(key, Arc::clone(text)));
+            }
+            RowChange::Value { key, text: None } => drop(self.values.remove(key)),
             RowChange::Unreadable { table, key, text } => {
                 self.copies.insert((table.clone(), key.clone()), text.clone());
             }
@@ -455,7 +460,7 @@ impl Journal {
         self.writes.extend(gone.into_iter().map(|cycle| RowChange::DropAttempt { cycle }));
     }
 
-    /// The whole state, to write to an empty file. It lacks the facts that are in the present file.
+    /// The whole state, to write to an empty file. It lacks what only the present file has.
     pub(super) fn all(&self) -> Vec<RowChange> {
         let mut writes = Vec::new();
         for (cycle, open) in &self.cycles {
@@ -479,8 +484,8 @@ impl Journal {
                 writes.push(RowChange::Step { host: host.clone(), number: *number, text: text.clone() });
             }
         }
-        for (key, text) in &self.values {
-            writes.push(RowChange::Value { key: key.clone(), text: Some(text.clone()) });
+        for (key, value) in &self.values {
+            writes.push(RowChange::Value { key: key.clone(), text: value.text() });
         }
         for (host, sealed) in &self.unwritten_facts {
             writes.push(RowChange::Facts { host: host.clone(), sealed: sealed.clone() });

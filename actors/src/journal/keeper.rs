@@ -13,7 +13,7 @@ use quartermaster_runtime::supervise::{ChildSpec, ExitNotice, RestartPolicy};
 use quartermaster_runtime::text::chain;
 use tokio::time::Instant;
 
-use super::facts::FactsFile;
+use super::reader::JournalReader;
 use super::store::{JournalFile, StoreError};
 use super::{JournalHandle, JournalState, RowChange};
 use crate::metrics::Recorder;
@@ -147,8 +147,8 @@ impl JournalKeeper {
     }
 
     /// The previous file is closed without the lock, because that writes to the disk.
-    fn read_facts_from(&self, mut file: FactsFile) {
-        self.if_current(|state| std::mem::swap(&mut state.facts_file, &mut file));
+    fn set_reader(&self, mut file: JournalReader) {
+        self.if_current(|state| std::mem::swap(&mut state.reader, &mut file));
     }
 
     /// Switches to memory only. Returns false if this instance has been replaced.
@@ -175,9 +175,9 @@ impl JournalKeeper {
         self.report(error);
         if let Some(folder) = &self.journal.folder {
             // After an error, the database refuses reads too, so the file has to be opened again.
-            self.read_facts_from(FactsFile::Closed);
+            self.set_reader(JournalReader::Closed);
             log_unwritable(error, &folder.set_aside((self.wall_ms)()));
-            self.read_facts_from(folder.last_facts());
+            self.set_reader(folder.last_reader());
         }
     }
 
@@ -196,24 +196,25 @@ impl JournalKeeper {
         }
         let Some(folder) = &self.journal.folder else { return };
 
+        let mut reader = self.journal.lock().reader.clone();
+        if !matches!(reader, JournalReader::Open(_)) {
+            reader = folder.last_reader();
+            self.set_reader(reader.clone());
+        }
+
         let writes = self.begin_batch().map(|mut state| {
+            state.journal.reload(&reader);
             state.durable = true;
             state.queue.clear();
             state.journal.all()
         });
         let Some(writes) = writes else { return };
 
-        let mut facts = self.journal.lock().facts_file.clone();
-        if !matches!(facts, FactsFile::Open(_)) {
-            facts = folder.last_facts();
-            self.read_facts_from(facts.clone());
-        }
-
-        let renewed = folder.renew(&writes, &facts);
+        let renewed = folder.renew(&writes, &reader);
         self.next_attempt = Instant::now() + (began.elapsed() * REST_FACTOR).min(REPORT_EVERY);
         match renewed {
             Ok(file) => {
-                self.read_facts_from(FactsFile::of(Some(&file)));
+                self.set_reader(JournalReader::of(Some(&file)));
                 self.note_written(&writes);
                 self.file = Some(file);
                 self.end_batch(true);
@@ -274,7 +275,7 @@ impl Actor for JournalKeeper {
             self.commit();
             // A database that is still open when the process ends needs a repair.
             if self.journal.folder.is_some() {
-                self.read_facts_from(FactsFile::Closed);
+                self.set_reader(JournalReader::Closed);
             }
         }
     }

@@ -2,7 +2,7 @@
 //! retry delays, an operator's pause, and the running cycles with their provider steps.
 //!
 //! The state in memory is the truth, and the file follows it. Only the methods that say so wait for the disk.
-//! The exception are the facts of servers, which `facts.rs` reads from the file.
+//! Facts, details and finished attempts are the exception: `reader.rs` reads them from the file.
 //!
 //! `journal.rs` keeps the state and the changes to write, without side effects. [`JournalHandle`] is used by
 //! all other code, `keeper.rs` writes the changes in batches to the file in `store.rs`, and `folder.rs`
@@ -23,11 +23,13 @@ mod journal;
 mod keeper;
 mod migrate;
 pub(crate) mod origin;
+mod reader;
 mod secrets;
 mod store;
 #[cfg(test)]
 mod tests;
 mod unreadable;
+mod value;
 
 pub use attempts::{AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
 pub use details::ServerDetails;
@@ -55,12 +57,14 @@ use quartermaster_runtime::text::chain;
 use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
-use self::facts::{FactsFile, SplitSnapshot};
+use self::facts::SplitSnapshot;
 use self::folder::{FILE, StateFolder, is_full, journal_format};
 use self::keeper::{WritesDue, log_unwritable};
+use self::reader::JournalReader;
 use self::secrets::{decode_ledger, encode_record};
 use self::store::{FORMAT, JournalFile};
 use self::unreadable::held_server;
+use self::value::StoredValue;
 use crate::model::PausedBy;
 use crate::model::shutdowns::HostShutdown;
 
@@ -114,7 +118,7 @@ struct JournalState {
     has_failed: bool,
     /// The file opened at the start, for the first instance of the actor.
     file: Option<JournalFile>,
-    facts_file: FactsFile,
+    reader: JournalReader,
 }
 
 /// A handle of the journal. Clones share the same journal. Only the methods that say so wait for the disk.
@@ -186,10 +190,13 @@ impl JournalHandle {
     fn new(mut journal: Journal, folder: Option<StateFolder>, file: Option<JournalFile>) -> Self {
         let durable = file.is_some();
         let writes = journal.take_writes();
+        if durable {
+            journal.note_read(&writes);
+        }
         let queue = if durable { writes } else { Vec::new() };
-        let facts_file = match &folder {
-            Some(folder) if !durable => folder.last_facts(),
-            _ => FactsFile::of(file.as_ref()),
+        let reader = match &folder {
+            Some(folder) if !durable => folder.last_reader(),
+            _ => JournalReader::of(file.as_ref()),
         };
         let state = JournalState {
             journal,
@@ -197,7 +204,7 @@ impl JournalHandle {
             durable,
             has_failed: !durable,
             file,
-            facts_file,
+            reader,
             ..JournalState::default()
         };
 
@@ -307,10 +314,10 @@ impl JournalHandle {
         }
     }
 
-    /// Like [`Self::put`], for large JSON that the caller keeps too. Both then use the same memory.
-    pub(crate) fn put_json(&self, key: String, json: Arc<str>) {
+    /// Like [`Self::put`], for a snapshot that the caller keeps too. Both then use the same memory.
+    pub(crate) fn put_binary(&self, key: String, bytes: Arc<[u8]>) {
         if self.folder.is_some() {
-            self.change(|journal| journal.share_value(key, Some(json)));
+            self.change(|journal| journal.share_value(key, Some(StoredValue::Binary(bytes))));
         }
     }
 
@@ -346,9 +353,16 @@ impl JournalHandle {
         })
     }
 
-    /// The saved value with this key, as JSON.
-    pub(crate) fn text(&self, key: &str) -> Option<Arc<str>> {
-        self.lock().journal.values.get(key).cloned()
+    pub(crate) fn has_value(&self, key: &str) -> bool {
+        self.lock().journal.values.contains_key(key)
+    }
+
+    /// The bytes of a value that [`Self::put_binary`] has saved. They share the journal's memory.
+    pub(crate) fn binary(&self, key: &str) -> Option<Arc<[u8]>> {
+        match self.lock().journal.values.get(key)? {
+            StoredValue::Binary(bytes) => Some(Arc::clone(bytes)),
+            StoredValue::Text(_) | StoredValue::OnDisk { .. } => None,
+        }
     }
 
     /// The rest of each key that starts with `prefix`.
@@ -366,18 +380,17 @@ impl JournalHandle {
 
     /// The saved values whose key starts with `prefix`, as JSON, each with its whole key.
     pub(crate) fn texts(&self, prefix: &str) -> Vec<(String, String)> {
-        let values = &self.lock().journal.values;
-        let found = values.iter().filter(|(key, _)| key.starts_with(prefix));
-        found.map(|(key, text)| (key.clone(), text.to_string())).collect()
+        let keys = self.keys(prefix).into_iter().map(|rest| format!("{prefix}{rest}"));
+        keys.filter_map(|key| self.text(&key).map(|text| (key, text.to_string()))).collect()
     }
 
     /// The finished attempts of a host, oldest first.
     pub fn history(&self, host: &Identity) -> Vec<AttemptRecord> {
-        self.lock().journal.history.of(host)
+        self.attempts(host)
     }
 
     pub(crate) fn explained_history(&self, host: &Identity) -> Vec<attempts::ExplainedAttempt> {
-        self.lock().journal.history.parsed(host)
+        self.attempts(host)
     }
 
     /// The message of a host's shutdown, if its latest attempt ended in one.
@@ -439,7 +452,7 @@ fn read(
     if let Some(outdated) = folder.outdated(limits, split) {
         let mut journal = salvage(outdated, limits);
         journal.set_value(origin::OUTDATED_AT.to_owned(), Some(now_ms.to_string()));
-        let file = folder.renew(&journal.all(), &folder.last_facts()).ok();
+        let file = folder.renew(&journal.all(), &folder.last_reader()).ok();
         return Ok((journal, file));
     }
 

@@ -12,6 +12,7 @@ use std::time::UNIX_EPOCH;
 use super::folder::FILE;
 use super::journal::{Journal, RowChange};
 use super::store::JournalFile;
+use super::value::StoredValue;
 use crate::model::PausedBy;
 
 const RESTORED_FILE: &str = "restored";
@@ -70,8 +71,9 @@ pub(super) fn examine(
 ) {
     let markers = [RESTORED_FILE, MOVED_FILE].map(|name| folder.join(name));
     let [is_marked_restored, is_moved] = markers.each_ref().map(|marker| marker.exists());
-    let stored = journal.values.get(STAMP);
-    let is_copy = stored.zip(found.stamp.as_deref()).is_some_and(|(stored, found)| &**stored != found);
+    let stored = journal.values.get(STAMP).and_then(StoredValue::text);
+    let is_copy =
+        stored.as_ref().zip(found.stamp.as_deref()).is_some_and(|(stored, found)| &**stored != found);
     // Each release that writes a stamp also removes the marker.
     let is_leftover = stored.is_none() && found.has_outlived_marker;
 

@@ -12,7 +12,7 @@ use flate2::bufread::DeflateDecoder;
 use quartermaster_proto::choria::Identity;
 use zeroize::Zeroizing;
 
-use super::keys::{MAX_OPEN, MAX_SEALED, deflate, seal_whole};
+use super::keys::{MAX_OPEN, MAX_SEALED, deflate, encoded_size, seal_whole};
 use super::{SealedSnapshot, ServerSnapshot};
 use crate::journal::Seal;
 
@@ -82,7 +82,7 @@ pub(super) fn seal_apart(
     if snapshot.has_facts() {
         if let Some(facts) = snapshot.separate_facts()
             && let Some(sealed) = seal_whole(key, host, snapshot)
-            && sealed.size() + facts.len().div_ceil(3) * 4 <= MAX_SEALED
+            && sealed.size() + encoded_size(&facts) <= MAX_SEALED
         {
             return Some(sealed.with_facts(Some(facts)));
         }

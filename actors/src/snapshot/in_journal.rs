@@ -47,10 +47,10 @@ fn split_stored(
     host: &Identity,
     json: &str,
 ) -> Option<(Arc<str>, SealedFacts)> {
-    let whole = SealedSnapshot::from_json(json.into())?;
+    let whole: SealedSnapshot = serde_json::from_str(json).ok()?;
     let mut sealed =
         try_keys(own, &parse_site_keys(site_keys), |key| split(key, host, whole.open(key, host)?))?;
-    Some((sealed.json(), sealed.take_facts()?))
+    Some((serde_json::to_string(&sealed).ok()?.into(), sealed.take_facts()?))
 }
 
 impl JournalHandle {
@@ -121,11 +121,15 @@ impl JournalHandle {
 
     /// It shares the journal's memory, and has no facts attached.
     pub(crate) fn snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
-        SealedSnapshot::from_json(self.text(&format!("{SNAPSHOT}{host}"))?)
+        let key = format!("{SNAPSHOT}{host}");
+        match self.binary(&key) {
+            Some(bytes) => Some(SealedSnapshot::from_bytes(bytes)),
+            None => serde_json::from_str(&self.text(&key)?).ok(),
+        }
     }
 
     pub(crate) fn has_snapshot(&self, host: &Identity) -> bool {
-        self.text(&format!("{SNAPSHOT}{host}")).is_some()
+        self.has_value(&format!("{SNAPSHOT}{host}"))
     }
 
     /// The servers of which the journal has a snapshot.
@@ -135,7 +139,11 @@ impl JournalHandle {
 
     /// Shares the snapshot's memory. The same snapshot is not written again.
     pub(crate) fn put_snapshot(&self, host: &Identity, snapshot: &SealedSnapshot) {
-        self.put_json(format!("{SNAPSHOT}{host}"), snapshot.json());
+        let key = format!("{SNAPSHOT}{host}");
+        match snapshot.bytes() {
+            Some(bytes) => self.put_binary(key, Arc::clone(bytes)),
+            None => self.put(key, snapshot),
+        }
     }
 
     /// Like [`Self::put_snapshot`], for one of a cluster. If none of `keys` opens it, the facts stay as they were.
@@ -149,7 +157,7 @@ impl JournalHandle {
             return;
         }
 
-        let is_unchanged = self.text(&format!("{SNAPSHOT}{host}")) == Some(snapshot.json());
+        let is_unchanged = self.snapshot(host).as_ref() == Some(snapshot);
         if is_unchanged || self.learn_key(host, snapshot, keys) {
             self.put_snapshot(host, snapshot);
         } else {
@@ -252,10 +260,10 @@ mod tests {
         let writes = journal.queued().len();
 
         // Each record from the bucket comes with a copy of its own.
-        let delivered: SealedSnapshot = serde_json::from_str(&sealed.json()).unwrap();
+        let delivered: SealedSnapshot = serde_json::from_value(json!(sealed)).unwrap();
         journal.put_shared_snapshot(&host, &delivered, &keys);
 
-        assert!(Arc::ptr_eq(&journal.text("snapshot.web1").unwrap(), &delivered.json()));
+        assert!(Arc::ptr_eq(&journal.binary("snapshot.web1").unwrap(), delivered.bytes().unwrap()));
         assert_eq!(journal.queued().len(), writes);
         assert_eq!(journal.stored_details(&host).unwrap().facts, BTreeMap::new());
 

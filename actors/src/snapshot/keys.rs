@@ -5,7 +5,6 @@
 //! and commands have them too. The instance's *own key* is that of its journal. Opening tries all of them, so
 //! that a secret can be replaced.
 
-use std::borrow::Cow;
 use std::io::Read as _;
 use std::num::NonZeroU32;
 use std::path::Path;
@@ -37,19 +36,26 @@ pub(super) const MAX_OPEN: usize = 1 << 20;
 /// encrypted with it.
 const PBKDF2_ROUNDS: NonZeroU32 = NonZeroU32::MIN.saturating_add(99_999);
 
-/// An encrypted snapshot, in Base64. It only opens under the name of its server.
+/// An encrypted snapshot, which is serialized in Base64. It only opens under the name of its server.
 #[derive(Clone, Deserialize)]
 #[serde(from = "String")]
 pub struct SealedSnapshot {
-    /// As a JSON string, so that the journal needs no copy of its own.
-    json: Arc<str>,
+    content: SealedContent,
     /// Its separate facts, on their way to or from their store. They are neither serialized nor compared.
     facts: Option<SealedFacts>,
 }
 
+#[derive(Clone, PartialEq, Eq)]
+enum SealedContent {
+    /// The journal shares this memory.
+    Encrypted(Arc<[u8]>),
+    /// A text that is no Base64. It is stored again as it is.
+    Damaged(Arc<str>),
+}
+
 impl PartialEq for SealedSnapshot {
     fn eq(&self, other: &Self) -> bool {
-        self.json == other.json
+        self.content == other.content
     }
 }
 
@@ -58,7 +64,10 @@ impl Eq for SealedSnapshot {}
 impl SealedSnapshot {
     /// The length of the Base64 text in bytes, without the quotes of JSON.
     pub fn size(&self) -> usize {
-        self.json.len().saturating_sub(r#""""#.len())
+        match &self.content {
+            SealedContent::Encrypted(bytes) => encoded_size(bytes),
+            SealedContent::Damaged(text) => text.len(),
+        }
     }
 
     /// Whether one record has room for both.
@@ -66,23 +75,25 @@ impl SealedSnapshot {
         self.size() + other.size() <= MAX_SEALED
     }
 
-    /// Shares the memory of this JSON string. `None` if it is none.
-    pub(crate) fn from_json(json: Arc<str>) -> Option<Self> {
-        serde_json::from_str::<Cow<'_, str>>(&json).ok()?;
-        Some(Self { json, facts: None })
+    pub(super) const fn from_bytes(bytes: Arc<[u8]>) -> Self {
+        Self { content: SealedContent::Encrypted(bytes), facts: None }
     }
 
     /// Attaches facts, unless it has some.
     pub(crate) fn with_facts(self, facts: Option<SealedFacts>) -> Self {
-        Self { json: self.json, facts: self.facts.or(facts) }
+        Self { content: self.content, facts: self.facts.or(facts) }
     }
 
     pub(crate) const fn take_facts(&mut self) -> Option<SealedFacts> {
         self.facts.take()
     }
 
-    pub(crate) fn json(&self) -> Arc<str> {
-        Arc::clone(&self.json)
+    /// `None` if it is damaged.
+    pub(super) const fn bytes(&self) -> Option<&Arc<[u8]>> {
+        match &self.content {
+            SealedContent::Encrypted(bytes) => Some(bytes),
+            SealedContent::Damaged(_) => None,
+        }
     }
 
     pub(crate) fn has_key(&self, key: &Seal, host: &Identity) -> bool {
@@ -100,26 +111,28 @@ impl SealedSnapshot {
         }
         Some(snapshot)
     }
+}
 
-    fn text(&self) -> Cow<'_, str> {
-        let quoted = self.json.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
-        match quoted.filter(|text| !text.contains('\\')) {
-            Some(text) => Cow::Borrowed(text),
-            // Only a damaged one has escapes.
-            None => serde_json::from_str(&self.json).unwrap_or_default(),
-        }
-    }
+/// The length of these bytes in Base64.
+pub(super) const fn encoded_size(bytes: &[u8]) -> usize {
+    (bytes.len() * 4).div_ceil(3)
 }
 
 impl From<String> for SealedSnapshot {
     fn from(text: String) -> Self {
-        Self { json: serde_json::Value::String(text).to_string().into(), facts: None }
+        match STANDARD_NO_PAD.decode(&text) {
+            Ok(bytes) => Self::from_bytes(bytes.into()),
+            Err(_) => Self { content: SealedContent::Damaged(text.into()), facts: None },
+        }
     }
 }
 
 impl Serialize for SealedSnapshot {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.text())
+        match &self.content {
+            SealedContent::Encrypted(bytes) => serializer.serialize_str(&STANDARD_NO_PAD.encode(bytes)),
+            SealedContent::Damaged(text) => serializer.serialize_str(text),
+        }
     }
 }
 
@@ -351,9 +364,8 @@ fn label(host: &Identity) -> String {
 }
 
 fn encrypt(key: &Seal, host: &Identity, compressed: &[u8]) -> Option<SealedSnapshot> {
-    let text = STANDARD_NO_PAD.encode(key.close_bytes(&label(host), compressed)?);
-    // Base64 needs no escapes.
-    (text.len() <= MAX_SEALED).then(|| SealedSnapshot { json: format!("\"{text}\"").into(), facts: None })
+    let bytes = key.close_bytes(&label(host), compressed)?;
+    (encoded_size(&bytes) <= MAX_SEALED).then(|| SealedSnapshot::from_bytes(bytes.into()))
 }
 
 fn decrypt(key: &Seal, host: &Identity, sealed: &SealedSnapshot) -> Option<Zeroizing<Vec<u8>>> {
@@ -361,8 +373,7 @@ fn decrypt(key: &Seal, host: &Identity, sealed: &SealedSnapshot) -> Option<Zeroi
         return None;
     }
 
-    let encrypted = STANDARD_NO_PAD.decode(&*sealed.text()).ok()?;
-    key.open_bytes(&label(host), &encrypted)
+    key.open_bytes(&label(host), sealed.bytes()?)
 }
 
 #[cfg(test)]
@@ -406,7 +417,6 @@ mod tests {
             let sealed: SealedSnapshot = serde_json::from_str(stored).unwrap();
 
             assert_eq!(serde_json::to_string(&sealed).unwrap(), stored);
-            assert_eq!(&*sealed.json(), stored);
         }
     }
 

@@ -30,6 +30,7 @@ async fn serving(layout: Layout) -> (Site, Fleet) {
     site.start(0).await;
 
     let fleet = site.servers("web", 1).await;
+    site.counts(0, "serving", 1).await;
     site.shows(LATER, 0, "/outlook/same", 1).await;
     (site, fleet)
 }

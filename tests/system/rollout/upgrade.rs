@@ -144,7 +144,8 @@ async fn old_instance_rolls_back_a_server_with_separate_facts() {
     members[0].start();
     let fleet = site.servers("web", 12, |_| ()).await;
     eventually_within(FLEET_PATIENCE, "all are checked", || {
-        members[0].process().status()["outlook"]["same"] == 12
+        let status = members[0].process().status();
+        status["fleet"]["serving"] == 12 && status["outlook"]["same"] == 12
     })
     .await;
 

@@ -1,8 +1,8 @@
-//! Tests that facts are kept in the journal's file and not in memory, also when that file is replaced.
+//! Tests that facts, details and attempts are kept in the journal's file and not in memory, also when that file is replaced.
 
 use quartermaster_proto::choria::identity::Identity;
 
-use crate::journal::{HistoryLimits, JournalHandle};
+use crate::journal::{AttemptRecord, HistoryLimits, JournalHandle, ServerDetails};
 
 fn host(name: &str) -> Identity {
     Identity::parse(name).unwrap()
@@ -51,4 +51,32 @@ fn facts_outlast_a_stop_with_a_full_disk() {
 
     let journal = with_facts(directory.path(), &[]);
     assert_eq!(journal.facts(&host("web1")).unwrap().as_deref(), Some(b"web1".as_slice()));
+}
+
+#[test]
+fn details_and_attempts_leave_memory_and_reach_a_new_file() {
+    let directory = tempfile::tempdir().unwrap();
+    let journal = with_facts(directory.path(), &[]);
+    let web1 = host("web1");
+    let attempt = r#"{"attempt": 1, "cycle": 7, "began_ms": 5, "took_ms": 1, "ending": "provisioned"}"#;
+    let attempt: AttemptRecord = serde_json::from_str(attempt).unwrap();
+    let expected = (vec![attempt.clone()], Some(ServerDetails::reported("0.30.0", 5)));
+
+    journal.change(|journal| journal.end_cycle(web1.clone(), attempt, None, 5));
+    journal.save_details(&web1, ServerDetails::reported("0.30.0", 5));
+    commit(&journal);
+    assert_eq!(journal.lock().journal.history.stored(7), None);
+    assert_eq!(journal.lock().journal.values["details.web1"].text(), None);
+    assert_eq!((journal.history(&web1), journal.details(&web1)), expected);
+
+    {
+        let state = &mut *journal.lock();
+        state.journal.reload(&state.reader);
+        journal.folder.as_ref().unwrap().renew(&state.journal.all(), &state.reader).unwrap();
+    }
+    drop(journal);
+
+    let journal = with_facts(directory.path(), &[]);
+    assert_eq!(journal.lock().journal.history.stored(7), None);
+    assert_eq!((journal.history(&web1), journal.details(&web1)), expected);
 }

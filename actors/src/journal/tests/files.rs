@@ -221,7 +221,7 @@ fn a_new_file_after_a_disk_error_has_the_rows_of_a_newer_version_too() {
     drop(store);
     // One of the servers is seen again, so its row is overwritten.
     journal.save(id("web8"), Some(saved()));
-    drop(folder.renew(&journal.all(), &folder.last_facts()).unwrap());
+    drop(folder.renew(&journal.all(), &folder.last_reader()).unwrap());
 
     let database = Database::open(home.path().join(FILE)).unwrap();
     let transaction = database.begin_read().unwrap();
@@ -253,7 +253,7 @@ fn a_new_file_takes_the_place_of_whatever_is_there() {
     let home = tempfile::tempdir().unwrap();
     let folder = StateFolder::take(home.path()).unwrap();
     std::fs::write(home.path().join(FILE), "no database").unwrap();
-    drop(folder.renew(&some_writes(), &folder.last_facts()).unwrap());
+    drop(folder.renew(&some_writes(), &folder.last_reader()).unwrap());
     assert_eq!(read(&folder.open().unwrap()).len(), some_writes().len() + 1, "with the stamp of the file");
     assert!(!home.path().join("journal.redb.new").exists());
 }

@@ -13,8 +13,8 @@ use crate::snapshot::RecentSnapshots;
 
 #[derive(Default)]
 pub struct Rehearsals {
-    /// Each result, and when its rehearsal began.
-    found: BTreeMap<Identity, (Rehearsal, UnixMillis)>,
+    /// Each result, and when its rehearsal began. Boxed, because the nodes of the map are often half empty.
+    found: BTreeMap<Identity, (Box<Rehearsal>, UnixMillis)>,
     stale: BTreeSet<Identity>,
     /// Since when the inventory could not be asked about these servers.
     unasked_since: BTreeMap<Identity, UnixMillis>,
@@ -29,11 +29,11 @@ pub struct Rehearsals {
 
 impl Rehearsals {
     pub fn get(&self, host: &Identity) -> Option<&Rehearsal> {
-        self.found.get(host).map(|(found, _)| found)
+        self.found.get(host).map(|(found, _)| found.as_ref())
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&Identity, &Rehearsal)> {
-        self.found.iter().map(|(host, (found, _))| (host, found))
+        self.found.iter().map(|(host, (found, _))| (host, found.as_ref()))
     }
 
     pub fn found_at(&self, host: &Identity) -> Option<UnixMillis> {
@@ -88,7 +88,7 @@ impl Rehearsals {
     /// Returns the previous result.
     pub(super) fn insert(&mut self, host: &Identity, found: Rehearsal, at: UnixMillis) -> Option<Rehearsal> {
         self.generation += 1;
-        self.found.insert(host.clone(), (found, at)).map(|(old, _)| old)
+        self.found.insert(host.clone(), (Box::new(found), at)).map(|(old, _)| *old)
     }
 
     /// Notes that the server's result is of this edition.

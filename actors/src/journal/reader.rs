@@ -1,0 +1,151 @@
+//! Reads the rows that the journal doesn't keep in memory once they are written: facts, the details of servers,
+//! and finished attempts. They are most of its size, and are only needed for one server at a time.
+//!
+//! If the file has to be replaced, details and attempts are loaded again, because their total size is limited.
+//! Facts are copied from file to file (`facts.rs`).
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use quartermaster_proto::choria::identity::Identity;
+use quartermaster_runtime::text::chain;
+use redb::{Database, ReadOnlyTable, ReadableDatabase as _, TableDefinition, TableError};
+use serde::de::DeserializeOwned;
+
+use super::JournalHandle;
+use super::details::release_details;
+use super::journal::{Journal, RowChange};
+use super::store::{ATTEMPTS, FACTS, JournalFile, StoreError, VALUES};
+use super::value::StoredValue;
+
+#[derive(Debug, Clone, Default)]
+pub(super) enum JournalReader {
+    #[default]
+    None,
+    /// The journal's file or, after a disk error, the one that was set aside.
+    Open(Arc<Database>),
+    /// The writer has stopped.
+    Closed,
+}
+
+impl JournalReader {
+    pub(super) fn of(file: Option<&JournalFile>) -> Self {
+        file.map_or(Self::None, |file| Self::Open(Arc::clone(&file.database)))
+    }
+
+    fn table<K: redb::Key, V: redb::Value>(
+        &self,
+        table: TableDefinition<'_, K, V>,
+    ) -> Result<Option<ReadOnlyTable<K, V>>, redb::Error> {
+        let database = match self {
+            Self::None => return Ok(None),
+            Self::Open(database) => database,
+            Self::Closed => return Err(redb::Error::DatabaseClosed),
+        };
+
+        match database.begin_read()?.open_table(table) {
+            // Some tables only exist after the first write.
+            Err(TableError::TableDoesNotExist(_)) => Ok(None),
+            table => Ok(Some(table?)),
+        }
+    }
+
+    pub(super) fn facts(&self, host: &str) -> Result<Option<Arc<[u8]>>, redb::Error> {
+        let Some(table) = self.table(FACTS)? else { return Ok(None) };
+        Ok(table.get(host)?.map(|facts| facts.value().into()))
+    }
+
+    fn value(&self, key: &str) -> Result<Option<Arc<str>>, redb::Error> {
+        let Some(table) = self.table(VALUES)? else { return Ok(None) };
+        Ok(table.get(key)?.map(|text| text.value().into()))
+    }
+
+    fn attempt(&self, cycle: u64) -> Result<Option<Box<str>>, redb::Error> {
+        let Some(table) = self.table(ATTEMPTS)? else { return Ok(None) };
+        Ok(table.get(cycle)?.map(|row| row.value().1.into()))
+    }
+}
+
+impl Journal {
+    /// Frees the memory of the rows that these changes have written, unless newer ones are waiting.
+    pub(super) fn note_written(&mut self, writes: &[RowChange]) {
+        for write in writes {
+            match write {
+                RowChange::Facts { host, sealed } if self.unwritten_facts.get(host) == Some(sealed) => {
+                    self.unwritten_facts.remove(host);
+                }
+                RowChange::Value { key, text: Some(text) } => {
+                    let is_current = |value: &&mut StoredValue| matches!(&**value, StoredValue::Text(own) if Arc::ptr_eq(own, text));
+                    if let Some(value) = self.values.get_mut(key).filter(is_current) {
+                        release_details(key, value);
+                    }
+                }
+                RowChange::Attempt { cycle, text, .. } if self.history.stored(*cycle) == Some(text) => {
+                    self.history.release(*cycle);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Frees the memory of the rows that were just read from the file. `unwritten` are the changes since then.
+    pub(super) fn note_read(&mut self, unwritten: &[RowChange]) {
+        let new_attempts = unwritten.iter().filter_map(|write| match write {
+            RowChange::Attempt { cycle, .. } => Some(*cycle),
+            _ => None,
+        });
+        let new_attempts: HashSet<_> = new_attempts.collect();
+
+        let read: Vec<_> = self.history.all().map(|(cycle, ..)| cycle).collect();
+        for cycle in read.into_iter().filter(|cycle| !new_attempts.contains(cycle)) {
+            self.history.release(cycle);
+        }
+        for (key, value) in &mut self.values {
+            release_details(key, value);
+        }
+    }
+
+    /// Loads the details and attempts again, for a new file. Those that can't be read are dropped.
+    pub(super) fn reload(&mut self, reader: &JournalReader) {
+        self.history.reload(|cycle| reader.attempt(cycle).ok().flatten());
+        self.values.retain(|key, value| {
+            if !matches!(value, StoredValue::OnDisk { .. }) {
+                return true;
+            }
+            let Ok(Some(text)) = reader.value(key) else { return false };
+            *value = StoredValue::Text(text);
+            true
+        });
+    }
+}
+
+impl JournalHandle {
+    /// Reads a row for an operator, who gets to see nothing if that fails.
+    fn read_row<T>(&self, read: impl FnOnce(&JournalReader) -> Result<Option<T>, redb::Error>) -> Option<T> {
+        let reader = self.lock().reader.clone();
+        let reader = match (reader, &self.folder) {
+            (JournalReader::Closed, Some(folder)) => folder.last_reader(),
+            (reader, _) => reader,
+        };
+
+        read(&reader).unwrap_or_else(|error| {
+            tracing::warn!("could not read the history in the journal: {}", chain(&StoreError::from(error)));
+            None
+        })
+    }
+
+    /// The saved value with this key, as JSON.
+    pub(crate) fn text(&self, key: &str) -> Option<Arc<str>> {
+        let value = self.lock().journal.values.get(key).cloned()?;
+        value.text().or_else(|| self.read_row(|reader| reader.value(key)))
+    }
+
+    /// The finished attempts of a host, oldest first.
+    pub(super) fn attempts<T: DeserializeOwned>(&self, host: &Identity) -> Vec<T> {
+        let attempts = self.lock().journal.history.texts(host);
+        let texts = attempts
+            .into_iter()
+            .filter_map(|(cycle, text)| text.or_else(|| self.read_row(|reader| reader.attempt(cycle))));
+        texts.filter_map(|text| serde_json::from_str(&text).ok()).collect()
+    }
+}

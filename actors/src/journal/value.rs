@@ -1,0 +1,40 @@
+//! The forms in which the journal keeps a value in memory. In the file, every value is a JSON text.
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+
+use super::facts::SNAPSHOT;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum StoredValue {
+    Text(Arc<str>),
+    /// A snapshot, whose text is a string in Base64. The server's record shares this memory.
+    Binary(Arc<[u8]>),
+    /// The details of a server, which only the file has. `at` is their time.
+    OnDisk {
+        at: i64,
+        bytes: usize,
+    },
+}
+
+impl StoredValue {
+    pub(super) fn new(key: &str, text: Arc<str>) -> Self {
+        let quoted = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+        let decoded = quoted
+            .filter(|_| key.starts_with(SNAPSHOT))
+            .and_then(|encoded| STANDARD_NO_PAD.decode(encoded).ok());
+        decoded.map_or(Self::Text(text), |bytes| Self::Binary(bytes.into()))
+    }
+
+    /// `None` if it is not in memory.
+    pub(super) fn text(&self) -> Option<Arc<str>> {
+        match self {
+            Self::Text(text) => Some(Arc::clone(text)),
+            // Base64 needs no escapes.
+            Self::Binary(bytes) => Some(format!("\"{}\"", STANDARD_NO_PAD.encode(bytes)).into()),
+            Self::OnDisk { .. } => None,
+        }
+    }
+}
