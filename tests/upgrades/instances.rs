@@ -15,6 +15,7 @@ use tempfile::TempDir;
 use crate::corpus::differences;
 
 /// The arguments are the name of the sample, and then pairs of a route and the words to wait for in its answer.
+/// The route `streams` waits for the words in the broker's files instead.
 /// The programs are opened first, because they may lie below /tmp.
 const SCRIPT: &str = r#"
 exec 3<"$0" 4<"${BROKER:-/dev/null}"
@@ -36,6 +37,7 @@ LD_PRELOAD=/tmp/qm-sample/date.so /tmp/quartermaster run &
 
 ask() {
   for _ in $(seq 300); do
+    [ "$1" = streams ] && grep -rqaF "$2" broker/streams && echo null && return
     curl -sf --noproxy '*' "http://127.0.0.1:8322/api/v1/$1" | grep -F "$2" && return
     sleep 0.2
   done
@@ -216,7 +218,12 @@ fn buckets_of_a_cluster_open_without_a_journal() {
     fs::rename(files.join("a.yaml"), files.join("provisioner.yaml")).unwrap();
     fs::rename(files.join("a.cfg"), files.join("choria.cfg")).unwrap();
 
-    let [hosts, status, invitations, web1] = sample.answers([
+    // Only the stored facts, which move to keys of their own, let this rule match.
+    let rules = fs::read_to_string(files.join("rules.yaml")).unwrap();
+    fs::write(files.join("rules.yaml"), rules + r#"    when: '${server.facts.role == "web"}'"#).unwrap();
+
+    let [_, hosts, status, invitations, web1] = sample.answers([
+        ("streams", "QUARTERMASTER_FLEET.facts.web1.example.net"),
         ("hosts", "step last is not done"),
         ("status", "paused for the sample"),
         ("invitations", "web*.example.net"),
@@ -236,4 +243,14 @@ fn buckets_of_a_cluster_open_without_a_journal() {
     // Both are in the encrypted part of the record.
     assert_eq!(web1["proven_key"], sample.seen("host-web1")["proven_key"]);
     assert_eq!(web1["rehearsal"]["changes"], json!([]));
+}
+
+#[test]
+fn separate_facts_in_a_bucket_open_without_a_journal() {
+    require::programs(&["python3"]);
+    let sample = Sample::unpack("next", "cluster");
+    fs::remove_dir_all(sample.path("state-a")).unwrap();
+
+    let [web1] = sample.answers([("hosts/web1.example.net", r#""result":"same""#)]);
+    assert_eq!(web1["rehearsal"]["reason"], Value::Null);
 }

@@ -140,12 +140,14 @@ fn removals_and_ephemeral_names_are_kept() {
 /// The expected values are those in the description of the sample.
 #[test]
 fn facts_of_a_cluster_open_without_its_configuration() {
-    let sample = samples::unpack("83087a68", "cluster");
-    let folder = sample.path().join("cluster/state-a");
-    let (journal, _) = JournalHandle::open(&folder, HistoryLimits::STANDARD, 0).unwrap();
+    for release in ["83087a68", "next"] {
+        let sample = samples::unpack(release, "cluster");
+        let folder = sample.path().join("cluster/state-a");
+        let (journal, _) = JournalHandle::open(&folder, HistoryLimits::STANDARD, 0).unwrap();
 
-    for number in 1..=3 {
-        let details = journal.details(&Identity::parse(&format!("web{number}.example.net")).unwrap());
-        assert_eq!(json!(details.unwrap().facts), json!({"role": "web"}));
+        for number in 1..=3 {
+            let details = journal.details(&Identity::parse(&format!("web{number}.example.net")).unwrap());
+            assert_eq!(json!(details.unwrap().facts), json!({"role": "web"}), "{release}");
+        }
     }
 }

@@ -6,7 +6,7 @@ use tokio::time::sleep;
 
 use super::client::Client;
 use super::fleet::{Fleet, WEB1};
-use super::site::{PLAIN, Site};
+use super::site::{PLAIN, Site, log};
 use super::wait::{LATER, SOON, until, until_equal};
 use crate::model::launch::simulate;
 use crate::month::deck::Layout;
@@ -102,6 +102,6 @@ fn rollback_needs_no_separate_facts() {
         site.start(1).await;
 
         fleet.serves_after(LATER, 2).await;
-        site.shows(LATER, 1, "/outlook/reasons/0/reason", "put_back").await;
+        assert!(log(1).contains("putting it back"));
     });
 }

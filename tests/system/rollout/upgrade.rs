@@ -129,7 +129,8 @@ fn with_rules(facts: [&str; 2]) -> (Vec<Member>, Site, TempDir, String) {
     }
 
     let yaml = format!(
-        "cluster: {{mode: shared, ttl: 6s}}\nstate_dir: OWN.state\n{FLEET_LOGIN}\nhelper: null\nrules: OWN.rules.yaml\n\
+        "cluster: {{mode: shared, ttl: 6s}}\nstate_dir: OWN.state\nhelper: null\nrules: OWN.rules.yaml\n\
+         fleet: {{collectives: [mcollective], callers: [choria=p1.example.net, choria=p2.example.net]}}\n\
          renewal: {{enabled: true, rate: 600, put_back: true}}\nfacts_key_file: {}",
         key.display()
     );
@@ -142,6 +143,7 @@ fn with_rules(facts: [&str; 2]) -> (Vec<Member>, Site, TempDir, String) {
 async fn old_instance_rolls_back_a_server_with_separate_facts() {
     let (mut members, site, _dir, program) = with_rules(["role", "absent"]);
     members[0].start();
+    members[0].becomes("sharing").await;
     let fleet = site.servers("web", 12, |_| ()).await;
     eventually_within(FLEET_PATIENCE, "all are checked", || {
         let status = members[0].process().status();
