@@ -13,7 +13,7 @@ use crate::fleet::{RetryPolicy, Roster, RosterSettings, Sighting};
 use crate::host::Resume;
 use crate::journal::folder::{FILE, StateFolder};
 use crate::journal::secrets::encode_record;
-use crate::journal::store::{CYCLES, ROSTER, STEPS, UNREADABLE};
+use crate::journal::store::{CYCLES, FORMAT, ROSTER, STEPS, UNREADABLE};
 use crate::journal::{
     Clocks, CycleStarted, HistoryLimits, Journal, JournalHandle, SavedServer, SavedState, ServerHistory,
 };
@@ -29,7 +29,7 @@ fn web1() -> Identity {
 /// A journal in which `web1` has done a step that can be undone, in a cycle or outside of one, and then these
 /// changes.
 fn journal(in_cycle: bool, spoil: impl FnOnce(&WriteTransaction)) -> tempfile::TempDir {
-    let home = folder(6, |_| {});
+    let home = folder(FORMAT, |_| {});
     let state = StateFolder::take(home.path()).unwrap();
     let mut journal = Journal::default();
     if in_cycle {
@@ -177,7 +177,7 @@ fn unreadable_cycle_of_another_server_holds_nothing() {
 
 #[test]
 fn copies_of_unreadable_values_are_never_replaced() {
-    let home = folder(6, |_| {});
+    let home = folder(FORMAT, |_| {});
     for text in ["one", "two", "one"] {
         let (journal, _) = start(home.path(), Instant::now());
         journal.put("number".to_owned(), &text);
