@@ -44,7 +44,7 @@ impl RecordedStates<'_> {
     }
 
     pub fn is_unmonitored(&self, host: &Identity) -> bool {
-        self.0.get(host).is_some_and(ServerRecord::is_unmonitored)
+        self.0.get(host).map(Box::as_ref).is_some_and(ServerRecord::is_unmonitored)
     }
 }
 

@@ -71,10 +71,11 @@ impl RolloutState {
         }
 
         // Servers of other networks may have been waiting to move there.
-        let is_due = |(host, record): &(&Identity, &ServerRecord)| {
+        let is_due = |host: &Identity, record: &ServerRecord| {
             self.records.schedule.renews(host, &record.credential).is_some_and(|at| at <= now.seconds())
         };
-        let due: Vec<_> = self.records.all().iter().filter(is_due).map(|(host, _)| host.clone()).collect();
+        let due = self.records.all().iter().filter(|(host, record)| is_due(host, record));
+        let due: Vec<_> = due.map(|(host, _)| host.clone()).collect();
         for host in &due {
             self.plan_again(host);
         }
