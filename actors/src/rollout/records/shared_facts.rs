@@ -259,10 +259,14 @@ impl Records {
         has_succeeded
     }
 
-    /// If the broker doesn't answer, the last measurement stays.
+    /// Records fill the bucket too, so one with a limit is measured for every batch. If the broker doesn't answer,
+    /// the last measurement stays.
     async fn measure_room(&self, shared: &SharedStore) {
-        let measured_at = self.shared_facts.state.lock().measured_at;
-        if measured_at.is_some_and(|at| at.elapsed() < ROUND) {
+        let is_unlimited = {
+            let facts = self.shared_facts.state.lock();
+            facts.room.is_none() && facts.measured_at.is_some_and(|at| at.elapsed() < ROUND)
+        };
+        if is_unlimited {
             return;
         }
 
