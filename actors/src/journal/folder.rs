@@ -14,7 +14,9 @@ use time::OffsetDateTime;
 use time::macros::format_description;
 
 use super::attempts::HistoryLimits;
+use super::facts::SplitSnapshot;
 use super::journal::{Journal, RowChange};
+use super::reader::JournalReader;
 use super::secrets::{KEY_BYTES, Seal};
 use super::store::{FORMAT, JournalFile, StoreError};
 use super::{inspect, migrate, origin};
@@ -136,11 +138,12 @@ impl StateFolder {
         JournalFile::open(&path)
     }
 
-    /// Writes a new journal with these contents and replaces the old one.
-    pub(super) fn renew(&self, writes: &[RowChange]) -> Result<JournalFile, StoreError> {
+    /// Writes a new journal with these contents and their facts, and replaces the old one.
+    pub(super) fn renew(&self, writes: &[RowChange], old: &JournalReader) -> Result<JournalFile, StoreError> {
         self.replace(|file, path| {
             drop(file);
             let store = JournalFile::open(path)?;
+            old.copy_facts(&store, writes)?;
             store.write(writes)?;
             store.write(&[origin::stamping(path)])?;
             Ok(store)
@@ -214,9 +217,16 @@ impl StateFolder {
         Ok(files)
     }
 
+    /// Opens the journal, or else the last file that was set aside, only for reading.
+    pub(super) fn last_reader(&self) -> JournalReader {
+        let journal = Some(self.path.join(FILE)).filter(|file| file.exists());
+        let last = journal.or_else(|| self.files_aside().ok()?.pop());
+        JournalReader::of(last.and_then(|path| inspect::read_only(&path).ok()).as_ref())
+    }
+
     /// The last file that was set aside, if no new one could be written since. It is out of date, but still
     /// says when the credentials of servers expire and whether the instance was paused.
-    pub(super) fn outdated(&self, limits: HistoryLimits) -> Option<Journal> {
+    pub(super) fn outdated(&self, limits: HistoryLimits, split: SplitSnapshot) -> Option<Journal> {
         let last = self.files_aside().ok()?.pop()?;
         if self.path.join(FILE).exists() {
             return None;
@@ -224,7 +234,7 @@ impl StateFolder {
 
         match inspect::format(&last).ok()?? {
             FORMAT => {}
-            old @ ..FORMAT => migrate::convert_file(&last, old).ok()?,
+            old @ ..FORMAT => migrate::convert_file(self, &last, old, split).ok()?,
             _ => return None,
         }
         inspect::contents(&last, limits).ok()

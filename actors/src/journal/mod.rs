@@ -2,6 +2,7 @@
 //! retry delays, an operator's pause, and the running cycles with their provider steps.
 //!
 //! The state in memory is the truth, and the file follows it. Only the methods that say so wait for the disk.
+//! Facts, details and finished attempts are the exception: `reader.rs` reads them from the file.
 //!
 //! `journal.rs` keeps the state and the changes to write, without side effects. [`JournalHandle`] is used by
 //! all other code, `keeper.rs` writes the changes in batches to the file in `store.rs`, and `folder.rs`
@@ -14,6 +15,7 @@
 pub(crate) mod attempts;
 mod details;
 mod entry;
+mod facts;
 mod folder;
 mod inspect;
 #[expect(clippy::module_inception, reason = "the file has the journal itself")]
@@ -21,17 +23,20 @@ mod journal;
 mod keeper;
 mod migrate;
 pub(crate) mod origin;
+mod reader;
 mod secrets;
 mod store;
 #[cfg(test)]
 mod tests;
 mod unreadable;
+mod value;
 
 pub use attempts::{AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
 pub use details::ServerDetails;
 pub(crate) use details::{REDACTED, is_open_setting};
 pub(crate) use entry::{AttemptFailure, LastCommand};
 pub use entry::{Clocks, CycleStarted, Intent, SavedServer, SavedState, ServerHistory, Unfinished};
+pub(crate) use facts::{SITE_KEYS, SNAPSHOT};
 pub(crate) use folder::existing_key;
 pub use folder::{StateDirError, examine, is_in_use, read_key};
 pub(crate) use journal::{InterruptedCycle, Journal, RowChange};
@@ -52,11 +57,14 @@ use quartermaster_runtime::text::chain;
 use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
+use self::facts::SplitSnapshot;
 use self::folder::{FILE, StateFolder, is_full, journal_format};
 use self::keeper::{WritesDue, log_unwritable};
+use self::reader::JournalReader;
 use self::secrets::{decode_ledger, encode_record};
 use self::store::{FORMAT, JournalFile};
 use self::unreadable::held_server;
+use self::value::StoredValue;
 use crate::model::PausedBy;
 use crate::model::shutdowns::HostShutdown;
 
@@ -110,6 +118,7 @@ struct JournalState {
     has_failed: bool,
     /// The file opened at the start, for the first instance of the actor.
     file: Option<JournalFile>,
+    reader: JournalReader,
 }
 
 /// A handle of the journal. Clones share the same journal. Only the methods that say so wait for the disk.
@@ -128,13 +137,12 @@ impl JournalHandle {
         Self::new(Journal::default(), None, None)
     }
 
-    /// Locks the state folder and reads its journal, after converting it if an earlier release wrote it. A
-    /// damaged journal is renamed and logged. An unusable folder, a journal of a newer version and a failed
-    /// conversion are errors.
-    pub fn open(
+    /// Implements [`Self::open`]. `split` converts the snapshots of an earlier release.
+    pub(crate) fn open_with(
         path: &Path,
         limits: HistoryLimits,
         now_ms: i64,
+        split: SplitSnapshot,
     ) -> Result<(Self, RestoredState), StateDirError> {
         let folder = StateFolder::take(path)?;
         let old_format = journal_format(path)?.filter(|format| *format < FORMAT);
@@ -145,7 +153,7 @@ impl JournalHandle {
 
         let not_converted = |source| StateDirError::Conversion { path: path.join(FILE), source };
         if let Some(old) = old_format {
-            migrate::convert(&folder, old).map_err(not_converted)?;
+            migrate::convert(&folder, old, split).map_err(not_converted)?;
         }
         if folder.seal.is_none() {
             tracing::error!(
@@ -154,7 +162,7 @@ impl JournalHandle {
             );
         }
 
-        let (mut journal, file) = match read(&folder, limits, now_ms) {
+        let (mut journal, file) = match read(&folder, limits, now_ms, split) {
             Ok(found) => found,
             // `journal_format` could not tell the format above. The file is not damaged, so it must not be
             // set aside.
@@ -182,9 +190,23 @@ impl JournalHandle {
     fn new(mut journal: Journal, folder: Option<StateFolder>, file: Option<JournalFile>) -> Self {
         let durable = file.is_some();
         let writes = journal.take_writes();
+        if durable {
+            journal.note_read(&writes);
+        }
         let queue = if durable { writes } else { Vec::new() };
-        let state =
-            JournalState { journal, queue, durable, has_failed: !durable, file, ..JournalState::default() };
+        let reader = match &folder {
+            Some(folder) if !durable => folder.last_reader(),
+            _ => JournalReader::of(file.as_ref()),
+        };
+        let state = JournalState {
+            journal,
+            queue,
+            durable,
+            has_failed: !durable,
+            file,
+            reader,
+            ..JournalState::default()
+        };
 
         Self {
             state: Arc::new(Mutex::new(state)),
@@ -292,10 +314,10 @@ impl JournalHandle {
         }
     }
 
-    /// Like [`Self::put`], for large JSON that the caller keeps too. Both then use the same memory.
-    pub(crate) fn put_json(&self, key: String, json: Arc<str>) {
+    /// Like [`Self::put`], for a snapshot that the caller keeps too. Both then use the same memory.
+    pub(crate) fn put_binary(&self, key: String, bytes: Arc<[u8]>) {
         if self.folder.is_some() {
-            self.change(|journal| journal.share_value(key, Some(json)));
+            self.change(|journal| journal.share_value(key, Some(StoredValue::Binary(bytes))));
         }
     }
 
@@ -306,38 +328,48 @@ impl JournalHandle {
     /// The saved values whose key starts with `prefix`, each with the rest of its key. Keeps a copy of those
     /// that can't be read.
     pub fn values<T: serde::de::DeserializeOwned>(&self, prefix: &str) -> Vec<(String, T)> {
-        let mut values = Vec::new();
-        let mut unreadable = Vec::new();
-
-        self.change(|journal| {
-            for (key, text) in &journal.values {
-                let Some(rest) = key.strip_prefix(prefix) else { continue };
-                match serde_json::from_str(text) {
-                    Ok(value) => values.push((rest.to_owned(), value)),
-                    Err(error) => {
-                        tracing::error!(key, "a value in the journal cannot be read and is ignored: {error}");
-                        unreadable.push((key.clone(), text.clone()));
-                    }
-                }
-            }
-
-            for (key, text) in &unreadable {
-                let copy = journal.keep_copy("values", key, text);
-                journal.writes.extend(copy);
-            }
-        });
-        values
+        self.each_value(prefix).collect()
     }
 
-    /// The saved value with this key, as JSON.
-    pub(crate) fn text(&self, key: &str) -> Option<Arc<str>> {
-        self.lock().journal.values.get(key).cloned()
+    /// Like [`Self::values`], but parses one value at a time.
+    pub(crate) fn each_value<T: serde::de::DeserializeOwned>(
+        &self,
+        prefix: &str,
+    ) -> impl Iterator<Item = (String, T)> {
+        self.keys(prefix).into_iter().filter_map(move |rest| {
+            let key = format!("{prefix}{rest}");
+            let text = self.text(&key)?;
+            match serde_json::from_str(&text) {
+                Ok(value) => Some((rest, value)),
+                Err(error) => {
+                    tracing::error!(key, "a value in the journal cannot be read and is ignored: {error}");
+                    self.change(|journal| {
+                        let copy = journal.keep_copy("values", &key, &text);
+                        journal.writes.extend(copy);
+                    });
+                    None
+                }
+            }
+        })
+    }
+
+    pub(crate) fn has_value(&self, key: &str) -> bool {
+        self.lock().journal.values.contains_key(key)
+    }
+
+    /// The bytes of a value that [`Self::put_binary`] has saved. They share the journal's memory.
+    pub(crate) fn binary(&self, key: &str) -> Option<Arc<[u8]>> {
+        match self.lock().journal.values.get(key)? {
+            StoredValue::Binary(bytes) => Some(Arc::clone(bytes)),
+            StoredValue::Text(_) | StoredValue::OnDisk { .. } => None,
+        }
     }
 
     /// The rest of each key that starts with `prefix`.
     pub(crate) fn keys(&self, prefix: &str) -> Vec<String> {
         let values = &self.lock().journal.values;
-        values.keys().filter_map(|key| key.strip_prefix(prefix)).map(str::to_owned).collect()
+        let later = values.range(prefix.to_owned()..);
+        later.map_while(|(key, _)| key.strip_prefix(prefix)).map(str::to_owned).collect()
     }
 
     /// The changes that wait for the disk.
@@ -348,18 +380,17 @@ impl JournalHandle {
 
     /// The saved values whose key starts with `prefix`, as JSON, each with its whole key.
     pub(crate) fn texts(&self, prefix: &str) -> Vec<(String, String)> {
-        let values = &self.lock().journal.values;
-        let found = values.iter().filter(|(key, _)| key.starts_with(prefix));
-        found.map(|(key, text)| (key.clone(), text.to_string())).collect()
+        let keys = self.keys(prefix).into_iter().map(|rest| format!("{prefix}{rest}"));
+        keys.filter_map(|key| self.text(&key).map(|text| (key, text.to_string()))).collect()
     }
 
     /// The finished attempts of a host, oldest first.
     pub fn history(&self, host: &Identity) -> Vec<AttemptRecord> {
-        self.lock().journal.history.of(host)
+        self.attempts(host)
     }
 
     pub(crate) fn explained_history(&self, host: &Identity) -> Vec<attempts::ExplainedAttempt> {
-        self.lock().journal.history.parsed(host)
+        self.attempts(host)
     }
 
     /// The message of a host's shutdown, if its latest attempt ended in one.
@@ -415,12 +446,13 @@ fn read(
     folder: &StateFolder,
     limits: HistoryLimits,
     now_ms: i64,
+    split: SplitSnapshot,
 ) -> Result<(Journal, Option<JournalFile>), StoreError> {
     // After a disk error, the last run may have renamed the file without creating a new one.
-    if let Some(outdated) = folder.outdated(limits) {
+    if let Some(outdated) = folder.outdated(limits, split) {
         let mut journal = salvage(outdated, limits);
         journal.set_value(origin::OUTDATED_AT.to_owned(), Some(now_ms.to_string()));
-        let file = folder.renew(&journal.all()).ok();
+        let file = folder.renew(&journal.all(), &folder.last_reader()).ok();
         return Ok((journal, file));
     }
 

@@ -32,7 +32,7 @@ pub struct RecordView {
 }
 
 /// The states of all recorded servers at one moment.
-pub struct RecordedStates<'a>(&'a BTreeMap<Identity, ServerRecord>);
+pub struct RecordedStates<'a>(&'a BTreeMap<Identity, Box<ServerRecord>>);
 
 impl RecordedStates<'_> {
     pub fn iter(&self) -> impl Iterator<Item = (&Identity, HostState)> {
@@ -44,7 +44,7 @@ impl RecordedStates<'_> {
     }
 
     pub fn is_unmonitored(&self, host: &Identity) -> bool {
-        self.0.get(host).is_some_and(ServerRecord::is_unmonitored)
+        self.0.get(host).map(Box::as_ref).is_some_and(ServerRecord::is_unmonitored)
     }
 }
 
