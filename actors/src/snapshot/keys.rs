@@ -345,7 +345,8 @@ pub(super) fn deflate(text: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
     }
 
     let mut compressed = Zeroizing::new(Vec::with_capacity(text.len()));
-    DeflateEncoder::new(text, Compression::fast()).read_to_end(&mut compressed).ok()?;
+    // Level 1 has no dynamic Huffman codes, and makes facts a quarter larger.
+    DeflateEncoder::new(text, Compression::new(2)).read_to_end(&mut compressed).ok()?;
     Some(compressed)
 }
 
