@@ -49,6 +49,7 @@ mod slow {
     pub mod switching;
     pub mod trouble;
     pub mod trust;
+    mod two_networks;
     pub mod upgrades;
 
     use super::{first_server, support};

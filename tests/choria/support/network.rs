@@ -37,6 +37,13 @@ pub struct Network {
     folder: Option<TempDir>,
 }
 
+/// A broker that has the keys of a [`Network`], but exchanges no messages with it. It ends on drop.
+pub struct UnconnectedBroker {
+    pub url: String,
+    pub tap: Tap,
+    _process: Process,
+}
+
 impl Network {
     /// Prepares a network with a directory for each of `servers` and starts its broker and tap, but no servers.
     pub fn prepare(lab: &'static Lab, kind: Kind, servers: &[&'static str]) -> Self {
@@ -70,6 +77,34 @@ impl Network {
             _broker: broker,
             folder: Some(folder),
         }
+    }
+
+    /// Starts another broker for an issuer network, with a tap of its own.
+    pub fn start_unconnected_broker(&self, name: &str) -> UnconnectedBroker {
+        let directory = self.file(name);
+        fs::create_dir(&directory).unwrap();
+        for file in ["signer.jwt", "signer.seed", "tap.jwt", "tap.seed"] {
+            fs::copy(self.file(file), directory.join(file)).unwrap();
+        }
+
+        let port = quartermaster_testkit::broker::free_port();
+        let description = serde_json::json!({"kind": "issuer", "port": port});
+        fs::write(directory.join("network.json"), description.to_string()).unwrap();
+
+        let settings = fs::read_to_string(self.file("broker.conf")).unwrap();
+        let kept =
+            settings.lines().filter(|line| !line.contains(".stream.") && !line.contains(".client_port"));
+        let port_line = format!("plugin.choria.network.client_port = {port}\n");
+        let settings: Vec<_> = kept.chain([port_line.as_str()]).collect();
+        fs::write(directory.join("broker.conf"), settings.join("\n")).unwrap();
+
+        let mut broker = Lab::run_in(&directory, &choria::program(choria::NEW));
+        broker.args(["broker", "run", "--config=broker.conf"]);
+        let process = Process::start(&mut broker, &self.file(&format!("{name}-broker.log")));
+
+        let mut tap = self.lab.command(&directory);
+        let tap = Tap::start(tap.arg("tap").arg(&directory), &self.file(&format!("{name}-tap.log")));
+        UnconnectedBroker { url: format!("nats://localhost:{port}"), tap, _process: process }
     }
 
     /// Starts a server and waits until it has announced itself in provisioning mode.
