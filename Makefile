@@ -82,7 +82,7 @@ test:
 	  PATH="$$python/bin:$$PATH" RUST_BACKTRACE=0 tools/run-tests $(WORKSPACE) $(SLOW_TESTS) $(TEST_ARGS)
 
 # Months in simulated time, with an optimised build; see tests/simulation/README.md.
-SEEDS = 0-199
+SEEDS = 0-199,1000-1023
 simulate:
 	@QM_SEEDS='$(SEEDS)' QM_PLAN='$(PLAN)' QM_SHRINK='$(SHRINK)' RUST_BACKTRACE=0 \
 	  $(CARGO) test --profile simulation --test simulation -- --exact --ignored --nocapture runs::chosen_months

@@ -10,10 +10,53 @@ use serde_json::Value;
 
 /// All instances call under one name, because the policy that rules write permits only one.
 pub const CALLER: (&str, &str) = ("MCOLLECTIVE_CERTNAME", "p1.example.net");
+pub const BROKER_SETTING: &str = "plugin.choria.middleware_hosts";
+/// The provisioning token.
+pub const TOKEN: &str = "s3cret";
 
 /// Instances and brokers are numbered from 0.
 pub fn identity(instance: usize) -> String {
     format!("p{}.example.net", instance + 1)
+}
+
+/// Broker networks exchange no messages with each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BrokerNetwork {
+    /// It has the numbered brokers, JetStream, and all servers in provisioning mode.
+    Main,
+    /// These two have one broker each, and exist only in a simulation.
+    East,
+    West,
+}
+
+impl BrokerNetwork {
+    /// The address of its first broker. No host name contains the name of a network.
+    pub const fn url(self) -> &'static str {
+        match self {
+            Self::Main => "nats://broker.example.net:4000",
+            Self::East => "nats://tokyo.example.net:4108",
+            Self::West => "nats://denver.example.net:4109",
+        }
+    }
+
+    /// The network that a server joins with these settings. Any unknown address stands for the main network.
+    pub fn of(settings: &BTreeMap<String, String>) -> Self {
+        let is_named = |network: &Self| settings.get(BROKER_SETTING).is_some_and(|url| url == network.url());
+        [Self::East, Self::West].into_iter().find(is_named).unwrap_or(Self::Main)
+    }
+}
+
+/// A request that an instance has sent to running servers, whether or not it has arrived.
+#[derive(Debug)]
+pub struct FleetRequest {
+    pub by: String,
+    /// In Unix milliseconds.
+    pub at_ms: i64,
+    pub network: BrokerNetwork,
+    pub server: String,
+    pub agent: String,
+    /// Whether it contains the provisioning token. An authorization check doesn't.
+    pub has_token: bool,
 }
 
 /// A condition that lasts until it is repaired.
@@ -33,6 +76,10 @@ pub enum Fault {
     OldAddressesClosed,
     /// They lead to the broker of another network.
     OldAddressesReused,
+    /// The broker of a network other than the main one is down.
+    NetworkDown(BrokerNetwork),
+    /// The instances can't reach it, but its servers can. As with `CutOff`, connections stay open at first.
+    NetworkCutOff(BrokerNetwork),
 }
 
 /// Who uses a set of the brokers' addresses.
@@ -75,6 +122,12 @@ pub trait Stage {
     fn restore_buckets(&mut self);
     /// Gives the brokers new addresses for instances.
     fn rename_brokers(&mut self);
+
+    /// The requests to single servers since the last call, except for pings. Recording begins with the first call,
+    /// and only in a simulation.
+    fn take_requests(&self) -> Vec<FleetRequest> {
+        Vec::new()
+    }
 
     /// What the HTTP API of an instance answers.
     fn ask(&self, instance: usize, verb: &'static str, fields: Value) -> LocalBoxFuture<'_, Option<Value>>;

@@ -21,7 +21,7 @@ use self::broker::Brokers;
 use self::instance::Instance;
 use self::process::Hardware;
 use self::servers::SimulatedServers;
-use crate::stage::{Dialler, Fault, InstanceFiles, Servers, Stage, identity};
+use crate::stage::{Dialler, Fault, FleetRequest, InstanceFiles, Servers, Stage, identity};
 
 const MAX_INSTANCES: usize = 4;
 const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -112,6 +112,10 @@ impl Stage for SimulatedStage {
 
     fn rename_brokers(&mut self) {
         self.brokers.lock().renamed += 1;
+    }
+
+    fn take_requests(&self) -> Vec<FleetRequest> {
+        self.brokers.lock().requests.take()
     }
 
     fn ask(&self, instance: usize, verb: &'static str, fields: Value) -> LocalBoxFuture<'_, Option<Value>> {

@@ -19,7 +19,7 @@ use tokio::time::sleep;
 
 use super::broker::{Brokers, ModelSession};
 use super::trace;
-use crate::stage::{Power, Servers};
+use crate::stage::{BrokerNetwork, Power, Servers};
 
 /// Milliseconds between two attempts to connect.
 const RECONNECT: std::ops::Range<u64> = 500..3000;
@@ -129,7 +129,11 @@ impl Machine {
                 self.connect(&self.settings.network.claims.chu, &self.name, &["provisioning".to_owned()]);
             }
             ServerAction::Serve(serving) => {
-                self.connect(&self.settings.brokers.join(","), &serving.identity, &serving.collectives);
+                let urls = match self.server.borrow().configuration().map(BrokerNetwork::of) {
+                    None | Some(BrokerNetwork::Main) => self.settings.brokers.join(","),
+                    Some(other) => other.url().to_owned(),
+                };
+                self.connect(&urls, &serving.identity, &serving.collectives);
             }
             ServerAction::Note(_) => {}
         }

@@ -65,6 +65,13 @@ fn joined<'a>(texts: impl Iterator<Item = &'a Value>) -> String {
     texts.filter_map(Value::as_str).collect::<Vec<_>>().join("; ")
 }
 
+/// Whether the health summary in this status is bad, and one of its problems has the name of this network as a word.
+pub fn names_network(status: &Value, name: &str) -> bool {
+    let problems = joined(items(&status["verdict"]["findings"]).map(|finding| &finding["text"]));
+    status["verdict"]["is_bad"] == true
+        && problems.split(|c: char| !c.is_alphanumeric()).any(|word| word == name)
+}
+
 impl Account {
     async fn of(stage: &dyn Stage, instance: usize) -> Option<Self> {
         let status = stage.ask(instance, "status", json!({})).await?;
@@ -143,6 +150,10 @@ impl Account {
 
     pub fn is_bad(&self) -> bool {
         self.verdict.starts_with('✗') && self.status["verdict"]["is_bad"] == true
+    }
+
+    pub fn names_network(&self, name: &str) -> bool {
+        names_network(&self.status, name)
     }
 
     pub fn is_ready(&self) -> bool {

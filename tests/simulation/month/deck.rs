@@ -1,5 +1,8 @@
 //! The layouts of a site, and the deck of events.
 
+/// The seeds from this one on have a second broker network.
+pub const FIRST_SEED_WITH_NETWORKS: u64 = 1000;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout {
     pub mode: &'static str,
@@ -15,6 +18,8 @@ pub struct Layout {
     pub has_dry_runs: bool,
     /// One step before `configure`, and one afterwards that runs only once.
     pub has_steps: bool,
+    /// `fleet.networks` declares the network `east`, and the rules or the helper send some servers there.
+    pub has_second_network: bool,
 }
 
 impl Layout {
@@ -34,6 +39,7 @@ impl Layout {
             puts_back: seed % 5 != 4,
             has_dry_runs: !has_rules && seed % 11 >= 5,
             has_steps: seed % 7 >= 4,
+            has_second_network: seed >= FIRST_SEED_WITH_NETWORKS,
         }
     }
 
@@ -61,6 +67,7 @@ impl Layout {
             | Kind::PolicyLocksOut => self.has_rules,
             Kind::PolicyFailover => self.has_rules && self.is_cluster(),
             Kind::OtherHostKey => self.has_admission,
+            Kind::NetworkDown | Kind::NetworkCutOff | Kind::ServersMove => self.has_second_network,
             _ => true,
         }
     }
@@ -78,6 +85,8 @@ pub enum Subject {
     Operator,
     Instance,
     Broker,
+    /// The second broker network.
+    Network,
 }
 
 /// Declares the kinds together with the deck, so that none can be left out of it.
@@ -183,6 +192,12 @@ kinds! {
     BrokerLosesDisk: Broker, 1;
     /// The same for a broker's connections to its peers. It keeps its clients.
     BrokerCutOff: Broker, 3;
+    /// The broker of the second network stops while new servers are on their way there.
+    NetworkDown: Network, 1;
+    /// The same, but only the instances lose that network, and their connections stay open at first.
+    NetworkCutOff: Network, 1;
+    /// The table or the helper's data assigns some servers to the other network, for good. Renewal moves them.
+    ServersMove: Machines, 1;
     /// The rest have no cards for a storm, and one of them ends each month. Here, policies are changed on machines.
     PolicyEdited: Machines, 0;
     /// Servers run without their provisioning.jwt, and so without the agent that obeys calls.

@@ -7,16 +7,17 @@ use tokio::time::sleep;
 
 use super::Month;
 use super::deck::{Kind, Subject};
-use super::files::{CANARY, DEAD_BROKER, TOKEN, YEAR};
+use super::files::{CANARY, DEAD_BROKER, YEAR};
 use super::history::Spell;
 use super::machines::{Group, LEAVING, SPOT};
+use super::networks::ARRIVALS;
 use super::plan::Card;
 use super::rules::MissingRows;
 use super::steps;
 use super::timing::{tell, timing};
 use super::world::World;
 use crate::model::instance::copy_folder;
-use crate::stage::identity;
+use crate::stage::{TOKEN, identity};
 
 impl Kind {
     /// Whether machines that are configured now don't come up, or refuse all requests.
@@ -77,6 +78,11 @@ impl Month {
             Kind::Pause | Kind::Maintenance => operator.set_pause(world, tally, true).await,
             Kind::Reprovision => operator.reprovision(world, tally).await,
             Kind::OtherHostKey => return operator.accept_other_key(world, tally, accounts).await,
+            Kind::NetworkDown | Kind::NetworkCutOff => {
+                // They have been configured by then, but have not restarted yet.
+                world.machines.power_on(Group::Regional, ARRIVALS);
+                sleep(Duration::from_secs(2)).await;
+            }
             Kind::Drain => {
                 world.machines.power_on(Group::Fragile, 1);
                 sleep(Duration::from_secs(3)).await;
@@ -145,6 +151,9 @@ impl World {
             Kind::UnrelatedEdit => {
                 let edits = history.all.iter().filter(|spell| spell.kind == kind).count();
                 files.change_code(|rules| rules.edits = edits);
+            }
+            Kind::ServersMove => {
+                files.set_moves(history.all.iter().filter(|spell| spell.kind == kind).count())
             }
             Kind::HelperStamps => files.change_code(|rules| rules.has_stamps = true),
             Kind::TableEmptied | Kind::RowsLost => {
@@ -230,6 +239,7 @@ impl World {
             Kind::Burst => {
                 &[(Group::Web, 4 + pick % 12), (Group::Broken, 1), (Group::Slow, 1), (Group::Renamed, 2)]
             }
+            Kind::NetworkDown | Kind::NetworkCutOff => &[(Group::Regional, ARRIVALS)],
             Kind::BadBatch => &[(Group::BadBatch, CANARY)],
             Kind::Scale => &[(Group::Spot, SPOT)],
             Kind::ShortVisit => &[(Group::Visitor, 6)],

@@ -17,13 +17,12 @@ use super::hazards::{LAST_CALL, replaced_machine};
 use super::history::{IN_FLIGHT_MS, Spell};
 use super::machines::{Group, Machine};
 use super::operator::Operator;
-use super::rules::{BROKER, USE_REGO};
+use super::rules::USE_REGO;
 use super::tally::{Check, Tally};
 use super::timing::{millis, timing};
 use super::world::{SKEW_SECONDS, World};
-use crate::stage::identity;
+use crate::stage::{BROKER_SETTING, identity};
 
-const BROKER_SETTING: &str = "plugin.choria.middleware_hosts";
 /// The time in which a running server is confirmed, and answers its authorization check.
 const CHECK_MS: i64 = 30_000;
 
@@ -34,10 +33,14 @@ struct Defects {
     has_closed_rego: bool,
 }
 
+fn is_dead(broker: &str) -> bool {
+    broker.contains(".invalid:")
+}
+
 impl Defects {
     fn of(settings: &BTreeMap<String, String>) -> Self {
         Self {
-            dead_broker: settings.get(BROKER_SETTING).filter(|broker| *broker != BROKER).cloned(),
+            dead_broker: settings.get(BROKER_SETTING).filter(|broker| is_dead(broker)).cloned(),
             has_closed_rego: settings.contains_key(USE_REGO.0),
         }
     }
@@ -45,7 +48,7 @@ impl Defects {
     /// Those of the configuration that this server would get now.
     fn ahead_of(name: &str, world: &World) -> Self {
         let rules = &world.files.rules;
-        let dead_broker = Some(rules.broker_for(name)).filter(|broker| *broker != BROKER);
+        let dead_broker = Some(rules.broker_for(name)).filter(|broker| is_dead(broker));
         Self { dead_broker: dead_broker.map(str::to_owned), has_closed_rego: rules.has_closed_rego }
     }
 }
@@ -155,7 +158,8 @@ impl FailureJudge {
 
     /// Follows the servers, and judges each reprovision request and each configuration since the last tick.
     pub fn judge_requests(&mut self, world: &World, operator: &Operator, tally: &mut Tally) {
-        if world.has_outage() || !operator.is_steady || world.disturbed.elapsed() <= timing().tick {
+        let has_outage = world.has_outage() || world.network_outage().is_some();
+        if has_outage || !operator.is_steady || world.disturbed.elapsed() <= timing().tick {
             self.last_outage = unix_ms();
         }
         if !operator.has_resumed() {
@@ -212,7 +216,10 @@ impl FailureJudge {
                 self.judge_emergency(&name, &renewal, world, tally);
             }
 
-            renewal.standing = if operator.written_off.contains(&name) {
+            let waits_for_network = world.is_in_unreachable_network(&name)
+                || (machine.network().is_none() && world.has_unreachable_destination(&name));
+            let is_suspended = waits_for_network && !renewal.has_failed();
+            renewal.standing = if is_suspended || operator.written_off.contains(&name) {
                 Standing::Uncertain
             } else {
                 self.standing(&renewal, machine)

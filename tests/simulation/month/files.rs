@@ -17,7 +17,7 @@ use super::deck::Layout;
 use super::rules::{CLOSED_REGO, SiteRules, TYPOS};
 use super::steps;
 use super::timing::timing;
-use crate::stage::{Dialler, InstanceFiles, Stage, identity};
+use crate::stage::{BrokerNetwork, Dialler, InstanceFiles, Stage, TOKEN, identity};
 
 /// In seconds.
 pub const YEAR: i64 = 365 * 86_400;
@@ -28,7 +28,8 @@ pub const OVERDUE_AT: i64 = 30;
 pub const PUT_BACK_WITHIN: u64 = 90;
 pub const CANARY: usize = 5;
 pub const DEAD_BROKER: &str = "nats://dead.invalid:4222";
-pub const TOKEN: &str = "s3cret";
+/// The name of [`BrokerNetwork::East`] in `fleet.networks`.
+pub const SECOND_NETWORK: &str = "east";
 
 /// The seeds of the keys that sign the provisioning.jwt, the signer's token, and the tokens of servers.
 const IMAGE_KEY: [u8; 32] = [1; 32];
@@ -45,6 +46,7 @@ ssl=${request#*\"ssldir\":\"}
 ssl=${ssl%%\"*}
 case $identity in old*) identity=ams-$identity ;; esac
 broker=nats://broker.example.net:4222
+. "${0%/*}/networks"
 . "${0%/*}/mood"
 CHANGE
 IFS= read -r certificates < "${0%/*}/certificates"
@@ -130,13 +132,14 @@ pub fn merge(settings: &mut Value, more: Value) {
 impl Files {
     pub fn new(folder: &Path, layout: Layout) -> Self {
         let mut files = Self {
-            rules: SiteRules::default(),
+            rules: SiteRules { has_second_network: layout.has_second_network, ..SiteRules::default() },
             settings: json!({}),
             ca_replaced: 0,
             folder: folder.to_owned(),
             layout,
         };
         files.settings = files.first_settings();
+        files.set_moves(0);
         files.set_data("", None);
         files.set_broker_in_code(None);
         files.write("shared.key", "only the instances know this");
@@ -189,6 +192,9 @@ impl Files {
         if layout.has_dry_runs {
             settings["helper_dry_run"] = json!(true);
         }
+        if layout.has_second_network {
+            settings["fleet"]["networks"] = json!({SECOND_NETWORK: {"server": BrokerNetwork::East.url()}});
+        }
         if layout.has_steps {
             merge(&mut settings, steps::prepare(self));
         }
@@ -225,6 +231,9 @@ impl Files {
     /// Writes the configuration of an instance.
     pub fn of_instance(&self, instance: usize, stage: &dyn Stage) -> InstanceFiles {
         let mut settings = json!({"state_dir": self.state_of(instance)});
+        if self.layout.has_second_network {
+            settings["fleet"] = json!({"server": stage.urls(Dialler::Anybody).join(",")});
+        }
         merge(&mut settings, self.settings.clone());
         merge(&mut settings, stage.settings(instance));
 
@@ -340,6 +349,17 @@ impl Files {
     pub fn set_data(&mut self, mood: &str, broker: Option<&'static str>) {
         self.write("mood", &format!("{}\n{mood}", assignment(broker)));
         self.change_rules(|rules| rules.broker_in_table = broker);
+    }
+
+    /// Assigns the machines to their networks in the helper's data or the table, as it is after so many moves.
+    pub fn set_moves(&mut self, moves: usize) {
+        self.change_rules(|rules| rules.moves = moves);
+
+        let [main, east] = [BrokerNetwork::Main, BrokerNetwork::East].map(BrokerNetwork::url);
+        let digits = self.rules.digits_in_second_network();
+        let choice =
+            format!("case $identity in *[{digits}].example.net) broker={east} ;; *) broker={main} ;; esac");
+        self.write("networks", if self.layout.has_second_network { &choice } else { "" });
     }
 
     pub fn write_verify_key(&self, is_right: bool) {

@@ -15,7 +15,7 @@ use super::deck::Layout;
 use super::files::{Files, OVERDUE_AT};
 use super::rules::{ADMIN_ONLY, ADMIN_POLICY, USE_REGO};
 use super::timing::timing;
-use crate::stage::{Dialler, Power, Servers, Stage};
+use crate::stage::{BrokerNetwork, Dialler, Power, Servers, Stage};
 
 /// More than an instance provisions at once.
 pub const SPOT: usize = 70;
@@ -35,6 +35,8 @@ pub enum Group {
     Renamed,
     /// Their provisioning.jwt has older addresses of the brokers. Each has its own connection, and dials them after a call.
     Branch,
+    /// They arrive around an outage of the second network, and only exist if there is one.
+    Regional,
     /// They have a policy of their own.
     Db,
     /// A rule shuts them down.
@@ -51,13 +53,14 @@ pub enum Group {
 }
 
 /// Prefix of the names, number of machines, number of connections, and faults.
-const GROUPS: [(Group, &str, usize, usize, &str); 14] = [
+const GROUPS: [(Group, &str, usize, usize, &str); 15] = [
     (Group::Web, "web", 90, 4, "clock:30s=0.2,clock:-30s=0.2"),
     (Group::Spot, "spot", SPOT, 2, ""),
     (Group::Retiring, "legacy", 3, 2, ""),
     (Group::Slow, "slow", 3, 2, ""),
     (Group::Renamed, "old", 4, 2, ""),
     (Group::Branch, "branch", BRANCH, BRANCH, ""),
+    (Group::Regional, "region", 90, 2, ""),
     (Group::Db, "db", 2 * DB_BATCH, 2, ""),
     (Group::Leaving, "leaving", LEAVING, 2, ""),
     (Group::Doomed, "doomed", 6, 2, ""),
@@ -79,9 +82,15 @@ impl Group {
     }
 }
 
+fn groups(
+    has_second_network: bool,
+) -> impl Iterator<Item = (Group, &'static str, usize, usize, &'static str)> {
+    GROUPS.into_iter().filter(move |(group, ..)| has_second_network || *group != Group::Regional)
+}
+
 /// All machines that a month may start, except the clone.
-pub fn all_names() -> impl Iterator<Item = (Group, String)> {
-    let groups = GROUPS.into_iter().filter(|(group, ..)| *group != Group::Clone);
+pub fn all_names(has_second_network: bool) -> impl Iterator<Item = (Group, String)> {
+    let groups = groups(has_second_network).filter(|(group, ..)| *group != Group::Clone);
     groups.flat_map(|(group, _, count, ..)| (1..=count).map(move |number| (group, group.name(number))))
 }
 
@@ -120,6 +129,12 @@ impl Machine {
             self.record.phase,
             ServerPhase::Provisioning | ServerPhase::Restarting | ServerPhase::Provisioned
         )
+    }
+
+    /// The network to which it was sent last. `None` while it is in provisioning mode, or was never configured.
+    pub fn network(&self) -> Option<BrokerNetwork> {
+        let is_configured = self.record.configures > 0 && self.record.phase != ServerPhase::Provisioning;
+        is_configured.then(|| BrokerNetwork::of(&self.settings))
     }
 
     pub const fn is_broken(&self) -> bool {
@@ -207,7 +222,7 @@ impl Machines {
     pub async fn start(files: &Files, stage: &mut dyn Stage, layout: Layout, seed: u64) -> Self {
         let mut fleets = BTreeMap::new();
         let keys = Arc::default();
-        for (group, prefix, count, connections, faults) in GROUPS {
+        for (group, prefix, count, connections, faults) in groups(layout.has_second_network) {
             let in_image =
                 stage.urls(if group == Group::Branch { Dialler::OldImage } else { Dialler::Anybody });
             let settings = EmulatorSettings {

@@ -2,7 +2,7 @@
 //! them follows. Then all causes end, and the fleet has to recover by itself. What the instances do and say is
 //! compared with the emulated machines all the time.
 
-mod account;
+pub mod account;
 pub mod deck;
 mod events;
 mod failures;
@@ -12,6 +12,7 @@ mod hazards;
 mod history;
 mod lies;
 mod machines;
+mod networks;
 mod operator;
 pub mod plan;
 mod probes;
@@ -41,6 +42,7 @@ use self::failures::FailureJudge;
 use self::files::{CANARY, DUE_FROM, Files, OVERDUE_AT};
 use self::harm::HarmJudge;
 use self::machines::{BRANCH, Group, Machine};
+use self::networks::NetworkJudge;
 use self::operator::Operator;
 use self::plan::{Card, Plan};
 use self::probes::Probes;
@@ -64,6 +66,7 @@ pub async fn live(plan: &Plan, mut files: Files, stage: Box<dyn Stage>) {
         operator: Operator::default(),
         harm: HarmJudge::default(),
         failures: FailureJudge::new(plan.max_failures.unwrap_or(CANARY)),
+        networks: NetworkJudge::default(),
         owed: OwedRenewals::default(),
         probes: Probes::default(),
         tally: Tally::default(),
@@ -87,6 +90,7 @@ struct Month {
     operator: Operator,
     harm: HarmJudge,
     failures: FailureJudge,
+    networks: NetworkJudge,
     owed: OwedRenewals,
     probes: Probes,
     tally: Tally,
@@ -242,7 +246,7 @@ impl Month {
         self.probes.note_pause(self.accounts.values().any(|account| account.fires(BRAKED)));
         Box::pin(async {
             sleep(timing().tick).await;
-            let Self { world, operator, harm, failures, tally, .. } = self;
+            let Self { world, operator, harm, failures, networks, tally, .. } = self;
             world.files.advance_clock();
             world.arrange();
             world.machines.observe();
@@ -250,6 +254,7 @@ impl Month {
             operator.follow_losses(world);
             hazards::judge_calls(world, &operator.requested, tally);
             failures.judge_requests(world, operator, tally);
+            networks.judge_requests(world, tally);
             harm.judge(world, operator, tally);
 
             let wants_pause = world.history.present().any(|spell| spell.kind.pauses());
@@ -271,7 +276,7 @@ impl Month {
         // The truth is read last, so that it is never older than a statement.
         self.world.machines.observe();
         self.note_confirmed();
-        let Self { world, operator, failures, owed, tally, accounts, .. } = self;
+        let Self { world, operator, failures, networks, owed, tally, accounts, .. } = self;
         tally.next_round();
         lies::judge(world, accounts, operator, failures, tally);
         operator.judge(world, tally, accounts, can_renew);
@@ -279,6 +284,7 @@ impl Month {
         failures.judge_waiting(world, operator, tally);
         failures.judge_stop(world, operator, accounts, tally);
         hazards::judge_verdicts(world, accounts, tally);
+        networks.judge_accounts(world, accounts, operator, tally);
         promise::judge(world, accounts, tally);
         steps::judge(world, operator.is_steady, tally);
         put_back::judge(world, accounts, operator.is_steady, tally);
@@ -365,6 +371,7 @@ impl Month {
             Check::PauseKept,
             Check::Forget,
             Check::StepsDone,
+            Check::NetworkShown,
         ];
         let mut open = self.tally.open(&checks);
         for (name, machine) in &self.world.machines.all {

@@ -1,8 +1,8 @@
 //! The events of one month: what a seed deals, and the text that keeps them when the deck changes.
 //!
 //! `7 shared 3 rules Pause:0+30 Kill:1+60@10` has the seed of all random numbers, the mode, the number of
-//! brokers, any of `certificates`, `rules`, `admission`, `put_back`, `dry_runs` and `steps`, optionally
-//! `max_failures=NUMBER`, and the cards as `KIND:PICK+SECONDS[@SECOND]`.
+//! brokers, any of `certificates`, `rules`, `admission`, `put_back`, `dry_runs`, `steps` and `networks`,
+//! optionally `max_failures=NUMBER`, and the cards as `KIND:PICK+SECONDS[@SECOND]`.
 
 use std::fmt;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::deck::{DECK, Kind, Layout};
+use super::deck::{DECK, FIRST_SEED_WITH_NETWORKS, Kind, Layout};
 
 const CARDS_ALONE: usize = 2;
 const CARDS_IN_STORM: usize = 10;
@@ -39,6 +39,11 @@ const DURING_LONG_STOPS: [Kind; 9] = [
     Kind::Reprovision,
     Kind::UnrelatedEdit,
 ];
+
+/// The seeds that `make simulate` runs by default.
+pub fn usual_seeds() -> impl Iterator<Item = u64> {
+    (0..200).chain((FIRST_SEED_WITH_NETWORKS..).take(24))
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Card {
@@ -90,6 +95,10 @@ impl Plan {
             _ => cards.extend(deal(&storm[..CARDS_IN_STORM], &(0..STORM), &mut random)),
         }
 
+        if layout.has_second_network {
+            cards.extend(network_cards(seed, &mut random));
+        }
+
         cards.sort_by_key(|card| (card.at, card.kind != Kind::OldCa));
         cards.push(card(last[random.random_range(0..last.len())].0, None, &mut random));
         Self { seed, layout, max_failures: random.random_ratio(1, 3).then_some(3), cards }
@@ -101,8 +110,15 @@ impl Plan {
             panic!("a plan begins like `7 shared 3`: {text}")
         };
         let mode = ["off", "election", "shared"].into_iter().find(|known| known == mode);
-        let [has_certificates, has_rules, has_admission, puts_back, has_dry_runs, has_steps] =
-            FEATURES.map(|feature| rest.contains(&feature));
+        let [
+            has_certificates,
+            has_rules,
+            has_admission,
+            puts_back,
+            has_dry_runs,
+            has_steps,
+            has_second_network,
+        ] = FEATURES.map(|feature| rest.contains(&feature));
         let layout = Layout {
             mode: mode.expect("the mode is off, election or shared"),
             brokers: brokers.parse().expect("the number of brokers follows the mode"),
@@ -112,6 +128,7 @@ impl Plan {
             puts_back,
             has_dry_runs,
             has_steps,
+            has_second_network,
         };
 
         let limit = rest.iter().find_map(|word| word.strip_prefix(MAX_FAILURES));
@@ -132,7 +149,8 @@ impl Plan {
     }
 }
 
-const FEATURES: [&str; 6] = ["certificates", "rules", "admission", "put_back", "dry_runs", "steps"];
+const FEATURES: [&str; 7] =
+    ["certificates", "rules", "admission", "put_back", "dry_runs", "steps", "networks"];
 const MAX_FAILURES: &str = "max_failures=";
 
 /// Cards of these kinds that begin in these seconds of the storm.
@@ -142,6 +160,19 @@ fn deal(kinds: &[Kind], times: &Range<u64>, random: &mut Xoshiro256PlusPlus) -> 
         card(*kind, Some(at), random)
     };
     kinds.iter().map(deal_one).collect()
+}
+
+/// Each month with a second network has a move and an outage of that network in its storm. One in ten also
+/// plays them alone, because only then `Moved` and `OthersContinue` are judged.
+fn network_cards(seed: u64, random: &mut Xoshiro256PlusPlus) -> Vec<Card> {
+    let outage = if random.random() { Kind::NetworkDown } else { Kind::NetworkCutOff };
+    let kinds = [Kind::ServersMove, outage];
+
+    let mut cards = deal(&kinds, &(0..STORM), random);
+    if seed % 10 == 9 {
+        cards.extend(kinds.map(|kind| card(kind, None, random)));
+    }
+    cards
 }
 
 /// Renewal stops, and nobody responds for so many seconds. Meanwhile somebody makes an unrelated edit, and the
@@ -208,6 +239,7 @@ impl fmt::Display for Plan {
             puts_back,
             has_dry_runs,
             has_steps,
+            has_second_network,
         } = self.layout;
         write!(out, "{} {mode} {brokers}", self.seed)?;
         for (feature, is_on) in FEATURES.into_iter().zip([
@@ -217,6 +249,7 @@ impl fmt::Display for Plan {
             puts_back,
             has_dry_runs,
             has_steps,
+            has_second_network,
         ]) {
             if is_on {
                 write!(out, " {feature}")?;
@@ -238,7 +271,7 @@ impl fmt::Display for Plan {
 
 #[test]
 fn text_keeps_a_plan() {
-    for plan in (0..200).map(Plan::of) {
+    for plan in usual_seeds().map(Plan::of) {
         assert_eq!(Plan::parse(&plan.to_string()), plan);
     }
 }

@@ -34,11 +34,15 @@ pub const fn is_possible(kind: Kind, layout: Layout) -> bool {
 }
 
 pub fn note_failures(world: &mut World) {
+    let names = world.machines.all.keys();
+    let unplaced: Vec<_> = names.filter(|name| world.has_unreachable_destination(name)).cloned().collect();
+
     let World { machines, history, layout, .. } = world;
     for (name, machine) in
         machines.all.iter_mut().filter(|(_, machine)| layout.puts_back && !machine.serves())
     {
-        machine.has_met_failure |= history.present().any(|spell| fails_decision(spell.kind, name, machine));
+        machine.has_met_failure |= unplaced.contains(name)
+            || history.present().any(|spell| fails_decision(spell.kind, name, machine));
     }
 }
 
@@ -46,7 +50,10 @@ pub fn note_failures(world: &mut World) {
 pub fn judge(world: &World, accounts: &Accounts, is_steady: bool, tally: &mut Tally) {
     let has_other_cause = |spell: &Spell| {
         spell.kind.is_harmful()
-            || matches!(spell.kind.subject(), Subject::Address | Subject::Keys | Subject::Ca)
+            || matches!(
+                spell.kind.subject(),
+                Subject::Address | Subject::Keys | Subject::Ca | Subject::Network
+            )
     };
 
     for (name, machine) in world.machines.healthy() {

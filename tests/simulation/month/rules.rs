@@ -5,7 +5,9 @@ use std::fmt::Write as _;
 use serde_json::json;
 
 use super::machines::{Group, all_names};
+use crate::stage::BrokerNetwork;
 
+/// The broker that servers get if there is only one network.
 pub const BROKER: &str = "nats://broker.example.net:4222";
 /// The policy that says who controls the database servers.
 pub const ADMIN_POLICY: &str = "rpcutil.policy";
@@ -23,9 +25,17 @@ pub const TYPOS: [(&str, &str); 3] = [
     ("nats://madrid.invalid:4222", "37"),
 ];
 
+/// The last digits of the machines in the second network. Each move selects the next entry, so that some servers
+/// move in each direction, and some stay in each network.
+const IN_SECOND_NETWORK: [&str; 3] = ["036", "014", "027"];
+
+fn last_digit(name: &str) -> Option<char> {
+    name.trim_end_matches(".example.net").chars().next_back()
+}
+
 /// The misspelt broker of this machine's region. `None` in the region that has no typo.
 pub fn typo_for(name: &str) -> Option<&'static str> {
-    let digit = name.trim_end_matches(".example.net").chars().next_back()?;
+    let digit = last_digit(name)?;
     TYPOS.iter().find(|(_, digits)| digits.contains(digit)).map(|(broker, _)| *broker)
 }
 
@@ -66,7 +76,10 @@ pub struct SiteRules {
     pub edits: usize,
     /// The helper adds the time and the server's name to each response.
     pub has_stamps: bool,
-    /// Replaces [`BROKER`].
+    pub has_second_network: bool,
+    /// How often servers were assigned to another network.
+    pub moves: usize,
+    /// Replaces the broker of each machine's network.
     pub broker_in_table: Option<&'static str>,
     /// How many administrators have left.
     pub former_admins: usize,
@@ -86,10 +99,26 @@ impl SiteRules {
         policy
     }
 
+    /// The last digits of the machines that belong in the second network.
+    pub const fn digits_in_second_network(&self) -> &'static str {
+        if self.has_second_network { IN_SECOND_NETWORK[self.moves % IN_SECOND_NETWORK.len()] } else { "" }
+    }
+
+    /// The network in which this machine belongs now.
+    pub fn network_for(&self, name: &str) -> BrokerNetwork {
+        let is_east = last_digit(name).is_some_and(|digit| self.digits_in_second_network().contains(digit));
+        if is_east { BrokerNetwork::East } else { BrokerNetwork::Main }
+    }
+
+    /// The broker of that network.
+    fn right_broker_for(&self, name: &str) -> &'static str {
+        if self.has_second_network { self.network_for(name).url() } else { BROKER }
+    }
+
     /// The broker that this machine would get now.
     pub fn broker_for(&self, name: &str) -> &'static str {
         let typo = typo_for(name).filter(|_| self.has_typos);
-        self.broker_in_rules.or(typo).or(self.broker_in_table).unwrap_or(BROKER)
+        self.broker_in_rules.or(typo).or(self.broker_in_table).unwrap_or_else(|| self.right_broker_for(name))
     }
 
     /// The settings that edits have added for all machines.
@@ -132,10 +161,12 @@ impl SiteRules {
     }
 
     pub fn table(&self) -> String {
-        let broker = self.broker_in_table.unwrap_or(BROKER);
         let mut table = "identity,retired,broker,regional_broker,ca\n".to_owned();
-        for (group, name) in all_names().filter(|(_, name)| !self.missing.contains(name)) {
+        for (group, name) in
+            all_names(self.has_second_network).filter(|(_, name)| !self.missing.contains(name))
+        {
             let retired = if self.has_retired && group == Group::Leaving { "yes" } else { "no" };
+            let broker = self.broker_in_table.unwrap_or_else(|| self.right_broker_for(&name));
             let regional = typo_for(&name).unwrap_or(broker);
             writeln!(table, "{name},{retired},{broker},{regional},\"{}\"", self.ca).unwrap();
             // An instance that has lost its records only knows the name under which a server runs.

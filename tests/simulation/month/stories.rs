@@ -36,6 +36,8 @@ impl Month {
         match kind {
             _ if kind.is_latent() => self.tempt(kind).await,
             Kind::HelperFails | Kind::HelperDefers | Kind::FactsGrow => self.call_into_failure(kind).await,
+            Kind::NetworkDown | Kind::NetworkCutOff => self.work_beside_outage(earliest_end).await,
+            Kind::ServersMove => self.move_servers().await,
             Kind::RegionTypo | Kind::RegoRefuses => self.run_into_stop().await,
             Kind::Drain if self.world.layout.is_cluster() => {
                 self.insist(Check::Handover, "the new machines", Self::unserved).await;

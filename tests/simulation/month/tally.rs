@@ -38,6 +38,16 @@ checks! {
     PauseObeyed: 0, 0;
     NoNewRights: 0, 0;
     StepsKept: 0, 0;
+    OwnNetwork: 0, 0;
+    OutageObeyed: 0, 0;
+    // The time in which the instances of a cluster read each other's records.
+    OutageUnblamed: 45, 45;
+    // Three missed pings, 5 s apart, and a visit.
+    OutageNamed: 45, 45;
+    // As long as for `Serving` and `Reprovision`.
+    NetworkShown: 200, 60;
+    OthersContinue: 240, 60;
+    Moved: 240, 60;
     // The restart after the call, the put-back itself, and the restart after that.
     PutBack: PUT_BACK_WITHIN + 30, 60;
     // A failover, the lock of a server, and the longest delay between two attempts for a reprovisioned server.
@@ -82,6 +92,22 @@ checks! {
     StepsDone: 1200, 200;
     // As long as for `Absent`. The delay between two attempts is shorter, at most 15 min.
     Recovery: 1500, 200;
+}
+
+impl Check {
+    /// Whether only a month with a second network has an occasion for it.
+    pub const fn is_about_networks(self) -> bool {
+        matches!(
+            self,
+            Self::OwnNetwork
+                | Self::OutageObeyed
+                | Self::OutageUnblamed
+                | Self::OutageNamed
+                | Self::NetworkShown
+                | Self::OthersContinue
+                | Self::Moved
+        )
+    }
 }
 
 struct Finding {

@@ -11,7 +11,7 @@ use super::history::{History, Memory, Spell};
 use super::machines::Machines;
 use super::timing::millis;
 use crate::model::broker::ELECTION;
-use crate::stage::{Fault, Stage, identity};
+use crate::stage::{BrokerNetwork, Fault, Stage, identity};
 
 /// With that of a machine, it stays below the minute for which a request is valid.
 pub const SKEW_SECONDS: i64 = 25;
@@ -31,6 +31,8 @@ impl Spell {
             Kind::BrokerCutOff => Fault::BrokerCutOff(target),
             Kind::AddressRetired | Kind::AddressDown => Fault::OldAddressesClosed,
             Kind::AddressReused => Fault::OldAddressesReused,
+            Kind::NetworkDown => Fault::NetworkDown(BrokerNetwork::East),
+            Kind::NetworkCutOff => Fault::NetworkCutOff(BrokerNetwork::East),
             _ => return None,
         })
     }
@@ -93,6 +95,21 @@ impl World {
         self.history.present().any(is_outage) || self.history.has(Kind::LoginExpires)
     }
 
+    /// The earliest of the present outages of the second network.
+    pub fn network_outage(&self) -> Option<&Spell> {
+        self.history.present().find(|spell| spell.kind.subject() == Subject::Network)
+    }
+
+    /// Whether this machine was sent to a network that the instances can't reach now.
+    pub fn is_in_unreachable_network(&self, name: &str) -> bool {
+        self.network_outage().is_some() && self.machines.all[name].network() == Some(BrokerNetwork::East)
+    }
+
+    /// Whether it would be sent to such a network.
+    pub fn has_unreachable_destination(&self, name: &str) -> bool {
+        self.network_outage().is_some() && self.files.rules.broker_for(name) == BrokerNetwork::East.url()
+    }
+
     /// Whether the streams are electing their leaders, as they do after a broker of a cluster has left or joined.
     pub fn is_jetstream_electing(&self) -> bool {
         let changes_cluster =
@@ -120,7 +137,9 @@ impl World {
         let machine = &self.machines.all[name];
         let is_astray =
             |spell: &Spell| spell.kind.subject() == Subject::Address && spell.kind.threatens(name, machine);
-        self.isolated.contains(name) || (!machine.serves() && self.history.present().any(is_astray))
+        self.isolated.contains(name)
+            || self.is_in_unreachable_network(name)
+            || (!machine.serves() && self.history.present().any(is_astray))
     }
 
     /// Whether this database server has another policy than the rules give.

@@ -62,4 +62,6 @@ plans! {
         AddressRetired:14+17 Freeze:16+9@68 BadData:1+189@70 Kill:12+15@218 Drain:8+26@251 OtherHostKey:19+47@294 \
         SignerExpired:19+116@309 BrokerDown:13+43@309 BadBatch:17+139@439 BrokerDown:15+210@586 InstanceCutOff:7+14@597",
     no_server_is_called_to_a_silent_address: "0 off 1 AddressDown:0+5",
+    servers_move_and_their_network_stops: "0 off 1 rules networks ServersMove:0+1 NetworkDown:0+150",
+    cluster_loses_one_network_slow: "0 election 1 networks NetworkCutOff:0+150",
 }

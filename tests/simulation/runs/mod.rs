@@ -13,10 +13,10 @@ use crate::model::launch::{self, FOLDER, Run};
 use crate::model::{SimulatedStage, process};
 use crate::month::deck::DECK;
 use crate::month::files::Files;
-use crate::month::plan::{Card, Plan};
+use crate::month::plan::{Card, Plan, usual_seeds};
 use crate::month::tally::Check;
 
-/// In so many months, every check has an occasion.
+/// In so many months, every check has an occasion. Those of networks need a tenth as many with a second network.
 const ENOUGH_FOR_ALL_CHECKS: usize = 200;
 
 #[test]
@@ -95,7 +95,7 @@ fn every_kind_is_played_alone() {
         |kind, plan: Plan| plan.cards.iter().find(|card| card.kind == kind).map(|card| (*card, plan.clone()));
 
     for (kind, ..) in DECK {
-        let mut usual = (0..).take(ENOUGH_FOR_ALL_CHECKS).filter_map(|seed| dealt(*kind, Plan::of(seed)));
+        let mut usual = usual_seeds().filter_map(|seed| dealt(*kind, Plan::of(seed)));
         if usual.all(|(card, _)| card.at.is_some()) {
             let (card, plan) = (0..).find_map(|seed| dealt(*kind, Plan::of(seed))).unwrap();
             assert_passes(&Plan { cards: vec![Card { at: None, ..card }], ..plan });
@@ -180,6 +180,8 @@ fn chosen_months() {
     let Summary { seconds, judged, failed } = summary.into_inner().unwrap();
     println!("{} simulated minutes", seconds / 60);
     assert!(failed.is_empty(), "these checks have failed: {failed:?}");
-    let idle: Vec<_> = Check::ALL.iter().filter(|check| !judged.contains(check)).collect();
+    let with_networks = plans.iter().filter(|plan| plan.layout.has_second_network).count();
+    let is_due = |check: &Check| !check.is_about_networks() || with_networks >= ENOUGH_FOR_ALL_CHECKS / 10;
+    let idle: Vec<_> = Check::ALL.iter().filter(|check| is_due(check) && !judged.contains(check)).collect();
     assert!(idle.is_empty() || plans.len() < ENOUGH_FOR_ALL_CHECKS, "these checks never judged: {idle:?}");
 }

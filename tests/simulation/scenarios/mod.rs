@@ -17,6 +17,7 @@ mod duplicates;
 mod facts;
 mod failures;
 mod mistakes;
+mod networks;
 mod once;
 mod open_cycle;
 mod promise;

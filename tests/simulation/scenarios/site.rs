@@ -29,6 +29,7 @@ pub const PLAIN: Layout = Layout {
     puts_back: false,
     has_dry_runs: false,
     has_steps: false,
+    has_second_network: false,
 };
 
 const HELPER: &str = r#"IFS= read -r request

@@ -1,4 +1,4 @@
-//! Where addresses lead, and how programs connect. All brokers have one host name, and differ in their ports.
+//! Where addresses lead, and how programs connect. All host names have one address, so brokers differ in their ports.
 
 use std::future::ready;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,7 +14,7 @@ use quartermaster_runtime::clock;
 use tokio::time::sleep;
 
 use super::{Brokers, ModelSession, Network, instance_of};
-use crate::stage::{Dialler, Fault};
+use crate::stage::{BrokerNetwork, Dialler, Fault};
 
 /// The last digit of a port is the number of its broker.
 const PORTS: usize = 4000;
@@ -30,6 +30,18 @@ enum Listener {
     Stranger,
 }
 
+fn broker_at(port: u16) -> usize {
+    usize::from(port) % 10
+}
+
+pub(super) const fn network_of(broker: usize) -> BrokerNetwork {
+    match broker {
+        8 => BrokerNetwork::East,
+        9 => BrokerNetwork::West,
+        _ => BrokerNetwork::Main,
+    }
+}
+
 impl Network {
     pub fn urls(&self, dialler: Dialler) -> Vec<String> {
         let first = match dialler {
@@ -41,22 +53,30 @@ impl Network {
     }
 
     fn listener(&self, port: u16) -> Listener {
-        let broker = usize::from(port) % 10;
+        let broker = broker_at(port);
         let is_old = usize::from(port) - broker == OLD_PORTS;
 
         if is_old && self.faults.contains(&Fault::OldAddressesReused) {
             return Listener::Stranger;
         }
         let is_closed = is_old && self.faults.contains(&Fault::OldAddressesClosed);
-        if is_closed || self.faults.contains(&Fault::BrokerDown(broker)) {
+        let outages = [Fault::BrokerDown(broker), Fault::NetworkDown(network_of(broker))];
+        if is_closed || outages.iter().any(|fault| self.faults.contains(fault)) {
             Listener::Nobody
         } else {
             Listener::Ours(broker)
         }
     }
 
-    fn is_cut_off(&self, name: &str) -> bool {
-        instance_of(name).is_some_and(|instance| self.faults.contains(&Fault::CutOff(instance)))
+    /// Notes a program's attempt to connect. Returns false if a partition swallows it.
+    fn visit(&mut self, name: &str, port: u16) -> bool {
+        let network = network_of(broker_at(port));
+        self.visited.insert(network);
+
+        instance_of(name).is_none_or(|instance| {
+            !self.faults.contains(&Fault::CutOff(instance))
+                && !self.faults.contains(&Fault::NetworkCutOff(network))
+        })
     }
 }
 
@@ -105,7 +125,7 @@ impl Broker for Socket {
         let Self { brokers, name } = self.clone();
         Box::pin(async move {
             sleep(HANDSHAKE).await;
-            if brokers.lock().is_cut_off(&name) {
+            if !brokers.lock().visit(&name, attempt.address.port()) {
                 sleep(attempt.timeout).await;
                 return Err(ConnectFault::TimedOut(attempt.timeout));
             }
@@ -134,12 +154,13 @@ impl SrvResolver for Socket {
     }
 
     fn greeting(&self, address: SocketAddr) -> BoxFuture<'static, Option<String>> {
-        let network = self.brokers.lock();
-        if network.is_cut_off(&self.name) {
+        let mut network = self.brokers.lock();
+        if !network.visit(&self.name, address.port()) {
             return std::future::pending().boxed();
         }
 
-        let cluster = (network.count > 1).then_some("site");
+        let is_main = network_of(broker_at(address.port())) == BrokerNetwork::Main;
+        let cluster = (is_main && network.count > 1).then_some("site");
         let info = match network.listener(address.port()) {
             Listener::Nobody => None,
             Listener::Ours(broker) => {

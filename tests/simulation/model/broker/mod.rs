@@ -1,8 +1,11 @@
 //! A model of one NATS broker, or a cluster. It has no Raft, only its effects: late delivery, a write without
 //! a reply, no quorum, a stale watch and a lost bucket. `contract.rs` compares it with nats-server.
+//!
+//! Two more brokers stand for other networks. They have no JetStream, and no message leaves its network.
 
 mod addresses;
 mod contract;
+mod requests;
 mod session;
 mod streams;
 mod subjects;
@@ -21,11 +24,13 @@ use tokio::sync::Notify;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::{Instant, timeout_at};
 
+use self::addresses::network_of;
+use self::requests::RequestLog;
 pub use self::session::ModelSession;
 use self::streams::Streams;
 use self::subjects::{Subscriptions, matches};
 use super::trace;
-use crate::stage::{Fault, identity};
+use crate::stage::{BrokerNetwork, Fault, identity};
 
 /// After a partition, older data doesn't arrive: its connection has been given up by then.
 const HELD_FOR: Duration = Duration::from_secs(90);
@@ -47,6 +52,8 @@ impl Brokers {
             faults: BTreeSet::new(),
             renamed: 0,
             has_jetstream: true,
+            requests: RequestLog::default(),
+            visited: BTreeSet::new(),
             connections: BTreeMap::new(),
             subscriptions: Subscriptions::default(),
             streams: Streams::new(),
@@ -89,6 +96,17 @@ struct Client {
     broker: usize,
 }
 
+impl Client {
+    const fn network(&self) -> BrokerNetwork {
+        network_of(self.broker)
+    }
+
+    /// The partitions that would separate it from its broker.
+    fn partitions(&self) -> [Option<Fault>; 2] {
+        [self.instance.map(Fault::CutOff), self.instance.map(|_| Fault::NetworkCutOff(self.network()))]
+    }
+}
+
 struct Connection {
     client: Client,
     /// The client hangs up after so long without an answer to its pings.
@@ -110,6 +128,9 @@ pub struct Network {
     pub renamed: usize,
     /// Without it, nobody answers for the streams, but they keep their contents.
     pub has_jetstream: bool,
+    pub requests: RequestLog,
+    /// The networks to which an instance or a command has tried to connect, even if only to read a greeting.
+    pub visited: BTreeSet<BrokerNetwork>,
     connections: BTreeMap<u64, Connection>,
     subscriptions: Subscriptions,
     streams: Streams,
@@ -163,11 +184,12 @@ impl Network {
     fn begin(&mut self, fault: Fault) {
         match fault {
             Fault::BrokerDown(broker) => self.close(|client| client.broker == broker),
-            Fault::CutOff(instance) => {
+            Fault::NetworkDown(network) => self.close(|client| client.network() == network),
+            Fault::CutOff(_) | Fault::NetworkCutOff(_) => {
                 let own = self
                     .connections
                     .values()
-                    .filter(|connection| connection.client.instance == Some(instance));
+                    .filter(|connection| connection.client.partitions().contains(&Some(fault)));
                 let deadlines: Vec<_> =
                     own.map(|connection| (connection.client.id, connection.patience)).collect();
                 for (id, patience) in deadlines {
@@ -230,6 +252,12 @@ impl Network {
         }
     }
 
+    /// Takes the step once nothing separates this client from its broker.
+    fn pass_link(&mut self, client: &Client, step: impl FnOnce(&mut Self) + Send + 'static) {
+        let [of_instance, of_network] = client.partitions();
+        self.pass(of_instance, move |network| network.pass(of_network, step));
+    }
+
     fn connect(&mut self, name: &str, broker: usize, patience: Duration) -> Client {
         let client = Client { id: self.new_id(), name: name.into(), instance: instance_of(name), broker };
         let connection = Connection { client: client.clone(), patience, busy_until: Instant::now() };
@@ -250,10 +278,11 @@ impl Network {
         let latency = Duration::from_millis(self.random.random_range(1..=4));
         let at = connection.busy_until.max(Instant::now() + latency);
         connection.busy_until = at;
+        self.requests.note(from, &message);
 
         let from = from.clone();
         self.schedule(at, move |network| {
-            network.pass(from.instance.map(Fault::CutOff), move |network| network.receive(&from, &message));
+            network.pass_link(&from.clone(), move |network| network.receive(&from, &message));
         });
         true
     }
@@ -270,7 +299,8 @@ impl Network {
 
         // A stream's leader takes a while to notice that it has lost its quorum.
         let has_leaders = self.has_quorum(from.broker) || Instant::now() < self.elects_until;
-        if self.has_jetstream && self.streams.listens_on(&request.subject, has_leaders) {
+        let has_jetstream = self.has_jetstream && from.network() == BrokerNetwork::Main;
+        if has_jetstream && self.streams.listens_on(&request.subject, has_leaders) {
             if let Some(answer) = self.ask_jetstream(from.broker, request) {
                 self.route(from.broker, &Message { payload: answer.to_string().into(), ..reply });
             }
@@ -281,7 +311,8 @@ impl Network {
 
     /// Returns false if nobody has subscribed.
     fn route(&mut self, broker: usize, message: &Message) -> bool {
-        let subscribers = self.subscriptions.matching(&message.subject);
+        let mut subscribers = self.subscriptions.matching(&message.subject);
+        subscribers.retain(|(_, to)| to.network() == network_of(broker));
         let has_subscribers = !subscribers.is_empty();
 
         for (subscription, to) in subscribers {
@@ -294,7 +325,7 @@ impl Network {
             let message = message.clone();
             self.pass(split, move |network| {
                 let deliver = move |network: &mut Self| network.subscriptions.deliver(subscription, message);
-                network.pass(to.instance.map(Fault::CutOff), deliver);
+                network.pass_link(&to, deliver);
             });
         }
         has_subscribers

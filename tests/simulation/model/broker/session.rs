@@ -23,6 +23,7 @@ use tokio::time::timeout;
 
 use super::streams::StreamConfig;
 use super::{Brokers, Client, Watch, message};
+use crate::stage::BrokerNetwork;
 
 /// The defaults of nats-server and async-nats.
 const MAX_PAYLOAD: usize = 1 << 20;
@@ -158,7 +159,7 @@ impl Session for ModelSession {
 
 impl BrokerClient for ModelSession {
     fn names_cluster(&self) -> bool {
-        self.brokers.lock().count > 1
+        self.client.network() == BrokerNetwork::Main && self.brokers.lock().count > 1
     }
 
     fn new_inbox(&self) -> String {
