@@ -18,8 +18,9 @@ pub(super) fn findings(site: &SiteReports<'_>) -> Vec<Finding> {
     findings.extend(departed(site));
     findings.extend(leadership(site));
     for status in &site.instances {
-        findings.extend(status.findings.iter().cloned());
+        // An instance without any connection also reports each network, but that is only a consequence.
         findings.extend(not_ready(status));
+        findings.extend(status.findings.iter().cloned());
         findings.extend(pause(status, is_all_paused));
         findings.extend(warnings(status));
     }

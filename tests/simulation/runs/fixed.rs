@@ -64,4 +64,5 @@ plans! {
     no_server_is_called_to_a_silent_address: "0 off 1 AddressDown:0+5",
     servers_move_and_their_network_stops: "0 off 1 rules networks ServersMove:0+1 NetworkDown:0+150",
     cluster_loses_one_network_slow: "0 election 1 networks NetworkCutOff:0+150",
+    lost_broker_is_named_before_the_networks: "0 off 1 networks InstanceCutOff:0+5",
 }
