@@ -1,6 +1,7 @@
 //! `fleet.networks`. The helper or the rules send web3 and web6 to the network `east`, and the other servers up to
 //! web9 to the network `default`. Servers are due for renewal after 12 to 18 minutes.
 
+use std::fs;
 use std::time::Duration;
 
 use quartermaster_lab::emulate::ServerPhase;
@@ -10,6 +11,7 @@ use tokio::time::sleep;
 use super::fleet::{Fleet, WEB1};
 use super::site::{PLAIN, Site};
 use super::wait::{LATER, SOON, until, until_equal};
+use crate::model::instance::copy_folder;
 use crate::model::launch::simulate;
 use crate::month::account::names_network;
 use crate::month::deck::Layout;
@@ -175,6 +177,34 @@ fn first_scan_finds_the_network() {
         site.order("reprovision --expiry-unknown").await;
         web.serves_after(LATER, 6).await;
         assert_eq!(networks_asked(&site, WEB3), [East]);
+    });
+}
+
+#[test]
+fn restored_record_follows_a_later_move() {
+    simulate(async {
+        let mut site = Site::of(TWO_NETWORKS);
+        let web = site.serve(3).await;
+        let [state, backup] = [site.files.state_of(0), site.files.path("backup")];
+        site.stop(0).await;
+        copy_folder(&state, &backup);
+
+        site.start(0).await;
+        site.files.set_moves(1);
+        site.order(&format!("reprovision {WEB1}")).await;
+        web.serves_after(SOON, 4).await;
+        is_serving_in(&site, WEB1, "east").await;
+
+        site.kill(0);
+        copy_folder(&backup, &state);
+        fs::File::create(state.join("restored")).unwrap();
+        site.start(0).await;
+        is_serving_in(&site, WEB1, "east").await;
+        is_serving_in(&site, WEB3, "east").await;
+
+        site.order("resume").await;
+        site.order("reprovision --expiry-unknown").await;
+        web.serves_after(LATER, 7).await;
     });
 }
 

@@ -19,6 +19,7 @@ mod ephemeral;
 mod incomplete;
 mod networks;
 mod removed;
+mod restored;
 mod shared;
 
 use std::collections::HashSet;

@@ -76,6 +76,10 @@ impl CensusTaker {
             }
         }
 
+        for (network, found) in &scanned {
+            self.follow_lost_moves(network, found).await;
+        }
+
         match first_error {
             Some(error) if scanned.is_empty() => Err(error),
             _ => Ok(self.join_scans(scanned, began)),

@@ -241,7 +241,12 @@ impl RolloutState {
 
     /// Whether the server may have been changed since its record was written, because the records were restored.
     pub fn may_be_outdated(&self, record: &ServerRecord) -> bool {
+        self.predates_restore(record) && record.is_configured()
+    }
+
+    /// Whether the record's credentials were last issued or seen before the records were restored.
+    pub fn predates_restore(&self, record: &ServerRecord) -> bool {
         let known_at = record.credential.issued.max(record.verified);
-        !known_at.is_unset() && known_at < self.orders.restored.seconds() && record.is_configured()
+        !known_at.is_unset() && known_at < self.orders.restored.seconds()
     }
 }

@@ -1,0 +1,61 @@
+//! Finds the servers that have moved to another network since the backup from which their records were restored.
+//!
+//! Such a record names the old network, so the server's answers would never count, and it would not be renewed. This
+//! is the only case in which an answer changes a recorded network.
+
+use futures::StreamExt as _;
+use quartermaster_proto::choria::Identity;
+
+use super::{CensusTaker, MAX_PINGS};
+use crate::model::network::NetworkName;
+use crate::rollout::servers::{Census, PingResult};
+use crate::rollout::state::RolloutState;
+use crate::rollout::state::credential::ServerCredential;
+use crate::rollout::state::record::RecordEvent;
+
+impl CensusTaker {
+    /// Assigns servers to the network of this scan if they may have moved there, and are silent in their recorded one.
+    pub(super) async fn follow_lost_moves(&self, network: &NetworkName, found: &Census) {
+        if !self.records.has_several_networks() {
+            return;
+        }
+
+        let candidates: Vec<_> = found
+            .running
+            .iter()
+            .filter(|(name, shown)| may_have_moved(&self.records.read(), name, network, shown.as_ref()))
+            .cloned()
+            .collect();
+
+        let ping = async |(name, shown): (Identity, Option<ServerCredential>)| {
+            (self.records.ping(&name).await, name, shown)
+        };
+        let mut pings = futures::stream::iter(candidates).map(ping).buffer_unordered(MAX_PINGS);
+        while let Some((result, name, shown)) = pings.next().await {
+            let state = &mut *self.records.change();
+            // The record may have changed during the ping.
+            if matches!(result, PingResult::Silent) && may_have_moved(state, &name, network, shown.as_ref()) {
+                let host = state.records.recorded_name(&name).clone();
+                let placement = self.settings.directory.placement_in(network);
+                self.records.apply(state, &host, RecordEvent::Located(placement));
+            }
+        }
+    }
+}
+
+/// Whether an answer in `network` may come from the server itself, although its record names another network. `shown`
+/// is the token that has signed the answer. A move would have given the server a newer one.
+fn may_have_moved(
+    state: &RolloutState,
+    name: &Identity,
+    network: &NetworkName,
+    shown: Option<&ServerCredential>,
+) -> bool {
+    state.records.get(state.records.recorded_name(name)).is_some_and(|record| {
+        let is_elsewhere = record.placement.network.as_ref().is_some_and(|recorded| recorded != network);
+        is_elsewhere
+            && !record.is_unmonitored()
+            && state.predates_restore(record)
+            && shown.is_none_or(|shown| shown.issued > record.credential.issued)
+    })
+}
