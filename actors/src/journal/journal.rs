@@ -328,13 +328,15 @@ impl Journal {
 
     /// Like [`Self::set_value`], without a copy.
     pub(super) fn share_value(&mut self, key: String, value: Option<StoredValue>) {
-        let old = match value.clone() {
-            Some(value) => self.values.insert(key.clone(), value),
+        if self.values.get(&key) != value.as_ref() {
+            let text = value.as_ref().and_then(StoredValue::text);
+            self.writes.push(RowChange::Value { key: key.clone(), text });
+        }
+
+        match value {
+            Some(value) => self.values.insert(key, value),
             None => self.values.remove(&key),
         };
-        if old != value {
-            self.writes.push(RowChange::Value { key, text: value.as_ref().and_then(StoredValue::text) });
-        }
     }
 
     fn drop_cycle(&mut self, cycle: u64) -> Option<OpenCycle> {

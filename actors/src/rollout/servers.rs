@@ -39,6 +39,7 @@ pub struct ServerRoute {
     addressee: Addressee,
 }
 
+#[expect(clippy::large_enum_variant, reason = "nearly every ping is answered, and no result is stored")]
 pub enum PingResult {
     /// `token` has signed the reply.
     Answered {

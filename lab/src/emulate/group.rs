@@ -345,7 +345,7 @@ impl GroupTask {
         while let Some(entry) = session.timers.first_entry().filter(|entry| entry.key().0 <= now) {
             match entry.remove() {
                 Due::Publish(client, subject, payload) => {
-                    self.publish(session, client, subject, payload).await
+                    self.publish(session, client, subject, payload).await;
                 }
                 Due::Start(position) => {
                     self.run_server(session, position, |server| server.start(clock::now())).await?;

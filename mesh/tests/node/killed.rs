@@ -62,7 +62,7 @@ impl Stage {
     async fn start(name: &str) -> Self {
         let seed = number("QM_NODE_SEED", u64::from(std::process::id()));
         println!("{name}: QM_NODE_SEED={seed}");
-        let mut site = Site::running(&["web1"], 1).await;
+        let mut site = Box::pin(Site::running(&["web1"], 1)).await;
         // The command copies the main file. The last copy shows whether the command ran after the last write.
         let teller = site.web1().teller("tell");
         let (from, to) = (site.web1().path("main"), site.web1().dir().join(COPIED));

@@ -290,7 +290,7 @@ fn connect_networks(config: &Config, faults: &mut Faults) -> Vec<String> {
                 tested.push(format!("network {name}: connected to {} ({})", report.broker, report.name));
             }
             Err(ConnectError { key, what, help }) => {
-                faults.error(key, format!("network `{name}`: {what}"), &help)
+                faults.error(key, format!("network `{name}`: {what}"), &help);
             }
         }
     }

@@ -153,7 +153,7 @@ impl World {
                 files.change_code(|rules| rules.edits = edits);
             }
             Kind::ServersMove => {
-                files.set_moves(history.all.iter().filter(|spell| spell.kind == kind).count())
+                files.set_moves(history.all.iter().filter(|spell| spell.kind == kind).count());
             }
             Kind::HelperStamps => files.change_code(|rules| rules.has_stamps = true),
             Kind::TableEmptied | Kind::RowsLost => {

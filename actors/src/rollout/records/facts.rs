@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::Records;
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::record::ServerRecord;
-use crate::snapshot::{SealedFacts, SealedSnapshot};
+use crate::snapshot::{SealedFacts, SealedSnapshot, ServerSnapshot};
 
 /// How long a failed read is reported. Checks repeat theirs sooner.
 const ERROR_LASTS: Duration = Duration::from_mins(1);
@@ -61,7 +61,7 @@ impl Records {
         sealed: SealedSnapshot,
     ) -> Result<SealedSnapshot, FactsUnreadable> {
         let opened = self.keys().and_then(|keys| keys.open(host, &sealed));
-        let Some(snapshot) = opened.filter(|snapshot| snapshot.has_separate_facts()) else {
+        let Some(snapshot) = opened.filter(ServerSnapshot::has_separate_facts) else {
             return Ok(sealed);
         };
 

@@ -89,8 +89,8 @@ fn keys_match_in_any_case() {
 
     assert!(reply.defer);
     assert_eq!((reply.msg.as_str(), reply.revision.as_str()), ("m", ""));
-    assert_eq!(Vec::from_iter(reply.configuration.keys()), ["Identity", "identity"]);
-    assert_eq!(Vec::from_iter(reply.action_policies.keys()), ["A.policy"]);
+    assert_eq!(reply.configuration.keys().collect::<Vec<_>>(), ["Identity", "identity"]);
+    assert_eq!(reply.action_policies.keys().collect::<Vec<_>>(), ["A.policy"]);
     let claims = reply.server_claims.unwrap();
     assert_eq!((claims.ou.as_deref(), claims.permissions.unwrap().streams), (Some("o"), true));
     bad(r#"{"Defer":"yes"}"#, "`defer` should be a boolean but is string");

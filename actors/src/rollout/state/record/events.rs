@@ -173,12 +173,8 @@ impl ServerRecord {
             }
             RecordEvent::CheckTimedOut => (self.phase(), Self { version, ..self.after_check() }),
             RecordEvent::Withheld(diff) => {
-                let change = self.change.clone().map(|call| ServerChange {
-                    diff: Some(diff),
-                    is_withheld: true,
-                    ..call
-                });
-                (self.phase(), Self { version, change, ..self.clone() })
+                let withheld = |call| ServerChange { diff: Some(diff), is_withheld: true, ..call };
+                (self.phase(), Self { version, change: self.change.clone().map(withheld), ..self.clone() })
             }
             RecordEvent::Located(placement) => (self.phase(), Self { version, placement, ..self.clone() }),
             RecordEvent::Suspended(is_suspended) => (self.phase(), self.suspended(is_suspended, version)),
