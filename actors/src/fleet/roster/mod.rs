@@ -91,7 +91,8 @@ pub enum RosterEvent {
 pub struct Roster {
     settings: RosterSettings,
     pub(super) calls: OpenCalls,
-    hosts: HashMap<Identity, RosterEntry>,
+    /// Boxed, because the table has up to twice as many places as entries, and is copied when it grows.
+    hosts: HashMap<Identity, Box<RosterEntry>>,
     queue: Queue,
     /// The servers' timeouts, earliest first.
     due: BTreeSet<(Instant, Identity)>,
@@ -159,7 +160,7 @@ impl Roster {
     }
 
     pub fn get(&self, identity: &Identity) -> Option<&RosterEntry> {
-        self.hosts.get(identity)
+        self.hosts.get(identity).map(Box::as_ref)
     }
 
     /// When [`Self::handle_timeouts`] must be called next.
@@ -392,7 +393,7 @@ impl Roster {
 
     /// Adds a server. The caller then sets its state.
     fn insert(&mut self, identity: &Identity, entry: RosterEntry) {
-        self.hosts.insert(identity.clone(), entry);
+        self.hosts.insert(identity.clone(), Box::new(entry));
         self.count(identity);
     }
 

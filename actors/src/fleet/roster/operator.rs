@@ -75,7 +75,7 @@ impl Roster {
     }
 
     pub(crate) fn entries(&self) -> impl Iterator<Item = (&Identity, &RosterEntry)> {
-        self.hosts.iter()
+        self.hosts.iter().map(|(identity, entry)| (identity, &**entry))
     }
 
     /// The server that has waited longest in the queue.
