@@ -75,10 +75,11 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
 
     let terminal = Terminal::of_stdout();
     let has_rules = pages.iter().any(|report| report.has_rules);
+    let has_networks = rows.iter().any(|(host, _)| host.network.is_some());
     let is_terminal = terminal.is_some();
     let now = quartermaster_runtime::clock::now().seconds();
     for (host, instance) in &rows {
-        table.add_row([
+        let cells = [
             Cell::new(&host.identity),
             coloured(host.state),
             Cell::new(span(host.in_state_ms)),
@@ -90,12 +91,13 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
             Cell::new(
                 host.credential.as_ref().map(|credential| renewal(credential, now)).unwrap_or_default(),
             ),
-            Cell::new(host.network.as_deref().unwrap_or_default()),
-        ]);
+        ];
+        // A pipe gets hidden columns too, so with only one network the cell is left out.
+        let network = has_networks.then(|| Cell::new(host.network.as_deref().unwrap_or_default()));
+        table.add_row(cells.into_iter().chain(network).collect::<Vec<_>>());
     }
 
     let has_expiry = pages.iter().flat_map(|report| &report.page.hosts).any(|host| host.credential.is_some());
-    let has_networks = rows.iter().any(|(host, _)| host.network.is_some());
     let columns = [
         (EXPIRES_COLUMN, has_expiry),
         (FAILURE_COLUMN, false),
