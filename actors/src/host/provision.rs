@@ -204,6 +204,8 @@ impl Cycle {
 
         // The site's own steps change other systems, such as DNS.
         self.run_steps(Step::Before).await?;
+        // Steps can take minutes. They are undone if the network has become unreachable meanwhile.
+        self.defer_if_unreachable(&decision).await?;
         let material = self.material(&decision, server_token.as_ref(), key.as_ref());
         self.configure_and_restart(material).await
     }

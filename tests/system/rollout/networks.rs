@@ -113,6 +113,32 @@ async fn no_server_is_sent_to_an_unreachable_network() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn outage_during_a_step_keeps_the_server_back() {
+    let mut deployment = Deployment::new(BrokerOptions::new());
+    let [started, go, undone] = ["started", "go", "undone"].map(|name| deployment.dir.path().join(name));
+    let wait = r#"touch "$0"; until [ -e "$1" ]; do sleep 0.1; done"#;
+    let attrs = json!({"command": ["sh", "-c", wait, started, go], "undo": ["touch", undone]});
+    let steps = json!({"before": [{"name": "wait", "provider": "run", "action": "run", "attrs": attrs}]});
+    let yaml = format!("providers: {{run: {{source: builtin/exec}}}}\nsteps: {steps}");
+    let mut instance = deployment.instances(1, "", &yaml).remove(0);
+    instance.start();
+    instance.process().ready().await;
+    let east = deployment.servers("east", 1).await;
+
+    eventually("the step runs", || started.exists()).await;
+    deployment.east.stop();
+    reports(&mut instance, "`east`").await;
+    std::fs::write(&go, "").unwrap();
+
+    eventually("the step is undone, or the server configured", || {
+        undone.exists() || east.stats().configures > 0
+    })
+    .await;
+    assert_eq!(east.stats().configures, 0);
+    eventually("it is deferred", || view(&mut instance, EAST)["state"] == "deferred").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn unmonitored_network_is_never_contacted() {
     let deployment = Deployment::new(BrokerOptions::new());
     let customer = TcpListener::bind("127.0.0.1:0").unwrap();
