@@ -346,7 +346,7 @@ impl Records {
 
         let state = &mut *self.change();
         state.bucket.note_readable(host);
-        state.bucket.stored.insert(host.clone(), RecordStamp { sequence, version });
+        state.note_own_write(host, RecordStamp { sequence, version });
         let is_still_current = state.records.get(host).map_or(0, |record| record.version) == version;
         if is_still_current {
             state.mark_written(host);

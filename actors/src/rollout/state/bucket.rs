@@ -145,6 +145,16 @@ impl RolloutState {
         self.bucket.removed.remove(host);
     }
 
+    /// Notes a write that the broker has acknowledged. The watch may have delivered a later value first. While
+    /// a removal is unwritten, such a value is ignored, so it has to be read again.
+    pub fn note_own_write(&mut self, host: &Identity, written: RecordStamp) {
+        let delivered = self.bucket.stored.insert(host.clone(), written);
+        let later = delivered.filter(|delivered| delivered.sequence > written.sequence);
+        if let Some(later) = later.filter(|_| self.records.get(host).is_none()) {
+            self.doubt_value(host.clone(), later.sequence);
+        }
+    }
+
     /// Has a server's record read from the stream's leader, because the watch may be behind.
     pub fn doubt_value(&mut self, host: Identity, delivered: u64) {
         self.bucket.doubted.insert(host, delivered);

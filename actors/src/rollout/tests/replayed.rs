@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::mirror::BucketCopy as _;
-use crate::rollout::state::bucket::RECORD;
+use crate::rollout::state::bucket::{RECORD, RecordStamp};
 
 fn record() -> Vec<u8> {
     let mut record = ServerRecord::default();
@@ -84,4 +84,21 @@ async fn lost_record_is_written_back() {
     records.settle_doubt(&host(2), 0, 0, b"");
 
     assert!(records.read().records.unwritten().contains(&host(2)));
+}
+
+#[actix::test]
+async fn record_that_overtakes_our_removal_is_read_again() {
+    let site = SimulatedRollout::start(|_| {});
+    let records = &site.rollout().records;
+
+    records.change().mark_unwritten(&host(1));
+    deliver(&site, 1, 7, &record());
+    assert!(!is_listed(&site, 1));
+
+    records.change().note_own_write(&host(1), RecordStamp { sequence: 6, version: 0 });
+    records.change().mark_written(&host(1));
+    assert_eq!(records.read().bucket.doubted().get(&host(1)), Some(&7));
+
+    records.settle_doubt(&host(1), 7, 7, &record());
+    assert!(is_listed(&site, 1));
 }
