@@ -175,7 +175,7 @@ groups:
           summary: '{{ $labels.instance }} drops discovered servers'
           description: 'A queue is full, by default at 50,000 waiting servers. The next discovery finds the servers again. If this persists, the queue is too small, or somebody is inventing servers.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastersightingsdropped'
-      # `quartermaster status` shows who paused the instance, when and why. `quartermaster resume --why TEXT` ends the
+      # `quartermaster status` shows who paused the instance, when and why. `quartermaster resume --reason TEXT` ends the
       # pause.
       - alert: QuartermasterPausedForLong
         expr: 'choria_provisioner_paused == 1 unless on (job, instance) choria_election_leader == 0'
@@ -292,11 +292,11 @@ groups:
       #    `quartermaster helper test --identity NAME`. If the
       #    servers do run, check that they are in one of `fleet.collectives` and that their clocks are right.
       # 3. Correct the rules, the helper or the configuration. The new revision ends the pause. If the cause was
-      #    elsewhere, run `quartermaster resume --why TEXT`.
+      #    elsewhere, run `quartermaster resume --reason TEXT`.
       # 4. Affected servers with the [rescue script](rescue.md) return by themselves. Quartermaster can't reach the
       #    others. Set `plugin.choria.server.provision = true` in their configuration, and restart Choria on them.
       #    Those that return soon count as `came_back` and wait for their next attempt.
-      #    `quartermaster retry --cause came_back --why TEXT` starts it now.
+      #    `quartermaster retry --cause came_back --reason TEXT` starts it now.
       - alert: QuartermasterPausedAutomatically
         expr: 'quartermaster_provisioning_paused{cause="staging"} == 1'
         for: 0m
@@ -329,7 +329,7 @@ groups:
       # 1. If `what` is `signer`, replace the file in `jwt_signing_token`; no restart is needed. If it is `ca`, add
       #    the new CA to brokers and clients, then [give it to the helper](reference/renewal.md#a-signer-or-ca-that-ends). In a site of `init`,
       #    [`rotate signer` and `rotate ca`](rotation.md) take these steps and the next one.
-      # 2. `quartermaster reprovision --expires-within 30d --why TEXT --dry-run` shows how long the renewal takes. Run
+      # 2. `quartermaster reprovision --expires-within 30d --reason TEXT --dry-run` shows how long the renewal takes. Run
       #    it without `--dry-run`.
       - alert: QuartermasterIssuerExpires
         expr: 'quartermaster_issuer_expires_seconds < 30 * 86400'
@@ -343,11 +343,11 @@ groups:
       # List those with expired credentials: `quartermaster hosts --expires-within 0`. Such a server works until
       # it reconnects, so **don't restart brokers now**.
       #
-      # 1. Renew those that are still connected: `quartermaster reprovision --expires-within 0 --why TEXT`.
+      # 1. Renew those that are still connected: `quartermaster reprovision --expires-within 0 --reason TEXT`.
       # 2. Those with the [rescue script](rescue.md) return by themselves.
       #    Quartermaster can't reach the others. Give them a valid provisioning.jwt, set
       #    `plugin.choria.server.provision = true` in their configuration, and restart Choria.
-      # 3. Remove retired servers: `quartermaster forget NAME --why TEXT`.
+      # 3. Remove retired servers: `quartermaster forget NAME --reason TEXT`.
       #
       # Other servers are stranded because they [did not return from a restart](reasons.md#unconfirmed), or
       # because their provisioning fails after a call-back. `quartermaster status` has the cause and the remedy.
@@ -372,7 +372,7 @@ groups:
           description: 'The login fleet, JetStream or the signing token does not work. `quartermaster status` names the cause.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterblocked'
       # Running servers got their credentials from another provisioner, or `state_dir` was lost. Renew them once with
-      # `quartermaster reprovision --expiry-unknown --why TEXT`.
+      # `quartermaster reprovision --expiry-unknown --reason TEXT`.
       - alert: QuartermasterExpiryUnknown
         expr: 'quartermaster_credentials_unknown > 0'
         for: 60m
@@ -395,7 +395,7 @@ groups:
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalheld'
       # `renewal.max_failures` servers have not come back in working order, so only emergency renewal continues.
       # `quartermaster status` names them. Correct the cause. Then repair or forget these servers, or run
-      # `quartermaster resume --why corrected`. See [If renewal is stopped](renewal.md#if-renewal-is-stopped).
+      # `quartermaster resume --reason corrected`. See [If renewal is stopped](renewal.md#if-renewal-is-stopped).
       - alert: QuartermasterRenewalStopped
         expr: 'quartermaster_renewal_stopped == 1'
         for: 5m
@@ -423,7 +423,7 @@ groups:
       # - A server with the [rescue script](rescue.md) returns about ten minutes after it starts.
       # - To bring another one back, set `plugin.choria.server.provision = true` in its configuration, and restart
       #   Choria on it. It needs a valid provisioning.jwt.
-      # - If it is gone for good, run `quartermaster forget NAME --why gone`.
+      # - If it is gone for good, run `quartermaster forget NAME --reason gone`.
       - alert: QuartermasterServersLockedOut
         expr: 'quartermaster_hosts_locked_out > 0'
         for: 15m
@@ -456,7 +456,7 @@ groups:
       # Servers with valid credentials are in provisioning mode again, and are provisioned within the limit of
       # staging. The log names them. This is normal after a reinstallation. Otherwise, look for `reprovision` in their
       # Choria logs: if the caller is the login `fleet`, that login was stolen and must be replaced. If they never
-      # stopped serving, somebody uses their names: run `quartermaster pause --why TEXT`.
+      # stopped serving, somebody uses their names: run `quartermaster pause --reason TEXT`.
       - alert: QuartermasterUnexpectedReturns
         expr: 'increase(quartermaster_unexpected_returns_total[30m]) > 3'
         for: 0m

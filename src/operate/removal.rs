@@ -375,7 +375,7 @@ fn ways_back(admissions: &Admissions, targets: &[Target]) -> Vec<String> {
     if let Some(invitation) = fitting.next() {
         let which = if fitting.next().is_some() { "--all" } else { &invitation.id };
         ways.push(format!(
-            "the machine may have an invitation that is still valid: run `quartermaster uninvite {which} --why stolen`"
+            "the machine may have an invitation that is still valid: run `quartermaster uninvite {which} --reason stolen`"
         ));
     }
     ways

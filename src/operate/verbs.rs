@@ -525,7 +525,7 @@ async fn retry_host(operator: &Operator, name: String) -> Result<ChangeEffect, O
     let warning = serves.then(|| {
         format!(
             "{name} was last seen serving, and a retry only reaches servers in provisioning mode. \
-             To provision it again, run `quartermaster reprovision {name} --why REASON`"
+             To provision it again, run `quartermaster reprovision {name} --reason REASON`"
         )
     });
     Ok(ChangeEffect { warning, ..is_retried.into() })

@@ -101,7 +101,7 @@ impl AdmissionNetwork {
         let name = machine.dir.split_once('/').unwrap().1;
         // A server that is known only counts as back when it answers a discovery.
         let looks = |answer: &Value| {
-            is(&answer["now"]) || (self.folder.attempt("quartermaster discover --why test"), false).1
+            is(&answer["now"]) || (self.folder.attempt("quartermaster discover --reason test"), false).1
         };
         self.folder.answer(&format!("host {name}"), looks)["now"].take()
     }
@@ -114,7 +114,7 @@ impl AdmissionNetwork {
     /// Waits until it serves, and returns the key to which its name is bound.
     pub fn serves(&self, machine: &Machine) -> Value {
         eventually_blocking_within(PATIENCE, &format!("{} to be configured", machine.dir), || {
-            self.folder.attempt("quartermaster discover --why test");
+            self.folder.attempt("quartermaster discover --reason test");
             self.is_configured(machine).then_some(())
         });
         self.wait(machine, |now| now["state"] == "serving")["machine"]["key"].take()
@@ -206,7 +206,7 @@ fn bound_names(option: &str) {
         ["web1", "web2", "web3"].map(|name| site.boot("true", name, Shows::Evidence, Some("valid.json")));
     let keys = [&web1, &web2, &web3].map(|machine| site.serves(machine));
     site.folder.run("rm true/*/invitation.json");
-    site.order("quartermaster reprovision web1.example.net --why test");
+    site.order("quartermaster reprovision web1.example.net --reason test");
     eventually_blocking_within(PATIENCE, "the renewal", || (site.renewals() == 1).then_some(()));
 
     // While the machines are off, others claim their names.
@@ -214,7 +214,7 @@ fn bound_names(option: &str) {
     for machine in [web1, web2, web3] {
         site.reset(machine);
     }
-    site.order("quartermaster forget web1.example.net --why test");
+    site.order("quartermaster forget web1.example.net --reason test");
     let [other_key, no_key, replayed, other_case] = [
         ("web1", Shows::Evidence),
         ("web2", Shows::Nothing),
@@ -233,7 +233,7 @@ fn bound_names(option: &str) {
 
     // web1 was reinstalled, web2 was only reset, and web3 is retired.
     site.accept(&other_key);
-    site.order("quartermaster remove web3.example.net --why retired");
+    site.order("quartermaster remove web3.example.net --reason retired");
     let (web2, web3) = (
         site.boot("true", "web2", Shows::Evidence, None),
         site.boot("next", "web3", Shows::Evidence, Some("valid.json")),
@@ -261,14 +261,14 @@ fn known_names(option: &str) {
 
     site.reset(web3);
     let web3 = site.boot("true", "web3", Shows::Evidence, None);
-    site.order("quartermaster reprovision web1.example.net web2.example.net --why test");
+    site.order("quartermaster reprovision web1.example.net web2.example.net --reason test");
     site.is_pending(&web3, "the name is new, and it shows no invitation");
     eventually_blocking_within(2 * PATIENCE, "both renewals", || (site.renewals() == 2).then_some(()));
     assert_eq!([site.serves(&web1), site.serves(&web2)], [site.key_of(&web1).into(), Value::Null]);
 
     // A server whose host key was replaced counts against the failure limit.
     site.folder.run(&format!("rm {0}/host; ssh-keygen -qt ed25519 -N '' -f {0}/host", web1.dir));
-    site.order("quartermaster reprovision web1.example.net --why test");
+    site.order("quartermaster reprovision web1.example.net --reason test");
     site.is_pending(&web1, "another host key");
     site.folder.answer("status", |status| {
         status["rollout"]["pending_after_call"] == 1 && status["outlook"]["failed"] == 1

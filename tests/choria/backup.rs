@@ -107,7 +107,9 @@ fn restore(option: &str, instances: usize) {
 
     site.folder.run(&end_revived);
     let key = site.key_of(&later);
-    site.order(&format!("quartermaster accept web3.example.net --key {key} --label role=web --why restored"));
+    site.order(&format!(
+        "quartermaster accept web3.example.net --key {key} --label role=web --reason restored"
+    ));
     site.folder.run(&resume);
     for other in &mut others {
         other.start(&mut site.folder);

@@ -53,20 +53,20 @@ fn an_operator_pauses_resumes_and_drains_in_an_issuer_network() {
     let status = answered(&network, &["status"]);
     assert_eq!((&status["link"]["connected"], &status["ready"]["role"]), (&json!(true), &json!("leading")));
 
-    let paused = answered(&network, &["pause", "--who", "ann", "--why", "the move"]);
+    let paused = answered(&network, &["pause", "--who", "ann", "--reason", "the move"]);
     assert!(paused["run_state"]["says"].as_str().expect("a sentence").starts_with("paused by ann since "));
     network.start_server(name);
     network.tap().startup(name, "provision_mode_server", 1);
     assert!(!provisioner.output().contains("Provisioning web1"), "a paused instance provisions nobody");
 
-    answered(&network, &["resume", "--who", "ann", "--why", "the move is over"]);
+    answered(&network, &["resume", "--who", "ann", "--reason", "the move is over"]);
     network.tap().startup(name, "server", 1);
     let host = eventually_blocking_within(PATIENCE, "the attempt in the history", || {
         let host = answered(&network, &["host", name]);
         (host["history"][0]["ending"] == "provisioned").then_some(host)
     });
     assert!(host["history"][0]["helper"]["ending"].is_string(), "{host}");
-    answered(&network, &["drain", "--all", "--who", "ann", "--why", "a new version"]);
+    answered(&network, &["drain", "--all", "--who", "ann", "--reason", "a new version"]);
     provisioner.ends();
 }
 
@@ -77,8 +77,8 @@ fn an_operator_has_control_in_an_x509_network() {
     let _site = Site::open(network.path());
     let mut provisioner = Provisioner::start(&network);
     assert_eq!(answered(&network, &["status"])["link"]["connected"], true);
-    let paused = answered(&network, &["pause", "--who", "ann", "--why", "the move"]);
+    let paused = answered(&network, &["pause", "--who", "ann", "--reason", "the move"]);
     assert_eq!(paused["run_state"]["paused"]["who"], "ann");
-    answered(&network, &["drain", "--all", "--who", "ann", "--why", "a new version"]);
+    answered(&network, &["drain", "--all", "--who", "ann", "--reason", "a new version"]);
     provisioner.ends();
 }

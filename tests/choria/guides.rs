@@ -97,7 +97,7 @@ fn policies_decide_who_may_call() {
     save(&folder, RULES, "policies", "opa_policies:");
     let renew = || {
         eventually_blocking_within(PATIENCE, "the renewal", || {
-            let call = "quartermaster reprovision web1.example.net --wait --why rego";
+            let call = "quartermaster reprovision web1.example.net --wait --reason rego";
             folder.attempt(call).status.success().then_some(())
         });
     };

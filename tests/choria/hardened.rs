@@ -52,12 +52,12 @@ fn added_host_key(option: &str) {
     assert_eq!(site.serves(&web1), bound);
 
     add_key(&site, FOLDER, "ed25519");
-    site.order("quartermaster reprovision web1.example.net --why test");
+    site.order("quartermaster reprovision web1.example.net --reason test");
     eventually_blocking_within(PATIENCE, "the renewal", || (site.renewals() == 1).then_some(()));
     assert_eq!(site.serves(&web1), bound);
 
     // The added key doesn't hide a revoked one.
-    site.order("quartermaster remove web1.example.net --revoke --why stolen");
+    site.order("quartermaster remove web1.example.net --revoke --reason stolen");
     site.folder.run(&format!("mkdir -p false/web2.example.net; cp -rp {FOLDER} false/web2.example.net"));
     let renamed = site.boot("false", "web2", Shows::Evidence, None);
     site.is_pending(&renamed, "host key is revoked");
@@ -71,7 +71,7 @@ fn ecdsa_machine_is_singled_out() {
     site.is_pending(&impostor, "no invitation");
 
     let key = add_key(&site, FOLDER, "ecdsa");
-    site.order(&format!("quartermaster accept web1.example.net --key {key} --why test"));
+    site.order(&format!("quartermaster accept web1.example.net --key {key} --reason test"));
     let web1 = site.boot("true", "web1", Shows::Evidence, None);
     assert_eq!(site.serves(&web1), key);
     assert_eq!(site.credential(&impostor), "");
@@ -83,7 +83,7 @@ fn renamed_machine_keeps_its_key() {
     let renaming = "  configuration:\n    identity: db1.example.net\n";
     site.folder.change("provisioner/rules.yaml", "  configuration:\n", renaming);
     let key = add_key(&site, FOLDER, "ecdsa");
-    site.order(&format!("quartermaster accept db1.example.net --key {key} --why test"));
+    site.order(&format!("quartermaster accept db1.example.net --key {key} --reason test"));
 
     add_key(&site, FOLDER, "ed25519");
     let web1 = site.boot("true", "web1", Shows::Evidence, None);

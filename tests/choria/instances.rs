@@ -85,7 +85,7 @@ fn second_renews(folder: &mut Folder, credential: &str) {
 
     hand_over(folder, SECOND);
     folder.answer("status", |status| status["outlook"]["same"] == 1);
-    folder.run("quartermaster reprovision --all --wait --why test");
+    folder.run("quartermaster reprovision --all --wait --reason test");
     assert_ne!(folder.text(&credential), before);
 }
 

@@ -63,7 +63,7 @@ fn a_network_is_checked_and_controlled() {
     }
     folder.prints("renewal", "--wait");
     folder.logs("Renewed web1.example.net");
-    until(&folder, "quartermaster reprovision --cancel --why 'wrong servers'", "");
+    until(&folder, "quartermaster reprovision --cancel --reason 'wrong servers'", "");
     folder.logs("wrong servers");
 
     folder.prints("control", "quartermaster pause");
@@ -119,7 +119,7 @@ fn machines_are_invited_accepted_and_removed() {
     assert_shown("admission", "reinstalled", result);
     has(warning, "has shown no key");
     has(&folder.run("quartermaster host web1.example.net"), key.trim());
-    folder.run("quartermaster remove web1.example.net --why retired");
+    folder.run("quartermaster remove web1.example.net --reason retired");
     has(&folder.text("provisioner/state/audit.log"), "retired");
 }
 

@@ -10,7 +10,7 @@ use super::trust::vault;
 use crate::support::{PATIENCE, eventually_blocking_within};
 
 const CONFIG: &str = "provisioner/provisioner.yaml";
-const REPROVISION: &str = "quartermaster reprovision web1.example.net --wait --why test";
+const REPROVISION: &str = "quartermaster reprovision web1.example.net --wait --reason test";
 
 /// The server's token or certificate, and when that ends.
 fn credential(network: &Network) -> (String, i64) {
@@ -84,7 +84,7 @@ fn after_a_crash_during_a_step() {
     serve_with_steps(&mut network, "while [ -e slow ]; do touch waiting; sleep 0.2; done");
     let (old, old_end) = credential(&network);
 
-    network.folder.run("touch slow; quartermaster reprovision web1.example.net --why test");
+    network.folder.run("touch slow; quartermaster reprovision web1.example.net --reason test");
     eventually_blocking_within(PATIENCE, "the step", || {
         network.folder.file("waiting").exists().then_some(())
     });

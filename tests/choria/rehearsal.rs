@@ -137,7 +137,7 @@ fn missing_row_keeps_server_in_service() {
     let before = site.file("web1", "server.conf");
 
     site.folder.change(TABLE, "web1.example.net,london\n", "");
-    let said = site.exits(1, "reprovision --all --wait --why test");
+    let said = site.exits(1, "reprovision --all --wait --reason test");
     assert!(
         said.contains("would be deferred: not in the inventory") && said.contains("1 of 2 servers"),
         "{said}"
@@ -150,7 +150,7 @@ fn missing_row_keeps_server_in_service() {
 
     // The prediction was right.
     site.folder.change(TABLE, "web2.example.net,paris\n", "");
-    let said = site.exits(1, "reprovision web2.example.net --force --wait --why test");
+    let said = site.exits(1, "reprovision web2.example.net --force --wait --reason test");
     assert!(said.contains("it is not serving: not in the inventory"), "{said}");
 }
 
@@ -161,7 +161,9 @@ fn request_survives_failover_and_reboot() {
 
     site.folder.change(RULES, "choria=admin ", "choria=ann ");
     assert!(site.exits(0, "diff").contains("(callers): choria=admin, "));
-    assert!(site.exits(1, "reprovision --outdated --wait --why left").contains("is called when it is back"));
+    assert!(
+        site.exits(1, "reprovision --outdated --wait --reason left").contains("is called when it is back")
+    );
 
     // The next instance has nothing but the bucket.
     site.stop_instance();
@@ -183,9 +185,9 @@ fn other_token_is_refused_as_predicted() {
     site.start_instance();
 
     assert_eq!(site.diff(""), json!([["would_fail", "other_token", ["web1.example.net"]]]));
-    site.exits(1, "reprovision --all --why test");
+    site.exits(1, "reprovision --all --reason test");
     assert!(
-        site.exits(1, "reprovision --all --force --wait --why test").contains("Incorrect provision token")
+        site.exits(1, "reprovision --all --force --wait --reason test").contains("Incorrect provision token")
     );
 }
 
@@ -207,7 +209,7 @@ fn policies_are_read_as_choria_does() {
 
     let predicted = site.diff("");
     let before = names.map(|name| site.file(name, "server.jwt"));
-    site.exits(1, "reprovision --all --force --wait --why test");
+    site.exits(1, "reprovision --all --force --wait --reason test");
 
     let unchanged = names.iter().zip(&before).filter(|(name, old)| site.file(name, "server.jwt") == **old);
     let mut refusing: Vec<_> = unchanged.map(|(name, _)| format!("{name}.example.net")).collect();
@@ -232,7 +234,7 @@ fn new_signer_and_roots_show() {
     assert!(shown.starts_with('~') && shown.contains("(signer): ") && shown.contains("(roots): "), "{shown}");
     assert_eq!(site.folder.text("provisioner/state/issued-certificates.jsonl").lines().count(), 1);
 
-    site.exits(0, "reprovision --outdated --wait --why test");
+    site.exits(0, "reprovision --outdated --wait --reason test");
     assert!(site.file("web1", "ssl/ca.pem").contains(site.folder.text("other.pem").trim()));
     site.exits(0, "diff --exit-code");
 }
@@ -382,7 +384,7 @@ fn server_with_aaasvc_is_renewed_and_steps_take_its_row() {
 
     site.has_condition("web1", "obeys", "answered");
     site.has_condition("web1", "steps", "rehearsed");
-    site.exits(0, "reprovision --all --wait --why test");
+    site.exits(0, "reprovision --all --wait --reason test");
 
     assert!(
         site.folder

@@ -18,7 +18,7 @@ impl AdmissionNetwork {
 
     fn renews(&self, machine: &Machine) {
         let old = self.credential(machine);
-        self.order("quartermaster reprovision --all --force --why test");
+        self.order("quartermaster reprovision --all --force --reason test");
         eventually_blocking_within(2 * PATIENCE, "new credentials", || {
             let new = self.credential(machine);
             (!new.is_empty() && new != old).then_some(())

@@ -93,7 +93,7 @@ fn credential(network: &Network, field: &str) -> Value {
 }
 
 fn reprovision(network: &Network, arguments: &[&str]) -> Value {
-    answered(network, &[&["reprovision", "--why", "a test"], arguments].concat())["reprovision"].clone()
+    answered(network, &[&["reprovision", "--reason", "a test"], arguments].concat())["reprovision"].clone()
 }
 
 /// Checks that no call is sent until some seconds after `due`, in Unix seconds.
@@ -176,7 +176,7 @@ fn is_left_out(kind: Kind, file: &str, life: u64, lines: &str, reason: &str) {
     let _provisioner = provision(&mut network, lines);
     let problem = credential(&network, "problem");
     assert!(problem.as_str().unwrap().contains(reason), "{problem}");
-    let plan = &refused(&network, &["reprovision", "--why", "a test", WEB])["reprovision"];
+    let plan = &refused(&network, &["reprovision", "--reason", "a test", WEB])["reprovision"];
     assert_eq!(plan["left_out"], json!([{"reason": problem, "hosts": 1, "examples": [WEB]}]));
     assert_eq!(plan["hosts"], 0);
     assert_not_called(&network, credential(&network, "renews").as_i64().unwrap());
@@ -230,7 +230,7 @@ fn refuses(callers: &str, token: &str, reason: &str) {
         assert!(problem.as_str().unwrap().contains("would refuse its call"), "{problem}");
         assert_not_called(&network, credential(&network, "renews").as_i64().unwrap());
 
-        let forced = refused(&network, &["reprovision", "--why", "a test", WEB, "--force", "--wait"]);
+        let forced = refused(&network, &["reprovision", "--reason", "a test", WEB, "--force", "--wait"]);
         assert_eq!(forced["reprovision"]["hosts"], 1);
         provisioner.shows(&renewals("refused"), 1.0);
         let reply = answer_to_call(&network, 1);

@@ -89,7 +89,7 @@ fn serve_and_renew(
     let rehearsed = finished_dry_run(network, renewed);
     let first = &rehearsed["reprovision"]["rehearsal"][0];
     assert!(first["result"] == "same" && first["hosts"] == renewed.len(), "{rehearsed}");
-    answered(network, &[&["reprovision", "--why", "a test"], renewed].concat());
+    answered(network, &[&["reprovision", "--reason", "a test"], renewed].concat());
     provisioner.shows(&renewals("renewed"), count);
     for server in renewed {
         network.tap().startup(server, "server", 2);

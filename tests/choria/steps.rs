@@ -23,7 +23,7 @@ fn renew_repeatedly(steps: &str) -> Network {
     network.serve(&["web1"]);
 
     for _ in 0..sized(2, 10) {
-        network.folder.run("quartermaster reprovision web1.example.net --wait --why test");
+        network.folder.run("quartermaster reprovision web1.example.net --wait --reason test");
     }
     network.answers("client", &["web1"]);
     network

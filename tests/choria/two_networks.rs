@@ -127,7 +127,7 @@ fn servers_are_provisioned_renewed_and_moved() {
 
     helper.answer(MOVES_EAST, &east.response(&network, MOVES_EAST));
     helper.answer(LEAVES_EAST, &default.response(&network, LEAVES_EAST));
-    answered(&network, &["reprovision", "--all", "--why", "a test"]);
+    answered(&network, &["reprovision", "--all", "--reason", "a test"]);
     provisioner.shows(&renewals("renewed"), 3.0);
     wait_until_listed(&network, ["east", "east", "default"]);
 

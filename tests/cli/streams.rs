@@ -18,7 +18,7 @@ const VERBS: &[(&[&str], i32)] = &[
     (&["run", "--config", "nosuch.yaml", "--choria-config", "choria.cfg"], 78),
     (&["status", "--server", "127.0.0.1:1"], 1),
     (&["watch", "--server", "127.0.0.1:1"], 1),
-    (&["pause", "--server", "127.0.0.1:1", "--why", "testing", "--json"], 1),
+    (&["pause", "--server", "127.0.0.1:1", "--reason", "testing", "--json"], 1),
     (&["completions", "zsh"], 0),
     (&["man"], 0),
     (&["--help"], 0),

@@ -15,7 +15,7 @@ const REASONS: &str = "# Why a server needs attention
 every attempt of one server.
 
 Failed servers are retried with growing delays. Once you have removed the cause,
-`quartermaster retry --cause helper --why TEXT` retries all servers with that reason at once. `hosts` and
+`quartermaster retry --cause helper --reason TEXT` retries all servers with that reason at once. `hosts` and
 `forget` take `--cause` too.
 
 The reasons from [broker_silent](#broker_silent) on come from rehearsals, and `quartermaster diff` lists

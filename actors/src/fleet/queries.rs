@@ -98,9 +98,9 @@ impl FleetKeeper {
     fn debt(&self, host: &Identity, step: &str, ago_ms: u64) -> FailureView {
         let error = format!("step {step} is not done");
         let remedy = if self.rollout().sees_servers() {
-            format!("repair the step, then: quartermaster reprovision {host} --why owed")
+            format!("repair the step, then: quartermaster reprovision {host} --reason owed")
         } else {
-            format!("do it by hand, then: quartermaster forget {host} --why done")
+            format!("do it by hand, then: quartermaster forget {host} --reason done")
         };
 
         let advice = Advice { remedy, ..Advice::about(FailureReason::Step, error.clone(), host) };

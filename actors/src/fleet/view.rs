@@ -318,7 +318,7 @@ impl HostView {
             None if machine.key.is_none() => "--without-key".to_owned(),
             None => return None,
         };
-        Some(format!("quartermaster accept {} {key} --why checked", self.identity))
+        Some(format!("quartermaster accept {} {key} --reason checked", self.identity))
     }
 
     /// Of several instances that list a server, the one with the lowest rank knows most: it works on it, or has done so.

@@ -22,7 +22,7 @@ named_enum! {
         /// The server answered a discovery, but not a later call. Check that it is on and reaches the broker.
         /// If all servers fail like this, check the network and the broker's permissions.
         ///
-        /// If the servers are gone for good, run `quartermaster forget --cause no_reply --why gone`.
+        /// If the servers are gone for good, run `quartermaster forget --cause no_reply --reason gone`.
         NoReply = "no_reply",
         /// The server refused the provisioner, because the setting `token` differs from the token in the
         /// server's provisioning.jwt.
@@ -83,12 +83,12 @@ named_enum! {
         /// [may rely on them](providers/steps.md#failures). `quartermaster host NAME` shows the provider's error.
         ///
         /// A server in service may still owe a step with `once`. Its next renewal tries that again. To do so now,
-        /// run `quartermaster reprovision NAME --why owed`.
+        /// run `quartermaster reprovision NAME --reason owed`.
         Step = "step",
         /// Quartermaster doesn't know whether a provider step was done, so the server waits for you, unless
         /// it was called back. Check the system that the step changes, and undo the step there if it was
-        /// done. Then `quartermaster retry NAME --why checked` tries the server again, and
-        /// `quartermaster forget NAME --why checked` leaves everything as it is.
+        /// done. Then `quartermaster retry NAME --reason checked` tries the server again, and
+        /// `quartermaster forget NAME --reason checked` leaves everything as it is.
         StepUnknown = "step_unknown",
         /// Provider steps could not be undone. The undo is retried, and the server waits until it succeeds.
         /// The provider's lines in the log show why it fails.
@@ -102,7 +102,7 @@ named_enum! {
         /// provisioning token without stopping renewal, use `quartermaster rotate token`.
         Conflict = "conflict",
         /// A running server has the same name. Rename one of the two, or shut down the one in provisioning
-        /// mode with `quartermaster reject NAME --why duplicate`.
+        /// mode with `quartermaster reject NAME --reason duplicate`.
         Duplicate = "duplicate",
         /// The server was configured and restarted, and is in provisioning mode again. Either its new
         /// configuration doesn't end provisioning mode, or Choria can't write it. Read
@@ -127,7 +127,7 @@ named_enum! {
         /// [Choria's log](troubleshooting.md#where-is-chorias-log) shows that. If its
         /// configuration is wrong, correct the rules or the helper: with the [rescue script](rescue.md), it
         /// returns after about ten minutes. A server that comes up later becomes `serving` by itself. If it
-        /// is gone for good, run `quartermaster forget NAME --why gone`.
+        /// is gone for good, run `quartermaster forget NAME --reason gone`.
         Unconfirmed = "unconfirmed",
     }
 }
@@ -152,7 +152,9 @@ impl FailureReason {
     /// that it can be copied and run as it stands.
     pub fn remedy(self, host: &str) -> String {
         let text = match self {
-            Self::NoReply => "check that they are on, or: quartermaster forget --cause no_reply --why gone",
+            Self::NoReply => {
+                "check that they are on, or: quartermaster forget --cause no_reply --reason gone"
+            }
             Self::WrongToken => "set `token` back if it changed, or replace their provisioning.jwt",
             Self::Refused | Self::InvalidReply | Self::KeyProof | Self::CameBack => {
                 "see `journalctl -u choria-server` there, and: quartermaster host {host}"
@@ -166,10 +168,10 @@ impl FailureReason {
             Self::Update => "check that provisioning.jwt allows it, and `upgrades_repository` has it",
             Self::Step | Self::Undo | Self::Pending => "quartermaster host {host}",
             Self::StepUnknown | Self::Journal => {
-                "check its steps, then: quartermaster retry {host} --why checked"
+                "check its steps, then: quartermaster retry {host} --reason checked"
             }
             Self::Conflict => "rename the clone; if there is none, a reply is forged",
-            Self::Duplicate => "rename one of them, or: quartermaster reject {host} --why duplicate",
+            Self::Duplicate => "rename one of them, or: quartermaster reject {host} --reason duplicate",
             Self::Busy => "wait, or stop the other provisioner",
             Self::Internal => "report a bug with the log, unless a leader or claim was just lost",
             Self::Unconfirmed => {

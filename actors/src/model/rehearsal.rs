@@ -71,8 +71,8 @@ rehearsal_reasons! {
     HelperFails = "helper_fails",
     /// The rules read the labels of the server's machine, and Quartermaster has lost them, for example
     /// with its disk. Give them back with
-    /// `quartermaster accept NAME --key KEY --label NAME=VALUE --why restored`. To call the server
-    /// without labels, run `quartermaster reprovision NAME --force --why unlabelled`.
+    /// `quartermaster accept NAME --key KEY --label NAME=VALUE --reason restored`. To call the server
+    /// without labels, run `quartermaster reprovision NAME --force --reason unlabelled`.
     LabelsUnknown = "labels_unknown",
     /// The inventory can't be reached, limits requests, or gives an answer that can't be used. So nothing
     /// is known about what the server would get. `quartermaster helper test --identity NAME` shows the
@@ -85,20 +85,20 @@ rehearsal_reasons! {
     ProviderDown = "provider_down",
     /// The server's last renewal had no usable reply, so it was [put back](renewal.md#put-a-server-back).
     /// It serves, but its credentials end when they did before. The message has the cause. Correct it,
-    /// and run `quartermaster reprovision NAME --why corrected` unless you want to wait for the next
+    /// and run `quartermaster reprovision NAME --reason corrected` unless you want to wait for the next
     /// attempt.
     PutBack = "put_back",
     /// The provisioning.jwt that the server last showed expires before its renewal, or `jwt_verify_cert`
     /// no longer verifies it. If the server were called back then, it would not be provisioned again.
     ///
     /// If you have changed `jwt_verify_cert` by mistake, set it back. Otherwise, replace the file on the
-    /// server, and run `quartermaster reprovision NAME --force --why replaced`.
+    /// server, and run `quartermaster reprovision NAME --force --reason replaced`.
     ProvisioningJwt = "provisioning_jwt",
     /// A server that is called back dials the brokers in its provisioning.jwt, not those in its
     /// configuration. None of them leads to a broker where Quartermaster listens.
     ///
     /// Let the old address lead to the broker again, for example with an alias in DNS. Or replace the
-    /// file on the server, and run `quartermaster reprovision NAME --force --why replaced`.
+    /// file on the server, and run `quartermaster reprovision NAME --force --reason replaced`.
     BrokerGone = "broker_gone",
     /// The setting `token` differs from the token in the server's provisioning.jwt, so the server would
     /// refuse its call. Set `token` back, or add the old one as `previous_token` and restart
@@ -106,7 +106,7 @@ rehearsal_reasons! {
     /// this gap.
     ///
     /// To keep the new token, replace the provisioning.jwt of each server and restart Choria there. Then
-    /// run `quartermaster reprovision NAME --force --why replaced`.
+    /// run `quartermaster reprovision NAME --force --reason replaced`.
     OtherToken = "other_token",
     /// The policy that the server was sent does not allow the login `fleet` to call `reprovision`. If
     /// that login has changed, give Quartermaster one with the earlier name. If another instance still
@@ -116,18 +116,18 @@ rehearsal_reasons! {
     /// `--agents choria_provision.reprovision`, as [for a switch](switching.md#3-let-it-see-running-servers).
     ///
     /// Otherwise, correct `choria_provision.policy` in the rules or the helper, and on the server. Then
-    /// run `quartermaster reprovision NAME --force --why corrected`.
+    /// run `quartermaster reprovision NAME --force --reason corrected`.
     CallerDenied = "caller_denied",
     /// The server has refused its last call, and the message has its answer. Most often its
     /// provisioning.jwt or its policy was changed on the machine. Correct that file and restart Choria
-    /// there. Then run `quartermaster reprovision NAME --why corrected`.
+    /// there. Then run `quartermaster reprovision NAME --reason corrected`.
     CallRefused = "call_refused",
     /// The running machine would be pending after its call, for example because its name was given to
     /// another host key. `quartermaster host NAME` shows the key to which the name belongs.
     ///
     /// If the running machine is the right one, read its key with
     /// `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub`, and run
-    /// `quartermaster accept NAME --key KEY --why checked`.
+    /// `quartermaster accept NAME --key KEY --reason checked`.
     NotAdmitted = "not_admitted",
     /// The server's name may no longer get a certificate. Change the setting that the message names:
     /// `certificates.names`, `cert_deny_list` or `allow_reserved_names`. If it names the constraints of
@@ -143,7 +143,7 @@ rehearsal_reasons! {
     /// The server would not come into service with what it would get now, or Quartermaster could not
     /// reach or call it afterwards. `quartermaster helper test --identity NAME` says what is wrong.
     /// Correct the rules, their table or the helper. To hand the server over all the same, run
-    /// `quartermaster reprovision NAME --force --why moved`.
+    /// `quartermaster reprovision NAME --force --reason moved`.
     ReplyUnfit = "reply_unfit",
     /// Quartermaster can't issue a token or certificate now. Its signing token or CA has expired, a key
     /// can't be read, Vault refuses, or the broker would refuse what the CA signs.
@@ -153,7 +153,7 @@ rehearsal_reasons! {
     /// Quartermaster has no facts of this server that it can read, so it can't rehearse the call. That is
     /// normal if an earlier release or another provisioner configured the server. Such servers are
     /// renewed one at a time, and are known afterwards. To do that now, run
-    /// `quartermaster reprovision NAME --why check`.
+    /// `quartermaster reprovision NAME --reason check`.
     ///
     /// If the facts exceed the limit for one server, 36 KiB compressed or 1 MiB uncompressed,
     /// `quartermaster diff NAME` says so. Reduce them first, because reprovisioning alone changes nothing.
@@ -163,7 +163,7 @@ rehearsal_reasons! {
     /// Quartermaster can't tell where the addresses in the server's provisioning.jwt lead. The server may
     /// see other names or networks, so this is no failure, and such servers are renewed one at a time.
     /// Check on the server that it reaches one of these addresses. To try it, run
-    /// `quartermaster reprovision NAME --why check`.
+    /// `quartermaster reprovision NAME --reason check`.
     RouteUnknown = "route_unknown",
     /// The other checks have passed, and the rest depends on the helper. A helper may have side effects,
     /// so rehearsals only run it if you [allow dry runs](helpers.md#dry-runs). A provider must also
@@ -184,12 +184,12 @@ rehearsal_reasons! {
     /// these the rules or the helper give it no usable configuration, or shut it down. Only this server is
     /// affected. Correct its facts, or change the rules or the helper to accept them. Renewal then continues by
     /// itself, and `quartermaster diff NAME` checks the server again at once. To reprovision it regardless, run
-    /// `quartermaster reprovision NAME --force --why facts`.
+    /// `quartermaster reprovision NAME --force --reason facts`.
     FactsChanged = "facts_changed",
     /// Several running machines answer to the server's name, for example because one is a copy of the other's
     /// disk. All of them would accept the reprovision request, and the copy could take the original's place.
     /// Switch the copy off, or give it a name of its own. Renewal continues after the next fleet scan.
-    /// `quartermaster reprovision NAME --force --why cloned` and emergency renewal don't wait for that.
+    /// `quartermaster reprovision NAME --force --reason cloned` and emergency renewal don't wait for that.
     Cloned = "cloned",
     /// The server has not been rehearsed yet, the inventory's quota is used up, or a later version has found a
     /// reason that this one doesn't know. `quartermaster diff NAME` rehearses it now.
@@ -231,34 +231,34 @@ impl RehearsalReason {
     pub fn remedy(self, host: &str) -> String {
         let text = match self {
             Self::ProvisioningJwt => {
-                "replace its provisioning.jwt, then: quartermaster reprovision {host} --force --why replaced"
+                "replace its provisioning.jwt, then: quartermaster reprovision {host} --force --reason replaced"
             }
             Self::BrokerGone => {
                 "let that address lead to the broker again, or replace its provisioning.jwt, then: \
-                 quartermaster reprovision {host} --force --why replaced"
+                 quartermaster reprovision {host} --force --reason replaced"
             }
             Self::BrokerSilent => "start that broker, or let this instance reach it; calls then continue",
             Self::LabelsUnknown => {
-                "give it its labels again: quartermaster accept {host} --key KEY --label NAME=VALUE --why restored"
+                "give it its labels again: quartermaster accept {host} --key KEY --label NAME=VALUE --reason restored"
             }
             Self::LookupFailed => "check the inventory; see: quartermaster helper test --identity {host}",
             Self::HelperFails => "correct the helper; see: quartermaster helper test --identity {host}",
             Self::ProviderDown => {
                 "repair the provider unless its schema was meant to change, and restart Quartermaster; see: quartermaster check"
             }
-            Self::PutBack => "correct the cause, then: quartermaster reprovision {host} --why corrected",
+            Self::PutBack => "correct the cause, then: quartermaster reprovision {host} --reason corrected",
             Self::OtherToken => {
                 "set `token` back, add the old one as `previous_token`, or replace its provisioning.jwt and \
-                 restart Choria there, then: quartermaster reprovision {host} --force --why replaced"
+                 restart Choria there, then: quartermaster reprovision {host} --force --reason replaced"
             }
             Self::CallerDenied => {
                 "give this instance the login that the policy names, or add it to `fleet.callers` as in docs/clusters.md#logins-with-different-names; \
                  with `aaasvc`, make that login with `--agents choria_provision.reprovision`; \
-                 or correct the policy on the server, then: quartermaster reprovision {host} --force --why corrected"
+                 or correct the policy on the server, then: quartermaster reprovision {host} --force --reason corrected"
             }
             Self::CallRefused => {
                 "correct its provisioning.jwt or its policy and restart Choria there, then: \
-                 quartermaster reprovision {host} --why corrected"
+                 quartermaster reprovision {host} --reason corrected"
             }
             Self::NotAdmitted => "accept the key of the running machine; see: quartermaster host {host}",
             Self::NameRefused => {
@@ -276,15 +276,15 @@ impl RehearsalReason {
                 "correct the server's facts, or let the rules or the helper accept them, then: quartermaster diff {host}"
             }
             Self::Cloned => {
-                "switch the clones off and wait for the next fleet scan, or: quartermaster reprovision {host} --force --why cloned"
+                "switch the clones off and wait for the next fleet scan, or: quartermaster reprovision {host} --force --reason cloned"
             }
             Self::CannotSign => "quartermaster check --connect",
             Self::FactsUnknown => {
                 "if its facts exceed the size limit, reduce them first; its next renewal stores them, or: \
-                 quartermaster reprovision {host} --why check"
+                 quartermaster reprovision {host} --reason check"
             }
             Self::RouteUnknown => {
-                "its next renewal shows it, or: quartermaster reprovision {host} --why check"
+                "its next renewal shows it, or: quartermaster reprovision {host} --reason check"
             }
             Self::HelperDecides => {
                 "set `helper_dry_run` as docs/helpers.md#dry-runs says; or make a real run: quartermaster helper test --identity {host}"

@@ -246,7 +246,7 @@ impl Rollout {
             let records = counted(state.bucket.unreadable.len(), "record", "records");
             obstacles.push(format!(
                 "the shared record of {name} cannot be read ({records} in all): upgrade this instance, \
-                 or run `quartermaster forget {name} --why unreadable`"
+                 or run `quartermaster forget {name} --reason unreadable`"
             ));
         }
 
@@ -311,7 +311,7 @@ impl Rollout {
         if let Some(name) = state.records.questions.obeyed() {
             warnings.push(format!(
                 "{name} took the question for a call, so no server is asked any more: set `renewal.ask_servers: false`, \
-                 or upgrade its Choria and run `quartermaster forget {name} --why upgraded`"
+                 or upgrade its Choria and run `quartermaster forget {name} --reason upgraded`"
             ));
         }
         warnings.extend(unreadable_debts(&state).filter(|_| self.records.has_once_steps()));
@@ -337,14 +337,14 @@ impl Rollout {
                 format!("so {they_are} not renewed")
             };
             warnings.push(format!(
-                "expiry unknown for {servers}, {consequence}: run `quartermaster reprovision --expiry-unknown --why REASON`"
+                "expiry unknown for {servers}, {consequence}: run `quartermaster reprovision --expiry-unknown --reason REASON`"
             ));
         }
         if token_unknown > 0 && self.settings.renewal.enabled {
             let servers_are = counted(token_unknown, "server is", "servers are");
             let them = if token_unknown == 1 { "it" } else { "them" };
             warnings.push(format!(
-                "{servers_are} not renewed, because somebody else provisioned {them}: run `quartermaster reprovision --expiry-unknown --why REASON`"
+                "{servers_are} not renewed, because somebody else provisioned {them}: run `quartermaster reprovision --expiry-unknown --reason REASON`"
             ));
         }
         if state.records.is_full() {
@@ -490,6 +490,6 @@ fn unreadable_debts(state: &RolloutState) -> Option<String> {
     let servers = counted(hosts.count() + 1, "server", "servers");
     Some(format!(
         "{name} owes a step that is sealed with another key ({servers} in all): give all instances that \
-         `facts_key_file`, or do the step yourself and run `quartermaster forget {name} --why done`"
+         `facts_key_file`, or do the step yourself and run `quartermaster forget {name} --reason done`"
     ))
 }

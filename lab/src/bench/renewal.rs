@@ -120,7 +120,9 @@ impl BenchRun<'_> {
     ) -> Result<Duration, StageError> {
         self.view.say(&format!("$ quartermaster reprovision '{names}' --wait"));
         let mut command = Command::new(&self.programs.provisioner);
-        command.args(["reprovision", names, "--wait", "--why", "benchmark", "--config"]).arg(&network.config);
+        command
+            .args(["reprovision", names, "--wait", "--reason", "benchmark", "--config"])
+            .arg(&network.config);
         command.kill_on_drop(true);
 
         // The fleet stands still if nobody reads its output.

@@ -251,11 +251,12 @@ mod tests {
 
     #[test]
     fn long_example_continues_between_arguments() {
-        let line = r#"quartermaster reprovision --expires-within 30d --why "the CA was replaced" --dry-run"#;
+        let line =
+            r#"quartermaster reprovision --expires-within 30d --reason "the CA was replaced" --dry-run"#;
 
         assert_eq!(
             continued(line),
-            "  quartermaster reprovision --expires-within 30d \\\n    --why \"the CA was replaced\" --dry-run"
+            "  quartermaster reprovision --expires-within 30d \\\n    --reason \"the CA was replaced\" --dry-run"
         );
     }
 }

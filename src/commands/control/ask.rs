@@ -32,7 +32,7 @@ use crate::operate::{HOSTS_PER_MESSAGE, RequestFields};
 const QUIET: Duration = Duration::from_millis(300);
 /// The quiet time is at least the timeout divided by this.
 const QUIET_DIVISOR: u32 = 20;
-/// How many servers of each instance `hosts` lists without `--most`.
+/// How many servers of each instance `hosts` lists without `--limit`.
 const DEFAULT_HOSTS: u64 = 100;
 /// Maximum number of replies, far above any real number of instances.
 const MAX_REPLIES: usize = 1000;

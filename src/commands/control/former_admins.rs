@@ -79,13 +79,13 @@ fn describe(admins: &[String], found: &FoundInvitations) -> String {
     }
     for InvitationView { id, name, uses, used, expires, by, .. } in by_id.into_values() {
         lines.push(format!("  {name}, by {by}, used {used} of {uses}, until {}", rfc3339(*expires)));
-        lines.push(format!("    quartermaster uninvite {id} --why \"its admin has left\""));
+        lines.push(format!("    quartermaster uninvite {id} --reason \"its admin has left\""));
     }
 
     match &found.gap {
         Some(why) => lines.push(format!(
             "Could not check all invitations of {who}: {why}. They stay valid. Look for them with \
-             `quartermaster invitations`, and cancel them with `quartermaster uninvite ID --why TEXT`."
+             `quartermaster invitations`, and cancel them with `quartermaster uninvite ID --reason TEXT`."
         )),
         None if lines.is_empty() => lines.push(format!("No invitation of {who} is valid.")),
         None => {}

@@ -143,7 +143,7 @@ fn left_out(body: &Value) -> Option<String> {
         (0, _) => Some("no servers found".to_owned()),
         (_, None) => None,
         (shown, Some(next)) => {
-            Some(format!("{shown} of {} servers; more with --after {next} or --most 0", page.total))
+            Some(format!("{shown} of {} servers; more with --after {next} or --limit 0", page.total))
         }
     }
 }

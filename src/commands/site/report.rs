@@ -348,7 +348,7 @@ impl Steps<'_> {
         if self.changed.contains(&RULES) || before.brokers != after.brokers {
             let commands = [
                 "quartermaster diff",
-                "quartermaster reprovision --outdated --wait --why \"the site has changed\"",
+                "quartermaster reprovision --outdated --wait --reason \"the site has changed\"",
             ];
             let sentence = "Bring the change to running servers. If `diff` calls some unknown, write '*' for --outdated:";
             self.add_commands(sentence, commands.map(str::to_owned).to_vec());

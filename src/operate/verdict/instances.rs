@@ -66,7 +66,7 @@ fn pause(status: &StatusReport, is_all_paused: bool) -> Option<Finding> {
         }
         None => finding,
     };
-    Some(finding.remedy("when the cause is gone: quartermaster resume --why REASON"))
+    Some(finding.remedy("when the cause is gone: quartermaster resume --reason REASON"))
 }
 
 /// A bad finding for each warning of an instance, except those that its report also lists elsewhere: they are

@@ -38,7 +38,7 @@ impl Finding {
                 let summary =
                     format!("{host} answers in the network `{found_in}`, but belongs to `{recorded_in}`");
                 let remedy = format!(
-                    "switch that machine off or rename it; if the server has moved: quartermaster forget {host} --why moved"
+                    "switch that machine off or rename it; if the server has moved: quartermaster forget {host} --reason moved"
                 );
                 Self::bad(FindingKind::Warning, summary).remedy(remedy)
             }

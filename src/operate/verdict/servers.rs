@@ -237,7 +237,7 @@ impl<'a> ServerFigures<'a> {
 
         let summary = format!("{} must be provisioned once to be renewed", servers(count));
         let finding = Finding::note(FindingKind::Renewal, summary);
-        Some(finding.remedy("quartermaster reprovision --expiry-unknown --why REASON"))
+        Some(finding.remedy("quartermaster reprovision --expiry-unknown --reason REASON"))
     }
 
     /// Servers that were shut down lately. The site has decided that, so it is no fault. But nothing else
@@ -365,7 +365,7 @@ impl<'a> ServerFigures<'a> {
 
         Some(format!(
             "rollback is limited for {count} without a verified SSH host key, such as {example}. Install \
-             quartermaster-evidence if it is missing, then run `quartermaster reprovision {example} --why attestation`; \
+             quartermaster-evidence if it is missing, then run `quartermaster reprovision {example} --reason attestation`; \
              see docs/reference/renewal.md#the-host-key"
         ))
     }
@@ -385,7 +385,7 @@ impl<'a> ServerFigures<'a> {
         for status in &self.site.instances {
             let Some(why) = &status.rollout.renewal_held else { continue };
             let remedy = if status.outlook.as_ref().is_some_and(|outlook| outlook.is_stopped) {
-                "correct the cause, and repair or forget the failed servers, or: quartermaster resume --why corrected"
+                "correct the cause, and repair or forget the failed servers, or: quartermaster resume --reason corrected"
             } else {
                 "correct the cause; renewal then continues"
             };

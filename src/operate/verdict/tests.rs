@@ -75,7 +75,7 @@ async fn limited_rollback_is_one_line_of_advice_for_a_cluster() {
     assert!(verdict.is_good && verdict.findings.is_empty(), "{verdict:?}");
     let [advice] = verdict.advice.as_slice() else { panic!("{verdict:?}") };
     assert!(advice.starts_with("rollback is limited for 3 servers"), "{advice}");
-    assert!(advice.contains("quartermaster reprovision web1 --why"), "{advice}");
+    assert!(advice.contains("quartermaster reprovision web1 --reason"), "{advice}");
     assert_eq!(judge(&[&report(&json!({}))], true).advice, [""; 0]);
 }
 

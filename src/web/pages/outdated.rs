@@ -57,7 +57,7 @@ pub(in crate::web) fn outdated_parts(
             p.calm { "This is a part of the fleet. " code { "quartermaster diff" } " shows all of it." }
         }
         @if has_outdated {
-            p.calm { (remedy("To bring them up to date: quartermaster reprovision --outdated --wait --why REASON")) }
+            p.calm { (remedy("To bring them up to date: quartermaster reprovision --outdated --wait --reason REASON")) }
         }
     };
     vec![("outdated", html)]

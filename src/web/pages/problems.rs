@@ -152,7 +152,7 @@ pub(super) fn remedies(report: &HostReport) -> Markup {
     if let Some(reason) = failing_call {
         all.push((reason.remedy(&report.host), Some(reason.name())));
     } else if failure.is_none() {
-        let update = format!("quartermaster reprovision {} --why REASON", report.host);
+        let update = format!("quartermaster reprovision {} --reason REASON", report.host);
         let update = rehearsal.is_some_and(Rehearsal::is_outdated).then_some(update);
         all.extend(report.remedy_of_conditions().or(update).map(|text| (text, None)));
     }

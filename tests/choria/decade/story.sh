@@ -67,7 +67,7 @@ three_instances() {
 second_admin() {
   follow "$(operate 'quartermaster site add admin oncall')"
   eventually obey clients/oncall "${servers[@]}"
-  operate 'cd clients/oncall; quartermaster reprovision web1.example.net --wait --why "first day"'
+  operate 'cd clients/oncall; quartermaster reprovision web1.example.net --wait --reason "first day"'
 }
 
 is_rotating() {
@@ -153,15 +153,15 @@ backup() {
 
 # The stolen machine keeps running, and is offered every way to new credentials.
 thief_gets_nothing() {
-  operate 'quartermaster reprovision --expiry-unknown --wait --why check'
-  operate 'quartermaster reprovision web2.example.net --force --why check' && fail 'the stolen machine is called'
-  operate 'quartermaster reprovision --all --wait --why check'
+  operate 'quartermaster reprovision --expiry-unknown --wait --reason check'
+  operate 'quartermaster reprovision web2.example.net --force --reason check' && fail 'the stolen machine is called'
+  operate 'quartermaster reprovision --all --wait --reason check'
   [[ $(credential web2) == "$stolen" ]] || fail 'the stolen machine was renewed'
 }
 
 theft() {
   stolen=$(credential web2)
-  manual admission '--revoke --why stolen'
+  manual admission '--revoke --reason stolen'
   thief_gets_nothing
 
   power web2 stop
@@ -183,7 +183,7 @@ wrong_port() {
 
   sed -i '/^  configuration:$/a\    plugin.choria.middleware_hosts: choria.example.net:4223' "$rules"
   install_rules
-  operate 'quartermaster reprovision --outdated --why "another port"'
+  operate 'quartermaster reprovision --outdated --reason "another port"'
   eventually was_rescued
 
   sed -i /:4223/d "$rules"
@@ -201,8 +201,8 @@ restore() {
 
   manual production 'tar -xzf'
   eventually instances_work 1
-  manual production 'uninvite --all --why restored'
-  manual production 'resume --why restored'
+  manual production 'uninvite --all --reason restored'
+  manual production 'resume --reason restored'
   for name in b c; do on "$name" systemctl start quartermaster; done
   eventually instances_work 3
 

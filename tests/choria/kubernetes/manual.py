@@ -169,7 +169,7 @@ def each_replica_renews():
         delete_pods(set(PODS) - {pod})
 
         before = [server.credential() for server in servers]
-        quartermaster("reprovision --all --wait --why test", pod)
+        quartermaster("reprovision --all --wait --reason test", pod)
 
         for server, credential in zip(servers, before):
             assert server.provisioned_by()[-1] == pod, (pod, server.provisioned_by())
@@ -185,7 +185,7 @@ def change_files():
     run(manual("kubectl replace"))
 
     wait_for("a good verdict", lambda: status().get("verdict", {}).get("is_good"))
-    quartermaster("reprovision --outdated --wait --why test")
+    quartermaster("reprovision --outdated --wait --reason test")
     wait_until_all_serve()
     for server in servers:
         assert "ttl=77\n" in (server.folder / "server.conf").read_text(), server.name
@@ -199,7 +199,7 @@ def upgrade_during_batch():
     old_logs = follow_logs("old")
 
     add_servers(6)
-    quartermaster("reprovision --why test " + " ".join(earlier))
+    quartermaster("reprovision --reason test " + " ".join(earlier))
     upgrade = start("upgrade.log", "sh", "-ec", manual("helm upgrade"))
 
     wait_for("the first pod to stop", lambda: get("statefulset quartermaster")["status"].get("currentReplicas") != 3)

@@ -74,11 +74,13 @@ fn token(kind: &str) {
     network.folder.answer("host web3.example.net", |host| host["now"]["failure"]["reason"] == "wrong_token");
 
     // This one accepts the new token, but shows the old file.
-    network.folder.run("quartermaster pause --why test");
+    network.folder.run("quartermaster pause --reason test");
     network.deliver("web4");
     network.boot("web4");
     network.logs("web4", "provisioning.node.web4");
-    network.folder.run("scp old/image/provisioning.jwt web4:/etc/choria/; quartermaster resume --why test");
+    network
+        .folder
+        .run("scp old/image/provisioning.jwt web4:/etc/choria/; quartermaster resume --reason test");
     network.logs("instance", "has neither `token` nor `previous_token`");
 }
 
@@ -120,7 +122,7 @@ fn token_is_forced_and_rolled_back() {
 
     let token = |folder: &str| network.claims(&format!("{folder}/provisioning.jwt"))["cht"].clone();
     assert_eq!(token("servers/web1.example.net"), token("old/image"));
-    network.folder.run("quartermaster reprovision --all --wait --why test --timeout 20s");
+    network.folder.run("quartermaster reprovision --all --wait --reason test --timeout 20s");
 }
 
 #[test]
@@ -258,7 +260,7 @@ fn ca_is_forced_and_rolled_back() {
     // Now web1 has only the new root, and web2 only the old one.
     network.restart_broker();
     network.answers("client", &["web1"]);
-    network.folder.answer("reprovision web1.example.net --why test", |report| report["changed"] == true);
+    network.folder.answer("reprovision web1.example.net --reason test", |report| report["changed"] == true);
     eventually_blocking_within(PATIENCE, "web1 to drop the old root", || {
         (network.json("status")["behind"] == json!([])).then_some(())
     });

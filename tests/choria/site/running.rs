@@ -30,7 +30,7 @@ fn stop(mut process: Process) {
 
 fn update_servers(folder: &Folder) {
     until(folder, "quartermaster hosts --outdated", "web1.example.net");
-    until(folder, "quartermaster reprovision --outdated --wait --why test", "");
+    until(folder, "quartermaster reprovision --outdated --wait --reason test", "");
 }
 
 /// Sends an admin's request again with the login of a reader, also as another command.
@@ -49,7 +49,7 @@ fn copies_are_refused(folder: &Folder) {
         };
         send("pause", r#"{"who":"oncall","why":"only-once"}"#.into()).await;
 
-        folder.run("cd laptops/oncall; quartermaster resume --why only-once --timeout 20s");
+        folder.run("cd laptops/oncall; quartermaster resume --reason only-once --timeout 20s");
         let copy = requests.next().await.unwrap().payload;
         lacks(&String::from_utf8_lossy(&copy), "only-once");
         send("resume", copy.clone()).await;
@@ -92,13 +92,13 @@ fn operators(option: &str, collective: &str) {
 
     let reader = "--config laptops/monitoring/control.yaml --timeout 20s";
     until(&folder, &format!("quartermaster hosts {reader}"), "web1.example.net");
-    for command in ["pause --why x", "forget web1.example.net --why x", "invite web2.example.net"] {
+    for command in ["pause --reason x", "forget web1.example.net --reason x", "invite web2.example.net"] {
         has(&fails(&folder, &format!("quartermaster {command} {reader}")), "monitoring may only read");
     }
     assert_eq!(folder.run("grep forbidden provisioner/state/audit.log | grep -c monitoring"), "3\n");
     folder.run(&format!("quartermaster status --fail-on paused,broker {reader}"));
 
-    let discover = "cd laptops/oncall; quartermaster discover --why";
+    let discover = "cd laptops/oncall; quartermaster discover --reason";
     until(&folder, &format!("{discover} first"), "");
     has(&folder.run("grep first provisioner/state/audit.log"), "\"oncall\"");
 
@@ -196,10 +196,10 @@ fn growth(option: &str) {
     knows_everything(&folder, "--instance c");
     stop(second);
 
-    has(&fails(&folder, "quartermaster reprovision --outdated --why test"), "not installed");
+    has(&fails(&folder, "quartermaster reprovision --outdated --reason test"), "not installed");
     // The site's owner may not read the record of what root has installed.
     folder.run("mv etc/.installed.json record && mkdir etc/.installed.json");
-    has(&fails(&folder, "quartermaster reprovision --outdated --why test"), "not installed");
+    has(&fails(&folder, "quartermaster reprovision --outdated --reason test"), "not installed");
     folder.run("rmdir etc/.installed.json && mv record etc/.installed.json");
     folder.run("quartermaster site install");
     update_servers(&folder);

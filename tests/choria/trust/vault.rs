@@ -151,7 +151,7 @@ fn policies_are_judged_by_vault() {
     // A request without these parameters is refused, but a real one has them.
     allow(r#"required_parameters = ["csr", "common_name"]"#);
     says(&network.folder, CHECK, "ok: trial certificate from Vault");
-    network.folder.run("quartermaster reprovision web1.example.net --wait --why test");
+    network.folder.run("quartermaster reprovision web1.example.net --wait --reason test");
 
     assert!(!outcome(&network.folder, CHECK).1.contains("put back"));
     allow(r#"allowed_parameters = { common_name = [], csr = [], ttl = ["7776000s"] }"#);

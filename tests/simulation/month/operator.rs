@@ -85,7 +85,7 @@ impl Operator {
             self.is_steady && !world.has_outage() && !world.is_jetstream_electing() && !may_be_refused;
         let timeout = if must_succeed { "20s" } else { "5s" };
         let brokers = world.stage.urls(Dialler::Anybody).join(",");
-        let options = ["--why", WHY, "--json", "--server", &brokers, "--timeout", timeout];
+        let options = ["--reason", WHY, "--json", "--server", &brokers, "--timeout", timeout];
         let (code, output) =
             world.stage.command(command.iter().chain(&options).map(ToString::to_string).collect()).await;
 

@@ -18,7 +18,7 @@ use crate::month::rules::MissingRows;
 const RULES: Layout = Layout { has_rules: true, ..PLAIN };
 
 async fn claims_nothing(site: &Site) {
-    for command in ["diff --exit-code", "reprovision --outdated --why test", "hosts --outdated"] {
+    for command in ["diff --exit-code", "reprovision --outdated --reason test", "hosts --outdated"] {
         let output = site.command(command).await;
         assert_eq!(output.code, 1, "{command}: {output:?}");
     }
@@ -94,7 +94,7 @@ fn every_reason_selects_its_servers() {
 
         let blocked = listed(&site, "--cause would_defer", &[0, 8]).await;
         assert_eq!(blocked, ["web1.example.net blocked", "web3.example.net blocked"]);
-        let retried = site.command("retry --cause would_defer --why test").await;
+        let retried = site.command("retry --cause would_defer --reason test").await;
         assert!(format!("{retried:?}").contains("a retry only reaches"), "{retried:?}");
 
         site.order("forget 'web1*' --cause would_defer").await;

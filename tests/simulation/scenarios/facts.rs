@@ -90,7 +90,7 @@ fn changed_facts_block_until_they_are_corrected() {
         let fleet = serve_el8(&mut site).await;
 
         set_facts(&fleet, &json!({"os": "el9"}));
-        let output = site.command("reprovision --all --wait --why test").await;
+        let output = site.command("reprovision --all --wait --reason test").await;
         assert!(output.code == 1 && format!("{output:?}").contains("its facts have changed"), "{output:?}");
 
         // Neither samples nor the sweep after an unrelated edit go back to the stored facts.
@@ -149,7 +149,7 @@ fn current_facts_are_never_stored() {
         site.restart(0).await;
         site.shows(SOON, 0, "/outlook/same", 1).await;
 
-        assert_eq!(site.command("reprovision --all --wait --why test").await.code, 1);
+        assert_eq!(site.command("reprovision --all --wait --reason test").await.code, 1);
         assert_eq!(resets(&fleet), 0);
     });
 }
@@ -356,7 +356,7 @@ fn rego_without_files_is_reported_and_not_sent() {
         site.files.write("helper", &helper.replace(r#"printf '{%s "configuration": {"#, with_rego));
 
         // Without dry runs, only the cycle sees the response.
-        let output = site.command("reprovision --all --wait --why test").await;
+        let output = site.command("reprovision --all --wait --reason test").await;
         assert!(output.code == 1 && format!("{output:?}").contains("Rego files"), "{output:?}");
         fleet.serves(LATER).await;
         assert_eq!(fleet.servers.policy(WEB1, "a.policy"), None);

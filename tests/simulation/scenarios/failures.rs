@@ -78,7 +78,7 @@ async fn is_sealed(puts_back: bool, line: &str, own_sentence: &str) {
     // The second call is stored together with the record of the first.
     for _ in 0..2 {
         sleep(SOON).await;
-        site.command(&format!("reprovision {WEB1} --why test")).await;
+        site.command(&format!("reprovision {WEB1} --reason test")).await;
         sleep(SOON).await;
     }
     site.order("pause").await;

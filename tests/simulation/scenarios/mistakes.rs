@@ -310,7 +310,7 @@ fn successes_elsewhere_clear_no_failure() {
 
         // The later commands may report the stop.
         for name in amsterdam.names.iter().zip(&london.names).flat_map(<[_; 2]>::from) {
-            site.command(&format!("reprovision {name} --why 'a test'")).await;
+            site.command(&format!("reprovision {name} --reason 'a test'")).await;
             sleep(2 * SOON).await;
         }
 

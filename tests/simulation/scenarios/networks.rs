@@ -147,7 +147,7 @@ fn move_waits_for_its_destination() {
 
         // From now on, web1 belongs in the unreachable network.
         site.files.set_moves(1);
-        site.command(&format!("reprovision {WEB1} --why 'a test'")).await;
+        site.command(&format!("reprovision {WEB1} --reason 'a test'")).await;
         sleep(Duration::from_mins(3)).await;
         assert_eq!(renewals(&web, WEB1), 0);
 
@@ -228,7 +228,7 @@ fn answer_from_another_network_does_not_count() {
         })
         .await;
 
-        site.command(&format!("reprovision {WEB1} --force --why 'a test'")).await;
+        site.command(&format!("reprovision {WEB1} --force --reason 'a test'")).await;
         sleep(Duration::from_mins(2)).await;
         assert!(!networks_asked(&site, WEB1).contains(&East));
         assert_eq!(listed(&site, WEB1).await["network"], "default");
@@ -254,7 +254,7 @@ fn unmonitored_network_is_left_alone() {
             assert_eq!([&host["state"], &host["network"]], ["unconfirmed", "customer"]);
         }
 
-        let refused = site.command("reprovision shop1.example.net --why 'a test'").await;
+        let refused = site.command("reprovision shop1.example.net --reason 'a test'").await;
         assert_eq!(refused.code, 1, "{refused:?}");
         site.servers("db", 1).await;
         is_serving_in(&site, "db1.example.net", "default").await;

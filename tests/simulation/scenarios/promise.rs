@@ -133,7 +133,7 @@ fn refusal_fails_the_wait_unless_forced_and_holds_no_call() {
                 until(SOON, "the call", async || resets(&fleet) == round).await;
                 set_faults(&fleet, "denies_calls=all");
             };
-            let line = format!("reprovision {WEB1} --wait --why test {option}");
+            let line = format!("reprovision {WEB1} --wait --reason test {option}");
             let (waited, ()) = tokio::join!(site.command(&line), edit);
 
             assert_eq!(waited.code, code, "{waited:?}");
@@ -354,7 +354,7 @@ fn failing_step_shows_without_dry_runs() {
         let fleet = site.serve(1).await;
 
         becomes(&site, "steps", "false", "step_fails").await;
-        assert_eq!(site.command("reprovision --all --wait --why test").await.code, 1);
+        assert_eq!(site.command("reprovision --all --wait --reason test").await.code, 1);
         assert_eq!(resets(&fleet), 0);
     });
 }
@@ -383,7 +383,7 @@ fn server_that_is_put_back_with_an_early_version_is_not_asked() {
 
         site.set_helper_line("case $request in *dry_run*) ;; *) exit 1 ;; esac");
         fleet.servers.alter(&|settings| settings.version = "0.28.0".to_owned());
-        site.command("reprovision --all --wait --why test").await;
+        site.command("reprovision --all --wait --reason test").await;
         site.order("reprovision --cancel").await;
         fleet.serves_after(SOON, 2).await;
 
@@ -399,7 +399,7 @@ fn put_back_stays_an_obstacle_without_a_request() {
         let mut site = site(Layout { has_dry_runs: true, puts_back: true, ..PLAIN }, json!({}));
         let _fleet = site.serve(1).await;
         site.set_helper_line("case $request in *dry_run*) ;; *) exit 1 ;; esac");
-        site.command("reprovision --all --wait --why test").await;
+        site.command("reprovision --all --wait --reason test").await;
         site.order("reprovision --cancel").await;
         sleep(LATER).await;
         becomes(&site, "last_attempt", "false", "put_back").await;
@@ -423,7 +423,7 @@ fn reply_without_our_policy_holds_the_call() {
 
         becomes(&site, "decided", "false", "reply_unfit").await;
         assert!(site.command("diff").await.err.contains("line 1 of `rpcutil.policy` is skipped"));
-        assert_eq!(site.command("reprovision --all --wait --why test").await.code, 1);
+        assert_eq!(site.command("reprovision --all --wait --reason test").await.code, 1);
         assert_eq!(resets(&fleet), 0);
 
         site.order("reprovision --all --force --wait").await;

@@ -63,7 +63,7 @@ async fn is_put_back_without_success(layout: Layout) {
     let expires = fleet.servers.record(WEB1).expires;
 
     site.set_helper_line(FAIL);
-    let waited = site.command(&format!("reprovision {WEB1} --wait --why test")).await;
+    let waited = site.command(&format!("reprovision {WEB1} --wait --reason test")).await;
     assert_eq!(waited.code, 1, "{waited:?}");
     fleet.serves_after(SOON, 2).await;
     assert_eq!(fleet.servers.record(WEB1).expires, expires);

@@ -106,7 +106,7 @@ fn pause_reaches_an_instance_with_a_new_disk() {
     simulate(async {
         let mut site = Site::shared(json!({})).with_journals();
         site.share(1).await;
-        assert_eq!(site.command("pause --why 'change freeze'").await.code, 0);
+        assert_eq!(site.command("pause --reason 'change freeze'").await.code, 0);
         site.kill(0);
 
         let fleet = site.servers("web", 3).await;

@@ -146,7 +146,7 @@ fn misspelled_names_fail() {
         let (site, _) = Site::running(json!({}), 1, |_| ()).await;
 
         for command in ["reject", "reprovision"] {
-            let refused = site.command(&format!("{command} web1 --why 'a test'")).await;
+            let refused = site.command(&format!("{command} web1 --reason 'a test'")).await;
             assert_eq!(refused.code, 1, "{refused:?}");
             assert!(refused.out.contains("`web1`") || refused.err.contains("`web1`"), "{refused:?}");
 
@@ -163,7 +163,7 @@ fn retry_of_a_serving_server_recommends_reprovision() {
 
         for _ in 0..2 {
             let output = site.order(&format!("retry {WEB1}")).await;
-            assert!(output.contains(&format!("`quartermaster reprovision {WEB1} --why ")), "{output}");
+            assert!(output.contains(&format!("`quartermaster reprovision {WEB1} --reason ")), "{output}");
 
             site.restart(0).await;
             site.counts(0, "serving", 1).await;

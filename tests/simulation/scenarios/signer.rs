@@ -46,7 +46,7 @@ async fn extension_counts_at_once(layout: Layout) {
     site.counts(0, "serving", 1).await;
     let old_expiry = fleet.servers.record(WEB1).expires.unwrap();
 
-    let refused = site.command(&format!("reprovision {WEB1} --why 'new signer'")).await;
+    let refused = site.command(&format!("reprovision {WEB1} --reason 'new signer'")).await;
     assert_eq!(refused.code, 1, "{refused:?}");
     assert!(refused.out.contains("would not last longer"), "{refused:?}");
 

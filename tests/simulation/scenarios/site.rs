@@ -215,7 +215,7 @@ impl Site {
 
     /// Runs a command that needs a reason and must succeed. Returns its standard output.
     pub async fn order(&self, line: &str) -> String {
-        let output = self.command(&format!("{line} --why 'a test'")).await;
+        let output = self.command(&format!("{line} --reason 'a test'")).await;
         assert_eq!(output.code, 0, "{line}: {output:?}");
         output.out
     }

@@ -216,7 +216,7 @@ fn remove_names_what_stays() {
         let mut site = Site::of(Layout { has_admission: true, ..STEPS });
         let _fleet = site.serve(1).await;
 
-        let said = site.command(&format!("remove {WEB1} --why test")).await;
+        let said = site.command(&format!("remove {WEB1} --reason test")).await;
         let text = said.out + &said.err;
         assert!(text.contains("records (files line_add), entries (files line_add)"), "{text}");
         assert_eq!(done(&site), [true, true]);

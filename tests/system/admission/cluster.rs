@@ -134,7 +134,7 @@ async fn machine_is_revoked_despite_newer_entries_slow() {
         let mac = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), format!("{name}\n{entry}").as_bytes());
         store.put(&name, json!({"entry": entry, "mac": hex::encode(mac)}).to_string().into()).await.unwrap();
 
-        let ran = members[0].command(&[command, &["--why", "stolen"]].concat()).await;
+        let ran = members[0].command(&[command, &["--reason", "stolen"]].concat()).await;
 
         assert_eq!(ran.code, Some(0), "{ran:?}");
         let stored: Value = serde_json::from_slice(&store.get(&name).await.unwrap().unwrap()).unwrap();

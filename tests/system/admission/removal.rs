@@ -39,7 +39,7 @@ async fn discovering<T>(site: &Site, wait: impl Future<Output = T>) -> T {
         if let Ok(result) = tokio::time::timeout(Duration::from_secs(3), &mut wait).await {
             return result;
         }
-        command(site, "discover --why test").await;
+        command(site, "discover --reason test").await;
     }
 }
 
@@ -69,17 +69,17 @@ async fn no_command_brings_it_back() {
     serves(&process, "web1").await;
     let key = host(&process, "web1")["machine"]["key"].take();
 
-    order(&site, "pause --why test").await;
-    order(&site, "reprovision --all --force --why stored").await;
-    order(&site, &format!("remove {WEB1} --why stolen")).await;
+    order(&site, "pause --reason test").await;
+    order(&site, "reprovision --all --force --reason stored").await;
+    order(&site, &format!("remove {WEB1} --reason stolen")).await;
     drop(process);
     let process = start(&site, "").await;
-    order(&site, "resume --why test").await;
+    order(&site, "resume --reason test").await;
     hears_removed(&process).await;
 
-    order(&site, "forget 'web*' --why test").await;
+    order(&site, "forget 'web*' --reason test").await;
     for selection in [WEB1, "'web*'", "--all", "--expiry-unknown", "--expires-within 10y"] {
-        let ran = command(&site, &format!("reprovision {selection} --force --why test --json")).await;
+        let ran = command(&site, &format!("reprovision {selection} --force --reason test --json")).await;
         assert_eq!(ran.json()["answers"][0]["reprovision"]["hosts"], 0, "{ran:?}");
     }
     assert_eq!(host(&process, "web1"), Value::Null);
@@ -92,7 +92,7 @@ async fn no_command_brings_it_back() {
         assert!(shown.contains(WEB1) && !shown.contains("quartermaster accept"), "{shown}");
     }
 
-    order(&site, &format!("accept {WEB1} --key {key} --label role=db --why found")).await;
+    order(&site, &format!("accept {WEB1} --key {key} --label role=db --reason found")).await;
     serve(&reset).await;
     assert_eq!(host(&process, "web1")["machine"]["labels"], json!({"role": "db"}));
     assert_eq!(order(&site, "removed").await, "");
@@ -106,8 +106,8 @@ async fn renamed_server_loses_both_names() {
     let _stolen = site.servers("web", 1, showing(1, None)).await;
     serves(&process, "web1").await;
 
-    order(&site, &format!("forget {WEB1} --why test")).await;
-    let removed = order(&site, &format!("remove {WEB1} --why stolen")).await;
+    order(&site, &format!("forget {WEB1} --reason test")).await;
+    let removed = order(&site, &format!("remove {WEB1} --reason stolen")).await;
     assert!(removed.ends_with("removed 2 servers\n  db1.example.net\n  web1.example.net\n"), "{removed}");
 
     drop(process);
@@ -125,8 +125,8 @@ async fn replaced_machine_is_removed_by_its_key() {
     let key = host(&process, "web1")["machine"]["key"].take();
 
     let next = format!("SHA256:{}", "A".repeat(43));
-    order(&site, &format!("accept {WEB1} --key {next} --why replaced")).await;
-    order(&site, &format!("remove {WEB1} --key {key} --revoke --why stolen")).await;
+    order(&site, &format!("accept {WEB1} --key {next} --reason replaced")).await;
+    order(&site, &format!("remove {WEB1} --key {key} --revoke --reason stolen")).await;
     assert_eq!(host(&process, "web1"), Value::Null);
 
     let _reset = site.servers("web", 1, showing(1, None)).await;
@@ -137,7 +137,7 @@ async fn replaced_machine_is_removed_by_its_key() {
 async fn revoked_name_is_closed_to_a_new_key() {
     let site = Site::new();
     let process = start(&site, "admission: {new: anyone}").await;
-    order(&site, &format!("remove {WEB1} --key SHA256:{} --revoke --why stolen", "A".repeat(43))).await;
+    order(&site, &format!("remove {WEB1} --key SHA256:{} --revoke --reason stolen", "A".repeat(43))).await;
 
     let thief = site.servers("web", 1, showing(2, None)).await;
     pending(&site, &process, "web1", "newer invitation").await;
@@ -150,7 +150,7 @@ async fn patterns_and_keys_select_machines() {
     let process = start(&site, "admission: {new: invited}").await;
     let key = |number: u8| format!("SHA256:{number}{}", "A".repeat(42));
     for (name, number) in [("web1", 1), ("WEB2", 2), ("other-name", 2), ("db1", 3)] {
-        order(&site, &format!("accept {name} --key {} --why test", key(number))).await;
+        order(&site, &format!("accept {name} --key {} --reason test", key(number))).await;
     }
     assert_eq!(order(&site, "remove 'web*' --dry-run").await, "would remove 2 servers\n  web1\n  web2\n");
 
@@ -161,19 +161,19 @@ async fn patterns_and_keys_select_machines() {
     assert_eq!(reply["removed"]["names"], json!(["other-name", "web1", "web2"]));
     assert!(reply["warning"].as_str().unwrap().contains("quartermaster uninvite"));
 
-    order(&site, &format!("remove db1 --key {} --revoke --why replaced", key(4))).await;
+    order(&site, &format!("remove db1 --key {} --revoke --reason replaced", key(4))).await;
     assert!(order(&site, "removed 'db*'").await.starts_with(&format!("db1\t{}\trevoked\t", key(4))));
     assert_eq!(order(&site, "remove '*' --dry-run").await, "would remove 1 server\n  db1\n");
 
-    order(&site, "accept db1 --label role=db --why test").await;
+    order(&site, "accept db1 --label role=db --reason test").await;
     for wrong in
         ["accept web1 --label a=b", "remove 'a b*'", "remove db9", &format!("remove '*' --key {}", key(3))]
     {
-        assert_eq!(command(&site, &format!("{wrong} --why test")).await.code, Some(1), "{wrong}");
+        assert_eq!(command(&site, &format!("{wrong} --reason test")).await.code, Some(1), "{wrong}");
     }
 
     for name in ["db1", "db9"] {
-        order(&site, &format!("remove {name} --key unknown --why restored")).await;
+        order(&site, &format!("remove {name} --key unknown --reason restored")).await;
     }
     let listed = order(&site, "removed").await;
     assert!(listed.contains("db9\tunknown") && !listed.contains("db1\tunknown"), "{listed}");
@@ -196,11 +196,11 @@ async fn accepted_key_wins_against_a_running_server() {
     let new = site.servers("web", 1, showing(2, None)).await;
     new.alter(|settings| settings.reply_delay = Duration::from_millis(100));
     let key = pending(&site, &process, "web1", "another host key").await["machine"]["pending_key"].take();
-    order(&site, &format!("accept {WEB1} --key {key} --why replaced")).await;
+    order(&site, &format!("accept {WEB1} --key {key} --reason replaced")).await;
     serve(&new).await;
     serves(&process, "web1").await;
 
-    order(&site, &format!("reprovision {WEB1} --why test")).await;
+    order(&site, &format!("reprovision {WEB1} --reason test")).await;
     until("it is renewed", || new.stats().configures == 2).await;
     assert_eq!(old.stats().configures, 1);
 }
@@ -214,7 +214,7 @@ async fn impostor_does_not_hold_up_renewal() {
     let impostor = site.servers("web", 1, showing(2, None)).await;
     pending(&site, &process, "web1", "another host key").await;
 
-    order(&site, &format!("reprovision {WEB1} --why test")).await;
+    order(&site, &format!("reprovision {WEB1} --reason test")).await;
     until("it is renewed", || owner.stats().configures == 2).await;
     assert_eq!(impostor.stats().configures, 0);
 }
@@ -232,11 +232,12 @@ async fn removal_ends_the_cycle_of_another_instance() {
     let machine = site.servers("web", 1, showing(1, None)).await;
     let key =
         pending(&site, members[0].process(), "web1", "no invitation").await["machine"]["pending_key"].take();
-    order(&site, &format!("accept {WEB1} --key {key} --why test")).await;
+    order(&site, &format!("accept {WEB1} --key {key} --reason test")).await;
     until("the helper runs", || entered.exists()).await;
 
     let idle = usize::from(members[0].process().status()["fleet"]["own"]["provisioning"] == 1);
-    order(&site, &format!("remove {WEB1} --revoke --why stolen --instance {}", members[idle].identity)).await;
+    order(&site, &format!("remove {WEB1} --revoke --reason stolen --instance {}", members[idle].identity))
+        .await;
     std::fs::write(gate, "").unwrap();
     pending(&site, members[0].process(), "web1", "revoked").await;
     assert_eq!(machine.stats().configures, 0);
@@ -256,7 +257,7 @@ async fn old_copies_do_not_bring_it_back() {
     let old = [(&name, get(&name).await), (&record, get(&record).await)];
 
     members[0].kill();
-    order(&site, &format!("remove {WEB1} --why stolen --instance p2.example.net")).await;
+    order(&site, &format!("remove {WEB1} --reason stolen --instance p2.example.net")).await;
     let removed = get(&name).await;
     eventually_equals(true, async || get(&record).await.is_empty()).await;
     for (key, value) in old {
@@ -282,7 +283,7 @@ async fn autoscaling_leaves_no_records() {
     assert!(order(&site, "invitations").await.contains("ephemeral"));
     let first = site.servers("web", 3, showing(1, Some(&secret))).await;
     serve(&first).await;
-    order(&site, "accept web3.example.net --label stays=yes --why test").await;
+    order(&site, "accept web3.example.net --label stays=yes --reason test").await;
 
     let next = site.servers("web", 1, showing(2, Some(&secret))).await;
     pending(&site, members[0].process(), "web1", "another host key").await;
@@ -314,7 +315,7 @@ async fn earlier_release_admits_no_removed_machine() {
     let secret = secret_of(&order(&site, "invite '*' --uses 9 --instance p2.example.net").await);
     let stolen = site.servers("web", 1, showing(1, Some(&secret))).await;
     serves(members[1].process(), "web1").await;
-    order(&site, &format!("remove {WEB1} --revoke --why stolen --instance p2.example.net")).await;
+    order(&site, &format!("remove {WEB1} --revoke --reason stolen --instance p2.example.net")).await;
     members[1].kill();
     stolen.stop().await;
 

@@ -95,7 +95,7 @@ async fn a_thousand_impostors_neither_get_names_nor_pause() {
     let report = invited.report().servers;
     assert!(runs.lines().count() >= 100 && runs.lines().all(|name| report.contains_key(name)), "{runs}");
     assert_eq!(
-        command(&site, "hosts --state pending --most 0").await.out.lines().count(),
+        command(&site, "hosts --state pending --limit 0").await.out.lines().count(),
         usize::try_from(process.fleet("pending")).unwrap()
     );
 }
@@ -110,7 +110,7 @@ async fn pending_machines_are_bounded_but_bound_names_are_listed() {
     assert_eq!(process.fleet("pending"), 5);
     let key = format!("SHA256:{}", "A".repeat(43));
     assert!(
-        command(&site, &format!("accept web1.example.net --key {key} --why test"))
+        command(&site, &format!("accept web1.example.net --key {key} --reason test"))
             .await
             .out
             .contains("when it comes")
@@ -236,7 +236,9 @@ async fn an_impostor_is_not_recommended_and_takes_no_record_with_it() {
     let listed = command(&site, "hosts --state pending").await;
     assert!(listed.out.contains("web1") && !listed.err.contains("accept"), "{listed:?}");
     impostor.stop().await;
-    assert!(command(&site, "forget --cause pending --why impostor").await.out.contains("1 server forgotten"));
+    assert!(
+        command(&site, "forget --cause pending --reason impostor").await.out.contains("1 server forgotten")
+    );
     let after = host(&process, "web1");
     assert_eq!((&after["state"], &after["credential"]), (&json!("serving"), &credential));
 }

@@ -194,8 +194,8 @@ async fn reprovision_fails_during_failover() {
     let has_records = || members[0].process().status()["outlook"]["has_census"] == true;
     eventually_within(PATIENCE, "the first census", has_records).await;
 
-    let request = ["reprovision", "--all", "--why", "a test"];
-    let cancel = ["reprovision", "--cancel", "--why", "a test"];
+    let request = ["reprovision", "--all", "--reason", "a test"];
+    let cancel = ["reprovision", "--cancel", "--reason", "a test"];
 
     let accepted = members[1].command(&request).await;
     assert_eq!(accepted.code, Some(0), "{accepted:?}");

@@ -82,7 +82,7 @@ async fn instance_and_operator_log_in_to_a_broker_for_control_with_credentials_f
     );
     assert_eq!(status["link"]["server"], site.broker.url(), "provisioning is elsewhere");
     let (config, choria) = (instance.config.to_str().unwrap(), instance.choria.to_str().unwrap());
-    let ran = verb(&["pause", "--why", "x", "--config", config, "--choria-config", choria]).await;
+    let ran = verb(&["pause", "--reason", "x", "--config", config, "--choria-config", choria]).await;
     assert_eq!(ran.code, Some(0), "with the login of the instance: {ran:?}");
     let ran = verb(&["status", "--server", &url]).await;
     assert_eq!(ran.code, Some(1), "without a login: {ran:?}");

@@ -30,6 +30,9 @@ async fn dry_run_names_and_keeps() {
 
     assert_eq!(verb(&["forget", "web*", "--server", &url]).await.code, Some(2), "it needs a reason");
     assert!(
-        verb(&["forget", "web*", "--why=gone", "--server", &url]).await.out.contains("2 servers forgotten")
+        verb(&["forget", "web*", "--reason=gone", "--server", &url])
+            .await
+            .out
+            .contains("2 servers forgotten")
     );
 }

@@ -9,7 +9,8 @@ use super::site::{Instance, ask, by, client, good, heard, verb};
 use crate::support::site::Site;
 
 async fn order(site: &Site, name: &str) -> Value {
-    let ran = verb(&[name, "--why=a move", "--json", "--timeout=20s", "--server", &site.broker.url()]).await;
+    let ran =
+        verb(&[name, "--reason=a move", "--json", "--timeout=20s", "--server", &site.broker.url()]).await;
     assert_eq!(ran.code, Some(0), "{ran:?}");
     ran.json()
 }
@@ -87,7 +88,7 @@ async fn only_old_instances_get_the_repeat() {
 
     // The command waits a twentieth of its timeout for instances that it hasn't heard of.
     let url = site.broker.url();
-    let ran = verb(&["pause", "--why=a move", "--json", "--timeout=100s", "--server", &url]).await;
+    let ran = verb(&["pause", "--reason=a move", "--json", "--timeout=100s", "--server", &url]).await;
 
     assert_eq!(ran.code, Some(0), "{ran:?}");
     let repeated = tokio::time::timeout(crate::support::site::PATIENCE, old).await.expect("it is repeated");
@@ -121,7 +122,7 @@ async fn repeat_does_not_hide_a_silent_instance() {
         let inbox = pings.next().await.unwrap().reply.unwrap();
         stuck.publish(inbox, r#"{"instance": "stuck.example.net"}"#.into()).await.unwrap();
     });
-    let ran = verb(&["pause", "--why=a move", "--timeout=20s", "--server", &site.broker.url()]).await;
+    let ran = verb(&["pause", "--reason=a move", "--timeout=20s", "--server", &site.broker.url()]).await;
 
     assert_eq!(ran.code, Some(1), "{ran:?}");
     assert!(format!("{ran:?}").contains("stuck.example.net"), "{ran:?}");

@@ -20,11 +20,11 @@ async fn unknown_name_exits_with_1() {
     for words in [
         "host",
         "watch",
-        "retry --why=x",
-        "remove --why=x",
-        "forget --why=x",
+        "retry --reason=x",
+        "remove --reason=x",
+        "forget --reason=x",
         "forget --dry-run",
-        "forget --state=absent --why=x",
+        "forget --state=absent --reason=x",
     ] {
         let line = format!("{words} wbe1.example.net --instance {NAME} --server {}", site.broker.url());
         let arguments: Vec<_> = line.split(' ').collect();
@@ -60,7 +60,7 @@ async fn only_a_typo_in_the_login_blocks() {
         let before = instance.audited().len();
 
         let ran =
-            verb(&["pause", "--why=x", "--instance", NAME, "--config", config, "--choria-config", choria])
+            verb(&["pause", "--reason=x", "--instance", NAME, "--config", config, "--choria-config", choria])
                 .await;
         assert_eq!(ran.code, Some(i32::from(!works)), "{typo}: {ran:?}");
         assert_eq!(instance.audited().len() > before, works, "{typo}");
@@ -79,7 +79,7 @@ fn closed_folder_is_not_called_missing() {
     for (program, words, expected) in [
         ("quartermaster", "status", "no permission"),
         ("quartermaster", "watch", "no permission"),
-        ("quartermaster", "pause --why=x", "no permission"),
+        ("quartermaster", "pause --reason=x", "no permission"),
         ("quartermaster", "helper test --identity web1", "no permission"),
         ("quartermaster", "init --renew", "cannot access"),
         ("quartermaster", "provider check provisioner/dns", "cannot access"),

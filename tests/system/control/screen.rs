@@ -93,16 +93,16 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     {
         assert_eq!(run(&site, &format!("hosts --cause {cause}")).await.out.lines().count(), hosts, "{cause}");
     }
-    for line in ["hosts --cause helpr", "retry --cause helpr --why x", "forget --cause helpr --why x"] {
+    for line in ["hosts --cause helpr", "retry --cause helpr --reason x", "forget --cause helpr --reason x"] {
         let ran = run(&site, line).await;
         assert!(ran.code == Some(1) && ran.err.contains("did you mean `helper`?"), "{ran:?}");
     }
     assert!(
-        run(&site, "retry --cause wrong_token --why x").await.out.contains("2 servers are being retried")
+        run(&site, "retry --cause wrong_token --reason x").await.out.contains("2 servers are being retried")
     );
     assert_eq!(problems(&process), expected, "a retry is no recovery");
 
-    run(&site, "pause --why maintenance").await;
+    run(&site, "pause --reason maintenance").await;
     let paused = shown(&site, "status", 160);
     assert!(paused.starts_with("✗ provisioning is paused: maintenance; 9 of 14"), "{paused}");
     let remedy = paused.lines().find_map(|line| line.split_once(": quartermaster ")).unwrap().1;

@@ -36,7 +36,7 @@ async fn an_operator_watches_pauses_resumes_and_drains_two_instances() {
     assert!(ran.out.contains(ONE) && ran.out.contains(TWO) && ran.out.contains("leading"), "{}", ran.out);
     assert!(!ran.out.contains('\u{1b}'), "no escape sequence without a terminal");
 
-    let ran = run(&["pause", "--why", "the move", "--instance", TWO]).await;
+    let ran = run(&["pause", "--reason", "the move", "--instance", TWO]).await;
     assert_eq!(ran.code, Some(0), "{ran:?}");
     assert!(ran.out.starts_with(&format!("{TWO}: pause: done; now paused by ann@")), "{}", ran.out);
     assert!(ran.out.contains("because the move"), "{}", ran.out);
@@ -46,19 +46,19 @@ async fn an_operator_watches_pauses_resumes_and_drains_two_instances() {
     assert!(run(&["status"]).await.out.contains(&format!("{TWO}: paused by ann@")));
 
     // One instance rejects it, the other one accepts it.
-    let ran = run(&["discover", "--why", "x", "--who", "bob"]).await;
+    let ran = run(&["discover", "--reason", "x", "--who", "bob"]).await;
     assert_eq!(ran.code, Some(1), "{ran:?}");
     assert!(
         ran.err.starts_with(&format!("error: {TWO}: not possible while this instance is paused by ann@")),
         "{}",
         ran.err
     );
-    let ran = run(&["discover", "--why", "x", "--instance", TWO, "--json"]).await;
+    let ran = run(&["discover", "--reason", "x", "--instance", TWO, "--json"]).await;
     assert_eq!((ran.code, ran.json()["errors"][0]["error"]["code"].as_str()), (Some(1), Some("not_now")));
 
-    let ran = run(&["flip", "--why", "x", "--json"]).await;
+    let ran = run(&["flip", "--reason", "x", "--json"]).await;
     assert_eq!((ran.code, ran.json()["answers"].as_array().unwrap().len()), (Some(0), 2), "{ran:?}");
-    let ran = run(&["resume", "--why", "x", "--json"]).await;
+    let ran = run(&["resume", "--reason", "x", "--json"]).await;
     let changed: Vec<_> =
         ran.json()["answers"].as_array().unwrap().iter().map(|one| one["changed"].clone()).collect();
     assert_eq!(changed, [true, false], "only the first was paused after the flip");
@@ -66,12 +66,12 @@ async fn an_operator_watches_pauses_resumes_and_drains_two_instances() {
     let ran = run(&["config", "--instance", ONE]).await;
     assert!(ran.code == Some(0) && ran.out.contains("\"token\": \"[redacted]\""), "{ran:?}");
 
-    let ran = run(&["drain", "--why", "a new version"]).await;
+    let ran = run(&["drain", "--reason", "a new version"]).await;
     assert_eq!(ran.code, Some(2), "all of them only when that is said: {ran:?}");
-    let ran = run(&["drain", "--why", "a new version", "--instance", ONE]).await;
+    let ran = run(&["drain", "--reason", "a new version", "--instance", ONE]).await;
     assert_eq!(ran.code, Some(0), "{ran:?}");
     assert_eq!(one.ended().await, Some(0), "{}", one.log());
-    assert_eq!(run(&["drain", "--all", "--why", "a new version"]).await.code, Some(0));
+    assert_eq!(run(&["drain", "--all", "--reason", "a new version"]).await.code, Some(0));
     assert_eq!(two.ended().await, Some(0), "{}", two.log());
     let ran = run(&["status"]).await;
     assert_eq!(
@@ -114,7 +114,7 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
     let ran = verb(&["hosts", "--state", "serving", "--server", &url]).await;
     let lines: Vec<Vec<&str>> = ran.out.lines().map(|line| line.split('\t').collect()).collect();
     assert!(lines.len() == 2 && lines[0][..2] == ["web1.example.net", "serving"], "{}", ran.out);
-    let ran = verb(&["hosts", "--most", "1", "--server", &url, "--json"]).await.json();
+    let ran = verb(&["hosts", "--limit", "1", "--server", &url, "--json"]).await.json();
     assert_eq!(
         (ran["answers"][0]["hosts"].as_array().unwrap().len(), ran["answers"][0]["next"].as_str()),
         (1, Some("web1.example.net"))
@@ -136,7 +136,7 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
         .await;
     };
     let retry = async |which: &[&str]| {
-        verb(&[&["retry", "--why", "addresses are there", "--server", &url], which].concat()).await
+        verb(&[&["retry", "--reason", "addresses are there", "--server", &url], which].concat()).await
     };
     assert_eq!(retry(&[BAD]).await.code, Some(0));
     attempts(2).await;
@@ -148,7 +148,7 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
     assert_eq!((ran.code, ran.out), (Some(0), format!("{ONE}: no server fails for this cause\n")));
     assert_eq!(retry(&["--cause", "no such"]).await.code, Some(1));
     assert_eq!((retry(&[]).await.code, retry(&[BAD, "--cause", "jwt"]).await.code), (Some(2), Some(2)));
-    assert_eq!(verb(&["forget", BAD, "--why", "gone", "--server", &url]).await.code, Some(0));
+    assert_eq!(verb(&["forget", BAD, "--reason", "gone", "--server", &url]).await.code, Some(0));
     let ran = verb(&["host", BAD, "--server", &url]).await;
     assert_eq!(ran.code, Some(1), "{ran:?}");
     assert!(ran.err.contains("unknown server"), "{ran:?}");

@@ -69,7 +69,7 @@ async fn changed_provider_is_not_loaded() {
     let revision = |scene: &Scene| scene.process().status()["rollout"]["revision"].take();
     let loaded = revision(&scene);
     install_provider(&scene, "debug", SIGN);
-    for command in ["diff --exit-code", "hosts --outdated", "reprovision --outdated --why test"] {
+    for command in ["diff --exit-code", "hosts --outdated", "reprovision --outdated --reason test"] {
         let said = scene.exits_with(1, &format!("quartermaster {command}")).await;
         said.says("site.py has changed, and is not loaded");
         said.says("restart that instance");
@@ -92,7 +92,7 @@ async fn reprovision_loads_a_changed_helper() {
     let machine = scene.serving().await;
 
     install_provider(&scene, "debug", SIGN);
-    scene.run(&format!("quartermaster reprovision {} --why test", machine.name)).await;
+    scene.run(&format!("quartermaster reprovision {} --reason test", machine.name)).await;
     scene.serves(&machine, 2).await;
 
     scene.run("quartermaster diff --exit-code").await.says("up to date");

@@ -149,7 +149,7 @@ async fn the_image_provisions() {
         image(&["run", files, "run", "--config", config, "--choria-config", choria]).spawn().unwrap();
     let fleet = site.servers("web", SERVERS, |_| ()).await;
     let all = fleet.wait_until(PATIENCE, |stats| stats.provisioned == SERVERS as u64).await;
-    text_of(&run(BINARY, &["drain", "--all", "--why", "test", "--server", &site.broker.url()]));
+    text_of(&run(BINARY, &["drain", "--all", "--reason", "test", "--server", &site.broker.url()]));
     assert!(provisioner.wait().unwrap().success());
     all.unwrap();
 }

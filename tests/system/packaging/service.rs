@@ -328,7 +328,7 @@ fn a_drained_service_is_started_again_and_a_stopped_one_stays_down() {
     let url = installed.site.broker.url();
     let pid = machine.property("MainPID");
     // Everyone who can reach a broker without permissions can do this.
-    machine.until("it is drained", &format!("quartermaster drain --all --why test --server {url}"));
+    machine.until("it is drained", &format!("quartermaster drain --all --reason test --server {url}"));
     machine.until(
         "it is started again",
         &format!("systemctl is-active quartermaster && test $(systemctl show --value -p MainPID quartermaster) != {pid}"),

@@ -87,7 +87,7 @@ pub async fn long_drain(scene: &mut Scene) {
     scene.restart("helper_timeout: 10m").await;
     let machine = scene.boot(|_| ()).await;
     scene.until("the helper is busy", || scene.path("busy").exists()).await;
-    scene.run("quartermaster drain --all --why 'a new version'").await;
+    scene.run("quartermaster drain --all --reason 'a new version'").await;
 
     let runbook = scene.alerts("DrainingForLong").await;
     scene.run(&runbook.command("hosts")).await.says(&machine.name);

@@ -52,7 +52,7 @@ pub async fn duplicate(scene: &mut Scene) {
     scene.restart("duplicates: wait").await;
     let machine = scene.serving().await;
     let clone = scene.boot_as(&machine.name, |settings| settings.seed = 2).await;
-    scene.run("quartermaster discover --why drill").await;
+    scene.run("quartermaster discover --reason drill").await;
 
     scene.alerts("Duplicates").await.says("`reject`");
     let remedy = scene.reports("duplicate").await;
@@ -67,7 +67,7 @@ pub async fn cloned(scene: &mut Scene) {
     scene.restart("duplicates: allow").await;
     let machine = scene.serving().await;
     let clone = scene.boot_as(&machine.name, |settings| settings.seed = 2).await;
-    scene.run("quartermaster discover --why drill").await;
+    scene.run("quartermaster discover --reason drill").await;
     scene.serves(&clone, 1).await;
 
     // Each start begins with a fleet scan.
@@ -100,7 +100,7 @@ pub async fn not_admitted(scene: &mut Scene) {
     let machine = admitted(scene).await;
     let own_key = scene.host(&machine)["machine"]["key"].take();
     let other_key = format!("SHA256:{}", "A".repeat(43));
-    scene.run(&format!("quartermaster accept {} --key {other_key} --why mistake", machine.name)).await;
+    scene.run(&format!("quartermaster accept {} --key {other_key} --reason mistake", machine.name)).await;
 
     let remedy = is_spared(scene, &machine, "not_admitted").await;
     scene.run(&remedy.command("host")).await.says(&other_key);
@@ -131,7 +131,7 @@ pub async fn pending_after_call(scene: &mut Scene) {
     let machine = admitted(scene).await;
     scene.restart("renewal: {enabled: true, rate: 600, max_failures: 1}").await;
     machine.fleet.alter(|settings| settings.seed = 2);
-    scene.run(&format!("quartermaster reprovision {} --why drill", machine.name)).await;
+    scene.run(&format!("quartermaster reprovision {} --reason drill", machine.name)).await;
 
     scene.alerts("PendingAfterCall").await.says("admission.md#pending-machines");
     for alert in ["RenewalHeld", "RenewalStopped"] {

@@ -16,7 +16,7 @@ pub async fn is_spared(scene: &mut Scene, machine: &Machine, reason: &'static st
     let restarts = machine.fleet.stats().restarts;
     let remedy = scene.reports(reason).await;
 
-    scene.exits_with(1, &format!("quartermaster reprovision {} --why drill", machine.name)).await;
+    scene.exits_with(1, &format!("quartermaster reprovision {} --reason drill", machine.name)).await;
     assert!(machine.is_serving());
     assert_eq!(machine.fleet.stats().restarts, restarts);
     remedy
@@ -36,7 +36,7 @@ pub async fn would_defer(scene: &mut Scene) {
     scene.write("hosts.csv", "identity,site\n");
     let remedy = is_spared(scene, &machine, "would_defer").await;
     scene
-        .exits_with(1, "quartermaster reprovision --outdated --wait --why drill")
+        .exits_with(1, "quartermaster reprovision --outdated --wait --reason drill")
         .await
         .says("not in the inventory");
     let runbook = scene.alerts("RenewalWouldFail").await;
@@ -114,7 +114,7 @@ pub async fn lookup_failed(scene: &mut Scene) {
     let machine = scene.serving().await;
 
     first.shutdown().await;
-    scene.exits_with(1, "quartermaster reprovision --outdated --why drill").await;
+    scene.exits_with(1, "quartermaster reprovision --outdated --reason drill").await;
     let remedy = is_spared(scene, &machine, "lookup_failed").await;
     scene.exits_with(1, &remedy.command("helper test")).await.says("the look-up failed");
 
@@ -143,7 +143,7 @@ pub async fn put_back(scene: &mut Scene) {
     let machine = scene.serving().await;
 
     scene.write("mood", "echo 'the database is down' >&2; exit 1");
-    let call = format!("quartermaster reprovision {} --wait --why drill", machine.name);
+    let call = format!("quartermaster reprovision {} --wait --reason drill", machine.name);
     scene.exits_with(1, &call).await.says("the database is down");
     let remedy = scene.reports("put_back").await;
     scene.serves(&machine, 2).await;
@@ -157,7 +157,7 @@ pub async fn put_back(scene: &mut Scene) {
 pub async fn call_refused(scene: &mut Scene) {
     let machine = scene.serving().await;
     machine.replace_jwt(&scene.reissue("provisioning.jwt", &json!({"cht": "another"}), "issuer.seed"));
-    scene.run(&format!("quartermaster reprovision {} --why drill", machine.name)).await;
+    scene.run(&format!("quartermaster reprovision {} --reason drill", machine.name)).await;
 
     let remedy = scene.reports("call_refused").await;
     remedy.says("correct its provisioning.jwt");
@@ -259,7 +259,7 @@ async fn retired_server_is_absent() {
 
     scene.write("rules.yaml", "rules: [{shutdown: true}]");
     scene.until("the rules are read", || scene.process().status()["outlook"]["outdated"] == 1).await;
-    scene.run("quartermaster reprovision --outdated --wait --why drill").await.says("1 server shut down");
+    scene.run("quartermaster reprovision --outdated --wait --reason drill").await.says("1 server shut down");
 
     scene.until("it is absent", || scene.process().status()["fleet"]["absent"] == 1).await;
     assert_eq!(scene.host(&machine)["state"], "absent");

@@ -28,7 +28,10 @@ pub async fn expiry_unknown(scene: &mut Scene) {
     let runbook = scene.alerts("ExpiryUnknown").await;
     scene.exits_with(1, "quartermaster status --fail-on renewal").await;
     scene.exits_with(1, "quartermaster diff --exit-code").await.says("no server could be compared");
-    scene.exits_with(1, "quartermaster reprovision --outdated --why drill").await.says("could be compared");
+    scene
+        .exits_with(1, "quartermaster reprovision --outdated --reason drill")
+        .await
+        .says("could be compared");
     scene.run(&runbook.command("reprovision")).await;
     scene.recovers(&machine, 2).await;
 }

@@ -345,6 +345,6 @@ impl Scene {
         assert!(self.open.is_empty(), "the drill requires no recovery from {:?}", self.open);
         assert_eq!(std::mem::take(&mut self.cured), topics.iter().copied().collect());
 
-        self.run("quartermaster forget 'web*' --why 'the drill is over'").await;
+        self.run("quartermaster forget 'web*' --reason 'the drill is over'").await;
     }
 }

@@ -19,7 +19,7 @@ pub async fn image_with_other_token(scene: &mut Scene) {
     scene.recovers(&machine, 1).await;
 
     // The remedy must not cost the other servers their renewal.
-    scene.run(&format!("quartermaster reprovision {} --why drill", running.name)).await;
+    scene.run(&format!("quartermaster reprovision {} --reason drill", running.name)).await;
     scene.serves(&running, 2).await;
 }
 
@@ -83,7 +83,7 @@ pub async fn refused(scene: &mut Scene) {
 pub async fn came_back(scene: &mut Scene) {
     let machine = scene.boot(fault("relapse:100")).await;
     scene.until("it has restarted", || machine.fleet.stats().relapses > 0).await;
-    scene.run("quartermaster discover --why drill").await;
+    scene.run("quartermaster discover --reason drill").await;
 
     scene.alerts("ServersComeBack").await.says("reasons.md#came_back");
     let remedy = scene.reports("came_back").await;
@@ -104,7 +104,7 @@ pub async fn no_reply(scene: &mut Scene) {
 
     remedy.says("check that they are on");
     machine.repair();
-    scene.run(&format!("quartermaster retry {} --why drill", machine.name)).await;
+    scene.run(&format!("quartermaster retry {} --reason drill", machine.name)).await;
     scene.serves(&machine, 1).await;
 
     scene.run(&remedy.command("forget")).await;

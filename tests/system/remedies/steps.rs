@@ -117,7 +117,7 @@ pub async fn provider_down(scene: &mut Scene) {
     scene.until("the call has failed", || scene.host(&other)["failures"].as_u64() > Some(0)).await;
     scene.write("faults", "");
 
-    scene.exits_with(1, &format!("quartermaster reprovision {} --wait --why drill", machine.name)).await;
+    scene.exits_with(1, &format!("quartermaster reprovision {} --wait --reason drill", machine.name)).await;
     let remedy = is_spared(scene, &machine, "provider_down").await;
 
     remedy.says("repair the provider");

@@ -83,7 +83,7 @@ async fn servers_are_confirmed_shown_and_moved() {
     assert!(instance.process().get("/hosts").unwrap().1.contains(r#"<td class="network">east</td>"#));
 
     deployment.direct(EAST, &deployment.site.broker.url());
-    let moved = instance.command(&["reprovision", EAST, "--wait", "--why", "move"]).await;
+    let moved = instance.command(&["reprovision", EAST, "--wait", "--reason", "move"]).await;
     assert_eq!(moved.code, Some(0), "{moved:?}");
     assert_eq!(view(&mut instance, EAST)["network"], "default");
     assert_eq!(east.stats().configures, 2);
@@ -108,7 +108,7 @@ async fn no_server_is_sent_to_an_unreachable_network() {
     deployment.east.restart();
     eventually("it is connected", || !instance.process().status()["findings"].to_string().contains("`east`"))
         .await;
-    instance.command(&["retry", EAST, "--why", "reachable"]).await;
+    instance.command(&["retry", EAST, "--reason", "reachable"]).await;
     reaches(&mut instance, EAST, "serving", "east").await;
 }
 

@@ -71,7 +71,7 @@ async fn retry_counts_the_step_as_not_done_and_the_server_is_provisioned() {
     let (steps, instance, fleet, url) = undecided().await;
     // The operator checks the resource and removes it.
     fs::write(steps.path("dns.json"), "{}").unwrap();
-    let ran = verb(&["retry", HOST, "--why", "the record is gone", "--server", &url]).await;
+    let ran = verb(&["retry", HOST, "--reason", "the record is gone", "--server", &url]).await;
     assert_eq!(ran.code, Some(0), "{ran:?}");
     fleet.wait_until(PATIENCE, |stats| stats.provisioned == 1).await.unwrap();
     eventually("the inventory has it", || steps.things("cmdb").len() == 1).await;
@@ -85,7 +85,7 @@ async fn retry_counts_the_step_as_not_done_and_the_server_is_provisioned() {
 async fn forget_leaves_what_was_done_and_names_it() {
     let (steps, instance, fleet, url) = undecided().await;
     let first: Vec<String> = steps.things("dns").into_keys().collect();
-    let ran = verb(&["forget", HOST, "--why", "we keep the record", "--server", &url]).await;
+    let ran = verb(&["forget", HOST, "--reason", "we keep the record", "--server", &url]).await;
     assert_eq!(ran.code, Some(0), "{ran:?}");
     eventually("what is left is named", || {
         instance.log().contains("Not undoing the steps of web1.example.net")

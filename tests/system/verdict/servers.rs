@@ -164,7 +164,7 @@ async fn broken_rule_is_shown_once() {
     on_the_web(&process, "^✗ 2 servers cannot be renewed: the rules fail$").await;
     let _new = site.servers("new", 1, |_| ()).await;
     eventually("the new one fails", || process.fleet("retrying") == 1).await;
-    run(&site, "retry new1.example.net --why again").await;
+    run(&site, "retry new1.example.net --reason again").await;
     eventually("it fails again", || screen("host new1.example.net").contains("; 2 unsuccessful attempts"))
         .await;
 
@@ -196,7 +196,7 @@ async fn screen_fits_80_by_24() {
         "wrong_token=@web1.example.net,jwt_expired=@web2.example.net,signature_wrong=@web3.example.net";
     let _fleet = site.servers("web", 5, |settings| settings.faults = FaultPlan::parse(faults).unwrap()).await;
     eventually("all fail", || process.fleet("retrying") == 5).await;
-    run(&site, &format!("pause --why {}", "x".repeat(900))).await;
+    run(&site, &format!("pause --reason {}", "x".repeat(900))).await;
 
     let program = format!("stty rows 24; exec \"$0\" status --server {}", site.broker.url());
     let status = on_terminal(Command::new("sh").args(["-c", &program, BINARY]).env("NO_COLOR", "1"), 80);

@@ -163,7 +163,7 @@ async fn servers_of_an_app_are_listed_joined_and_forgotten() {
     let host = fleet.host(web1()).await.unwrap().unwrap();
     let pending =
         HostView { state: HostState::Pending, machine: Some(BindingView::default()), ..host.clone() };
-    assert_eq!(pending.accept_command().unwrap(), "quartermaster accept web1 --without-key --why checked");
+    assert_eq!(pending.accept_command().unwrap(), "quartermaster accept web1 --without-key --reason checked");
     assert!(host.rank() < pending.rank());
     page.join(vec![HostPage { hosts: vec![pending], next: None, total: 1, shared: 0 }], &query);
     assert_eq!((page.total, page.hosts[0].state), (1, HostState::Provisioning));

@@ -116,7 +116,7 @@ pub enum RejectError {
 #[derive(Debug, thiserror::Error)]
 pub enum DuplicateRemains {
     #[error(
-        "another machine with its name is in provisioning mode: run `quartermaster reject {host} --why duplicate`"
+        "another machine with its name is in provisioning mode: run `quartermaster reject {host} --reason duplicate`"
     )]
     Allowed { host: Identity },
     #[error("this instance is {error}")]

@@ -109,7 +109,7 @@ impl Records {
 
         Some(format!(
             "a removed machine with its name could return in its place: give it the evidence script, and run \
-             `quartermaster accept {running} --key KEY --why checked`"
+             `quartermaster accept {running} --key KEY --reason checked`"
         ))
     }
 

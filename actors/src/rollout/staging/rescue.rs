@@ -21,7 +21,7 @@ const WITHHELD_FOR: Duration = Duration::from_hours(24);
 #[derive(Debug, thiserror::Error)]
 #[error(
     "it had to be rescued from this reply twice. Correct the rules or the helper, or if the cause lay \
-     elsewhere, run `quartermaster resume --why REASON`"
+     elsewhere, run `quartermaster resume --reason REASON`"
 )]
 pub struct ReplyWithheld;
 

@@ -231,7 +231,7 @@ impl Brake {
             let good_ones_end = counted(settings.canary, "good one ends", "good ones end");
             format!("{evidence}, so single servers are tried again after {wait}; {good_ones_end} the pause")
         } else {
-            "Correct what servers get, or run `quartermaster resume --why REASON`".to_owned()
+            "Correct what servers get, or run `quartermaster resume --reason REASON`".to_owned()
         }
     }
 }

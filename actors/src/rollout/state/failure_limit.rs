@@ -51,7 +51,7 @@ pub struct RenewalStop {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{change} is known bad, because {failed_server} failed with it. Correct the rules or the helper, and run \
-     `quartermaster resume --why REASON`"
+     `quartermaster resume --reason REASON`"
 )]
 pub struct KnownBadChange {
     change: ReplyDiff,
@@ -100,7 +100,7 @@ impl fmt::Display for RenewalStop {
         }
         write!(
             f,
-            " Renewal continues when these servers work again, or after `quartermaster resume --why REASON`"
+            " Renewal continues when these servers work again, or after `quartermaster resume --reason REASON`"
         )
     }
 }

@@ -21,7 +21,7 @@ impl Renaming {
         let Self { old, new, .. } = self;
         format!(
             "restore its host name and restart Choria there, or let it serve as {new} and then: \
-             quartermaster forget {old} --why renamed"
+             quartermaster forget {old} --reason renamed"
         )
     }
 }

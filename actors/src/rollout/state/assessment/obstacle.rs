@@ -102,7 +102,7 @@ impl Obstacle<'_> {
             Self::CaEndsFirst => "replace the CA, see docs/rotation.md".to_owned(),
             Self::LoginEnds(key) => expiry_remedy(key).to_owned(),
             Self::ChangeIsKnownBad => {
-                "correct the rules or the helper, then: quartermaster resume --why corrected".to_owned()
+                "correct the rules or the helper, then: quartermaster resume --reason corrected".to_owned()
             }
             Self::NetworkUnreachable(_) | Self::DestinationUnreachable(_) => {
                 "restore the connection, and renewal continues; see: quartermaster check --connect".to_owned()
@@ -110,7 +110,7 @@ impl Obstacle<'_> {
             Self::WouldShutDown => {
                 format!("correct the rules or their table; see: quartermaster diff {host}")
             }
-            _ => format!("correct the cause, then: quartermaster reprovision {host} --why corrected"),
+            _ => format!("correct the cause, then: quartermaster reprovision {host} --reason corrected"),
         }
     }
 }
@@ -124,7 +124,7 @@ impl fmt::Display for Obstacle<'_> {
             }
             Self::ProvisioningJwtEnds { is_now: false } => "its provisioning.jwt expires before its renewal",
             Self::ProvisioningJwtUnknown => {
-                "the expiry of its provisioning.jwt is unknown; run `quartermaster reprovision NAME --why REASON` once"
+                "the expiry of its provisioning.jwt is unknown; run `quartermaster reprovision NAME --reason REASON` once"
             }
             Self::SignerEndsFirst => {
                 "a new token would not last longer; check the expiry of `jwt_signing_token`, and `server_jwt_validity`"
@@ -133,10 +133,10 @@ impl fmt::Display for Obstacle<'_> {
                 "a new certificate would not last longer, because the CA expires; replace the CA, see docs/rotation.md"
             }
             Self::NotExtended => {
-                "its last renewal did not extend its credentials; correct its validity, then run `quartermaster reprovision NAME --why REASON`"
+                "its last renewal did not extend its credentials; correct its validity, then run `quartermaster reprovision NAME --reason REASON`"
             }
             Self::WouldShutDown => {
-                "the rules would shut it down; if that is intended, run `quartermaster reprovision NAME --why REASON`"
+                "the rules would shut it down; if that is intended, run `quartermaster reprovision NAME --reason REASON`"
             }
             Self::ChangeIsKnownBad => {
                 "renewal is stopped, and other servers failed with the change that it would get; see `quartermaster status`"

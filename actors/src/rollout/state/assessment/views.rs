@@ -253,7 +253,9 @@ impl<'a> MissingEvidence<'a> {
             Self::NoAnswer => {
                 "give it its provisioning.jwt back and restart Choria there, then: quartermaster diff {host}"
             }
-            Self::DidNotAgree => "correct the cause, then: quartermaster reprovision {host} --why corrected",
+            Self::DidNotAgree => {
+                "correct the cause, then: quartermaster reprovision {host} --reason corrected"
+            }
             Self::NotObserved => not_observed(kind).1,
         };
         text.replace("{host}", host.as_str())
@@ -269,7 +271,7 @@ const fn not_observed(kind: Kind) -> (&'static str, &'static str) {
         ),
         Kind::Returns => (
             "its provisioning.jwt is unknown, or was made without --default",
-            "give it one that was, then: quartermaster reprovision {host} --why replaced",
+            "give it one that was, then: quartermaster reprovision {host} --reason replaced",
         ),
         Kind::Signed => (
             "no rehearsal has signed for it",
@@ -280,7 +282,7 @@ const fn not_observed(kind: Kind) -> (&'static str, &'static str) {
         }
         Kind::Decided => (
             "its reply, or the upgrade that comes first, could not be checked",
-            "its next renewal shows it, or: quartermaster reprovision {host} --why check",
+            "its next renewal shows it, or: quartermaster reprovision {host} --reason check",
         ),
         Kind::Other => ("its reply could not be checked", "quartermaster diff {host}"),
         Kind::LastAttempt => ("it has not been seen serving since", "quartermaster host {host}"),
