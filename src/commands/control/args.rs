@@ -252,8 +252,12 @@ fn argument(field: &'static RequestField) -> Arg {
             arg.long(name).help(help).required(false)
         }
         // The command asks for as many pages as needed.
-        "most" => arg.long(name).help("Maximum number of servers of each instance; 0 = all [default: 100]"),
-        "why" => arg.long(name).alias("reason"),
+        "most" => arg
+            .long("limit")
+            .alias(name)
+            .value_name("NUMBER")
+            .help("Maximum number of servers of each instance; 0 = all [default: 100]"),
+        "why" => arg.long("reason").alias(name).value_name("TEXT"),
         "expires_within" | "valid_for" => arg.long(field.option.as_str()).value_name("TIME"),
         _ => arg.long(field.option.as_str()),
     }
