@@ -13,6 +13,7 @@ use quartermaster_runtime::config::Faults;
 
 pub use self::rollout::RolloutOperations;
 pub use crate::admission::settings::AdmissionSettings;
+use crate::discovery::Discoverer;
 use crate::election::ElectionHandle;
 pub use crate::fleet::handle::FleetQueries;
 pub use crate::fleet::roster::{RetryPolicy, RosterSettings};
@@ -28,6 +29,7 @@ pub use crate::journal::attempts::{ExplainedAttempt, StepFailure};
 pub use crate::journal::origin::MOVED_FILE;
 pub use crate::link::seams::*;
 use crate::link::{LinkHandle, Servers};
+pub use crate::model::clock_skew::{ClockSkew, ClockSkewSummary};
 pub use crate::model::conditions::{
     CONDITION_REASONS, ConditionGap, ConditionKind, ConditionStatus, RenewalCondition,
 };
@@ -41,12 +43,14 @@ pub use crate::model::states::{STATE_GROUPS, state_group};
 use crate::rehearsal::Rehearser;
 pub use crate::rehearsal::programs::SitePrograms;
 pub use crate::rehearsal::site::RehearsalSite;
-use crate::rollout::CallPlan;
 pub use crate::rollout::servers::{FactReader, Questioner};
 pub use crate::rollout::settings::{RenewalSettings, StagingSettings};
 pub use crate::rollout::wiring::RolloutSettings;
+use crate::rollout::{CallPlan, Rollout};
+pub use crate::rules::fleet::AdminList;
 pub use crate::rules::table::fuzz_inventory;
-use crate::rules::{EMPTY_PAGE, Rules, RulesError, RulesSite};
+pub use crate::rules::validate::{RowCounts, validate_rules};
+use crate::rules::{EMPTY_PAGE, Rules, RulesError, RulesSite, RulesSources};
 use crate::vault::KnownNetwork;
 pub use crate::vault::certificates::{CertificateSettings, LocalCa, VaultPki};
 pub use crate::vault::examine::{examine_keys, examine_name};
@@ -64,14 +68,28 @@ pub fn rehearser(
     Rehearser::with_resolver(site, programs, brokers, resolver, link)
 }
 
-/// Like [`Rules::open_with_table`], for a site with these steps, which may read `row` too.
+/// Like [`Rules::open_with_table`], for a deployment with these admins and these steps, which may read `row` too.
 pub fn open_rules(
     path: &Path,
     table: Option<&Path>,
     site: RulesSite,
     steps: &SiteSteps,
+    admins: Option<AdminList>,
 ) -> (Option<Rules>, Faults) {
-    Rules::read(path, table, site, steps.templates().cloned().collect())
+    let table = table.map(Path::to_owned);
+    let steps = steps.templates().cloned().collect();
+    Rules::read(path, RulesSources { table, steps, admins, skips_secrets: false }, site)
+}
+
+/// Makes `discoverer` note the servers whose clock is off by `ttl` seconds or more, for the reports of `rollout`.
+pub fn with_clock_check(mut discoverer: Discoverer, rollout: &Rollout, ttl: u32) -> Discoverer {
+    discoverer.clock_check = Some((Arc::clone(&rollout.clock_skews), ttl));
+    discoverer
+}
+
+/// Makes a server's answer on `link` end the note about its clock.
+pub fn clear_clock_skew_on_answer(link: &LinkHandle, rollout: &Rollout) {
+    link.report_answers(&rollout.clock_skews);
 }
 
 /// The attempts of a server, oldest first.
@@ -84,11 +102,22 @@ pub fn has_successor(election: &ElectionHandle) -> bool {
     election.has_successor()
 }
 
-/// Like [`ReplyCheck::new`], for a site that may have renewal on.
-pub fn reply_check(network: Arc<KnownNetwork>, is_strict: bool, renews: bool) -> ReplyCheck {
+/// Like [`ReplyCheck::new`], for a deployment that may have renewal and the canary rollout on.
+pub fn reply_check(
+    network: Arc<KnownNetwork>,
+    is_strict: bool,
+    renews: bool,
+    has_canary: bool,
+) -> ReplyCheck {
     let mut check = ReplyCheck::new(network, is_strict);
     check.renews = renews;
+    check.has_canary = has_canary;
     check
+}
+
+/// Why a server with this configuration would certainly not be found in its monitored network.
+pub fn outside_collectives(default: &KnownNetwork, reply: &HelperReply) -> Option<String> {
+    default.outside_collectives(reply)
 }
 
 /// Why a server with this reply could not be called back.

@@ -16,7 +16,8 @@ pub mod internal {
     pub use crate::choria::throwaway::{ThrowawayError, ThrowawayKey, throwaway_ed25519};
     pub use crate::helper::input::{DRY_RUN, dry_run_json, dry_run_obstacle};
     pub use crate::helper::needs::call_back_obstacle;
-    pub use crate::helper::policy::findings::policy_findings;
+    pub use crate::helper::needs::{out_of_reach, problems_in_every_network};
+    pub use crate::helper::policy::findings::{locked_out_admins, policy_findings};
     pub use crate::helper::policy::{CallAuthority, PolicyCaller, action_policies_allow};
 }
 

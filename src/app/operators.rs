@@ -15,8 +15,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use quartermaster_actors::internal::AdminList;
 use quartermaster_actors::journal::Seal;
 use quartermaster_actors::service::{EndpointKind, EndpointReply, EndpointRequest, RequestHandler};
+use quartermaster_actors::vault::Security;
 use quartermaster_runtime::clock;
 use quartermaster_runtime::file::{SMALL_FILE, read_text};
 use quartermaster_runtime::internal::spawn_blocking;
@@ -24,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::responder::{ControlResponder, ErrorBody};
+use crate::config::settings::Config;
 use crate::operate::{RequestFields, find_verb};
 
 /// The first word of the subjects of requests.
@@ -125,6 +128,26 @@ pub(crate) fn read_operators(file: &Path) -> Result<BTreeMap<String, KnownOperat
     // The parser's message could quote a key.
     serde_json::from_str(&text)
         .map_err(|error| format!("line {} of {} is not valid", error.line(), file.display()))
+}
+
+/// The file of operators as a list of admins. `None` if the configuration doesn't name one.
+pub(crate) fn admin_list(config: &Config) -> Option<AdminList> {
+    let path = config.yaml_file.with_file_name("").join(config.operators.as_ref()?);
+    // Servers only accept a client certificate whose name has this ending, so `init` and `site` add it.
+    let ending = if matches!(config.security, Security::Choria { .. }) { "" } else { ".mcollective" };
+
+    let read = move |file: &Path| {
+        let admins = read_operators(file)?.into_iter().filter(|(_, known)| known.role == OperatorRole::Admin);
+        let mut callers: Vec<_> = admins.map(|(name, _)| format!("choria={name}{ending}")).collect();
+        callers.sort();
+        Ok(callers)
+    };
+    Some(AdminList { path, read: Box::new(read) })
+}
+
+/// The caller IDs of the admins. Empty if they are unknown; `check` reports a file that can't be read.
+pub(crate) fn admin_callers(config: &Config) -> Vec<String> {
+    admin_list(config).and_then(|list| (list.read)(&list.path).ok()).unwrap_or_default()
 }
 
 /// Passes on the requests that their operators may send.

@@ -53,7 +53,12 @@ pub fn cycle(config: &Config, steps: SiteSteps, reserved_names: ReservedNames) -
         csr: CsrPolicy { deny, names: config.csr_names.clone() },
         reserved_names,
         steps,
-        replies: Arc::new(reply_check(network(config), config.strict, config.renewal.enabled)),
+        replies: Arc::new(reply_check(
+            network(config),
+            config.strict,
+            config.renewal.enabled,
+            config.staging.enabled,
+        )),
         ..config.cycle.clone()
     }
 }
@@ -115,7 +120,7 @@ pub(crate) fn rules(config: &Config) -> (Option<Rules>, Faults) {
 pub(crate) fn open_rules(config: &Config, path: &Path, table: Option<&Path>) -> (Option<Rules>, Faults) {
     // Errors in steps are reported elsewhere.
     let steps = super::steps::site(config).unwrap_or_default();
-    internal::open_rules(path, table, rules_site(config), &steps)
+    internal::open_rules(path, table, rules_site(config), &steps, super::operators::admin_list(config))
 }
 
 /// What the rules know about the site.

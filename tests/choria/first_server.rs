@@ -194,9 +194,7 @@ fn tutorial_slow() {
 
     let ping = block("tutorial", "rpcutil ping");
     folder.logs("Renewed web1.example.net");
-    assert!(
-        folder.text(&format!("{SERVER}/server.conf")).contains("collectives=choria,mcollective,london\n")
-    );
+    assert!(folder.text(&format!("{SERVER}/server.conf")).contains("collectives=choria,london\n"));
     folder.install("web2", choria::OLD);
     folder.follow(&five_commands()[3].replace("web1", "web2"));
     folder.obey(&ping.replace("london", "paris"), &["web2"]);

@@ -56,9 +56,10 @@ fn rules_are_tested_and_checked() {
     save(&folder, RULES, "rules", "lookup:");
     save(&folder, "provisioner/hosts.csv", "rules", "name,site");
     folder.prints("rules", "helper test");
+    folder.prints("rules", "check --rules");
 
     folder.change(RULES, "names: [\"web", "name: [\"web");
-    fails_as_shown(&folder, "rules", "quartermaster check");
+    fails_as_shown(&folder, "rules", "quartermaster check\n");
 }
 
 #[test]
@@ -81,7 +82,7 @@ fn sample_helper_is_tested() {
 fn policies_decide_who_may_call() {
     require::programs(&["jq"]);
     let mut folder = site();
-    folder.run("quartermaster site add admin guest");
+    folder.run("quartermaster site add reader guest");
     save(&folder, RULES, "policies", "action_policies:");
     for line in &five_commands()[1..] {
         folder.follow(line);

@@ -26,6 +26,7 @@ mod slow {
     pub mod elected;
     pub mod emulated;
     pub mod endings;
+    mod examples;
     mod facts;
     pub mod guides;
     pub mod hardened;

@@ -99,7 +99,7 @@ fn diff_predicts_what_servers_get() {
         "enable_default: true\n    plugin.site.key: hunter2",
     );
     let tried = site.exits(1, "diff --rules new/rules.yaml --exit-code");
-    assert!(tried.contains("collectives: choria,mcollective,london → choria,mcollective,rome"), "{tried}");
+    assert!(tried.contains("collectives: choria,london → choria,rome"), "{tried}");
     assert!(tried.contains("plugin.site.key: added") && !tried.contains("hunter2"), "{tried}");
 
     site.folder.prints("diff", "--table");
@@ -125,7 +125,7 @@ fn diff_predicts_what_servers_get() {
     let said = site.exits(0, command.trim().strip_prefix("quartermaster ").unwrap());
     assert!(said.contains("1 of 1 server"), "{said}");
     assert_shown("diff", "reprovision --outdated", &said);
-    assert!(site.file("web1", "server.conf").contains("collectives=choria,mcollective,rome\n"));
+    assert!(site.file("web1", "server.conf").contains("collectives=choria,rome\n"));
     assert_eq!(site.file("web2", "server.jwt"), untouched);
     site.exits(0, "diff --exit-code");
 }
@@ -159,7 +159,7 @@ fn request_survives_failover_and_reboot() {
     let mut site = TutorialNetwork::start("", "cluster: {mode: shared, connection: fleet}");
     drop(site.serve(&["web1"]));
 
-    site.folder.change(RULES, "choria=admin ", "choria=ann ");
+    site.folder.change(RULES, "${fleet.admins}", "choria=ann");
     assert!(site.exits(0, "diff").contains("(callers): choria=admin, "));
     assert!(
         site.exits(1, "reprovision --outdated --wait --reason left").contains("is called when it is back")
@@ -248,7 +248,7 @@ fn real_facts_decide() {
     let _machines = site.serve(&["web1"]);
 
     site.folder.change(RULES, "row.site", "server.facts.rack");
-    assert!(site.exits(0, "diff").contains("→ choria,mcollective,r17"));
+    assert!(site.exits(0, "diff").contains("→ choria,r17"));
 
     // The sample has this fact, and no real server has.
     site.folder.change(RULES, "facts.rack", "facts.role");

@@ -2,6 +2,7 @@
 #![cfg(test)]
 
 mod dry_runs;
+mod fleet;
 mod folder;
 mod init;
 mod inserted;
@@ -12,5 +13,6 @@ mod rules;
 mod samples;
 mod scripts;
 mod support;
+mod validation;
 mod verb;
 mod wrapped;

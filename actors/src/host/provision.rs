@@ -424,7 +424,9 @@ impl Cycle {
             return Err(error);
         }
         self.spare_called_server(decision)?;
-        settings.check_reply(decision, self.recipient(), now)
+        settings.check_reply(decision, self.recipient(), now)?;
+        // A running server has had a preflight check, which `reprovision --force` may overrule.
+        if self.is_in_renewal() { Ok(()) } else { settings.require_confirmable(decision) }
     }
 
     /// Keeps the server in provisioning mode while we can't reach the network to which the configuration sends it.

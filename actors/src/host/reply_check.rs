@@ -36,6 +36,8 @@ pub struct ReplyCheck {
     is_strict: bool,
     /// `renewal.enabled`.
     pub(crate) renews: bool,
+    /// `staging.enabled`.
+    pub(crate) has_canary: bool,
     /// Servers whose last reply was sent in spite of a problem.
     unfit: Mutex<BTreeMap<Identity, SentUnfitReply>>,
 }
@@ -49,7 +51,7 @@ struct SentUnfitReply {
 
 impl ReplyCheck {
     pub fn new(network: Arc<KnownNetwork>, is_strict: bool) -> Self {
-        Self { network, is_strict, renews: false, unfit: Mutex::default() }
+        Self { network, is_strict, renews: false, has_canary: false, unfit: Mutex::default() }
     }
 
     /// The warning about the latest unfit reply, for `status`. `now` is in Unix seconds.
@@ -119,6 +121,14 @@ impl CycleSettings {
 
     fn renewal_obstacle(&self, reply: &HelperReply) -> Option<String> {
         self.replies.renews.then(|| self.replies.network.renewal_obstacle(reply)).flatten()
+    }
+
+    /// With `strict` and the canary rollout, fails if the server could never be confirmed, because it would be in none
+    /// of the collectives of its network. Only a login on the machine could repair that.
+    pub(super) fn require_confirmable(&self, reply: &HelperReply) -> Result<(), CycleError> {
+        let ReplyCheck { network, is_strict, has_canary, .. } = &*self.replies;
+        let problem = (*is_strict && *has_canary).then(|| network.outside_collectives(reply)).flatten();
+        problem.map_or(Ok(()), |problem| Err(CycleError::UnfitReply(problem)))
     }
 
     /// With `strict`, fails if the server would certainly not come into service. Other problems are warnings.

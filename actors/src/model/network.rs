@@ -181,12 +181,22 @@ impl NetworkDirectory {
         addresses(brokers).find_map(|address| self.brokers.get(&address))
     }
 
+    /// The network whose brokers or SRV domain a configuration names. Unlike [`Self::place`], it assumes nothing.
+    pub fn named_in(&self, settings: BrokerSettings<'_>) -> Option<&NetworkName> {
+        match settings.brokers {
+            Some(brokers) => self.find(brokers),
+            None => self.has_own_srv_domain(settings).then(NetworkName::of_default),
+        }
+    }
+
+    fn has_own_srv_domain(&self, settings: BrokerSettings<'_>) -> bool {
+        self.srv_domain.is_some() && settings.srv_domain.map(host_name) == self.srv_domain
+    }
+
     /// Assigns a configuration to a network.
     pub fn place(&self, settings: BrokerSettings<'_>) -> Placement {
         let Some(brokers) = settings.brokers.filter(|_| self.has_fleet) else {
-            let is_default =
-                self.srv_domain.is_some() && settings.srv_domain.map(host_name) == self.srv_domain;
-            return if is_default {
+            return if self.has_own_srv_domain(settings) {
                 self.placement_in(NetworkName::of_default())
             } else {
                 Placement::default()

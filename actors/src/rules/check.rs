@@ -20,9 +20,11 @@ use super::cells::EMPTY_PAGE;
 use super::evaluate::{ending, refers_to};
 use super::file::{Rule, RuleSet, report};
 use super::reply::{RulesSite, merge, tidy};
+use super::{fleet, typos};
 
 /// The members of `server`.
-const SERVER: [&str; 7] = ["facts", "inventory", "version", "identity", "jwt", "csr", "ed25519_pubkey"];
+pub(super) const SERVER: [&str; 7] =
+    ["facts", "inventory", "version", "identity", "jwt", "csr", "ed25519_pubkey"];
 /// The members of `server` that a server chooses freely.
 const SELF_REPORTED: [&str; 3] = ["facts", "inventory", "version"];
 /// The keys of a reply that say what a server or its callers may do.
@@ -78,14 +80,26 @@ impl RuleSet {
 
     /// The title and the reply of each rule that configures servers. What depends on the server is taken to be right.
     pub(super) fn known_replies(&self, site: &RulesSite) -> Vec<(String, HelperReply)> {
-        let scope = self.unknown_scope(&mut Faults::default());
-        let known =
-            |template: &StepTemplate| Some(known_parts(&with_open_policies(template.evaluate(&scope).ok()?)));
+        let mut scope = self.unknown_scope(&mut Faults::default());
+        self.set_fleet(&mut scope, &site.network);
+        let known = |rule: &Rule, scope: &Scope| {
+            let part =
+                |part: &StepTemplate| Some(known_parts(&with_open_policies(part.evaluate(scope).ok()?)));
+            part(&rule.shared).zip(part(&rule.own))
+        };
 
         let reply = |rule: &Rule| {
-            let (shared, own) = (known(&rule.shared)?, known(&rule.own)?);
-            let network = site.destination(&merge(shared.clone(), own.clone()));
-            let defaults = Value::object([("action_policies", RulesSite::default_policies(network))]);
+            let (shared, own) = known(rule, &scope)?;
+            let network = site.destination(&merge(shared, own));
+            let mut scope = scope.clone();
+            self.set_fleet(&mut scope, network);
+
+            let (shared, own) = known(rule, &scope)?;
+            let brokers = site.brokers.iter().map(|(key, value)| ((*key).to_owned(), value.as_str().into()));
+            let defaults = Value::object([
+                ("configuration", brokers.collect()),
+                ("action_policies", RulesSite::default_policies(network)),
+            ]);
             let written = merge(merge(defaults, shared), own);
             let mut reply = reply_of_outputs(&tidy(&written)).ok()?;
             if let Some(collective) = network.current().collectives.first() {
@@ -98,7 +112,7 @@ impl RuleSet {
 
     /// Builds a scope that has the types of all names, but no values. `lookup.key` is checked on the way,
     /// because it must not see `row`.
-    fn unknown_scope(&self, faults: &mut Faults) -> Scope {
+    pub(super) fn unknown_scope(&self, faults: &mut Faults) -> Scope {
         let mut scope = Scope::default();
         scope.roots.insert("server".to_owned(), PartialValue::Unknown(object(SERVER, &Type::Any)));
         let machine = object(["key", "evidence", "labels"], &Type::Any);
@@ -109,6 +123,8 @@ impl RuleSet {
                 report("lookup.key", errors, faults);
             }
 
+            typos::check_braces("lookup.key", &lookup.key, faults);
+
             let row = match lookup.columns() {
                 Some(columns) => object(columns.iter().map(String::as_str), &Type::String),
                 None => Type::Any,
@@ -117,6 +133,9 @@ impl RuleSet {
             scope.roots.insert(EMPTY_PAGE.to_owned(), PartialValue::Unknown(Type::Bool));
             scope.roots.insert("row".to_owned(), PartialValue::Unknown(row));
         }
+
+        let names = object(fleet::FIELDS, &Type::String);
+        scope.roots.insert(fleet::ROOT.to_owned(), PartialValue::Unknown(names));
         scope
     }
 
@@ -198,7 +217,7 @@ fn is_wording(part: &StepTemplate) -> bool {
 
 impl Rule {
     /// False if it defers or shuts down every server that it matches.
-    fn may_configure(&self, scope: &Scope) -> bool {
+    pub(super) fn may_configure(&self, scope: &Scope) -> bool {
         !self.endings.iter().any(|(name, template)| matches!(ending(name, template, scope), Ok(Some(_))))
     }
 
@@ -243,6 +262,8 @@ impl Rule {
 
 /// Checks the parts of a reply that are the same for every server. `key` is its place in the file.
 fn check_reply(key: &str, reply: &StepTemplate, scope: &Scope, faults: &mut Faults) {
+    typos::check_reply(key, reply, faults);
+
     let value = match reply.evaluate(scope) {
         Ok(value) => tidy(&known_parts(&value)),
         Err(errors) => return report(key, errors, faults),
@@ -308,7 +329,7 @@ fn uses_facts(template: &StepTemplate) -> bool {
 }
 
 /// Lets each policy allow everything whose text is only known later.
-fn with_open_policies(mut reply: PartialValue) -> PartialValue {
+pub(super) fn with_open_policies(mut reply: PartialValue) -> PartialValue {
     let PartialValue::Object(members) = &mut reply else { return reply };
 
     for (key, open) in [("action_policies", "policy default allow"), ("opa_policies", OPEN_REGO)] {
@@ -325,7 +346,7 @@ fn with_open_policies(mut reply: PartialValue) -> PartialValue {
 }
 
 /// What is only known later becomes null.
-fn known_parts(value: &PartialValue) -> Value {
+pub(super) fn known_parts(value: &PartialValue) -> Value {
     match value {
         PartialValue::Known(value) => value.clone(),
         PartialValue::Unknown(_) => Value::Null,

@@ -18,7 +18,8 @@ use serde::Serialize;
 
 use super::file::{Rule, RuleSet};
 use super::reply::{RulesSite, merge, tidy};
-use super::{RulesError, RulesFailure};
+use super::{RulesError, RulesFailure, fleet};
+use crate::vault::KnownNetwork;
 
 /// The reply for one server, and how the rules arrived at it.
 pub struct RulesDecision {
@@ -68,6 +69,7 @@ impl RuleSet {
     ) -> Result<RulesReply, RulesFailure> {
         let name = Identity::parse(&input.identity).ok();
         let mut scope = self.scope(input)?;
+        self.set_fleet(&mut scope, &site.network);
 
         for rule in rules {
             let mut note =
@@ -91,12 +93,23 @@ impl RuleSet {
             }
 
             note(true, "matches");
+            if let Some(network) = rule.further_network(&scope, site) {
+                self.set_fleet(&mut scope, network);
+            }
             let value = rule.value(&scope, |written| site.defaults(input, written))?;
             return Ok(reply(&rule.title, value)?);
         }
 
         let deferral = Value::object([("defer", true.into()), ("msg", "no rule matches this server".into())]);
         Ok(reply("no rule", deferral)?)
+    }
+
+    /// Gives `fleet` the values of this network, if a rule reads it.
+    pub(super) fn set_fleet(&self, scope: &mut Scope, network: &KnownNetwork) {
+        if self.templates().any(|template| refers_to(template, fleet::ROOT)) {
+            let value = fleet::value(network, self.admins.as_deref());
+            scope.roots.insert(fleet::ROOT.to_owned(), PartialValue::Known(value));
+        }
     }
 
     fn scope(&self, input: &HelperInput) -> Result<Scope, RulesError> {
@@ -144,6 +157,17 @@ impl Rule {
 
         let holds = when.condition(scope).map_err(|errors| self.failed("`when`: ", &errors, scope))?;
         Ok(holds == Some(true))
+    }
+
+    /// The network to which this rule sends the server, if the deployment has several and the rules read `fleet`.
+    fn further_network<'s>(&self, scope: &Scope, site: &'s RulesSite) -> Option<&'s KnownNetwork> {
+        if !site.network.directory().has_several() || !scope.roots.contains_key(fleet::ROOT) {
+            return None;
+        }
+
+        // An error is reported when the rule is evaluated for its result.
+        let part = |template| self.evaluate(template, "", scope).ok();
+        Some(site.destination(&merge(part(&self.shared)?, part(&self.own)?)))
     }
 
     /// The reply of this rule for a server that it matches.
@@ -199,7 +223,7 @@ impl Rule {
     }
 
     /// Builds the error for an expression, with a hint if a value was missing. `part` begins the message.
-    fn failed(&self, part: &str, errors: &[ValidationError], scope: &Scope) -> RulesError {
+    pub(super) fn failed(&self, part: &str, errors: &[ValidationError], scope: &Scope) -> RulesError {
         let problem = ValidationError::join(errors);
         let has_no_row = scope.roots.get("row").and_then(PartialValue::known).is_some_and(Value::is_null);
 

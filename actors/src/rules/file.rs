@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::digest::{Context, SHA256};
 use quartermaster_kit::provider::{Members, Segment, ValidationError, Value};
 use quartermaster_providers::steps::StepTemplate;
 use quartermaster_runtime::config::setting::{Map, SettingType, join};
@@ -17,11 +17,11 @@ use quartermaster_runtime::config::yaml::{self, YamlNode, YamlValue};
 use quartermaster_runtime::config::{ConfigSchema, Faults, Severity};
 use serde_json::Value as Json;
 
-use super::SeenFiles;
 use super::evaluate::refers_to;
 use super::lookup::{LookupKeys, RowLookup};
 use super::table::CellAudit;
 use super::text::read_text;
+use super::{RulesSources, SeenFiles, fleet, typos};
 
 /// Maximum size of the file, in bytes.
 // limit: a rules file: {bytes}
@@ -48,8 +48,10 @@ const TEXT_KEYS: [&str; 4] = ["configuration", "upgrade", "revision", "msg"];
 const NEVER_EMPTY: [&str; 4] = ["names", "when", "defer", "shutdown"];
 
 pub(super) struct RuleSet {
-    /// SHA-256 of the file's text.
+    /// SHA-256 of the file's text, followed by `admins`.
     pub digest: Vec<u8>,
+    /// The value of `fleet.admins`, if a rule refers to it.
+    pub admins: Option<String>,
     pub lookup: Option<RowLookup>,
     pub rules: Vec<Rule>,
 }
@@ -139,13 +141,9 @@ impl SettingType for RuleKeys {
 }
 
 impl RuleSet {
-    /// Returns no rules if there are errors. `table` takes the place of `lookup.file`. The files that were
-    /// read are returned in any case, so that the caller notices when they are corrected.
-    pub(super) fn read(
-        path: &Path,
-        table: Option<&Path>,
-        steps: &[StepTemplate],
-    ) -> (Option<Self>, Faults, SeenFiles) {
+    /// Returns no rules if there are errors. The files that were read are returned in any case, so that the caller
+    /// notices when they are corrected.
+    pub(super) fn read(path: &Path, sources: &RulesSources) -> (Option<Self>, Faults, SeenFiles) {
         let schema = ConfigSchema {
             unknown_key_help: "remove it; docs/rules.md lists the keys",
             ..ConfigSchema::default()
@@ -155,9 +153,9 @@ impl RuleSet {
         let mut seen = SeenFiles::default();
         seen.add(path);
 
-        let set = Self::parse(path, table, steps, &mut faults, &mut seen);
+        let set = Self::parse(path, sources, &mut faults, &mut seen);
         if let Some(set) = &set {
-            set.check(steps, &mut faults);
+            set.check(&sources.steps, &mut faults);
         }
         faults.sort();
 
@@ -165,13 +163,8 @@ impl RuleSet {
         (set, faults, seen)
     }
 
-    fn parse(
-        path: &Path,
-        table: Option<&Path>,
-        steps: &[StepTemplate],
-        faults: &mut Faults,
-        seen: &mut SeenFiles,
-    ) -> Option<Self> {
+    fn parse(path: &Path, sources: &RulesSources, faults: &mut Faults, seen: &mut SeenFiles) -> Option<Self> {
+        let RulesSources { table, steps, .. } = sources;
         let text = read_text(path, MAX_FILE, faults)?;
         let mut root = parse_yaml(path, &text, yaml::parse(&text), faults)?;
         prepare(&mut root, &text, path, faults);
@@ -203,8 +196,11 @@ impl RuleSet {
 
         // Expressions can read what the `server` reports, the verified host key and the labels of its
         // `machine`, and its `row` in the inventory. Without a look-up, `row` is an unknown name.
-        let roots: &[&str] =
-            if lookup.is_some() { &["server", "machine", "row"] } else { &["server", "machine"] };
+        let roots: &[&str] = if lookup.is_some() {
+            &["server", "machine", fleet::ROOT, "row"]
+        } else {
+            &["server", "machine", fleet::ROOT]
+        };
         let all = template("all", &all.0.into(), roots, faults);
 
         let mut rules = Vec::new();
@@ -223,7 +219,7 @@ impl RuleSet {
 
         let folder = path.parent().unwrap_or(path);
         let lookup = match lookup {
-            Some(keys) => Some(keys.open(folder, audit, faults, seen)?),
+            Some(keys) => Some(keys.open(folder, audit, sources.skips_secrets, faults, seen)?),
             None if steps.iter().any(|template| refers_to(template, "row")) => {
                 return faults.reject(
                     "lookup",
@@ -234,7 +230,12 @@ impl RuleSet {
             None => None,
         };
 
-        Some(Self { digest: digest(&SHA256, text.as_bytes()).as_ref().to_vec(), lookup, rules })
+        let admins = fleet::read_admins(&rules, sources.admins.as_ref(), faults, seen);
+        let mut hash = Context::new(&SHA256);
+        hash.update(text.as_bytes());
+        hash.update(admins.as_deref().unwrap_or_default().as_bytes());
+
+        Some(Self { digest: hash.finish().as_ref().to_vec(), admins, lookup, rules })
     }
 }
 
@@ -364,6 +365,14 @@ fn parse_yaml(
             ("a second document begins here".to_owned(), place, "keep one document in the file")
         }
         Ok(_) => ("the file is empty".to_owned(), None, "see docs/rules.md"),
+        Err(error)
+            if text
+                .lines()
+                .nth(error.place.line.saturating_sub(1))
+                .is_some_and(typos::has_placeholder_in_braces) =>
+        {
+            (error.what, Some(error.place), typos::BRACES_HELP)
+        }
         Err(yaml::YamlError { what, place, help: Some(help) }) => (what, Some(place), help),
         Err(error) if text.contains("${") => {
             (error.what, Some(error.place), "indent with spaces, and put values with `${…}` or `*` in quotes")

@@ -10,6 +10,7 @@ mod cells;
 mod check;
 mod evaluate;
 mod file;
+pub(crate) mod fleet;
 mod inputs;
 mod inserted;
 mod lookup;
@@ -19,6 +20,8 @@ pub(crate) mod table;
 #[cfg(test)]
 mod tests;
 mod text;
+mod typos;
+pub(crate) mod validate;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -37,6 +40,7 @@ use tokio::time::sleep;
 pub(crate) use self::cells::{EMPTY_PAGE, interpret_step};
 pub use self::evaluate::{RuleVerdict, RulesDecision, RulesReply};
 use self::file::RuleSet;
+use self::fleet::AdminList;
 pub(crate) use self::inputs::{comes_with_facts, is_in_inventory};
 pub(crate) use self::pinned::PinnedRules;
 pub use self::reply::RulesSite;
@@ -103,13 +107,23 @@ struct ActiveRules {
     reload_error: Option<String>,
 }
 
+/// What the rules depend on besides their own file.
+#[derive(Default)]
+pub(crate) struct RulesSources {
+    /// Takes the place of `lookup.file`.
+    pub table: Option<PathBuf>,
+    /// The expressions of the provider steps, which may read `row` too.
+    pub steps: Vec<StepTemplate>,
+    /// `None` if the configuration doesn't set `operators`.
+    pub admins: Option<AdminList>,
+    /// The rules are only checked, so the credentials of an HTTP inventory need not exist.
+    pub skips_secrets: bool,
+}
+
 pub struct Rules {
     path: PathBuf,
-    /// Takes the place of `lookup.file`.
-    table: Option<PathBuf>,
+    sources: Arc<RulesSources>,
     site: RulesSite,
-    /// The expressions of the site's steps, which may read `row` too.
-    steps: Arc<[StepTemplate]>,
     /// How often changed files have come into use.
     readings: AtomicU64,
     current: RwLock<ActiveRules>,
@@ -125,21 +139,15 @@ impl Rules {
 
     /// The same with another file for `lookup.file`.
     pub fn open_with_table(path: &Path, table: Option<&Path>, site: RulesSite) -> (Option<Self>, Faults) {
-        Self::read(path, table, site, Arc::default())
+        Self::read(path, RulesSources { table: table.map(Path::to_owned), ..RulesSources::default() }, site)
     }
 
-    pub(crate) fn read(
-        path: &Path,
-        table: Option<&Path>,
-        site: RulesSite,
-        steps: Arc<[StepTemplate]>,
-    ) -> (Option<Self>, Faults) {
-        let (set, faults, seen) = RuleSet::read(path, table, &steps);
+    pub(crate) fn read(path: &Path, sources: RulesSources, site: RulesSite) -> (Option<Self>, Faults) {
+        let (set, faults, seen) = RuleSet::read(path, &sources);
         let rules = set.map(|set| Self {
             path: path.to_owned(),
-            table: table.map(Path::to_owned),
+            sources: Arc::new(sources),
             site,
-            steps,
             readings: AtomicU64::new(0),
             current: RwLock::new(ActiveRules { set: Arc::new(set), reload_error: None }),
             seen: Mutex::new(seen),
@@ -244,9 +252,8 @@ impl Rules {
         }
 
         let path = self.path.clone();
-        let table = self.table.clone();
-        let steps = Arc::clone(&self.steps);
-        let reading = spawn_blocking(move || RuleSet::read(&path, table.as_deref(), &steps));
+        let sources = Arc::clone(&self.sources);
+        let reading = spawn_blocking(move || RuleSet::read(&path, &sources));
         let Ok((set, faults, read)) = reading.await else { return };
         if read.now() != read {
             return;

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quartermaster_proto::helper::HelperReply;
+use quartermaster_proto::internal::out_of_reach;
 
 use super::KnownNetwork;
 use crate::model::network::{BrokerSettings, NetworkDirectory, NetworkName, Placement};
@@ -45,6 +46,21 @@ impl KnownNetwork {
     /// `default`, followed by the other monitored networks.
     pub(crate) fn monitored(&self) -> impl Iterator<Item = &Self> {
         std::iter::once(self).chain(self.declared.monitored.values())
+    }
+
+    /// Why a server with this configuration would be outside the collectives of its network. `None` also if that
+    /// network is unknown or not monitored.
+    pub(crate) fn outside_collectives(&self, reply: &HelperReply) -> Option<String> {
+        let directory = self.directory();
+        let name =
+            directory.named_in(BrokerSettings::of(reply)).filter(|name| !directory.is_unmonitored(name))?;
+
+        let problem = out_of_reach(reply, &self.named(Some(name)).current())?;
+        Some(if name.is_default() {
+            problem
+        } else {
+            format!("{problem} (for the network in `{}`)", name.section())
+        })
     }
 
     /// Why a server with this configuration could not be renewed in its network. That is intended if the network is

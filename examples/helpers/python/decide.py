@@ -7,7 +7,7 @@ It is for a network with certificates, which the section `certificates` signs, o
     helper_dry_run: true    # it has no side effects
 
 site.json: {"version": "0.30.2", "brokers": "nats://broker.example.net:4222", "servers": {"web1.example.net": {"state": "active"}}}
-States: active, hold (deferred), retired (shut down). "renewer" is the caller ID of the provisioner.
+States: active, hold (deferred), retired (shut down). "renewer" is the caller ID of the provisioner: after `init`, choria=quartermaster.mcollective.
 """
 import argparse
 import json
@@ -38,7 +38,7 @@ def decide(site, server):
         # They replace all policies of the server, so add what your operators may do.
         "action_policies": {
             "choria_provision.policy": f"policy default deny\nallow\t{renewer}\treprovision\t*\t*\n",
-            "rpcutil.policy": "policy default deny\nallow\tchoria=admin\tping\t*\t*\n",
+            "rpcutil.policy": "policy default deny\nallow\tchoria=admin.mcollective\tping\t*\t*\n",
         },
     }
     if server["csr"]:

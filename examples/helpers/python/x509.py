@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Signs the server's certificate with a CA on this machine (OpenSSL 3), and returns action policies.
 
-    helper: /opt/helpers/x509.py --ca /etc/choria/ca --domain example.net --brokers nats://broker.example.net:4222
+    helper: /opt/helpers/x509.py --ca /etc/choria/ca --domain example.net --brokers nats://broker.example.net:4222 --renewer choria=quartermaster.mcollective
     helper_dry_run: true
 """
 import argparse

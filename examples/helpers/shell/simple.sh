@@ -1,7 +1,7 @@
 #!/bin/sh
 # A small helper for a network with certificates, which the section `certificates` signs, or for a plain one.
 # It defers machines without a known role. Needs jq.
-#   helper: /opt/helpers/simple.sh nats://broker.example.net:4222 example.net choria=provisioner.mcollective
+#   helper: /opt/helpers/simple.sh nats://broker.example.net:4222 example.net choria=quartermaster.mcollective
 #   helper_dry_run: true    # it has no side effects
 set -eu
 brokers=${1:?"usage: simple.sh BROKERS [DOMAIN [CALLER ID OF THE PROVISIONER]]"}
@@ -30,7 +30,7 @@ exec jq --arg brokers "$brokers" --arg domain "${2:-example.net}" --arg renewer 
         # They replace all policies of the server, so add what your operators may do.
         action_policies: {
             "choria_provision.policy": "policy default deny\nallow\t\($renewer)\treprovision\t*\t*\n",
-            "rpcutil.policy": "policy default deny\nallow\tchoria=admin\tping\t*\t*\n"
+            "rpcutil.policy": "policy default deny\nallow\tchoria=admin.mcollective\tping\t*\t*\n"
         }
       }
     else

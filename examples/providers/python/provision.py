@@ -33,7 +33,7 @@ def provision(server):
     files = {"certificate": "certificate.pem", "key": "private.pem", "ca": "ca.pem"} if csr else {}
     # Without this policy, the server can never be renewed.
     policy = "policy default deny\nallow\t%s\treprovision\t*\t*\n" % (config.get("renewer") or "choria=provisioner.mcollective")
-    policies = {"choria_provision.policy": policy, "rpcutil.policy": "allow\tchoria=admin\tping\t*\t*\n"}
+    policies = {"choria_provision.policy": policy, "rpcutil.policy": "allow\tchoria=admin.mcollective\tping\t*\t*\n"}
     return {"action_policies": policies, "configuration": {
         **{"plugin.security.file." + key: csr["ssldir"] + "/" + name for key, name in files.items()},
         "identity": server["identity"],

@@ -59,7 +59,7 @@ impl Provider for Helper {
             }
             // Without this policy, the server can never be renewed.
             let policy = format!("policy default deny\nallow\t{RENEWER}\treprovision\t*\t*\n");
-            let operators = ("rpcutil.policy", "allow\tchoria=admin\tping\t*\t*\n".into());
+            let operators = ("rpcutil.policy", "allow\tchoria=admin.mcollective\tping\t*\t*\n".into());
             let policies = Value::object([("choria_provision.policy", policy.into()), operators]);
             Value::object([("configuration", configuration.into()), ("action_policies", policies)])
         } else {

@@ -165,7 +165,8 @@ fn listed_and_joined(reply: &HelperReply) -> (Vec<&str>, Vec<&str>) {
     (listed, joined)
 }
 
-fn out_of_reach(reply: &HelperReply, network: &ServerNetwork) -> Option<String> {
+/// Why a server with this configuration would be in none of the collectives in which we look for it.
+pub fn out_of_reach(reply: &HelperReply, network: &ServerNetwork) -> Option<String> {
     let (_, joined) = listed_and_joined(reply);
     let searched = &network.collectives;
     let is_found = searched.is_empty() || searched.iter().any(|name| joined.contains(&name.as_str()));
@@ -176,6 +177,31 @@ fn out_of_reach(reply: &HelperReply, network: &ServerNetwork) -> Option<String> 
             searched.join(", ")
         )
     })
+}
+
+/// Why a server would not come into service with these settings, whatever its network and its credentials are. The
+/// configuration may be incomplete.
+pub fn problems_in_every_network(reply: &HelperReply) -> Vec<String> {
+    let Ok(identity) = Identity::parse("server") else { return Vec::new() };
+    let server = ReplyTarget {
+        identity: &identity,
+        token_folder: None,
+        csr: None,
+        organisation: None,
+        will_be_certified: false,
+    };
+    // Any known kind of trust makes the problems errors.
+    let network =
+        ServerNetwork { trust: NetworkTrust::Issuer { public_key: None }, ..ServerNetwork::default() };
+    let certain = ServerCertainties { joins_network: false, provisions_by_default: false };
+
+    let mut judge =
+        Judge { reply, server: &server, network: &network, certain, found: ReplyProblems::default() };
+    judge.leaves_provisioning();
+    judge.finds_brokers();
+    judge.saves_its_policies();
+    judge.collectives();
+    judge.found.errors
 }
 
 struct Judge<'a> {

@@ -4,14 +4,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quartermaster_actors::internal::{call_back_obstacle, destination_warning, known_replies, unknown_roots};
+use quartermaster_actors::internal::{
+    call_back_obstacle, destination_warning, known_replies, outside_collectives, unknown_roots,
+};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::Security;
 use quartermaster_kit::time::rounded;
-use quartermaster_proto::internal::policy_findings;
+use quartermaster_proto::internal::{locked_out_admins, policy_findings};
 use quartermaster_providers::internal::{StepConfig, failing_at_renewal};
 use quartermaster_runtime::config::Faults;
 
+use crate::app::operators::admin_callers;
 use crate::app::settings;
 use crate::app::steps::known_steps;
 use crate::config::settings::Config;
@@ -83,10 +86,18 @@ fn protection(config: &Config, faults: &mut Faults) {
 /// Warns of policies that don't do what they seem to, and of replies after which a server can't be renewed.
 fn replies(config: &Config, rules: &Rules, faults: &mut Faults) {
     let network = settings::network(config);
+    let admins = admin_callers(config);
     let mut reported = BTreeSet::new();
 
     for (rule, reply) in known_replies(rules) {
-        if let Some(obstacle) = call_back_obstacle(&network, &reply).filter(|_| config.renewal.enabled) {
+        if let Some(problem) = outside_collectives(&network, &reply) {
+            faults.warning(
+                "rules",
+                format!("{rule}: {problem}"),
+                "add `${fleet.collective}` to `collectives`",
+            );
+        } else if let Some(obstacle) = call_back_obstacle(&network, &reply).filter(|_| config.renewal.enabled)
+        {
             let help = "correct the rule; until then, no running server is called back for it";
             faults.warning("rules", format!("{rule}: {obstacle}"), help);
         }
@@ -95,8 +106,13 @@ fn replies(config: &Config, rules: &Rules, faults: &mut Faults) {
         {
             faults.warning("rules", format!("{rule}: {warning}"), "see docs/networks.md");
         }
-        for finding in policy_findings(&reply).into_iter().filter(|finding| reported.insert(finding.clone()))
-        {
+
+        // A mistake in a policy is the likely reason why it admits no admin.
+        let mut findings = policy_findings(&reply);
+        if findings.is_empty() {
+            findings.extend(locked_out_admins(&reply, &admins));
+        }
+        for finding in findings.into_iter().filter(|finding| reported.insert(finding.clone())) {
             faults.warning("rules", format!("{rule}: {finding}"), "see docs/policies.md");
         }
     }

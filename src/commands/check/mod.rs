@@ -8,6 +8,7 @@ mod advice;
 pub(crate) mod copy;
 mod examine;
 mod render;
+mod rules;
 mod service;
 pub(crate) mod steps;
 mod wrapper;
@@ -28,6 +29,7 @@ pub use self::render::render;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::config::{FaultKind, Faults, Severity};
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::internal::fold_for_stdout;
 use quartermaster_runtime::telemetry::LogTarget;
 use quartermaster_runtime::text::chain;
 
@@ -45,7 +47,7 @@ use crate::operate::{Finding, FindingKind, FindingLevel};
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "It succeeds if there are no errors; there may be warnings. Run as root, it checks with the rights of the \
+    after_help = "The exit code is 0 without errors, also with warnings; 1 with errors; and 2 for a wrong command line. Run as root, it checks with the rights of the \
 user that runs the service."
 )]
 pub struct CheckArgs {
@@ -62,6 +64,9 @@ pub struct CheckArgs {
     /// Check with the rights of this user; needs root [default: for root the user of the service, else you]
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
+    /// Check only this rules file, for every row of its inventory; needs no configuration, keys or secrets
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["config", "choria_config", "connect", "user", "print_default"])]
+    pub rules: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
     pub json: bool,
@@ -125,6 +130,10 @@ pub fn run(args: &CheckArgs, out: &mut Out) -> Exit {
         return Exit::Success;
     }
 
+    if let Some(file) = &args.rules {
+        return rules::run(file, args.json, out);
+    }
+
     let report = match inspect_as_service(args) {
         Ok(report) => report,
         Err(why) => {
@@ -137,7 +146,7 @@ pub fn run(args: &CheckArgs, out: &mut Out) -> Exit {
         out.escaped(&format!("{}\n", serde_json::to_string_pretty(&report).unwrap_or_default()));
     } else {
         let style = Style::of_terminal(std::io::stdout().is_terminal(), machine::system_context().env);
-        out.text(&format!("{}{}", render(&report.faults, style), report.summary()));
+        out.text(&fold_for_stdout(&format!("{}{}", render(&report.faults, style), report.summary())));
     }
     exit_for(report.ok)
 }
@@ -350,18 +359,22 @@ impl ConfigReport {
             let _ = writeln!(text, "note: {line}");
         }
 
-        let count = |number: usize, word: &str| match number {
-            1 => format!("1 {word}"),
-            _ => format!("{number} {word}s"),
-        };
-        let found = match (self.faults.errors().count(), self.faults.warnings().count()) {
-            (0, 0) => "No problems found".to_owned(),
-            (errors, warnings) => format!("{}, {}", count(errors, "error"), count(warnings, "warning")),
-        };
-
+        let found = problem_count(&self.faults);
         let _ =
             writeln!(text, "{found}. Checked with the rights of the user `{}`.{}", self.user, self.untested);
         text
+    }
+}
+
+fn problem_count(faults: &Faults) -> String {
+    let count = |number: usize, word: &str| match number {
+        1 => format!("1 {word}"),
+        _ => format!("{number} {word}s"),
+    };
+
+    match (faults.errors().count(), faults.warnings().count()) {
+        (0, 0) => "No problems found".to_owned(),
+        (errors, warnings) => format!("{}, {}", count(errors, "error"), count(warnings, "warning")),
     }
 }
 

@@ -99,6 +99,7 @@ fn excerpt(text: &mut String, fault: &Fault, faults: &Faults, color: bool) {
     let handler = GraphicalReportHandler::new_themed(theme)
         .with_context_lines(1)
         .with_links(false)
+        .with_wrap_lines(false)
         .without_cause_chain();
 
     let mut shown = String::new();

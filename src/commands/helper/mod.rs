@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use quartermaster_actors::helper::{HelperSettings, execute};
 use quartermaster_actors::internal::{
     HelperWords, destination_warning, examine_name, fleet_logins, is_sent_to_unmonitored, network_of_reply,
+    outside_collectives,
 };
 use quartermaster_actors::rules::{Rules, RulesDecision};
 use quartermaster_actors::vault::Security;
@@ -28,7 +29,7 @@ use quartermaster_kit::provider::Value;
 use quartermaster_kit::time::rounded;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::{HelperReply, NetworkTrust, PROVISION, reply_of_outputs, schema_problems};
-use quartermaster_proto::internal::{PolicyCaller, dry_run_obstacle, policy_findings};
+use quartermaster_proto::internal::{PolicyCaller, dry_run_obstacle, locked_out_admins, policy_findings};
 use quartermaster_providers::provider::{
     CallOutcome, JsonAction, ProviderCall, ProviderEvent, ProviderHandle, ProviderReply, ProviderRequest,
 };
@@ -44,9 +45,10 @@ use zeroize::Zeroizing;
 
 use self::outcome::{HelperDecision, HelperOutcome, ReplyContext, ServerInput};
 use self::report::{HelperReport, InputOrigin};
+use crate::app::operators::admin_callers;
 use crate::app::settings;
 use crate::commands::check::{Style, render};
-use crate::commands::control::real_input;
+use crate::commands::control::{NoInput, real_input};
 use crate::config::loading::{Loaded, load};
 use crate::config::settings::Config;
 use crate::config::{HelperProtocol, PACKAGED_CHORIA_FILE, PACKAGED_FILE, initialised_file};
@@ -104,6 +106,8 @@ enum TestError {
     DryRunNotAllowed,
     #[error("--identity")]
     Identity(#[from] quartermaster_proto::choria::identity::IdentityError),
+    #[error("--identity")]
+    Ambiguous(#[from] crate::operate::AmbiguousName),
     #[error(transparent)]
     Sample(#[from] sample::SampleError),
     #[error("cannot start")]
@@ -310,8 +314,16 @@ fn judge(
         outcome.warnings.extend(outcome::missing_policy(reply, &callers));
     }
     if outcome.decision == HelperDecision::Configure {
-        outcome.warnings.extend(policy_findings(reply));
+        let mut findings = policy_findings(reply);
+        if findings.is_empty() && knows_callers {
+            findings.extend(locked_out_admins(reply, &admin_callers(config)));
+        }
+        outcome.warnings.extend(findings);
         outcome.warnings.extend(destination_warning(&networks, reply).filter(|_| knows_callers));
+
+        if knows_callers && let Some(problem) = outside_collectives(&networks, reply) {
+            outcome.note_outside_collectives(problem, config.strict && config.staging.enabled);
+        }
     }
 
     let is_judged = knows_callers && config.renewal.enabled && outcome.decision == HelperDecision::Configure;
@@ -389,7 +401,8 @@ fn input(
     } else if has_login {
         match real_input(config, &identity) {
             Ok((input, from)) => (input, InputOrigin::Real(from)),
-            Err(why) => (sample()?, InputOrigin::Invented(why)),
+            Err(NoInput::Ambiguous(name)) => return Err(name.into()),
+            Err(NoInput::Unavailable(why)) => (sample()?, InputOrigin::Invented(why)),
         }
     } else {
         (sample()?, InputOrigin::Invented("without --choria-config, no instance can be asked".to_owned()))

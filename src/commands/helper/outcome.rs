@@ -80,6 +80,9 @@ pub struct HelperOutcome {
     pub errors: Vec<String>,
     /// Probable mistakes.
     pub warnings: Vec<String>,
+    /// The configuration would be sent, although it puts the server outside the monitored collectives.
+    #[serde(skip)]
+    pub is_unconfirmable: bool,
 }
 
 /// The parts of the helper's input that influence the outcome.
@@ -235,6 +238,21 @@ pub(crate) fn unknown_keys(reply: &Value) -> Vec<String> {
 }
 
 impl HelperOutcome {
+    /// Records that the server would be in none of the monitored collectives. `is_refused`: an instance would not
+    /// send this configuration.
+    pub(super) fn note_outside_collectives(&mut self, problem: String, is_refused: bool) {
+        // The check of the configuration has warned of it too, without naming the network.
+        self.warnings.retain(|warning| !problem.starts_with(warning.as_str()));
+
+        if is_refused {
+            self.errors.push(problem);
+            self.decision = HelperDecision::Fail;
+        } else {
+            self.warnings.push(problem);
+            self.is_unconfirmable = true;
+        }
+    }
+
     /// Adds a request to the agent `choria_provision`.
     fn request(&mut self, action: &str, input: &impl Serialize) {
         let arguments = serde_json::to_value(input).unwrap_or_default();

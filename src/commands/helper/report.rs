@@ -281,6 +281,9 @@ impl HelperReport {
 
     const fn verdict(&self) -> &'static str {
         match self.outcome.decision {
+            HelperDecision::Configure if self.outcome.is_unconfirmable => {
+                "not good: the server would be configured, but could never be confirmed or renewed"
+            }
             HelperDecision::Configure => "good: the server would be configured and restarted",
             HelperDecision::Defer => "good: the server would be deferred",
             HelperDecision::Shutdown => "good: the server would be stopped",

@@ -13,6 +13,8 @@ use super::Description;
 
 /// The actions of Choria's agent `rpcutil` that change nothing and show no configuration.
 const READING: &str = "ping inventory get_fact get_facts agent_inventory collective_info daemon_stats";
+/// Stands for all admins in the rules, so a line with it needs no edit when they change.
+pub(super) const ALL_ADMINS: &str = "${fleet.admins}";
 /// Stands in a line that has lost all its callers and can't be removed. No login has this name.
 const NOBODY: &str = "choria=nobody";
 /// The start of a policy's line. Tabs are escaped in a quoted string, and not in a block.
@@ -44,7 +46,14 @@ pub(super) fn facts_line(site: &Description) -> String {
     format!(r"allow\tchoria={}\tinventory\t*\t*\n", site.caller("quartermaster"))
 }
 
-/// The policy of a new site, escaped in the same way.
+/// The policy of a new site directory, escaped in the same way. It works on both kinds of network.
+pub(super) fn policy_with_references(site: &Description) -> String {
+    let readers = readers_line(site, "", r"\t", r"\n");
+    let facts = r"allow\t${fleet.callers}\tinventory\t*\t*\n";
+    format!(r"policy default deny\n{facts}{readers}allow\t{ALL_ADMINS}\t*\t*\t*\n")
+}
+
+/// The same policy with all names written out.
 pub(super) fn default_policy(site: &Description) -> String {
     let facts = facts_line(site);
     let readers = readers_line(site, "", r"\t", r"\n");
@@ -96,13 +105,14 @@ fn update_line(line: &Captures<'_>, before: &Description, after: &Description) -
     // A line that allows more than reading may be a personal grant to the only reader, so new readers don't
     // inherit it. They do inherit what is denied.
     let is_for_readers = names_all(&before.readers) && (part("actions") == READING || verb == "deny");
-    let is_for_admins = names_all(&before.admins);
+    let refers_to_admins = named.iter().any(|caller| caller == ALL_ADMINS);
+    let lists_admins = !refers_to_admins && names_all(&before.admins);
 
     // The line gets the present members of the groups that it is for, followed by its other callers.
     let mut callers = Vec::new();
     let mut others = named.clone();
     for (old, new, is_for_group) in
-        [(&before.admins, &after.admins, is_for_admins), (&before.readers, &after.readers, is_for_readers)]
+        [(&before.admins, &after.admins, lists_admins), (&before.readers, &after.readers, is_for_readers)]
     {
         let old = ids(before, old);
         let new = ids(after, new);
@@ -123,7 +133,7 @@ fn update_line(line: &Captures<'_>, before: &Description, after: &Description) -
     let callers = if callers.is_empty() { NOBODY.to_owned() } else { callers.join(" ") };
 
     let allows_all = verb == "allow" && part("actions") == "*" && !part("anywhere").is_empty();
-    let readers = if is_for_admins && allows_all && before.readers.is_empty() {
+    let readers = if (refers_to_admins || lists_admins) && allows_all && before.readers.is_empty() {
         readers_line(after, indent, tab, if is_whole_line { end } else { r"\n" })
     } else {
         String::new()
@@ -142,7 +152,8 @@ pub(super) fn advice(rules: &str, before: &Description, after: &Description) -> 
     let new = ids(after, &[after.admins.as_slice(), &after.readers].concat());
 
     let mut advice = Vec::new();
-    for id in new.iter().filter(|id| !is_named(id)) {
+    let by_reference = if rules.contains(ALL_ADMINS) { ids(after, &after.admins) } else { Vec::new() };
+    for id in new.iter().filter(|id| !is_named(id) && !by_reference.contains(id)) {
         let policy = default_policy(after);
         advice.push(format!("No policy in rules.yaml names {id}. Add it yourself, as in:\n  \"{policy}\""));
     }

@@ -25,7 +25,7 @@ pub struct SiteArgs {
     command: SiteCommand,
     #[command(flatten)]
     folder: FolderArgs,
-    /// Make a change although it can lock servers out or lose their records
+    /// Make a change although it can lock servers out or lose their records, or install files that have errors
     #[arg(long, global = true)]
     force: bool,
 }

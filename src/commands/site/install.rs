@@ -5,7 +5,7 @@
 //! three-way merge between the installed file and the site's new one. The command needs only `provisioner/`,
 //! so it also runs on machines without the site, and each step can be repeated.
 //!
-//! All conflicts are found before anything is installed. The daemon's state folder is moved first, so that
+//! Conflicts and invalid files are found before anything is installed. The daemon's state folder is moved first, so that
 //! the service never starts with the new files and without its journal. The new bases are recorded after the
 //! files.
 
@@ -24,7 +24,7 @@ use super::files::{GROUP_READ, digest, read, replace, unreadable, unusable, unwr
 use super::layout::{SERVICE_FOLDER, SERVICE_STATE};
 use super::merge::{Conflicts, Side, join, settings, yaml};
 use super::state::{self, SecretText};
-use super::{Description, Files, FolderArgs, SiteError, callers};
+use super::{Description, Files, FolderArgs, SiteError, callers, staged};
 use crate::app::operators::{OperatorRole, read_operators};
 
 /// In `provisioner/`: the generated files as they were when the site became a service.
@@ -133,6 +133,10 @@ pub(super) fn install(
     let state_dir = absolute(args.state.as_deref().unwrap_or(Path::new(state_dir)))?;
     let state = StateMove::prepare(source.join("state"), state_dir)?;
     let installation = Installation::prepare(&source, &target, options, is_forced)?;
+    if !is_forced && !installation.writes.is_empty() {
+        let writes = installation.writes.iter().map(|write| (write.path.as_path(), write.bytes.as_slice()));
+        staged::require_valid(&target, &home, &Vec::from_iter(writes))?;
+    }
 
     let mut lines: Vec<_> =
         installation.writes.iter().map(|write| format!("  written  {}", write.path.display())).collect();

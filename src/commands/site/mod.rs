@@ -27,6 +27,7 @@ mod overrides;
 pub(crate) mod renew;
 pub(crate) mod report;
 pub(crate) mod rotation;
+mod staged;
 mod state;
 mod texts;
 mod update;

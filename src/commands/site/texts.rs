@@ -346,14 +346,18 @@ rules:
     )
 }
 
-/// Only `init` lets Quartermaster read facts. That is a new permission, and would make every running server of an
-/// older site directory out of date.
+/// An existing site directory keeps the form of its policy. Any other text would start a new revision, and the
+/// permission to read facts would make every running server outdated.
 fn default_policy(site: &Site) -> String {
+    let earlier = site.history.generated.get(RULES);
+    // `fleet.admins` comes from operators.json.
+    if earlier.map_or(site.history.serves_operators, |earlier| earlier.0.contains(callers::ALL_ADMINS)) {
+        return callers::policy_with_references(&site.description);
+    }
+
     let policy = callers::default_policy(&site.description);
     let facts = callers::facts_line(&site.description);
-
-    let began_with_facts = site.history.generated.get(RULES).is_none_or(|earlier| earlier.0.contains(&facts));
-    if began_with_facts { policy } else { policy.replace(&facts, "") }
+    if earlier.is_none_or(|earlier| earlier.0.contains(&facts)) { policy } else { policy.replace(&facts, "") }
 }
 
 /// broker.conf of the broker at this address.

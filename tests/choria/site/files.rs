@@ -270,7 +270,10 @@ fn only_new_directories_let_quartermaster_read_facts() {
         let line = format!(r"allow\tchoria={caller}\tinventory\t*\t*\n");
 
         folder.run("quartermaster site add admin ann && quartermaster site add reader bob");
-        assert_eq!(folder.text(RULES).matches(&line).count(), 1);
+        let tested = folder.run("quartermaster helper test --sample --json --identity web1.example.net");
+        let policies =
+            &serde_json::from_str::<serde_json::Value>(&tested).unwrap()["stdout"]["action_policies"];
+        assert_eq!(policies.to_string().matches(&line).count(), 1);
     }
 
     let agents = &claims(&site(""), "provisioner/fleet.jwt")["agents"];
@@ -310,7 +313,7 @@ fn renamed_admin_keeps_own_lines() {
     );
 
     folder.run("quartermaster site rename admin admin boss && quartermaster site install");
-    for words in ["deny\\tchoria=boss\\tstop", "allow\\tchoria=boss\\tgo", "choria=boss choria=x"] {
+    for words in ["deny\\tchoria=boss\\tstop", "allow\\tchoria=boss\\tgo", "${fleet.admins}"] {
         has(&folder.text("etc/rules.yaml"), words);
     }
 
@@ -352,7 +355,7 @@ fn install_keeps_edits_and_state() {
     // The installed rules are replaced by others, with another policy.
     let rules = |callers: &str| {
         format!(
-            "all: {{action_policies: {{default.policy: \"allow\\t{callers}\\t*\\t*\\t*\\n\"}}}}\nrules: []\n"
+            "all: {{action_policies: {{default.policy: \"allow\\t{callers}\\t*\\t*\\t*\\n\"}}}}\nrules: [{{names: [db1]}}]\n"
         )
     };
     fs::write(folder.file("etc/rules.yaml"), rules("choria=admin choria=ci")).unwrap();

@@ -125,15 +125,11 @@ impl HttpRows {
         };
 
         let layout = TableLayout { has_key_in_path: example.path() != other.path(), ..layout };
-        let rows = Self { client, url, token_file, scheme, layout };
-        match rows.login() {
-            Ok(_) => Some(rows),
-            Err(what) => faults.reject("lookup.token_file", what, ""),
-        }
+        Some(Self { client, url, token_file, scheme, layout })
     }
 
     /// The value of the header `Authorization`.
-    fn login(&self) -> Result<Option<Zeroizing<String>>, String> {
+    pub fn login(&self) -> Result<Option<Zeroizing<String>>, String> {
         let Some(file) = &self.token_file else { return Ok(None) };
         let text = read_credential(file, is_closed_to_others).map_err(|error| chain(&error))?;
 

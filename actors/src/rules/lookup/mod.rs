@@ -6,6 +6,7 @@
 mod http;
 mod search;
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -75,9 +76,10 @@ impl LookupKeys {
     /// Paths are relative to `folder`. `audit` knows which columns the rules read, and checks their values.
     /// `seen` collects the files to watch for changes.
     pub(super) fn open(
-        self,
+        mut self,
         folder: &Path,
         audit: CellAudit,
+        skips_secrets: bool,
         faults: &mut Faults,
         seen: &mut SeenFiles,
     ) -> Option<RowLookup> {
@@ -112,7 +114,14 @@ impl LookupKeys {
                 RowSource::File(Box::new(file))
             }
             (None, Some(_)) => {
-                RowSource::Http(Box::new(HttpRows::open(&self, layout, folder, faults, seen)?))
+                if skips_secrets {
+                    self.ca = None;
+                }
+                let rows = HttpRows::open(&self, layout, folder, faults, seen)?;
+                if !skips_secrets && let Err(what) = rows.login() {
+                    return faults.reject("lookup.token_file", what, "");
+                }
+                RowSource::Http(Box::new(rows))
             }
             _ => {
                 return faults.reject("lookup", "it needs either `file` or `url`", "see docs/inventories.md");
@@ -153,13 +162,31 @@ impl RowLookup {
 
     /// The names of the servers that a table has rows for, if its keys are names.
     pub(super) fn names(&self) -> Option<impl Iterator<Item = String>> {
-        if !matches!(&self.key, StepTemplate::Reference(key) if is_identity(key)) {
-            return None;
-        }
+        let keys = self.file().filter(|_| self.is_by_name())?.table.keys();
+        Some(keys.filter_map(|key| self.name_of(key)))
+    }
 
-        Some(self.file()?.table.keys().map(normal).map(|key| match &self.suffix {
+    fn is_by_name(&self) -> bool {
+        matches!(&self.key, StepTemplate::Reference(key) if is_identity(key))
+    }
+
+    /// The name of the server that gets the row with this key. `None` if the keys are not names.
+    pub(super) fn name_of(&self, key: &str) -> Option<String> {
+        let key = normal(key);
+        self.is_by_name().then(|| match &self.suffix {
             Some(suffix) if !key.contains('.') => key + suffix,
             _ => key,
+        })
+    }
+
+    /// Each key of an inventory file once, with its row or the reason why that can't be read.
+    pub(super) fn rows(&self) -> Option<impl Iterator<Item = (String, Result<Value, String>)>> {
+        let file = self.file()?;
+        let keys: BTreeSet<String> = file.table.keys().map(normal).collect();
+
+        Some(keys.into_iter().filter_map(|key| {
+            let row = file.row(&[&key]).transpose()?;
+            Some((key, row))
         }))
     }
 

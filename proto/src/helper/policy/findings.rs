@@ -3,7 +3,7 @@
 use quartermaster_kit::text::escape_bounded;
 use regex::Regex;
 
-use super::file::{PolicyLine, PolicyRule, pattern_of};
+use super::file::{PolicyLine, PolicyRequest, PolicyRule, allows, pattern_of};
 use super::{CALL_BACK_POLICY, ENABLE_DEFAULT};
 use crate::helper::HelperReply;
 
@@ -52,6 +52,42 @@ pub fn policy_findings(reply: &HelperReply) -> Vec<String> {
         findings.push(finding.to_owned());
     }
     findings
+}
+
+/// A warning if the action policies certainly refuse every request of all these admins, given by their caller IDs.
+pub fn locked_out_admins(reply: &HelperReply, admins: &[String]) -> Option<String> {
+    let first = admins.first()?;
+    if reply.action_policies.is_empty() || !reply.uses_action_policies() {
+        return None;
+    }
+
+    let is_ignored = |file: &str| file == reply.default_policy_file() && !reply.enables(ENABLE_DEFAULT);
+    let mut policies = reply.action_policies.keys().filter(|file| !is_ignored(file));
+    let admits_admin = policies.any(|file| {
+        let policy = reply.policy_in_force(file);
+        admins.iter().any(|admin| may_allow_something(&policy, admin))
+    });
+
+    let others = if admins.len() > 1 { ", and the others too" } else { "" };
+    (!admits_admin).then(|| {
+        format!(
+            "the policies admit none of the admins: allow `{}`{others}. In rules, write `${{fleet.admins}}`",
+            escape_bounded(first, MAX_NAME)
+        )
+    })
+}
+
+fn may_allow_something(policy: &str, caller: &str) -> bool {
+    let named = policy.lines().filter_map(|line| match PolicyLine::parse(line) {
+        PolicyLine::Rule(rule) => Some(rule.actions.split(' ')),
+        _ => None,
+    });
+
+    // `*` also stands for the actions that no line names.
+    let mut actions = named.flatten().chain(["*"]);
+    actions.any(|action| {
+        allows(policy, &PolicyRequest { caller: Some(caller), action, has_groups: false }) != Some(false)
+    })
 }
 
 fn mistake(line: &PolicyLine<'_>, text: &str) -> Option<&'static str> {

@@ -1,0 +1,62 @@
+//! Warns about text in rules that is valid, but almost certainly not what its author meant.
+//!
+//! Choria ignores a setting that it doesn't know, and `{{ … }}` is ordinary text, so both mistakes would otherwise
+//! only show on a server. `choria-settings.txt` has the names that Choria 0.30 reads.
+
+use quartermaster_kit::provider::Value;
+use quartermaster_providers::steps::StepTemplate;
+use quartermaster_runtime::config::Faults;
+use quartermaster_runtime::config::setting::join;
+use quartermaster_runtime::suggest::misspells;
+
+const CHORIA_SETTINGS: &str = include_str!("choria-settings.txt");
+pub(super) const BRACES_HELP: &str =
+    "to insert a value, write `${…}` in quotes, as in \"${row.site}\"; `{{ … }}` has no meaning in rules";
+
+/// Checks the section `all` or a rule, whose key in the file is `key`.
+pub(super) fn check_reply(key: &str, reply: &StepTemplate, faults: &mut Faults) {
+    check_braces(key, reply, faults);
+
+    let StepTemplate::Object(fields) = reply else { return };
+    let Some(StepTemplate::Object(settings)) = fields.get("configuration") else { return };
+    for name in settings.keys().filter(|name| !CHORIA_SETTINGS.lines().any(|known| known == *name)) {
+        if let Some(meant) = misspells(name, CHORIA_SETTINGS.lines()) {
+            let key = join(&join(key, "configuration"), name);
+            let help = format!("did you mean `{meant}`?");
+            warn_once(&key, "Choria has no such setting, and ignores it", &help, faults);
+        }
+    }
+}
+
+/// Warns about each text in this value that has a placeholder of Jinja or a similar template language.
+pub(super) fn check_braces(key: &str, value: &StepTemplate, faults: &mut Faults) {
+    match value {
+        StepTemplate::Literal(Value::String(text)) if has_placeholder_in_braces(text) => {
+            warn_once(key, "`{{ … }}` is not replaced by a value", BRACES_HELP, faults);
+        }
+        StepTemplate::Object(fields) => {
+            for (name, field) in fields {
+                check_braces(&join(key, name), field, faults);
+            }
+        }
+        _ => {
+            for part in value.parts() {
+                check_braces(key, part, faults);
+            }
+        }
+    }
+}
+
+/// The braces must begin with a name. That leaves out nested sets of Rego, and Go templates such as `{{ .Name }}`,
+/// which a plugin on the server may evaluate.
+pub(super) fn has_placeholder_in_braces(text: &str) -> bool {
+    let mut enclosed = text.split("{{").skip(1).filter_map(|rest| rest.split_once("}}"));
+    enclosed.any(|(inside, _)| inside.trim_start_matches([' ', '-']).starts_with(char::is_alphabetic))
+}
+
+/// The section `all` is checked with every rule.
+fn warn_once(key: &str, what: &str, help: &str, faults: &mut Faults) {
+    if !faults.warnings().any(|known| known.key.as_deref() == Some(key) && known.what == what) {
+        faults.warning(key, what, help);
+    }
+}

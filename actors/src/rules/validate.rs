@@ -1,0 +1,318 @@
+//! Validates a rules file on its own, for `check --rules`: without a configuration, secrets or a network.
+//!
+//! The rules are evaluated for every row of their inventory file. The row is known, and so is the server's name if
+//! that is the key. What a server reports is unknown, so a failure is only an error if it can't depend on that.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use quartermaster_kit::provider::{Segment, Type, Value};
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::helper::reply_of_outputs;
+use quartermaster_proto::internal::{policy_findings, problems_in_every_network};
+use quartermaster_providers::steps::{PartialValue, Scope, StepReference, StepTemplate};
+use quartermaster_runtime::config::{Faults, Severity};
+use quartermaster_runtime::text::causes;
+use serde::Serialize;
+
+use super::cells::EMPTY_PAGE;
+use super::check::{SERVER, known_parts, with_open_policies};
+use super::evaluate::{ending, refers_to};
+use super::file::{Rule, RuleSet};
+use super::fleet::{self, AdminList};
+use super::reply::{merge, tidy};
+use super::{RulesError, RulesSources};
+
+/// Dummy values of `fleet`.
+const COLLECTIVE: &str = "choria";
+const ADMIN: &str = "choria=admin";
+const CALLER: &str = "choria=quartermaster";
+/// Maximum length of a row's key in messages, in characters.
+const MAX_KEY: usize = 255;
+
+/// What the rules do with the rows of their inventory.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct RowCounts {
+    pub configured: usize,
+    /// By a rule, or because no rule matches.
+    pub deferred: usize,
+    pub shut_down: usize,
+    pub failed: usize,
+    /// The result depends on what the server reports.
+    pub undecided: usize,
+    /// The key is not a host name, so no server gets the row.
+    pub skipped: usize,
+}
+
+/// Reads and checks the rules. There are no counts if they can't be read, or have no inventory file.
+pub fn validate_rules(path: &Path) -> (Option<RowCounts>, Faults) {
+    let admins = AdminList { path: path.to_owned(), read: Box::new(|_| Ok(vec![ADMIN.to_owned()])) };
+    let sources = RulesSources { admins: Some(admins), skips_secrets: true, ..RulesSources::default() };
+
+    let (set, mut faults, _) = RuleSet::read(path, &sources);
+    let counts = set.and_then(|set| set.validate(&mut faults));
+    faults.sort();
+    (counts, faults)
+}
+
+/// The problems of all rows. Rows with the same problem are reported together.
+#[derive(Default)]
+struct RowProblems<'r>(BTreeMap<(&'r str, Severity, String), AffectedRows>);
+
+struct AffectedRows {
+    first: String,
+    count: usize,
+}
+
+impl<'r> RowProblems<'r> {
+    fn add(&mut self, key: &'r str, severity: Severity, problem: String, row: &str) {
+        let new = || AffectedRows { first: escape_bounded(row, MAX_KEY), count: 0 };
+        self.0.entry((key, severity, problem)).or_insert_with(new).count += 1;
+    }
+
+    fn report(self, faults: &mut Faults) {
+        for ((key, severity, problem), AffectedRows { first, count }) in self.0 {
+            let rows = match count {
+                1 => first,
+                _ => format!("{first} and {} more", count - 1),
+            };
+            let effect = if severity == Severity::Error { "fails" } else { "may fail" };
+            faults.about(severity, key, format!("provisioning {effect} for {rows}: {problem}"), "");
+        }
+    }
+}
+
+impl RuleSet {
+    fn validate(&self, faults: &mut Faults) -> Option<RowCounts> {
+        let mut scope = self.unknown_scope(&mut Faults::default());
+        let names = fleet::with_names(COLLECTIVE, ADMIN, CALLER);
+        scope.roots.insert(fleet::ROOT.to_owned(), PartialValue::Known(names));
+
+        for rule in self.rules.iter().filter(|rule| rule.may_configure(&scope)) {
+            rule.validate_constants(&scope, faults);
+        }
+        // An error in a constant would be reported again for the rows.
+        if !faults.may_start() {
+            return None;
+        }
+
+        let lookup = self.lookup.as_ref()?;
+        let mut counts = RowCounts::default();
+        let mut problems = RowProblems::default();
+        scope.roots.insert(EMPTY_PAGE.to_owned(), PartialValue::Known(false.into()));
+
+        for (key, row) in lookup.rows()? {
+            let name = match lookup.name_of(&key).map(|name| Identity::parse(&name)) {
+                Some(Err(_)) => {
+                    counts.skipped += 1;
+                    continue;
+                }
+                name => name.and_then(Result::ok),
+            };
+
+            match row {
+                Ok(row) => {
+                    scope.roots.insert("row".to_owned(), PartialValue::Known(row));
+                    scope.roots.insert("server".to_owned(), server_named(name.as_ref()));
+                    let shown = name.as_ref().map_or(key.as_str(), Identity::as_str);
+                    let report = |key, severity, problem| problems.add(key, severity, problem, shown);
+                    counts.add(self.validate_row(name.as_ref(), &scope, report));
+                }
+                Err(defect) => {
+                    counts.failed += 1;
+                    problems.add("lookup.file", Severity::Error, defect, &key);
+                }
+            }
+        }
+
+        problems.report(faults);
+        Some(counts)
+    }
+
+    /// Tries each rule that may be reached with this row.
+    fn validate_row<'r>(
+        &'r self,
+        name: Option<&Identity>,
+        scope: &Scope,
+        mut report: impl FnMut(&'r str, Severity, String),
+    ) -> RowResult {
+        // False once an earlier rule may or may not have matched.
+        let mut is_reached = true;
+
+        for rule in self.rules.iter().filter(|rule| name.is_none() || rule.allows_name(name)) {
+            let is_named = name.is_some() || rule.names.is_empty();
+            let (matches, result) = match rule.condition(scope) {
+                Ok(Some(false)) => continue,
+                Ok(holds) => (is_named && holds.is_some(), rule.result(scope, name)),
+                Err(problem) => {
+                    let is_certain = rule.when.as_ref().is_some_and(|when| is_known(when, name));
+                    (is_named && is_certain, Err(RuleProblem { problem, is_certain }))
+                }
+            };
+
+            let result = result.unwrap_or_else(|RuleProblem { problem, is_certain }| {
+                let is_certain = is_certain && is_reached && matches;
+                report(&rule.key, if is_certain { Severity::Error } else { Severity::Warning }, problem);
+                if is_certain { RowResult::Failed } else { RowResult::Undecided }
+            });
+            if matches {
+                return if is_reached { result } else { RowResult::Undecided };
+            }
+            is_reached = false;
+        }
+
+        if is_reached { RowResult::Deferred } else { RowResult::Undecided }
+    }
+}
+
+#[derive(Clone, Copy)]
+enum RowResult {
+    Configured,
+    Deferred,
+    ShutDown,
+    Failed,
+    Undecided,
+}
+
+impl RowCounts {
+    const fn add(&mut self, result: RowResult) {
+        match result {
+            RowResult::Configured => self.configured += 1,
+            RowResult::Deferred => self.deferred += 1,
+            RowResult::ShutDown => self.shut_down += 1,
+            RowResult::Failed => self.failed += 1,
+            RowResult::Undecided => self.undecided += 1,
+        }
+    }
+}
+
+struct RuleProblem {
+    problem: String,
+    /// The rule has this problem whatever the server reports.
+    is_certain: bool,
+}
+
+impl Rule {
+    /// Reports the mistakes that are the same for every server.
+    fn validate_constants(&self, scope: &Scope, faults: &mut Faults) {
+        let known = |template: &StepTemplate| template.evaluate(scope).ok().map(with_open_policies);
+        let (Some(shared), Some(own)) = (known(&self.shared), known(&self.own)) else { return };
+        let written = merge(known_parts(&shared), known_parts(&own));
+        let Ok(reply) = reply_of_outputs(&tidy(&written)) else { return };
+
+        // A list of which no item is known would look empty.
+        if !self.has_computed_list(scope) {
+            for problem in problems_in_every_network(&reply) {
+                faults.error(&self.key, problem, "");
+            }
+        }
+        for finding in policy_findings(&reply) {
+            if !faults.warnings().any(|known| known.what == finding) {
+                faults.warning(&self.key, finding, "see docs/policies.md");
+            }
+        }
+    }
+
+    fn has_computed_list(&self, scope: &Scope) -> bool {
+        [&self.shared, &self.own]
+            .iter()
+            .any(|part| part.evaluate(scope).is_ok_and(|it| has_unknown_item(&it)))
+    }
+
+    /// The value of `when`. `None` if it depends on the server.
+    fn condition(&self, scope: &Scope) -> Result<Option<bool>, String> {
+        let Some(when) = &self.when else { return Ok(Some(true)) };
+        when.condition(scope).map_err(|errors| problem_of(self.failed("`when`: ", &errors, scope)))
+    }
+
+    /// What the rule does with a server that it matches.
+    fn result(&self, scope: &Scope, name: Option<&Identity>) -> Result<RowResult, RuleProblem> {
+        let mut may_end = false;
+        for (key, template) in &self.endings {
+            match ending(key, template, scope) {
+                Ok(Some(_)) if may_end => return Ok(RowResult::Undecided),
+                Ok(Some(_)) if *key == "shutdown" => return Ok(RowResult::ShutDown),
+                Ok(Some(_)) => return Ok(RowResult::Deferred),
+                Ok(None) => may_end |= !matches!(template.condition(scope), Ok(Some(_))),
+                Err(errors) => {
+                    let problem = problem_of(self.failed(&format!("`{key}`: "), &errors, scope));
+                    return Err(RuleProblem { problem, is_certain: !may_end && is_known(template, name) });
+                }
+            }
+        }
+
+        match self.configuration_problem(scope) {
+            None if may_end => Ok(RowResult::Undecided),
+            None => Ok(RowResult::Configured),
+            Some(problem) => {
+                let is_certain = !may_end && is_decided(&self.shared, name) && is_decided(&self.own, name);
+                Err(RuleProblem { problem, is_certain })
+            }
+        }
+    }
+
+    fn configuration_problem(&self, scope: &Scope) -> Option<String> {
+        let mut written = Value::Null;
+        for (part, template) in [("`all`: ", &self.shared), ("", &self.own)] {
+            match template.evaluate(scope) {
+                Ok(value) => written = merge(written, known_parts(&value)),
+                Err(errors) => return Some(problem_of(self.failed(part, &errors, scope))),
+            }
+            if let Err(error) = super::inserted::check(template, scope) {
+                return Some(format!("{part}{error}"));
+            }
+        }
+
+        match reply_of_outputs(&tidy(&written)) {
+            Err(error) => Some(causes(&error)),
+            Ok(_) if self.has_computed_list(scope) => None,
+            Ok(reply) => problems_in_every_network(&reply).into_iter().next(),
+        }
+    }
+}
+
+/// The text of an error without its rule, which the report names already.
+fn problem_of(error: RulesError) -> String {
+    match error {
+        RulesError::Expression { problem, .. } => problem,
+        other => causes(&other),
+    }
+}
+
+fn has_unknown_item(value: &PartialValue) -> bool {
+    match value {
+        PartialValue::List(items) => items.iter().all(|item| item.known().is_none()),
+        PartialValue::Object(fields) => fields.values().any(has_unknown_item),
+        PartialValue::Known(_) | PartialValue::Unknown(_) => false,
+    }
+}
+
+/// Whether all values that an expression reads are known here.
+fn is_known(template: &StepTemplate, name: Option<&Identity>) -> bool {
+    let is_name = |path: &[Segment]| matches!(path, [Segment::Key(field)] if field == "identity");
+    let is_unknown = |reference: &StepReference| {
+        reference.below("server").is_some_and(|path| name.is_none() || !is_name(path))
+    };
+    !refers_to(template, "machine") && !template.references().into_iter().any(is_unknown)
+}
+
+/// Whether a failure of this value is certain. It is if no single expression mixes a row with unknown values: the
+/// unknown ones alone were checked when the rules were read.
+fn is_decided(template: &StepTemplate, name: Option<&Identity>) -> bool {
+    match template {
+        StepTemplate::Object(_) | StepTemplate::List(_) => {
+            template.parts().into_iter().all(|part| is_decided(part, name))
+        }
+        _ => is_known(template, name) || !refers_to(template, "row"),
+    }
+}
+
+/// The value of `server`, of which at most the name is known.
+fn server_named(name: Option<&Identity>) -> PartialValue {
+    let field = |field: &str| match name {
+        Some(name) if field == "identity" => PartialValue::Known(name.as_str().into()),
+        _ => PartialValue::Unknown(Type::Any),
+    };
+    PartialValue::Object(SERVER.into_iter().map(|name| (name.to_owned(), field(name))).collect())
+}
