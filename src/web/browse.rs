@@ -15,15 +15,15 @@ use serde_json::json;
 
 use super::WebSite;
 use super::access::{Denied, Visitor};
+use super::confirm::Consequence;
+use super::form::{ChangeForm, RequestedChange};
 use super::list::HostsParameters;
 use super::live::{FleetParameters, LiveView};
-use super::pages::{self, PageKind, Shell, parts};
+use super::pages::{self, ManualPage, PageKind, Shell, parts};
 use super::reprovision::{Reprovision, accepted};
 use super::routes::{html, uncached};
 use super::sessions::LoginSession;
-use crate::operate::{
-    Button, ButtonPlace, ChangeReport, NewInvitation, OperateError, RequestFields, Verb, find_verb,
-};
+use crate::operate::{ButtonPlace, ChangeReport, NewInvitation, OperateError, Verb, find_verb};
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -85,10 +85,10 @@ pub(super) async fn hosts(
         Err(what) => return visit.message(StatusCode::BAD_REQUEST, "Invalid request", what).await,
     };
 
-    match list.find(&site.state).await {
-        Ok(found) => {
+    match list.parts(&site.state).await {
+        Ok(own) => {
             let overview = site.page_data().await.overview;
-            let content = pages::hosts(&list, &overview, &pages::hosts_parts(&list, &found), &visit.visitor);
+            let content = pages::hosts(&list, &overview, &own, &visit.visitor);
             visit.page(StatusCode::OK, PageKind::Hosts, "Servers", &content).await
         }
         Err(error) => visit.error(&error).await,
@@ -178,6 +178,24 @@ pub(super) async fn runbook(site: web::Data<WebSite>, request: HttpRequest) -> H
     }
 }
 
+/// `/docs/{name}`: a page of the manual.
+pub(super) async fn manual(
+    site: web::Data<WebSite>,
+    request: HttpRequest,
+    name: web::Path<String>,
+) -> HttpResponse {
+    let visit = match site.access.reader(&request).await {
+        Ok(visitor) => Visit { site: &site, visitor },
+        Err(denied) => return refusal_page(&site, &denied),
+    };
+
+    if let Some(page) = ManualPage::named(&name) {
+        return visit.page(StatusCode::OK, PageKind::Other, page.title(), &pages::manual(page)).await;
+    }
+    let what = "The manual has no such page. Its pages are listed in docs/contents.md.";
+    visit.message(StatusCode::NOT_FOUND, "Unknown page", what).await
+}
+
 /// `GET /login`
 pub(super) async fn login_page(site: web::Data<WebSite>, request: HttpRequest) -> HttpResponse {
     match site.access.visitor(&request) {
@@ -223,73 +241,8 @@ pub(super) async fn logout(
     }
 }
 
-/// The inputs of a form that was sent to `/change`, as names and values.
-struct ChangeForm(Vec<(String, String)>);
-
-/// The change that a form asks for.
-struct RequestedChange {
-    verb: &'static Verb,
-    button: Button,
-    fields: RequestFields,
-}
-
-impl ChangeForm {
-    /// The value of an input; empty if it is missing.
-    fn value(&self, name: &str) -> &str {
-        self.0.iter().find(|(input, _)| input == name).map_or("", |(_, value)| value.trim())
-    }
-
-    /// The whole request of the user `who`; `None` if the form names no verb that has a button.
-    fn request(&self, who: &str) -> Option<RequestedChange> {
-        let mut change = self.0.iter().find_map(|(name, value)| RequestedChange::from_input(name, value))?;
-
-        let why = match self.value("why") {
-            "" if !change.button.needs_reason => "requested on the web page",
-            why => why,
-        };
-        change.fields.insert("who".to_owned(), who.into());
-        change.fields.insert("why".to_owned(), why.into());
-
-        for (name, value) in &self.0 {
-            change.add_field(name, value.trim());
-        }
-        Some(change)
-    }
-}
-
-impl RequestedChange {
-    /// Reads the input that chooses the verb: `do=VERB`, `VERB=HOST` for a change to a host, or `cause=CAUSE`
-    /// to retry all hosts that fail with it.
-    fn from_input(name: &str, value: &str) -> Option<Self> {
-        let (verb, selector) = match name {
-            "csrf" | "why" => return None,
-            "do" => (value, None),
-            "cause" => ("retry", Some("cause")),
-            verb => (verb, Some("name")),
-        };
-        let verb = find_verb(verb)?;
-
-        let mut fields = RequestFields::new();
-        if let Some(selector) = selector {
-            fields.insert(selector.to_owned(), value.into());
-        }
-        Some(Self { verb, button: verb.button?, fields })
-    }
-
-    /// Adds an input that is a further field: `field.NAME` for every verb that has it, or `VERB.NAME` for
-    /// one verb. It never replaces a field, so a form can't override `who`.
-    fn add_field(&mut self, input: &str, text: &str) {
-        let Some((scope, name)) = input.split_once('.') else { return };
-        let Some(field) = self.verb.field(name) else { return };
-
-        let is_for_this_verb = scope == "field" || scope == self.verb.name;
-        if is_for_this_verb && !text.is_empty() {
-            self.fields.entry(field.name.clone()).or_insert_with(|| field.value(text));
-        }
-    }
-}
-
-/// `/change`. It makes the change, and then shows the result or redirects to the page that does.
+/// `/change`. It shows a confirmation page, or makes the change. Then it shows the result or redirects to the page
+/// that does.
 pub(super) async fn change(
     site: web::Data<WebSite>,
     request: HttpRequest,
@@ -306,18 +259,28 @@ pub(super) async fn change(
             return refusal_page(&site, &denied);
         }
     };
-    let Some(RequestedChange { verb, button, fields }) = form.request(&session.who) else {
-        return invalid_form();
-    };
+    let Some(requested) = form.request(&session.who) else { return invalid_form() };
+    let RequestedChange { verb, button, fields, wants_confirmation } = &requested;
 
     let visit = Visit { site: &site, visitor: Visitor { session: Some(session.clone()) } };
     if matches!(button.place, ButtonPlace::InService { .. }) {
         return visit.reprovision(&form, &session).await;
     }
 
+    if *wants_confirmation {
+        match Consequence::of(&site.state, verb.name, fields).await {
+            Ok(Some(consequence)) if consequence.digest() != form.value("confirmed") => {
+                let content = pages::confirmation(&consequence, &requested, &form, &session);
+                return visit.page(StatusCode::OK, PageKind::Other, "Confirm", &content).await;
+            }
+            Ok(_) => {}
+            Err(error) => return visit.error(&error).await,
+        }
+    }
+
     // A redirect would lose the secret of a new invitation, which is not stored, and the names and warnings
     // of a removal. So these two are shown at once.
-    match site.state.ask(verb.name, &fields).await {
+    match site.state.ask(verb.name, fields).await {
         Ok(ChangeReport { invited: Some(invited), .. }) => visit.invitations(Some(&invited)).await,
         Ok(change) if verb.name == "remove" => visit.removed(Some(&change)).await,
         Ok(_) if button.place == ButtonPlace::Invitations => redirect("/invitations"),

@@ -1,13 +1,18 @@
 //! The route `/events` of the first release. It sends the same parts of the overview page as `/events/`, and
-//! the part `numbers`, which the current page doesn't have.
+//! the parts `numbers` and `controls`, which the current page doesn't have.
 
 use maud::{Markup, html};
 use quartermaster_actors::model::Counts;
 use quartermaster_runtime::page::{count, grouped, span};
 
-use crate::web::pages::{PageData, Part, host_link, slowest_step};
+use crate::web::pages::{PageData, Part, controls, host_link, slowest_step};
 
 pub(crate) const PATH: &str = "/events";
+
+/// Renders the part `controls`: all buttons of the overview page, for an admin.
+pub(crate) fn all_controls(data: &PageData, admin: bool) -> Part {
+    ("controls", html! { @if admin { @for (_, button) in controls(&data.status) { (button) " " } } })
+}
 
 /// Renders the part `numbers`: five tiles with the main figures of the fleet.
 pub(crate) fn numbers(data: &PageData) -> Part {

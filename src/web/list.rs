@@ -11,6 +11,7 @@ use quartermaster_runtime::page::in_url;
 use serde::Deserialize;
 
 use super::WebState;
+use super::pages::{Part, hosts_parts};
 use crate::operate::{HOSTS_PER_MESSAGE, HostsReport, OperateError, compat};
 
 /// A column of the list.
@@ -220,8 +221,14 @@ impl HostList {
         (shown < found.page.total).then(|| format!("{first}&skip={shown}"))
     }
 
+    /// The live part of this page. It shows the latest preflight checks of this instance, and starts none.
+    pub async fn parts(&self, state: &WebState) -> Result<Vec<Part>, OperateError> {
+        let found = self.find(state).await?;
+        Ok(hosts_parts(self, &found, |host| state.operator.rollout.outlook.of(&host.identity)))
+    }
+
     /// The servers on this page.
-    pub async fn find(&self, state: &WebState) -> Result<HostsReport, OperateError> {
+    async fn find(&self, state: &WebState) -> Result<HostsReport, OperateError> {
         if self.order == Order::default() {
             return state.ask("hosts", &self.query).await;
         }

@@ -246,8 +246,11 @@ impl LiveView {
         let state = &site.state;
         Ok(match self {
             Self::Fleet(range) => vec![("chart", pages::chart(*range, &site.live.rates.lock().of(*range)))],
-            Self::Summary => vec![super::compat::numbers(&site.page_data().await)],
-            Self::Hosts(list) => pages::hosts_parts(list, &list.find(state).await?),
+            Self::Summary => {
+                let data = site.page_data().await;
+                vec![super::compat::numbers(&data), super::compat::all_controls(&data, admin)]
+            }
+            Self::Hosts(list) => list.parts(state).await?,
             Self::Host(name) => pages::host_parts(&state.ask("host", &json!({"name": name})).await?, admin),
             Self::Outdated => {
                 let rollout = &state.operator.rollout;

@@ -8,6 +8,8 @@ mod access;
 mod api;
 mod browse;
 mod compat;
+mod confirm;
+mod form;
 mod list;
 mod live;
 pub(crate) mod pages;

@@ -12,6 +12,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::access::Denied;
+use super::pages::{DIAGRAM, DIAGRAM_URL};
 use super::{WebSite, api, browse, live};
 use crate::operate::OperateError;
 
@@ -35,6 +36,8 @@ pub(super) fn configure(service: &mut web::ServiceConfig) {
         .service(page("/removed").route(web::to(browse::removed)))
         .service(page("/invitations").route(web::to(browse::invitations)))
         .service(page("/runbook").route(web::to(browse::runbook)))
+        .service(page(DIAGRAM_URL).route(web::to(|| asset("image/svg+xml", DIAGRAM))))
+        .service(page("/docs/{name:.*}").route(web::to(browse::manual)))
         .service(
             web::resource("/login")
                 .route(web::get().to(browse::login_page))

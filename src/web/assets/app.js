@@ -1,4 +1,4 @@
-// Live updates: replaces the parts of the page that have changed. Without this script, pages have to be refreshed manually.
+// Live updates: updates the parts of the page that have changed. Without this script, pages have to be refreshed manually.
 "use strict";
 (() => {
   // Remove the result of a change from the URL, so that a refresh doesn't show it again.
@@ -13,11 +13,60 @@
   let heard = Date.now();
   let source = null;
 
-  // Don't replace a part while the user types, selects text or has a button focused there. It is updated later.
+  // Nothing may move between the press of a button or finger and its click. A tap's click comes after its release.
+  let heldUntil = 0;
+  const release = () => {
+    if (heldUntil === Infinity) heldUntil = Date.now() + 300;
+  };
+  addEventListener("pointerdown", () => (heldUntil = Infinity), true);
+  for (const type of ["pointerup", "pointercancel", "contextmenu"]) addEventListener(type, release, true);
+  // A release outside the page is not always reported.
+  addEventListener("pointermove", (event) => event.buttons === 0 && release(), true);
+
+  // Such a part is updated later.
   const isUsed = (place) => {
     const selection = getSelection();
-    if (!selection.isCollapsed && selection.containsNode(place, true)) return true;
-    return place.contains(document.activeElement) && document.activeElement.matches("input, select, button");
+    return Date.now() < heldUntil || (!selection.isCollapsed && selection.containsNode(place, true));
+  };
+
+  // A node is only reused for one with the same key, so a focused link or button never changes its target.
+  const keyOf = (node) => {
+    const names = ["id", "data-key", "href", "name", "value"];
+    return JSON.stringify([node.nodeName, ...names.map((name) => node.getAttribute?.(name))]);
+  };
+
+  const updateNode = (node, wanted) => {
+    if (node.nodeType !== Node.ELEMENT_NODE) {
+      if (node.data !== wanted.data) node.data = wanted.data;
+      return;
+    }
+    for (const name of new Set([...node.getAttributeNames(), ...wanted.getAttributeNames()])) {
+      // The user decides what is expanded.
+      if (name === "open") continue;
+      const value = wanted.getAttribute(name);
+      if (value === null) node.removeAttribute(name);
+      else if (value !== node.getAttribute(name)) node.setAttribute(name, value);
+    }
+    updateChildren(node, wanted);
+  };
+
+  // Changes only what differs. The nodes that stay keep their focus and what was typed into them.
+  const updateChildren = (parent, wanted) => {
+    const unused = new Map();
+    for (const node of parent.childNodes) {
+      const key = keyOf(node);
+      if (!unused.has(key)) unused.set(key, []);
+      unused.get(key).push(node);
+    }
+    const children = [...wanted.childNodes].map((child) => {
+      const node = unused.get(keyOf(child))?.shift();
+      if (node) updateNode(node, child);
+      return node ?? child;
+    });
+    for (const node of [...unused.values()].flat()) node.remove();
+    children.forEach((node, at) => {
+      if (parent.childNodes[at] !== node) parent.insertBefore(node, parent.childNodes[at] ?? null);
+    });
   };
 
   const put = (id, markup) => {
@@ -32,17 +81,12 @@
       return;
     }
     later.delete(id);
-    const active = place.contains(document.activeElement) ? document.activeElement : null;
-    const link = active && active.getAttribute("href");
-    const fold = active && active.parentElement.dataset.key;
-    const folds = new Map([...place.querySelectorAll("details[data-key]")].map((one) => [one.dataset.key, one.open]));
-    place.innerHTML = gate.createHTML(markup);
-    for (const details of place.querySelectorAll("details[data-key]")) {
-      const key = details.dataset.key;
-      if (folds.has(key)) details.open = folds.get(key);
-      if (fold === key) details.querySelector("summary").focus();
-    }
-    if (link) [...place.querySelectorAll("a")].find((a) => a.getAttribute("href") === link)?.focus();
+    const focused = document.activeElement;
+    const wanted = document.createElement("template");
+    wanted.innerHTML = gate.createHTML(markup);
+    updateChildren(place, wanted.content);
+    // A row that has moved has lost the focus.
+    if (focused?.isConnected && focused !== document.activeElement) focused.focus({ preventScroll: true });
   };
 
   const tell = () => {

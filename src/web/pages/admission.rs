@@ -69,7 +69,7 @@ pub(in crate::web) fn invitations(
             @if let Some(session) = visitor.admin() {
                 form action="/change" method="post" {
                     (csrf(session))
-                    input type="hidden" name="do" value="uninvite";
+                    input type="hidden" name="confirm.do" value="uninvite";
                     (list)
                 }
             } @else {
@@ -86,7 +86,7 @@ pub(in crate::web) fn invitations_parts(report: &InvitationsReport, admin: bool)
             p.calm { "No invitation is valid." }
         } @else {
             (invitation_table(&report.invitations, admin))
-            @if admin { button.danger name="field.all" value="true" { "Cancel all" } }
+            @if admin { button.danger name="field.all" value="true" { "Cancel all…" } }
         }
         @if report.total > report.invitations.len() {
             p.calm { (count(report.total)) " are valid; these expire last." }
@@ -124,7 +124,7 @@ fn invitation_table(invitations: &[ListedInvitation], admin: bool) -> Markup {
     html! {
         table.hosts {
             (table_head(&["ID", "Names", "Machines", "Labels", "Valid"]))
-            tbody { @for ListedInvitation { invitation, ephemeral, .. } in invitations { tr {
+            tbody { @for ListedInvitation { invitation, ephemeral, .. } in invitations { tr data-key=(Text(&invitation.id)) {
                 th scope="row" { code { (Text(&invitation.id)) } }
                 td { (Text(&invitation.name)) }
                 td.whole {
@@ -137,7 +137,7 @@ fn invitation_table(invitations: &[ListedInvitation], admin: bool) -> Markup {
                     @if admin {
                         " "
                         button.small name="field.id" value=(Text(&invitation.id)) {
-                            "Cancel" span.unseen { " " (Text(&invitation.id)) }
+                            "Cancel…" span.unseen { " " (Text(&invitation.id)) }
                         }
                     }
                 }

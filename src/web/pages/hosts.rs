@@ -1,6 +1,6 @@
 //! Renders one host (`/hosts/NAME`): its problems, conditions and buttons, then its details and its history.
 //!
-//! The page has a fixed frame with its form, and parts, which are sent again when they change. By its
+//! The page has a fixed frame with its forms, and parts, which are sent again when they change. By its
 //! `data-key`, the page's script keeps a `details` element open or closed across such updates.
 //!
 //! The history lists the attempts to provision the host; `cycle` numbers all attempts of an instance.
@@ -13,12 +13,15 @@ use quartermaster_actors::internal::ExplainedAttempt;
 use quartermaster_actors::internal::{HostView, shown_cause};
 use quartermaster_actors::journal::{AttemptRecord, HelperRecord, ServerDetails};
 use quartermaster_actors::model::HostState;
-use quartermaster_runtime::page::{Text, clock, count, short_span, span, with_code};
+use quartermaster_runtime::page::{Text, clock, count, short_span, span};
 
+use super::actions::{form, host_button, live_form, offered, reason_field};
 use super::chart::share_of_bar;
+use super::manual::{with_code, with_links};
+use super::marks::ServerMarks;
 use super::overview::{Part, facts, state_label};
+use super::part;
 use super::problems::{Problems, remedies, renewal};
-use super::{buttons, csrf, part};
 use crate::operate::{ButtonPlace, HostReport};
 use crate::web::access::Visitor;
 use crate::web::sessions::LoginSession;
@@ -59,38 +62,52 @@ pub(in crate::web) fn host(
     }
 }
 
-/// The form with the buttons of a host. Those that come with inputs are not updated, so that nothing changes
-/// while the operator fills them in.
+/// The forms of a host's actions. Those for admission are not updated, so that nothing changes while the operator
+/// fills them in.
 fn host_controls(report: &HostReport, host: &HostView, parts: &[Part], session: &LoginSession) -> Markup {
-    // `host.machine` is only set on sites that bind each name to the host key of one machine. A pending
-    // machine can't be accepted if the name has an owner and it has shown no key, as an impostor would.
-    let is_pending = host.accept_command().is_some();
-    let is_here = |place| match place {
-        ButtonPlace::Host { .. } => true,
-        ButtonPlace::Pending { .. } => is_pending,
-        ButtonPlace::Bound { .. } => host.machine.is_some(),
-        _ => false,
+    let fixed_forms = |is_here: fn(ButtonPlace) -> bool, inputs: Markup| {
+        html! {
+            @for (verb, button) in offered(is_here) {
+                (form(session, &html! { (inputs) (host_button(verb, button, &report.host)) }))
+            }
+        }
     };
 
     html! {
-        form.controls action="/change" method="post" {
-            (csrf(session))
-            @if is_pending { (accept_inputs(host, report.removed)) }
-            @if host.machine.is_some() { (super::removed::revoke_choice()) }
-            (buttons(is_here, Some(&report.host)))
-            span id="buttons" { (part(parts, "buttons")) }
+        // A pending machine can't be accepted if the name has an owner and it has shown no key, as an impostor would.
+        @if host.accept_command().is_some() {
+            div.controls {
+                (fixed_forms(|place| matches!(place, ButtonPlace::Pending { .. }), accept_inputs(host, report.removed)))
+            }
+        }
+        div.controls {
+            @for (verb, _) in offered(depends_on_state) { (live_form(session, verb, parts)) }
+            (fixed_forms(|place| matches!(place, ButtonPlace::Host { .. }), Markup::default()))
+            // `host.machine` is only set in deployments that bind each name to the host key of one machine.
+            @if host.machine.is_some() {
+                (fixed_forms(|place| matches!(place, ButtonPlace::Bound { .. }), super::removed::revoke_choice()))
+            }
         }
     }
 }
 
-/// The buttons that depend on the state of a host.
-fn state_buttons(host: &HostView) -> Markup {
-    let is_here = |place| match place {
-        ButtonPlace::NotServing { .. } => host.state != HostState::Serving,
-        ButtonPlace::InService { .. } => matches!(host.state, HostState::Serving | HostState::Absent),
-        _ => false,
-    };
-    buttons(is_here, Some(host.identity.as_str()))
+const fn depends_on_state(place: ButtonPlace) -> bool {
+    matches!(place, ButtonPlace::NotServing { .. } | ButtonPlace::InService { .. })
+}
+
+/// A part for each action that depends on the state of a host. It is empty unless the action is available.
+fn state_buttons(host: Option<&HostView>) -> impl Iterator<Item = Part> {
+    offered(depends_on_state).map(move |(verb, button)| {
+        let Some(host) = host else { return (verb, Markup::default()) };
+        let submit = host_button(verb, button, host.identity.as_str());
+
+        let inputs = match (button.place, host.state) {
+            (ButtonPlace::InService { .. }, HostState::Serving | HostState::Absent) => submit,
+            (ButtonPlace::InService { .. }, _) | (_, HostState::Serving) => Markup::default(),
+            _ => html! { (reason_field("optional")) (submit) },
+        };
+        (verb, inputs)
+    })
 }
 
 /// The inputs for accepting a pending machine. They have the key that the page showed when it was loaded, so
@@ -113,13 +130,13 @@ fn accept_inputs(host: &HostView, may_be_removed: bool) -> Markup {
     }
 }
 
-/// The live parts of the page. With `admin`, one of them has buttons.
+/// The live parts of the page. With `admin`, some of them have buttons.
 pub(in crate::web) fn host_parts(report: &HostReport, admin: bool) -> Vec<Part> {
     let host = report.now.as_ref();
     let problems = Problems::of(report);
     let now = html! {
         @if let Some(host) = host {
-            (state_line(host, report.has_rules))
+            (state_line(host, ServerMarks::of(host, report.rehearsal.as_ref()), report.has_rules))
         } @else {
             p.calm { "This server is not in the fleet now; this is its history." }
         }
@@ -135,17 +152,17 @@ pub(in crate::web) fn host_parts(report: &HostReport, admin: bool) -> Vec<Part> 
 
     let mut parts = vec![("now", now), ("details", known), ("history", history(report))];
     if admin {
-        parts.push(("buttons", host.map(state_buttons).unwrap_or_default()));
+        parts.extend(state_buttons(host));
     }
     parts
 }
 
-fn state_line(host: &HostView, has_rules: bool) -> Markup {
+fn state_line(host: &HostView, marks: ServerMarks, has_rules: bool) -> Markup {
     let is_stranded = host.credential.as_ref().is_some_and(|credential| credential.stranded);
     html! {
         p.now {
-            span.dot.(host.state.name()) {} b { (state_label(host.state)) }
-            " for " (span(host.in_state_ms / 1000)) " "
+            (marks.dot()) b { (state_label(host.state)) }
+            " for " (span(host.in_state_ms / 1000)) (marks.badges()) " "
             @if is_stranded { span.cause { "stranded" } " " }
             span.doing { (running_step(host, has_rules)) }
             @if host.failure.is_some() && host.step.is_none() { span.doing { "next try: " (next_try(host)) } }
@@ -260,7 +277,7 @@ fn steps(attempt: &AttemptRecord, has_rules: bool) -> Markup {
                         td.tries { (step.tries) }
                         td.why {
                             @if let Some(error) = &step.error {
-                                @if step.error == attempt.error { "as above" } @else { (Text(error)) }
+                                @if step.error == attempt.error { "as above" } @else { (with_links(error)) }
                             }
                         }
                     }
@@ -391,6 +408,19 @@ mod tests {
         let order =
             [problem, "it has said so", "the site decides for it", "correct the rules", "Reprovision"];
         assert!(order.map(|words| page.find(words).unwrap()).is_sorted(), "{page}");
+    }
+
+    #[test]
+    fn outdated_server_is_marked() {
+        let page = page_of(json!({
+            "instance": "p1", "host": "web1", "history": [],
+            "now": HostView::new(Identity::parse("web1").unwrap(), HostState::Serving),
+            "rehearsal": {"result": "differs", "detail": "", "changes": [{"name": "site", "from": "a", "to": "b"}]},
+        }));
+
+        let (state, _) = page.split_once("</p>").unwrap();
+        assert!(state.contains("≠ out of date") && state.contains("dot outdated"), "{state}");
+        assert!(!state.contains("blocked"), "{state}");
     }
 
     #[test]

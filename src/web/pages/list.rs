@@ -3,12 +3,15 @@
 
 use maud::{Markup, html};
 use quartermaster_actors::internal::{FleetOverview, HostView, shown_cause};
-use quartermaster_actors::model::{AttemptResult, HostState};
-use quartermaster_runtime::page::{Text, clock, count, span, with_code};
+use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal};
+use quartermaster_runtime::page::{Text, clock, count, span};
 
+use super::actions::retry_all;
 use super::hosts::{next_try, running_step};
+use super::manual::with_code;
+use super::marks::ServerMarks;
 use super::overview::{Part, host_link, state_label};
-use super::{part, retry_all};
+use super::part;
 use crate::operate::HostsReport;
 use crate::web::access::Visitor;
 use crate::web::list::{Column, HostList};
@@ -76,8 +79,12 @@ fn choice(name: &str, label: &str, values: &[(&str, &str)], chosen: &str) -> Mar
     }
 }
 
-/// The live part of the page: the table of hosts.
-pub(in crate::web) fn hosts_parts(list: &HostList, found: &HostsReport) -> Vec<Part> {
+/// The live part of the page: the table of hosts. `preflight_of` returns a server's latest preflight check.
+pub(in crate::web) fn hosts_parts(
+    list: &HostList,
+    found: &HostsReport,
+    preflight_of: impl Fn(&HostView) -> Option<Rehearsal>,
+) -> Vec<Part> {
     let page = &found.page;
     if page.hosts.is_empty() {
         return vec![("list", html! { p.calm { "No server fits. " a href="/hosts" { "Show all" } } })];
@@ -96,7 +103,12 @@ pub(in crate::web) fn hosts_parts(list: &HostList, found: &HostsReport) -> Vec<P
                     @if has_networks { th scope="col" { "Network" } }
                 }
             }
-            tbody { @for host in &page.hosts { (row(host, found.has_rules, has_networks)) } }
+            tbody {
+                @for host in &page.hosts {
+                    @let marks = ServerMarks::of(host, preflight_of(host).as_ref());
+                    (row(host, marks, found.has_rules, has_networks))
+                }
+            }
         }
         p.paging {
             @if !list.is_first_page() { a href=(list.url(list.order)) { "First page" } " " }
@@ -120,11 +132,11 @@ fn heading(list: &HostList, column: Column) -> Markup {
     }
 }
 
-fn row(host: &HostView, has_rules: bool, has_networks: bool) -> Markup {
+fn row(host: &HostView, marks: ServerMarks, has_rules: bool, has_networks: bool) -> Markup {
     html! {
-        tr {
+        tr data-key=(Text(host.identity.as_str())) {
             th scope="row" { (host_link(host.identity.as_str())) }
-            td.state { span.dot.(host.state.name()) {} (state_label(host.state)) }
+            td.state { (marks.dot()) (state_label(host.state)) (marks.badges()) }
             td.time.since { (span(host.in_state_ms / 1000)) }
             td.why { (activity(host, has_rules)) }
             td.time.expires { @if let Some(credential) = &host.credential { (clock(credential.expires)) } }

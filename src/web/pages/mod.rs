@@ -1,13 +1,17 @@
-//! Renders web pages. This file has what all of them share (header, navigation, footer and forms), the login
+//! Renders web pages. This file has what all of them share (header, navigation and footer), the login
 //! page and messages.
 //!
 //! A page consists of a fixed frame and of parts, which `web::live` sends again when they change. Pages are
 //! written with `maud`, and `Text` escapes what comes from outside.
 
+mod actions;
 mod admission;
 mod chart;
+mod confirm;
 mod hosts;
 mod list;
+mod manual;
+mod marks;
 mod outdated;
 mod overview;
 mod problems;
@@ -17,19 +21,21 @@ mod runbook;
 mod verdict;
 
 use maud::{Markup, html};
-use quartermaster_runtime::page::{Text, clock, document, with_code};
+use quartermaster_runtime::page::{Text, clock, document};
 
 pub(super) use self::admission::{invitations, invitations_parts};
 pub(super) use self::chart::chart;
+pub(super) use self::confirm::confirmation;
 pub(super) use self::hosts::{host, host_parts};
 pub(super) use self::list::{hosts, hosts_parts};
+use self::manual::with_code;
+pub(super) use self::manual::{DIAGRAM, DIAGRAM_URL, ManualPage, manual};
 pub(super) use self::outdated::{outdated, outdated_parts};
 pub(crate) use self::overview::{PageData, Part, host_link};
-pub(super) use self::overview::{overview, parts, slowest_step, title};
+pub(super) use self::overview::{controls, overview, parts, slowest_step, title};
 pub(super) use self::removed::{removed, removed_parts};
 pub(super) use self::reprovision::reprovision;
 pub(super) use self::runbook::runbooks;
-use crate::operate::{Button, ButtonPlace, VERBS};
 use crate::web::access::Visitor;
 use crate::web::sessions::LoginSession;
 
@@ -152,6 +158,7 @@ impl Shell<'_> {
                     span { "Quartermaster " (Text(&data.status.version)) } " "
                 }
                 span.links {
+                    a href="/docs/contents.md" { "Manual" } " "
                     a href="/api/v1/openapi.json" { "API" } " "
                     a href="/metrics" { "Metrics" } " "
                     a href="/healthz" { "Health" } " "
@@ -170,50 +177,6 @@ fn table_head(columns: &[&str]) -> Markup {
 /// The hidden field with the CSRF token.
 pub(super) fn csrf(session: &LoginSession) -> Markup {
     html! { input type="hidden" name="csrf" value=(Text(&session.csrf)); }
-}
-
-/// The buttons for this place, with a field for the reason if one of them needs it. Each runs one of the
-/// `VERBS`, the operations such as `pause`. For a host, `host` is its name.
-fn buttons(is_here: impl Fn(ButtonPlace) -> bool, host: Option<&str>) -> Markup {
-    let offered = VERBS.iter().filter_map(|verb| Some((verb.name, verb.button?)));
-    let mut offered: Vec<_> = offered.filter(|(_, button)| is_here(button.place)).collect();
-
-    // Enter presses the first button of a form. That is the one that the field asks about, or a disabled one
-    // if it asks about several.
-    offered.sort_by_key(|(_, button)| !button.needs_reason);
-    let need_reason: Vec<_> =
-        offered.iter().filter(|(_, button)| button.needs_reason).map(|(verb, _)| *verb).collect();
-
-    html! {
-        @match need_reason.as_slice() {
-            [] => {}
-            [verb] => (reason_field(&format!("why {verb}?"))),
-            _ => { button disabled hidden {} (reason_field("why?")) }
-        }
-        @for (verb, Button { class, label, .. }) in &offered {
-            // `/change` expects `do=VERB`, or `VERB=HOST` for a change to a host.
-            @let (name, value) = host.map_or(("do", *verb), |host| (*verb, host));
-            button class=(class) name=(name) value=(Text(value)) { (label) } " "
-        }
-    }
-}
-
-fn reason_field(placeholder: &str) -> Markup {
-    html! {
-        label.reason for="why" {
-            "Reason " input id="why" name="why" maxlength="400" autocomplete="off" placeholder=(placeholder);
-        } " "
-    }
-}
-
-/// A form that retries all hosts with a failure cause.
-fn retry_all(session: &LoginSession, cause: &str) -> Markup {
-    html! {
-        form.controls action="/change" method="post" {
-            (csrf(session)) (reason_field("optional"))
-            button.primary name="cause" value=(Text(cause)) { "Retry all with this cause" }
-        }
-    }
 }
 
 /// Finds a part by its ID; empty if it is missing.

@@ -2,8 +2,9 @@
 
 use maud::{Markup, html};
 use quartermaster_actors::model::{Rehearsal, RehearsalGroup, RehearsalResult};
-use quartermaster_runtime::page::{Text, count, remedy, with_code};
+use quartermaster_runtime::page::{Text, count};
 
+use super::manual::{remedy, with_code};
 use super::{Part, host_link, part, table_head};
 
 /// Maximum number of groups on the page.

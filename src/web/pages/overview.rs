@@ -10,9 +10,10 @@ use quartermaster_actors::model::{HostState, RolloutView};
 use quartermaster_kit::time::WallClock;
 use quartermaster_runtime::page::{Text, clock, count, grouped, in_url, short_span, span};
 
+use super::actions::{instance_button, live_form, offered};
 use super::chart::{bar, ranges, share_of_bar};
 use super::verdict::{banner, problems, verdict};
-use super::{buttons, csrf, part};
+use super::{csrf, part};
 use crate::operate::{ButtonPlace, StatusReport, retry_summary};
 use crate::web::access::Visitor;
 use crate::web::rate::{Range, Rate};
@@ -43,8 +44,8 @@ pub(in crate::web) fn overview(
             div id="states" { (part(parts, "states")) }
         }
         @if let Some(session) = visitor.admin() {
-            form.controls action="/change" method="post" aria-label="Control" {
-                (csrf(session)) div id="controls" { (part(parts, "controls")) }
+            div.controls role="group" aria-label="Control" {
+                @for (verb, _) in offered(is_on_overview) { (live_form(session, verb, parts)) }
             }
         }
         section aria-labelledby="rate-title" {
@@ -87,16 +88,19 @@ pub(crate) type Part = (&'static str, Markup);
 /// Renders all shared parts. With `admin`, they contain buttons, but never a CSRF token, because they are the
 /// same for all sessions.
 pub(in crate::web) fn parts(data: &PageData, admin: bool) -> Vec<Part> {
-    vec![
+    let mut parts = vec![
         ("state", state(data)),
         ("notices", banner(data, admin)),
         ("states", states(data)),
-        ("failures", problems(&data.overview, admin)),
+        ("failures", problems(data, admin)),
         ("rate", rate(data.rate)),
         ("rollout", rollout(&data.status.rollout)),
-        ("controls", controls(&data.status, admin)),
         ("process", process(data)),
-    ]
+    ];
+    if admin {
+        parts.extend(controls(&data.status));
+    }
+    parts
 }
 
 /// The title of the browser tab.
@@ -293,13 +297,19 @@ pub(in crate::web) fn slowest_step(slowest: &SlowestStep, has_rules: bool) -> Ma
     }
 }
 
-/// The buttons available in the current run state. The page adds the form around them.
-fn controls(status: &StatusReport, admin: bool) -> Markup {
+const fn is_on_overview(place: ButtonPlace) -> bool {
+    matches!(place, ButtonPlace::Running | ButtonPlace::Paused)
+}
+
+/// A part for each action. It is empty unless the action is available in the current run state.
+pub(in crate::web) fn controls(status: &StatusReport) -> impl Iterator<Item = Part> {
     let place = if status.run_state.paused.is_some() { ButtonPlace::Paused } else { ButtonPlace::Running };
-    if !admin || (place == ButtonPlace::Running && status.run_state.draining) {
-        return Markup::default();
-    }
-    buttons(|other| other == place, None)
+    let is_draining = place == ButtonPlace::Running && status.run_state.draining;
+
+    offered(is_on_overview).map(move |(verb, button)| {
+        let is_available = button.place == place && !is_draining;
+        (verb, html! { @if is_available { (instance_button(verb, button)) } })
+    })
 }
 
 /// The state of the broker connection and of the actors.

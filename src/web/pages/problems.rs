@@ -4,10 +4,11 @@
 //! the reason why the server is not renewed. The page has it once.
 
 use maud::{Markup, html};
-use quartermaster_actors::internal::{ConditionStatus, RenewalCondition, detail_for, shown_cause};
+use quartermaster_actors::internal::{ClockSkew, ConditionStatus, RenewalCondition, detail_for, shown_cause};
 use quartermaster_actors::model::Rehearsal;
-use quartermaster_runtime::page::{Text, clock, remedy, with_code};
+use quartermaster_runtime::page::{Text, clock};
 
+use super::manual::{remedy, with_code};
 use super::outdated::{badge, changes};
 use super::verdict::runbook;
 use crate::operate::HostReport;
@@ -52,6 +53,9 @@ impl Problems {
         let credential = host.and_then(|host| host.credential.as_ref());
         if let Some(problem) = credential.and_then(|credential| credential.problem.as_deref()) {
             problems.add(Some("not renewed"), problem);
+        }
+        if let Some(skew) = &report.clock_skew {
+            problems.add(None, &format!("{skew}; {}", ClockSkew::FIX));
         }
         if let Some(note) = host.and_then(|host| host.note.as_deref()) {
             problems.add(None, note);

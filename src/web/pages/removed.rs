@@ -5,6 +5,7 @@ use quartermaster_actors::admission::RemovedMachine;
 use quartermaster_runtime::page::{Text, clock, count};
 
 use super::admission::flag;
+use super::manual::with_code;
 use super::{Part, csrf, part, table_head};
 use crate::operate::{ChangeReport, ForgetPreview, RemovedReport, servers};
 use crate::web::access::Visitor;
@@ -13,7 +14,7 @@ pub(super) fn revoke_choice() -> Markup {
     flag("revoke", "Remove as", ["retired", "stolen: revoke its key"])
 }
 
-fn names(selected: &ForgetPreview) -> Markup {
+pub(super) fn names(selected: &ForgetPreview) -> Markup {
     html! {
         @for name in &selected.names { " " code { (Text(name)) } }
         @if selected.names.len() < selected.hosts { " …" }
@@ -37,7 +38,7 @@ fn result(change: &ChangeReport) -> Markup {
             }
         }
         @if let Some(warning) = &change.warning {
-            p.notice.bad role="alert" { "Warning: " (Text(warning)) }
+            p.notice.bad role="alert" { "Warning: " (with_code(warning)) }
         }
     }
 }
@@ -48,12 +49,6 @@ pub(in crate::web) fn removed(
     visitor: &Visitor,
     change: Option<&ChangeReport>,
 ) -> Markup {
-    // After a preview, the form keeps its pattern, so that the visitor can go on to remove the same servers.
-    let previewed = match change {
-        Some(change) if change.would_remove.is_some() => change.host.as_deref(),
-        _ => None,
-    };
-
     html! {
         h1 { "Removed machines" }
         @if let Some(change) = change { (result(change)) }
@@ -62,14 +57,10 @@ pub(in crate::web) fn removed(
                 (csrf(session))
                 label {
                     "Names "
-                    input name="remove" value=(Text(previewed.unwrap_or_default())) required maxlength="255"
-                        placeholder="rack7-*" spellcheck="false";
+                    input name="confirm.remove" required maxlength="255" placeholder="rack7-*" spellcheck="false";
                 }
                 (revoke_choice())
-                label { "Reason " input id="why" name="why" required maxlength="400" autocomplete="off"; }
-                // Enter presses the first button.
-                button name="field.dry_run" value="true" { "Preview" }
-                button.danger { "Remove" }
+                button.danger { "Remove…" }
             }
         }
         section id="removed" aria-label="Removed machines" { (part(&removed_parts(report), "removed")) }
@@ -96,7 +87,7 @@ pub(in crate::web) fn removed_parts(report: &RemovedReport) -> Vec<Part> {
 
 fn machine_row(machine: &RemovedMachine) -> Markup {
     html! {
-        tr {
+        tr data-key=(Text(&machine.name)) {
             th scope="row" { (Text(&machine.name)) }
             td { @if machine.revoked { "revoked " } @else { "removed " } (clock(machine.at)) }
             td.why { (Text(machine.key.as_deref().unwrap_or("key unknown"))) }

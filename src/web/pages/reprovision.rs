@@ -4,9 +4,10 @@ use maud::{Markup, html};
 use quartermaster_actors::internal::{detail_for, policy_warnings_in};
 use quartermaster_actors::model::RehearsalGroup;
 use quartermaster_actors::rollout::CallPlan;
-use quartermaster_runtime::page::{Text, in_url, remedy, with_code};
+use quartermaster_runtime::page::{Text, in_url};
 
 use super::csrf;
+use super::manual::{remedy, with_code};
 use super::outdated::{badge, changes};
 use super::verdict::runbook;
 use crate::operate::ChangeReport;

@@ -5,10 +5,11 @@
 
 use maud::{Markup, html};
 use quartermaster_actors::fleet::Problem;
-use quartermaster_actors::internal::{FailureReason, FleetOverview, shown_cause};
+use quartermaster_actors::internal::{FailureReason, shown_cause};
 use quartermaster_runtime::cli::screen::Mark;
-use quartermaster_runtime::page::{Text, count, in_url, remedy, span, with_code};
+use quartermaster_runtime::page::{Text, count, in_url, span};
 
+use super::manual::{remedy, with_code};
 use super::overview::{PageData, host_link, upper_first};
 use crate::operate::{Finding, FindingKind, FindingLevel, FleetVerdict, SiteReports};
 
@@ -46,7 +47,7 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
 
     html! {
         div.verdict.(class) {
-            p.headline { (mark.sign()) " " (Text(&upper_first(&headline))) }
+            p.headline { (mark.sign()) " " (with_code(&upper_first(&headline))) }
             @if let Some(root) = root {
                 // Only the page of the fleet shows the cause, and only the others show the link.
                 div.root { (root_cause(root, data, admin)) }
@@ -120,11 +121,24 @@ fn retry_button(problem: &Problem, admin: bool) -> Markup {
     }
 }
 
+/// What replaces an empty table of failures. The table only covers provisioning attempts, so it must not contradict
+/// a health summary that reports another problem.
+fn without_failures(data: &PageData) -> &'static str {
+    if !data.overview_is_fresh {
+        "The current failures are not known."
+    } else if verdict(data).is_bad {
+        "This section lists only failed provisioning attempts. The current problem is shown at the top of the page."
+    } else {
+        "No server is failing."
+    }
+}
+
 /// Users who can make changes get buttons; the page adds the form around them.
-pub(super) fn problems(overview: &FleetOverview, admin: bool) -> Markup {
+pub(super) fn problems(data: &PageData, admin: bool) -> Markup {
+    let overview = &data.overview;
     let problems = &overview.problems;
     if problems.is_empty() {
-        return html! { p.calm { "No server is failing." } };
+        return html! { p.calm { (without_failures(data)) } };
     }
 
     html! {
@@ -132,7 +146,7 @@ pub(super) fn problems(overview: &FleetOverview, admin: bool) -> Markup {
             (super::table_head(&["Cause", "Servers", "First", "For example", "What to do"]))
             tbody { @for problem in problems {
                 @let advice = &problem.advice;
-                tr {
+                tr data-key=(Text(&advice.reason)) {
                     th scope="row" { span.cause { (Text(shown_cause(&advice.reason, overview.has_rules))) } }
                     td.many { (count(problem.hosts)) }
                     td.time { (span(problem.since_ms / 1000)) " ago" }

@@ -37,6 +37,7 @@ async fn every_page_keeps_to_its_own_origin_and_has_nothing_in_line() {
         "/hosts/nobody",
         "/nothing",
         "/login",
+        "/docs/contents.md",
         "/app.js",
         "/api/v1/status",
         "/metrics",
@@ -126,7 +127,7 @@ async fn a_pause_and_a_lost_broker_are_seen_first() {
 async fn hosts_are_found_by_name_and_state_page_by_page() {
     let site = TestServer::open().await;
     let all = site.get("/hosts").await.body;
-    assert!(all.contains("<b>253</b> servers") && all.matches("<tr><th scope=\"row\">").count() == 100);
+    assert!(all.contains("<b>253</b> servers") && all.matches("><th scope=\"row\">").count() == 100);
     let next = all.split("rel=\"next\" href=\"").nth(1).unwrap().split('"').next().unwrap();
     let second = site.get(&next.replace("&amp;", "&")).await.body;
     assert!(second.contains("First page") && second.contains("node-120.example.net"), "{next}: {second}");
@@ -193,10 +194,11 @@ async fn a_host_is_forgotten_by_a_button_that_wants_a_reason() {
     let cookie = site.login(ADMIN).await;
     let cookie = [("Cookie", cookie.as_str())];
     let page = site.send("GET", "/hosts/web-3.example.net", &cookie, "").await;
-    let button = "name=\"forget\" value=\"web-3.example.net\">Forget</button>";
+    let button = "name=\"confirm.forget\" value=\"web-3.example.net\">Forget…</button>";
     assert!(page.body.contains(button) && page.body.contains(">Retry now</button>"), "{}", page.body);
     let serving = site.send("GET", "/hosts/done-1.example.net", &cookie, "").await.body;
-    assert!(serving.contains(">Forget</button>") && !serving.contains("Retry now"), "{serving}");
+    assert!(serving.contains(">Forget…</button>") && !serving.contains("Retry now"), "{serving}");
+    // Programs that post the inputs of earlier releases get no confirmation page.
     let forget = format!("csrf={}&forget=web-3.example.net", page.csrf());
     assert_eq!(site.form("/change", &cookie, &forget).await.status, 400, "without a reason");
     let forgotten = site.form("/change", &cookie, &format!("{forget}&why=gone")).await;
@@ -220,5 +222,27 @@ async fn shutdowns_lead_to_their_list() {
     let list = site.send("GET", "/hosts?cause=shut_down", &[("Cookie", &cookie)], "").await.body;
     assert!(list.contains("selected>shut down</option>"), "{list}");
     assert!(!list.contains("Retry all with this cause"), "{list}");
+    site.close().await;
+}
+
+#[actix_web::test]
+async fn empty_table_of_failures_does_not_contradict_the_summary() {
+    let site = TestServer::open().await;
+    *site.desk.has_no_failures.lock().unwrap() = true;
+    site.run_state.send_replace(paused());
+
+    let page = site.get("/").await.body;
+    assert!(page.contains("class=\"headline\">✗") && !page.contains("No server is failing"), "{page}");
+    assert!(page.contains("The current problem is shown at the top"), "{page}");
+    site.close().await;
+}
+
+#[actix_web::test]
+async fn unknown_failures_are_not_called_absent() {
+    let site = TestServer::open().await;
+    *site.desk.is_silent.lock().unwrap() = true;
+
+    let page = site.get("/").await.body;
+    assert!(page.contains("The current failures are not known."), "{page}");
     site.close().await;
 }

@@ -59,7 +59,7 @@ async fn the_first_event_has_every_part_and_a_pause_is_told_at_once() {
     })
     .await
     .unwrap();
-    for id in ["state", "notices", "states", "failures", "rate", "chart", "controls", "process", "title"] {
+    for id in ["state", "notices", "states", "failures", "rate", "chart", "process", "title"] {
         assert!(first[id].is_string(), "{id}");
     }
     assert!(first["state"].as_str().unwrap().contains("Working"));
@@ -130,10 +130,10 @@ async fn every_page_updates_itself() {
     // Each page with the parts that it has besides the header.
     let mut pages = Vec::new();
     for (path, own) in [
-        ("/", ["failures", "states", "chart"].as_slice()),
+        ("/", ["failures", "states", "chart", "pause", "resume", "discover"].as_slice()),
         ("/hosts", &["list"]),
         ("/hosts?sort=-seen&q=web*", &["list"]),
-        ("/hosts/web-3.example.net", &["now", "buttons", "details", "history"]),
+        ("/hosts/web-3.example.net", &["now", "retry", "reprovision", "details", "history"]),
         ("/outdated", &["outdated"]),
         ("/invitations", &["invitations"]),
         ("/removed", &["removed"]),

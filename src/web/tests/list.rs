@@ -1,11 +1,15 @@
-//! Tests the order and the search of the list of servers.
+//! Tests the order, the search and the marks of the list of servers.
+
+use quartermaster_actors::internal::HostView;
+use quartermaster_actors::model::{CredentialView, HostState};
+use quartermaster_proto::choria::Identity;
 
 use super::samples::FIRST_NAME;
 use super::support::*;
 
 /// The names in the table, without their domain.
 fn names(page: &str) -> Vec<String> {
-    let rows = page.split("<tr><th scope=\"row\"><a class=\"host\" href=\"/hosts/").skip(1);
+    let rows = page.split("><th scope=\"row\"><a class=\"host\" href=\"/hosts/").skip(1);
     rows.map(|row| row.split('.').next().unwrap().to_owned()).collect()
 }
 
@@ -78,6 +82,26 @@ async fn search_takes_a_part_or_patterns() {
         (two_names.as_str(), &["a_host-1", "web-3"]),
     ] {
         assert_eq!(names(&site.get(&format!("/hosts?q={search}")).await.body), expected, "{search}");
+    }
+    site.close().await;
+}
+
+#[actix_web::test]
+async fn blocked_server_is_marked_and_not_green() {
+    let site = TestServer::open().await;
+    let problem = Some("the CA expires; see docs/rotation.md".to_owned());
+    let credential = CredentialView { issued: 0, expires: 9, renews: Some(5), stranded: false, problem };
+    let host = HostView::new(Identity::parse("stuck").unwrap(), HostState::Serving);
+    site.desk.more_hosts.lock().unwrap().push(HostView { credential: Some(credential), ..host });
+
+    for path in ["/hosts?q=stuck", "/hosts/stuck"] {
+        let page = site.get(path).await.body;
+        assert!(page.contains("✗ renewal blocked") && !page.contains("dot serving"), "{path}: {page}");
+        assert!(page.contains("href=\"/docs/rotation.md\""), "{path}: {page}");
+    }
+    for path in ["/hosts?q=done-1", "/hosts/done-1.example.net"] {
+        let page = site.get(path).await.body;
+        assert!(!page.contains("renewal blocked") && page.contains("dot serving"), "{path}: {page}");
     }
     site.close().await;
 }

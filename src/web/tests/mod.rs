@@ -1,8 +1,10 @@
 mod access;
 mod browse;
+mod confirm;
 mod document;
 mod events;
 mod list;
+mod manual;
 mod monitors;
 mod reprovision;
 mod samples;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quartermaster_actors::control::{ControlHandle, RunState};
 use quartermaster_actors::fleet::{FleetHandle, FleetSnapshot, RetriedHosts};
-use quartermaster_actors::internal::{HostPage, HostQuery, HostView};
+use quartermaster_actors::internal::{FleetOverview, HostPage, HostQuery, HostView};
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::LinkState;
 use quartermaster_actors::metrics::{MetricsHandle, MetricsKeeper, Recorder};
@@ -22,8 +22,8 @@ use tokio::sync::watch;
 use super::samples;
 use crate::config::ListenAddress;
 use crate::operate::{
-    ChangeReport, HostReport, HostsReport, OperateError, Operator, RequestFields, StatusReport, Verb,
-    VerbFuture, Via, tests as operate,
+    ChangeReport, ForgetPreview, HostReport, HostsReport, OperateError, Operator, RequestFields,
+    StatusReport, Verb, VerbFuture, Via, tests as operate,
 };
 use crate::web::*;
 
@@ -84,23 +84,35 @@ pub struct FakeDesk {
     pub is_silent: Mutex<bool>,
     /// The plan that `reprovision` returns, without `dry_run`. Null if no instance has one.
     pub plan: Mutex<Value>,
+    /// The servers that the dry runs of `forget` and `remove` select.
+    pub selected: Mutex<Vec<&'static str>>,
+    /// The IDs of the valid invitations.
+    pub invitations: Mutex<Vec<&'static str>>,
+    /// Servers in addition to the samples.
+    pub more_hosts: Mutex<Vec<HostView>>,
+    pub has_no_failures: Mutex<bool>,
 }
 
 impl FakeDesk {
+    fn hosts(&self) -> Vec<HostView> {
+        [samples::hosts(), self.more_hosts.lock().unwrap().clone()].concat()
+    }
+
     fn run(&self, operator: &Arc<Operator>, verb: &'static Verb, mut fields: RequestFields) -> VerbFuture {
         let sample = verb.check(&mut fields).and_then(|()| match verb.name {
             "overview" if *self.is_silent.lock().unwrap() => {
                 Err(OperateError::Unavailable(AskError::Down { slot: "fleet" }))
             }
+            "overview" if *self.has_no_failures.lock().unwrap() => Ok(json!(FleetOverview::default())),
             "overview" => Ok(serde_json::to_value(samples::overview()).unwrap()),
-            "hosts" => {
-                Ok(serde_json::to_value(found(&serde_json::from_value(fields.clone().into()).unwrap()))
-                    .unwrap())
-            }
-            "host" => host(fields["name"].as_str().unwrap()),
-            "invitations" | "removed" => {
-                Ok(json!({"instance": "prov1.example.net", "invitations": [], "machines": [], "total": 0}))
-            }
+            "hosts" => Ok(serde_json::to_value(found(
+                self.hosts(),
+                &serde_json::from_value(fields.clone().into()).unwrap(),
+            ))
+            .unwrap()),
+            "host" => host(self.hosts(), fields["name"].as_str().unwrap()),
+            "invitations" => Ok(invitations(&self.invitations.lock().unwrap())),
+            "removed" => Ok(json!({"instance": "prov1.example.net", "machines": [], "total": 0})),
             _ if verb.kind == EndpointKind::Command => self.change(operator, verb, fields.clone()),
             _ => Ok(Value::Null),
         });
@@ -128,16 +140,20 @@ impl FakeDesk {
         if plan.is_object() {
             plan["dry_run"] = fields.contains_key("dry_run").into();
         }
+        let selected = self.selected.lock().unwrap();
+        let names = selected.iter().map(ToString::to_string).collect();
+        let preview =
+            fields.contains_key("dry_run").then_some(ForgetPreview { hosts: selected.len(), names });
         self.changes.lock().unwrap().push((verb.name, fields.into()));
         let StatusReport { instance, run_state, .. } = operator.status();
         let verb = verb.name.to_owned();
         let report = ChangeReport {
             invited: None,
             forgotten: None,
-            would_forget: None,
+            would_forget: preview.clone(),
             left_out: None,
             removed: None,
-            would_remove: None,
+            would_remove: preview,
             warning: None,
             reprovision: serde_json::from_value(plan).unwrap(),
             instance,
@@ -152,7 +168,17 @@ impl FakeDesk {
     }
 }
 
-fn found(query: &HostQuery) -> HostsReport {
+fn invitations(ids: &[&str]) -> Value {
+    let invitation = |id| {
+        json!({
+            "id": id, "name": "web*", "uses": 1, "used": 0, "expires": 1, "labels": {}, "by": "kim", "ephemeral": false,
+        })
+    };
+    let invitations: Vec<_> = ids.iter().map(invitation).collect();
+    json!({"instance": "prov1.example.net", "invitations": invitations, "total": ids.len()})
+}
+
+fn found(hosts: Vec<HostView>, query: &HostQuery) -> HostsReport {
     let fits = |host: &HostView| {
         let cause = host.failure.as_ref().map(|failure| &failure.cause);
         query.state.is_none_or(|state| state == host.state)
@@ -160,7 +186,7 @@ fn found(query: &HostQuery) -> HostsReport {
             && query.text.as_ref().is_none_or(|text| host.identity.as_str().contains(text.as_str()))
             && (query.names.is_empty() || query.names.iter().any(|name| host.identity.matches(name)))
     };
-    let all: Vec<_> = samples::hosts().into_iter().filter(fits).collect();
+    let all: Vec<_> = hosts.into_iter().filter(fits).collect();
     let after =
         |host: &HostView| query.after.as_ref().is_none_or(|after| host.identity.as_str() > after.as_str());
     let total = all.len();
@@ -170,6 +196,7 @@ fn found(query: &HostQuery) -> HostsReport {
     let next = (hosts.len() > most).then(|| hosts[most - 1].identity.clone());
     hosts.truncate(most);
     HostsReport {
+        spellings: None,
         has_rules: false,
         instance: "prov1.example.net".to_owned(),
         page: HostPage { hosts, next, total, shared: 0, is_approximate: false },
@@ -177,13 +204,14 @@ fn found(query: &HostQuery) -> HostsReport {
     }
 }
 
-fn host(name: &str) -> Result<Value, OperateError> {
-    let host = samples::hosts().into_iter().find(|host| host.identity.as_str() == name);
+fn host(hosts: Vec<HostView>, name: &str) -> Result<Value, OperateError> {
+    let host = hosts.into_iter().find(|host| host.identity.as_str() == name);
     let now = host.ok_or_else(|| OperateError::UnknownHost { name: name.to_owned() })?;
     let report = HostReport {
         conditions: Vec::new(),
         proven_key: None,
         protection: None,
+        clock_skew: None,
         has_rules: false,
         rehearsal: None,
         removed: false,

@@ -53,6 +53,7 @@ async fn no_page_has_a_serious_barrier_in_light_or_dark_on_a_desk_or_a_phone() {
         "/hosts/node3.example.net",
         "/hosts/nobody",
         "/runbook",
+        "/docs/control.md",
     ] {
         check(page).await;
     }
@@ -142,7 +143,7 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     .await;
 
     browser.go(&watched.page("/hosts/node2.example.net")).await;
-    browser.until("form.controls", "to the machine SHA256:").await;
+    browser.until("form.action", "to the machine SHA256:").await;
     assert_eq!(browser.barriers(&axe).await, [""; 0]);
     assert_eq!(
         browser.value("document.documentElement.scrollWidth").await,
@@ -155,26 +156,34 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     assert!(browser.value(&offset).await.as_f64().unwrap().abs() < 2.0, "the label stays beside its field");
     browser.save_every_look("pending").await;
     browser.looks(360, 740, "dark").await;
+    // Enter in the field for labels leads to the confirmation of Accept.
+    browser.press_enter("[name='field.labels']").await;
+    browser.until("#consequence", "gets this name").await;
+    assert_eq!(browser.barriers(&axe).await, [""; 0]);
+    assert_eq!(browser.value("document.documentElement.scrollWidth").await, json!(360));
+    browser.save_every_look("confirm-accept").await;
+    browser.looks(360, 740, "dark").await;
     browser.enter("#why", "it is ours").await;
-    // The field asks about several actions, so Enter runs none.
-    browser.press_enter("#why").await;
-    browser.click("button[name=accept]").await;
+    browser.click("main button.danger").await;
     browser.until(".notice.good", "now belongs to this machine").await;
     eventually("it serves", || fleet.stats().provisioned == 2).await;
     browser.go(&watched.page("/hosts/node1.example.net")).await;
     browser.until("#details", "role=<b>web").await;
+    browser.click("button[name='confirm.remove']").await;
+    browser.until("h1", "Remove node1.example.net?").await;
     browser.enter("#why", "retired").await;
-    browser.click("button[name=remove]").await;
+    browser.click("main button.danger").await;
     browser.until("main", "its name is free").await;
     browser.until("table", "retired").await;
-    browser.enter("[name=remove]", "node*").await;
-    browser.enter("#why", "a theft").await;
-    browser.press_enter("#why").await;
-    browser.until("main", "would remove 1 server").await;
-    browser.enter("#why", "a theft").await;
+    browser.enter("[name='confirm.remove']", "node*").await;
     browser.click("[name='field.revoke'] option[value=true]").await;
+    browser.press_enter("[name='confirm.remove']").await;
+    browser.until("#consequence", "node2.example.net").await;
+    browser.save_every_look("confirm-remove").await;
+    browser.looks(360, 740, "dark").await;
+    browser.enter("#why", "a theft").await;
     browser.click("main button.danger").await;
-    browser.until("main", "revoked").await;
+    browser.until("table", "revoked").await;
     assert_eq!(browser.barriers(&axe).await, [""; 0]);
     assert_eq!(browser.value("document.documentElement.scrollWidth").await, json!(360));
     browser.save_every_look("removed").await;
@@ -186,6 +195,8 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     browser.until("main", "db*").await;
     browser.save_every_look("invitations").await;
     browser.click("button[name='field.id']").await;
+    browser.until("h1", "Cancel 1 invitation?").await;
+    browser.click("main button.danger").await;
     browser.until("main", "No invitation is valid").await;
     browser.quit().await;
 }

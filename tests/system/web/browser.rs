@@ -187,18 +187,13 @@ async fn the_page_lives_finds_hosts_and_obeys_an_admin() {
     eventually("node3 is tried again", || watched.history("node3.example.net").len() > before).await;
     browser.go(&watched.page("/hosts/node3.example.net")).await;
     browser.enter("#why", "the record is there now").await;
-    browser.click("button[name=retry]").await;
+    browser.click("button[name='confirm.retry']").await;
     browser.until(".notice.good", "being retried").await;
     let log = watched.daemon.stderr();
     assert!(
         log.contains("the record is there now") && !log.contains(TOKEN),
         "logged with who and why, never with the token"
     );
-
-    // Enter runs the action that the field asks about.
-    browser.enter("#why[placeholder='why forget?']", "it is gone").await;
-    browser.press_enter("#why").await;
-    browser.until("main", "its history were removed").await;
 
     browser.click(".person button").await;
     browser.until("a.person", "Log in").await;
@@ -246,8 +241,16 @@ async fn the_page_fits_a_phone_and_works_without_scripts_and_in_a_terminal() {
     eventually("all but one are provisioned", || watched.status()["fleet"]["provisioned_total"] == 11).await;
     let browser = Browser::start(browsers).await;
 
-    let pages =
-        ["/", "/hosts", "/hosts/node3.example.net", "/outdated", "/runbook", "/login", "/hosts?q=nobody"];
+    let pages = [
+        "/",
+        "/hosts",
+        "/hosts/node3.example.net",
+        "/outdated",
+        "/runbook",
+        "/docs/control.md",
+        "/login",
+        "/hosts?q=nobody",
+    ];
     for scheme in ["light", "dark"] {
         browser.looks(360, 740, scheme).await;
         for page in pages {

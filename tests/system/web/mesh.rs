@@ -29,6 +29,7 @@ async fn the_page_follows_the_machines_and_says_when_it_is_out_of_date() {
     browser.go(&format!("http://127.0.0.1:{port}/")).await;
     browser.until("#verdict", "all 4 machines have what is declared").await;
 
+    browser.value("document.querySelector('.brand').focus()").await;
     drop(last);
     let file =
         serde_json::json!({"path": "/etc/other.conf", "template": "app.conf", "owner-at-runtime": "owned"});
@@ -37,12 +38,13 @@ async fn the_page_follows_the_machines_and_says_when_it_is_out_of_date() {
     mesh.run("assign web1 other --module other.json --templates app/templates").await.unwrap();
     browser.until("#verdict", "2 of 4 machines need attention").await;
     browser.until("#findings", "offline last seen").await;
+    assert_eq!(browser.value("document.activeElement.className").await, "brand", "updates keep the focus");
     assert!(browser.complaints().await.is_empty());
     browser.save_every_look("mesh").await;
     for (width, height, scheme) in [(1280, 900, "light"), (360, 740, "dark")] {
         browser.looks(width, height, scheme).await;
         browser.go(&format!("http://127.0.0.1:{port}/")).await;
-        // The page is not reloaded while text is selected.
+        // The page is not updated while text is selected.
         browser.value("getSelection().selectAllChildren(document.querySelector('.where'))").await;
         let barriers = browser.barriers(&axe).await;
         assert!(barriers.is_empty(), "{barriers:#?}");

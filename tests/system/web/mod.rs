@@ -7,6 +7,7 @@ mod tls;
 mod slow {
     pub mod accessibility;
     pub mod browser;
+    pub mod input;
     pub mod mesh;
     pub mod reprovision;
 }

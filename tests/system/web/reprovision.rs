@@ -37,7 +37,15 @@ async fn an_admin_reprovisions_after_a_rehearsal() {
     browser.until(".headline", "✗").await;
     examine(&browser, &axe, "outdated").await;
 
-    browser.click("#outdated a.host").await;
+    browser.go(&page("/")).await;
+    browser.until("#failures", "The current problem is shown at the top").await;
+    browser.save_every_look("fleet-blocked").await;
+    browser.go(&page("/hosts")).await;
+    browser.until("#list .state", "renewal blocked").await;
+    examine(&browser, &axe, "list-blocked").await;
+
+    browser.click("#list a.host").await;
+    browser.until("p.now", "renewal blocked").await;
     browser.until("#now", "the site decides for it").await;
     let shown = browser.text("main").await;
     assert_eq!(shown.matches("it is not in the <b>inventory").count(), 1, "{shown}");
@@ -51,6 +59,9 @@ async fn an_admin_reprovisions_after_a_rehearsal() {
     examine(&browser, &axe, "refusal").await;
 
     scene.write("rules.yaml", &format!("all: {{configuration: {{loglevel: debug}}}}\n{GOOD_RULES}"));
+    browser.go(&page("/hosts")).await;
+    browser.until("#list .state", "out of date").await;
+    browser.save_every_look("list-outdated").await;
     browser.go(&page(&format!("/hosts/{}", machine.name))).await;
     browser.until("#now", "loglevel: ").await;
     browser.save_every_look("changed").await;

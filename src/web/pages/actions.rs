@@ -1,0 +1,65 @@
+//! Renders the buttons of the verbs, and their forms.
+//!
+//! Each action has a form of its own, so Enter in a field can only submit that field's action. A button that depends
+//! on the state is a live part, whose ID is the name of its verb. Its form is not, because it has the CSRF token.
+
+use maud::{Markup, html};
+use quartermaster_runtime::page::Text;
+
+use super::{Part, csrf, part};
+use crate::operate::{Button, ButtonPlace, VERBS};
+use crate::web::sessions::LoginSession;
+
+/// The names of the verbs whose buttons are in these places, with the buttons.
+pub(super) fn offered(is_here: impl Fn(ButtonPlace) -> bool) -> impl Iterator<Item = (&'static str, Button)> {
+    let all = VERBS.iter().filter_map(|verb| Some((verb.name, verb.button?)));
+    all.filter(move |(_, button)| is_here(button.place))
+}
+
+/// The form of one action. The style sheet hides it while it has no button.
+pub(super) fn form(session: &LoginSession, inputs: &Markup) -> Markup {
+    html! { form.action action="/change" method="post" { (csrf(session)) (inputs) } }
+}
+
+/// The form around the live part of a verb.
+pub(super) fn live_form(session: &LoginSession, verb: &str, parts: &[Part]) -> Markup {
+    form(session, &html! { div id=(verb) { (part(parts, verb)) } })
+}
+
+/// The button of a verb that concerns the instance, with a field for the reason if it needs one.
+pub(super) fn instance_button(verb: &str, button: Button) -> Markup {
+    html! {
+        @if button.needs_reason { (reason_field(&format!("why {verb}?"))) }
+        button class=(button.class) name="do" value=(verb) { (button.label) }
+    }
+}
+
+/// The button of a verb that concerns one server. If the verb needs a reason, the confirmation page asks for it.
+pub(super) fn host_button(verb: &str, button: Button, host: &str) -> Markup {
+    // Reprovisioning has a confirmation of its own, with the result of the preflight check.
+    let is_reprovision = matches!(button.place, ButtonPlace::InService { .. });
+    let name = if is_reprovision { verb.to_owned() } else { format!("confirm.{verb}") };
+
+    html! {
+        button class=(button.class) name=(name) value=(Text(host)) { (button.label) @if button.needs_reason { "…" } }
+    }
+}
+
+/// A page has at most one of these fields.
+pub(super) fn reason_field(placeholder: &str) -> Markup {
+    html! {
+        label.reason for="why" {
+            "Reason " input id="why" name="why" maxlength="400" autocomplete="off" placeholder=(placeholder);
+        } " "
+    }
+}
+
+/// A form that retries all servers with a failure cause.
+pub(super) fn retry_all(session: &LoginSession, cause: &str) -> Markup {
+    html! {
+        form.controls action="/change" method="post" {
+            (csrf(session)) (reason_field("optional"))
+            button.primary name="cause" value=(Text(cause)) { "Retry all with this cause" }
+        }
+    }
+}

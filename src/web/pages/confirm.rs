@@ -1,0 +1,139 @@
+//! Renders the confirmation page of a destructive action: what will happen, and the form that confirms it.
+
+use maud::{Markup, html};
+use quartermaster_runtime::page::{Text, count, in_url};
+
+use super::csrf;
+use super::manual::with_code;
+use super::removed::names;
+use crate::operate::{ForgetPreview, servers};
+use crate::web::confirm::Consequence;
+use crate::web::form::{ChangeForm, RequestedChange};
+use crate::web::sessions::LoginSession;
+
+/// The page's form repeats the inputs of `form`, which has requested `change`.
+pub(in crate::web) fn confirmation(
+    consequence: &Consequence,
+    change: &RequestedChange,
+    form: &ChangeForm,
+    session: &LoginSession,
+) -> Markup {
+    let (action, subject) = action_and_subject(consequence);
+    let host = change.fields.get("name").and_then(|name| name.as_str()).filter(|name| !name.contains('*'));
+    let back = match (host, consequence) {
+        (_, Consequence::Uninvite { .. }) => "/invitations".to_owned(),
+        (Some(host), _) => format!("/hosts/{}", in_url(host)),
+        (None, _) => "/removed".to_owned(),
+    };
+
+    html! {
+        @if consequence.is_empty() {
+            h1 { (action) }
+            p.notice.warn role="alert" { "Nothing matches, so nothing was changed." }
+        } @else {
+            h1 { (action) " " (subject) "?" }
+            @if !form.value("confirmed").is_empty() {
+                p.notice.warn role="alert" {
+                    "Nothing was changed, because the effect is no longer the one that you confirmed. Check it again."
+                }
+            }
+            section id="consequence" aria-labelledby="consequence-title" {
+                h2 id="consequence-title" { "What will happen" }
+                (description(consequence))
+            }
+            form.controls action="/change" method="post" {
+                (csrf(session))
+                @for (name, value) in form.request_inputs() {
+                    input type="hidden" name=(Text(name)) value=(Text(value));
+                }
+                input type="hidden" name="confirmed" value=(consequence.digest());
+                label for="why" { "Reason" @if !change.button.needs_reason { " (optional)" } } " "
+                input id="why" name="why" value=(Text(form.value("why"))) required[change.button.needs_reason]
+                    maxlength="400" autocomplete="off";
+                " " button.danger { (action) " " (subject) }
+            }
+        }
+        p { a href=(back) { "Go back without changing anything" } }
+    }
+}
+
+/// The words of the heading and the button.
+fn action_and_subject(consequence: &Consequence) -> (&'static str, Markup) {
+    let one = |host: &str| html! { span.host { (Text(host)) } };
+    let selected = |selected: &ForgetPreview| match selected.names.first() {
+        Some(host) if selected.hosts == 1 => one(host),
+        _ => html! { (servers(selected.hosts)) },
+    };
+
+    match consequence {
+        Consequence::Forget(servers) => ("Forget", selected(servers)),
+        Consequence::Remove { servers, revokes: false, .. } => ("Remove", selected(servers)),
+        Consequence::Remove { servers, revokes: true, .. } => ("Remove and revoke", selected(servers)),
+        Consequence::Accept { host, .. } => ("Accept", one(host)),
+        Consequence::RetryFailed { host } => ("Retry", one(host)),
+        Consequence::Uninvite { total, .. } => {
+            ("Cancel", html! { (count(*total)) @if *total == 1 { " invitation" } @else { " invitations" } })
+        }
+    }
+}
+
+fn description(consequence: &Consequence) -> Markup {
+    html! {
+        @match consequence {
+            Consequence::Forget(servers) => {
+                p.why { "Quartermaster deletes the record, the history and the credential expiry date of" (names(servers)) "." }
+                p { strong { "This cannot be undone." } }
+                p {
+                    "The machine is not changed or kept out, and provider steps are not undone. "
+                    "If the server is still running or waiting to be provisioned, it is listed again."
+                }
+            }
+            Consequence::Remove { servers, revokes, warning } => (removal(servers, *revokes, warning.as_deref())),
+            Consequence::Accept { key, previous_key, labels, may_be_removed, .. } => {
+                @if let Some(key) = key {
+                    p.why { "The machine with the host key " code { (Text(key)) } " gets this name." }
+                } @else {
+                    p { strong { "Any machine that claims this name within an hour gets it, without a verified host key." } }
+                }
+                p { "The machine is then provisioned: it receives credentials for this name, and restarts Choria." }
+                @if let Some(key) = previous_key {
+                    p.why { strong { "The machine with the host key " code { (Text(key)) } " loses the name." } }
+                }
+                @if !labels.is_empty() { p.why { "The name's labels are replaced by " code { (Text(labels.join(" "))) } "." } }
+                @if *may_be_removed { p.notice.bad { "This may be a machine that was removed. Accept lets it back in." } }
+            }
+            Consequence::Uninvite { invitations, total } => {
+                p { "New machines can no longer enroll with:" }
+                ul {
+                    @for (id, pattern) in invitations { li.why { code { (Text(id)) } " for " code { (Text(pattern)) } } }
+                    @if *total > invitations.len() { li { "and " (count(total - invitations.len())) " more" } }
+                }
+                p { strong { "This cannot be undone." } " Machines that are already admitted stay." }
+            }
+            Consequence::RetryFailed { .. } => {
+                p { "Quartermaster has given up on this server. It now provisions the server again, which restarts Choria." }
+                p {
+                    "Provider steps that are left from an earlier attempt may be undone first. "
+                    "That can delete what they created in other systems, such as DNS records."
+                }
+            }
+        }
+    }
+}
+
+fn removal(selected: &ForgetPreview, revokes: bool, warning: Option<&str>) -> Markup {
+    html! {
+        p.why { "Quartermaster decommissions " (servers(selected.hosts)) ":" (names(selected)) }
+        p {
+            "It deletes each server's record and history, no longer renews its credentials, and frees its name for "
+            "another machine. "
+            @if revokes {
+                strong { "The machine's host key is revoked under all names." }
+            } @else {
+                "The removed machine cannot take the name again unless you accept it."
+            }
+        }
+        p { (with_code("Credentials that were issued stay valid until they expire; see docs/admission.md#remove-machines.")) }
+        @if let Some(warning) = warning { p.notice.warn { "Warning: " (with_code(warning)) } }
+    }
+}

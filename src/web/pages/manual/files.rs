@@ -1,0 +1,118 @@
+//! The files of the manual, built into the binary.
+//!
+//! The web listener serves them below `/docs/`, so that links to the manual work without internet access and in the
+//! container image, which has no `/usr/share/doc`. A test checks that no page of `docs/` is missing.
+
+/// A Markdown page.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::web) struct ManualPage {
+    /// The path in the repository, such as `docs/renewal.md`.
+    pub path: &'static str,
+    pub markdown: &'static str,
+}
+
+macro_rules! pages {
+    ( $( $path:literal, )+ ) => {
+        &[ $( ManualPage { path: $path, markdown: include_str!(concat!("../../../../", $path)) }, )+ ]
+    };
+}
+
+pub(super) static PAGES: &[ManualPage] = pages![
+    "SECURITY.md",
+    "docs/admission.md",
+    "docs/certificates.md",
+    "docs/clusters.md",
+    "docs/concepts.md",
+    "docs/contents.md",
+    "docs/control.md",
+    "docs/development/formats.md",
+    "docs/development/interfaces.md",
+    "docs/development/testing.md",
+    "docs/diff.md",
+    "docs/emulator.md",
+    "docs/helpers.md",
+    "docs/inventories.md",
+    "docs/kubernetes.md",
+    "docs/mesh/changes.md",
+    "docs/mesh/files.md",
+    "docs/mesh/fixed-users.md",
+    "docs/mesh/index.md",
+    "docs/mesh/jinja.md",
+    "docs/mesh/modules.md",
+    "docs/mesh/operations.md",
+    "docs/mesh/programs.md",
+    "docs/mesh/setup.md",
+    "docs/mesh/tutorial.md",
+    "docs/mesh/vault.md",
+    "docs/networks.md",
+    "docs/performance.md",
+    "docs/policies.md",
+    "docs/production.md",
+    "docs/providers/index.md",
+    "docs/providers/rust.md",
+    "docs/providers/steps.md",
+    "docs/providers/writing.md",
+    "docs/reasons.md",
+    "docs/reference/admission.md",
+    "docs/reference/clusters.md",
+    "docs/reference/configuration-files.md",
+    "docs/reference/configuration.md",
+    "docs/reference/control.md",
+    "docs/reference/differences.md",
+    "docs/reference/earlier-releases.md",
+    "docs/reference/expressions.md",
+    "docs/reference/failures.md",
+    "docs/reference/faults.md",
+    "docs/reference/helpers.md",
+    "docs/reference/limits.md",
+    "docs/reference/log.md",
+    "docs/reference/mesh-files.md",
+    "docs/reference/mesh.md",
+    "docs/reference/metrics.md",
+    "docs/reference/packages.md",
+    "docs/reference/provider-protocol.md",
+    "docs/reference/renewal.md",
+    "docs/reference/scenarios.md",
+    "docs/reference/site.md",
+    "docs/reference/state.md",
+    "docs/renewal.md",
+    "docs/rescue.md",
+    "docs/rotation.md",
+    "docs/rules.md",
+    "docs/site.md",
+    "docs/staging.md",
+    "docs/switching.md",
+    "docs/systems.md",
+    "docs/troubleshooting.md",
+    "docs/tutorial.md",
+    "docs/upgrading.md",
+];
+
+/// The manual's only diagram. Its screenshots are not built in.
+pub(in crate::web) const DIAGRAM_URL: &str = "/docs/pictures/concepts.svg";
+pub(in crate::web) const DIAGRAM: &str = include_str!("../../../../docs/pictures/concepts.svg");
+
+impl ManualPage {
+    /// Finds a page by its path in the repository.
+    pub fn at(path: &str) -> Option<Self> {
+        PAGES.iter().copied().find(|page| page.path == path)
+    }
+
+    /// Finds a page by the part of its URL after `/docs/`.
+    pub fn named(name: &str) -> Option<Self> {
+        PAGES.iter().copied().find(|page| page.name() == name)
+    }
+
+    fn name(self) -> &'static str {
+        self.path.strip_prefix("docs/").unwrap_or(self.path)
+    }
+
+    pub fn url(self) -> String {
+        format!("/docs/{}", self.name())
+    }
+
+    /// The text of the first heading.
+    pub fn title(self) -> &'static str {
+        self.markdown.lines().next().unwrap_or_default().trim_start_matches("# ")
+    }
+}

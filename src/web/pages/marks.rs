@@ -1,0 +1,48 @@
+//! Marks servers whose renewal is blocked or whose configuration is outdated, in the list and on a server's page.
+//!
+//! Such a server is usually still `serving`, so its state alone would look healthy. Each mark is a word with a sign,
+//! and the state's dot loses its green.
+
+use maud::{Markup, html};
+use quartermaster_actors::internal::HostView;
+use quartermaster_actors::model::{HostState, Rehearsal};
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ServerMarks {
+    state: HostState,
+    is_blocked: bool,
+    is_outdated: bool,
+}
+
+impl ServerMarks {
+    /// `preflight` is the server's latest preflight check.
+    pub fn of(host: &HostView, preflight: Option<&Rehearsal>) -> Self {
+        // The same condition as for `blocked` in `quartermaster hosts`.
+        let credential = host.credential.as_ref();
+        let has_obstacle = credential.is_some_and(|known| known.renews.is_some() && known.problem.is_some());
+
+        Self {
+            state: host.state,
+            is_blocked: has_obstacle || preflight.is_some_and(Rehearsal::would_fail),
+            is_outdated: preflight.is_some_and(Rehearsal::is_outdated),
+        }
+    }
+
+    /// The dot before the name of the state.
+    pub fn dot(self) -> Markup {
+        let class = match self.state {
+            HostState::Serving if self.is_blocked => "bad",
+            HostState::Serving if self.is_outdated => "outdated",
+            state => state.name(),
+        };
+        html! { span.dot.(class) {} }
+    }
+
+    /// The marks after the name of the state.
+    pub fn badges(self) -> Markup {
+        html! {
+            @if self.is_blocked { " " span.badge.small.bad { "✗ renewal blocked" } }
+            @if self.is_outdated { " " span.badge.small.busy { "≠ out of date" } }
+        }
+    }
+}
