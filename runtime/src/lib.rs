@@ -10,6 +10,7 @@ pub mod durable;
 pub mod duration;
 pub mod exit;
 pub mod file;
+mod fold;
 pub mod http;
 mod init;
 #[doc(hidden)]

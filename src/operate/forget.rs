@@ -36,6 +36,9 @@ pub(super) struct ForgetRequest {
     /// Only servers that fail with this cause or reason, or whose rehearsal has this reason.
     #[schema(max_length = 255)]
     cause: Option<String>,
+    /// With `state` or `cause`, a `name` without `*` also selects servers that have it in another case, unless this is set.
+    #[serde(default)]
+    match_case: bool,
     /// Only show which servers would be forgotten.
     #[serde(default)]
     dry_run: bool,
@@ -77,7 +80,7 @@ pub(super) async fn forget(
     request: ForgetRequest,
     _: Reason,
 ) -> Result<ChangeEffect, OperateError> {
-    let ForgetRequest { name, state, cause, dry_run } = request;
+    let ForgetRequest { name, state, cause, match_case, dry_run } = request;
     let has_filter = state.is_some() || cause.is_some();
     if name.is_none() && !has_filter {
         return bad("/name", "it is missing: name a server, or give a `state` or a `cause`");
@@ -92,7 +95,11 @@ pub(super) async fn forget(
         return if dry_run { preview_one(&operator, host).await } else { forget_one(&operator, host).await };
     }
 
-    let named = HostQuery { pattern: name.clone(), ..HostQuery::default() };
+    let named = HostQuery {
+        pattern: name.clone(),
+        exact_name: exact_name.filter(|_| match_case).map(identity).transpose()?,
+        ..HostQuery::default()
+    };
     let is_unknown = exact_name.is_some() && operator.servers().hosts(named.clone()).await?.total == 0;
 
     // This is also done for an unknown name. In a cluster, an instance remembers servers that it leaves to

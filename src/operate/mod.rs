@@ -10,6 +10,7 @@ pub mod compat;
 mod diff;
 mod forget;
 mod keys;
+mod names;
 mod pause;
 mod peers;
 mod removal;
@@ -46,6 +47,7 @@ pub(crate) use self::change::{AuditPublisher, ChangeReport, MAX_WHO, Via, retry_
 pub(crate) use self::diff::{DiffPage, SLOW_PAGE_WITHIN, SnapshotsPage};
 pub(crate) use self::forget::ForgetPreview;
 pub(crate) use self::keys::{HoldersPage, KeysReport};
+pub(crate) use self::names::{AmbiguousName, MATCH_CASE, Spellings, named_servers, selects_all_spellings};
 pub(crate) use self::pause::SENT_MS;
 pub use self::peers::Peers;
 pub(crate) use self::removal::RemovedReport;

@@ -290,7 +290,7 @@ async fn listed(operator: &Operator, pattern: &str) -> Result<Vec<Identity>, Ope
     };
     names.extend(Identity::parse(pattern).ok().filter(is_known));
 
-    names.sort_by_cached_key(|name| operator.rollout.state(name).is_none());
+    names.sort_by_cached_key(|name| (operator.rollout.state(name).is_none(), name.as_str() != pattern));
     Ok(names)
 }
 

@@ -37,7 +37,7 @@ const OVERVIEW_LIMIT: Duration = Duration::from_millis(500);
 const OLD_CAUSES: [&str; 2] = ["take_back", "other"];
 /// The fleet's actor compares each of them with every server, and does nothing else meanwhile.
 // limit: a request for `hosts`: {} names and patterns
-const MAX_NAMES: usize = 100;
+pub(super) const MAX_NAMES: usize = 100;
 
 // A row has the verb's name, its description, its HTTP routes and its function. Unless `is_command` or
 // `is_endpoint` is turned off, it is also on the command line and on NATS. Of the options in `one_of`, a
@@ -254,6 +254,10 @@ pub struct HostsReport {
     /// Names of the pending hosts whose machine was removed, or may have been. Missing if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<String>,
+    /// The names known to this instance that differ from one in `names` at most in case, whatever the other filters
+    /// select. Missing if `names` has only patterns.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub spellings: Option<Vec<String>>,
     /// Whether rules decide what servers get. The cause and the step `helper` then stand for them.
     #[serde(default)]
     pub has_rules: bool,
@@ -393,6 +397,7 @@ async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport,
         among = Some(hosts);
     }
 
+    let spellings = operator.spellings(&query.names).await?;
     let query = with_conditions(&operator, query);
     let mut page = match among {
         Some(among) => operator.servers().hosts_among(among, query).await?,
@@ -407,6 +412,7 @@ async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport,
         instance: operator.instance.clone(),
         page,
         removed,
+        spellings,
         has_rules: operator.running().has_rules(),
     })
 }

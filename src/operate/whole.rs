@@ -43,14 +43,13 @@ pub fn run_for_cluster(
     verb: &'static Verb,
     mut fields: RequestFields,
 ) -> VerbFuture {
-    // An invalid request is not passed on. Running it here returns its error.
-    let peers = match &operator.peers {
-        Some(peers) if verb.check(&mut fields).is_ok() => Arc::clone(peers),
-        _ => return verb.run(operator, fields, Via::Web),
-    };
-
-    let request = ClusterRequest { operator: Arc::clone(operator), peers, verb, fields };
+    let operator = Arc::clone(operator);
     Box::pin(async move {
+        verb.check(&mut fields)?;
+        operator.resolve_names(verb, &mut fields).await?;
+
+        let Some(peers) = operator.peers.clone() else { return verb.run(&operator, fields, Via::Web).await };
+        let request = ClusterRequest { operator, peers, verb, fields };
         match verb.name {
             "status" => request.respond(&request.status().await?),
             "overview" => request.respond(&request.overview().await?),

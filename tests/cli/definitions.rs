@@ -55,7 +55,7 @@ fn every_command_has_a_description_and_examples_that_work() {
 fn commands_are_listed_under_headings() {
     let help = definition::<quartermaster::cli::Command>().render_help().to_string();
     for lines in
-        ["Servers:\n  hosts ", "\n\nOther:\n  help ", "  man          Print the manual page\n\nOptions:\n"]
+        ["Servers:\n  hosts ", "\n\nOther:\n  help ", "  version      Print the version\n\nOptions:\n"]
     {
         assert!(help.contains(lines), "{lines}\n{help}");
     }

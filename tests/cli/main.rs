@@ -2,6 +2,7 @@
 #![cfg(test)]
 
 mod checks;
+mod conventions;
 mod definitions;
 mod dropin;
 mod moved;

@@ -139,6 +139,11 @@ impl FleetQueries<'_> {
         self.0.call(move |keeper, _| keeper.host(&identity)).await
     }
 
+    /// Returns the known names that equal one of these if case is ignored, also those of servers that have left.
+    pub async fn spellings(self, names: Vec<String>) -> Result<BTreeSet<Identity>, AskError> {
+        self.0.call(move |keeper, _| keeper.spellings(&names)).await
+    }
+
     /// Returns what may need attention: the server that has waited longest, the slowest step, and the
     /// failures by cause.
     pub async fn overview(self) -> Result<FleetOverview, AskError> {
@@ -152,8 +157,8 @@ impl FleetQueries<'_> {
         // over once that has forgotten them. Only it knows their state and cause, so the name decides here.
         // Serving and absent servers don't wait, so a query for them selects none of these.
         if !matches!(query.state, Some(HostState::Serving | HostState::Absent)) {
-            let pattern = query.pattern.clone();
-            let select = move |host: &Identity| pattern.as_ref().is_none_or(|pattern| host.matches(pattern));
+            let named = query.clone();
+            let select = move |host: &Identity| named.matches_name(host);
             self.0.call(move |keeper, ctx| keeper.forget_unlisted(&select, ctx)).await?;
         }
 

@@ -259,6 +259,16 @@ impl FleetKeeper {
         })
     }
 
+    pub(super) fn spellings(&self, names: &[String]) -> BTreeSet<Identity> {
+        let is_named = |host: &Identity| names.iter().any(|name| name.eq_ignore_ascii_case(host.as_str()));
+
+        let mut found: BTreeSet<_> =
+            self.roster().entries().map(|(host, _)| host).filter(|host| is_named(host)).cloned().collect();
+        found.extend(self.rollout().records.names(is_named));
+        found.extend(self.settings.cycles.journal.hosts_with_history(is_named));
+        found
+    }
+
     pub(super) fn overview(&self) -> FleetOverview {
         let now = now();
         let problems = self.problems(now);

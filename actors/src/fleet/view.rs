@@ -43,6 +43,9 @@ pub struct HostQuery {
     /// Only servers whose name matches this, where `*` stands for any text.
     #[serde(skip)]
     pub pattern: Option<String>,
+    /// Only the server with this name, in this case.
+    #[serde(skip)]
+    pub exact_name: Option<Identity>,
     /// Only servers that fail with this cause or reason, or whose rehearsal has this reason. `shut_down` selects those that
     /// were shut down in the last day.
     #[schema(max_length = 255)]
@@ -50,7 +53,7 @@ pub struct HostQuery {
     /// The servers whose rehearsal has `cause` as its reason. The fleet doesn't know these results.
     #[serde(skip)]
     pub rehearsed_with_cause: Arc<BTreeSet<Identity>>,
-    /// Only servers whose name contains this text.
+    /// Only servers whose name contains this text, in any case.
     #[schema(max_length = 255)]
     pub text: Option<String>,
     /// Only servers whose token or certificate expires within this time, such as `30d`, and stranded servers.
@@ -96,6 +99,7 @@ impl Default for HostQuery {
             state: None,
             any_of: None,
             pattern: None,
+            exact_name: None,
             cause: None,
             rehearsed_with_cause: Arc::default(),
             text: None,
@@ -173,7 +177,18 @@ impl HostQuery {
         self.state.is_none_or(|wanted| wanted == state)
             && self.any_of.is_none_or(|wanted| wanted.contains(&state))
             && self.cause.as_deref().map(selected_cause).is_none_or(has_cause)
-            && self.text.as_ref().is_none_or(|text| identity.as_str().contains(text.as_str()))
+            && self.matches_name(identity)
+    }
+
+    /// Whether a server passes the filters on its name.
+    pub(super) fn matches_name(&self, identity: &Identity) -> bool {
+        let contains = |text: &String| {
+            let name = identity.as_str().as_bytes();
+            text.is_empty() || name.windows(text.len()).any(|part| part.eq_ignore_ascii_case(text.as_bytes()))
+        };
+
+        self.text.as_ref().is_none_or(contains)
+            && self.exact_name.as_ref().is_none_or(|name| name == identity)
             && self.pattern.as_ref().is_none_or(|pattern| identity.matches(pattern))
             && (self.names.is_empty() || self.names.iter().any(|name| identity.matches(name)))
     }

@@ -268,6 +268,11 @@ impl AttemptHistory {
         latest.map(|(_, shutdown)| shutdown.clone()).collect()
     }
 
+    /// The hosts that have attempts.
+    pub(super) fn hosts(&self) -> impl Iterator<Item = &Identity> {
+        self.of_host.keys()
+    }
+
     /// Removes a host. Returns the cycles of its attempts.
     pub fn forget(&mut self, host: &Identity) -> Vec<u64> {
         let cycles = self.of_host.remove(host).unwrap_or_default();

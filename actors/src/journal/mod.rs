@@ -393,6 +393,11 @@ impl JournalHandle {
         self.attempts(host)
     }
 
+    /// The selected hosts among those that have a history.
+    pub(crate) fn hosts_with_history(&self, select: impl Fn(&Identity) -> bool) -> Vec<Identity> {
+        self.lock().journal.history.hosts().filter(|host| select(host)).cloned().collect()
+    }
+
     /// The message of a host's shutdown, if its latest attempt ended in one.
     pub(crate) fn shutdown_message(&self, host: &Identity) -> Option<String> {
         self.lock().journal.history.shutdown_of(host)?.message.clone()

@@ -1,7 +1,7 @@
 //! What our help has beyond clap's: commands under headings, examples, and a summary for `-h`.
 //!
 //! An example must do the same when it is pasted as shown. So it is broken with backslashes, into lines that
-//! are shorter than the narrowest help, and clap never has to wrap it.
+//! are no longer than those of the help, and clap never has to wrap it.
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -12,17 +12,19 @@ use clap::{Arg, Command};
 
 use super::columns::wrap;
 use super::screen::Terminal;
+use crate::fold::shell_words;
 
 const SMALL_SCREEN: Terminal = Terminal { width: 80, has_color: false };
 /// The height of that screen, without the line of the next prompt.
 const ROWS: usize = 23;
+const MIN_WIDTH: usize = 40;
 const MAX_WIDTH: usize = 100;
 /// With its indentation. A manual page indents it by seven more columns.
 const EXAMPLE_WIDTH: usize = 70;
 
-/// The width at which clap wraps. A terminal that is narrower wraps by itself, which doesn't affect copying.
+/// The width at which clap wraps.
 pub(super) fn width() -> usize {
-    Terminal::of_stdout().map_or(MAX_WIDTH, |terminal| terminal.width.clamp(SMALL_SCREEN.width, MAX_WIDTH))
+    Terminal::of_stdout().map_or(MAX_WIDTH, |terminal| terminal.width.clamp(MIN_WIDTH, MAX_WIDTH))
 }
 
 /// Adds examples to the help of each command: those that start with its name, but not with the name of a
@@ -42,19 +44,21 @@ pub(super) fn with_examples(command: Command, name: &str, mut examples: Vec<&str
         return command;
     }
 
-    let examples: Vec<_> = examples.into_iter().map(continued).collect();
+    let width = EXAMPLE_WIDTH.min(width());
+    let examples: Vec<_> = examples.into_iter().map(|line| continued(line, width)).collect();
     let notes = command.get_after_help().map(|notes| format!("\n\n{notes}")).unwrap_or_default();
     command.after_help(format!("Examples:\n{}{notes}", examples.join("\n")))
 }
 
 /// Indents a command line, and continues it on further lines if it is long.
-fn continued(line: &str) -> String {
+fn continued(line: &str, width: usize) -> String {
     let mut text = " ".to_owned();
     let mut column = text.len();
 
-    for argument in arguments_of(line) {
-        if column + argument.len() + " ".len() + " \\".len() > EXAMPLE_WIDTH {
-            text.push_str(" \\\n   ");
+    for argument in arguments_of(line, width.saturating_sub("     \\".len())) {
+        if column + argument.len() + " ".len() + " \\".len() > width {
+            // After a word that fills its line, clap would move a separate backslash to the next one.
+            text.push_str(if column + " \\".len() > width { "\\\n   " } else { " \\\n   " });
             column = "   ".len();
         }
         let _ = write!(text, " {argument}");
@@ -63,23 +67,15 @@ fn continued(line: &str) -> String {
     text
 }
 
-/// Splits a command line at spaces outside of quotes. An option stays with the word after it.
-fn arguments_of(line: &str) -> Vec<String> {
-    let mut quote = None;
-    let words = line.split(|c| {
-        match quote {
-            Some(open) if c == open => quote = None,
-            None if c == '"' || c == '\'' => quote = Some(c),
-            _ => {}
-        }
-        c == ' ' && quote.is_none()
-    });
-
+/// Splits a command line into its arguments. An option stays with the word after it, if both fit into `width`.
+fn arguments_of(line: &str, width: usize) -> Vec<String> {
     let mut arguments: Vec<String> = Vec::new();
-    for word in words.filter(|word| !word.is_empty()) {
+    for word in shell_words(line) {
         let option = arguments.last_mut().filter(|last| last.starts_with("--") && !last.contains(' '));
         match option {
-            Some(option) if !word.starts_with('-') => *option = format!("{option} {word}"),
+            Some(option) if !word.starts_with('-') && option.len() + word.len() < width => {
+                *option = format!("{option} {word}");
+            }
             _ => arguments.push(word.to_owned()),
         }
     }
@@ -144,11 +140,7 @@ pub(super) fn summary(mut program: Command, examples: &str, arguments: &[OsStrin
     program = program.disable_help_subcommand(true);
     program.build();
 
-    let mut command = &program;
-    for argument in arguments.iter().skip(1) {
-        command = command.find_subcommand(argument).unwrap_or(command);
-    }
-
+    let command = named_command(&program, arguments);
     let name = command.get_bin_name().unwrap_or_else(|| command.get_name());
     let about = command.get_about().map(ToString::to_string).unwrap_or_default();
     let usage = command.clone().render_usage().to_string();
@@ -163,6 +155,11 @@ pub(super) fn summary(mut program: Command, examples: &str, arguments: &[OsStrin
 
     let rows = ROWS.saturating_sub(SMALL_SCREEN.height(&head) + SMALL_SCREEN.height(&foot));
     format!("{head}{}{foot}", list_within(&entries(command), rows))
+}
+
+/// The innermost command that a command line names.
+pub(super) fn named_command<'a>(program: &'a Command, arguments: &[OsString]) -> &'a Command {
+    arguments.iter().skip(1).fold(program, |command, word| command.find_subcommand(word).unwrap_or(command))
 }
 
 fn list_of_groups(program: &Command, examples: &str) -> String {
@@ -241,7 +238,7 @@ fn list_within(entries: &[(String, String)], rows: usize) -> String {
 
 /// Wraps `text` into the columns to the right of `start`.
 fn hanging(start: &str, text: &str) -> String {
-    let lines = wrap(text, SMALL_SCREEN.width.saturating_sub(start.len()), usize::MAX);
+    let lines = wrap(text, SMALL_SCREEN.width.min(width()).saturating_sub(start.len()), usize::MAX);
     format!("{start}{}\n", lines.join(&format!("\n{:1$}", "", start.len())))
 }
 
@@ -255,7 +252,7 @@ mod tests {
             r#"quartermaster reprovision --expires-within 30d --reason "the CA was replaced" --dry-run"#;
 
         assert_eq!(
-            continued(line),
+            continued(line, EXAMPLE_WIDTH),
             "  quartermaster reprovision --expires-within 30d \\\n    --reason \"the CA was replaced\" --dry-run"
         );
     }

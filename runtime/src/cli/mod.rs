@@ -5,6 +5,7 @@ mod help;
 pub mod out;
 mod program;
 pub mod screen;
+mod suggestions;
 
 pub use self::out::{list, list_with_lines, table};
 pub use self::program::{

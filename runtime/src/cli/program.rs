@@ -2,20 +2,26 @@
 
 use std::ffi::OsString;
 use std::fmt::Write as _;
+use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::error::ErrorKind;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::env::Shells;
 use clap_complete::{CompleteEnv, Shell};
 use rustix::process::{DumpableBehavior, Resource, Rlimit, set_dumpable_behavior, setrlimit};
 
-use super::help;
-use super::out::{Out, say};
+use super::out::{Out, allows_color, say};
+use super::{help, suggestions};
 use crate::exit::Exit;
+use crate::fold::fold_for_stdout;
 use crate::init::if_first_process;
 use crate::telemetry;
 use crate::telemetry::{LogConfig, LogFormat, LogLevel, LogTarget};
+
+/// The command that does the same as `--version`.
+const VERSION: &str = "version";
 
 /// A program, defined by its commands.
 pub trait Program: Subcommand {
@@ -123,17 +129,19 @@ pub fn parse<P: Program>(arguments: &[OsString]) -> Result<CommandLine<P>, clap:
 fn run<P: Program>() -> Exit {
     CompleteEnv::with_factory(definition::<P>).complete();
 
-    let arguments: Vec<OsString> = std::env::args_os().collect();
+    let arguments = with_version_flag(std::env::args_os().collect());
     let CommandLine { command, log } = match P::parse(&arguments) {
         Ok(parsed) => parsed,
         Err(error) if help::needs_summary(&error, &arguments) => {
-            Out::stdout().text(&help::summary(definition::<P>(), P::EXAMPLES, &arguments));
+            Out::stdout().text(&fold_for_stdout(&help::summary(definition::<P>(), P::EXAMPLES, &arguments)));
             return Exit::Success;
         }
-        Err(error) => {
-            // Help and version are successful output. Ignore a failed write: the reader may have closed the
-            // output.
-            let _ = error.print();
+        Err(mut error) => {
+            if matches!(error.kind(), ErrorKind::InvalidSubcommand | ErrorKind::InvalidValue) {
+                suggestions::improve(&mut error, help::named_command(&definition::<P>(), &arguments));
+            }
+            print_error(&error);
+            // Help and version are successful output.
             return if error.use_stderr() { Exit::Usage } else { Exit::Success };
         }
     };
@@ -142,6 +150,37 @@ fn run<P: Program>() -> Exit {
         AnyCommand::Own(command) => command.run(&log),
         AnyCommand::Completions(args) => completions(&args, P::NAME, &mut Out::stdout()),
         AnyCommand::Man(args) => man(&args, definition::<P>(), &mut Out::stdout()),
+    }
+}
+
+/// Replaces the command `version` by the flag. [`AnyCommand`] is a released type, and can't get a variant for it.
+fn with_version_flag(mut arguments: Vec<OsString>) -> Vec<OsString> {
+    let only_word =
+        skip_global_flags(&arguments, 1).filter(|at| skip_global_flags(&arguments, at + 1).is_none());
+    if let Some(word) = only_word.and_then(|at| arguments.get_mut(at))
+        && *word == *VERSION
+    {
+        *word = "--version".into();
+    }
+    arguments
+}
+
+/// Prints an error, a help or the version. On a terminal it is folded, because clap doesn't wrap all of its lines.
+fn print_error(error: &clap::Error) {
+    let is_terminal =
+        if error.use_stderr() { std::io::stderr().is_terminal() } else { std::io::stdout().is_terminal() };
+    if !is_terminal {
+        // Ignore a failed write: the reader may have closed the output.
+        let _ = error.print();
+        return;
+    }
+
+    let has_color = allows_color(|name| std::env::var(name).ok());
+    let text = if has_color { error.render().ansi().to_string() } else { error.render().to_string() };
+    if error.use_stderr() {
+        say(&text);
+    } else {
+        Out::stdout().text(&fold_for_stdout(&text));
     }
 }
 
@@ -155,6 +194,7 @@ pub fn log_to_stderr(log: &LogArgs) {
 
 pub fn definition<P: Program>() -> clap::Command {
     let command = CommandLine::<P>::command().name(P::NAME).about(P::ABOUT);
+    let command = command.subcommand(clap::Command::new(VERSION).about("Print the version"));
     let command = command.term_width(help::width());
     let examples = P::EXAMPLES.lines().filter(|line| !line.starts_with("# "));
     // Examples of commands that this build lacks would otherwise appear in the help of the program itself.

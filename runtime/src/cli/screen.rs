@@ -5,6 +5,7 @@ use std::io::IsTerminal as _;
 
 use super::columns::{width_of, wrap};
 use super::out::allows_color;
+use crate::fold::{fold, fold_at, visible_width};
 use crate::telemetry::plain_text;
 
 /// Moves the cursor to the upper left corner and clears everything below it.
@@ -17,6 +18,8 @@ const YELLOW: &str = "1;33";
 const CYAN: &str = "36";
 /// If examples would be narrower beside the remedies, those get lines of their own.
 const MIN_EXAMPLE: usize = 45;
+/// If examples would be narrower beside the labels, they get lines of their own too.
+const MIN_CUT_EXAMPLE: usize = 30;
 
 /// Standard output, if it is a terminal.
 #[derive(Debug, Clone, Copy)]
@@ -57,7 +60,7 @@ impl Terminal {
 
     /// The rows that a text takes when the terminal has broken its long lines.
     pub fn height(self, text: &str) -> usize {
-        text.lines().map(|line| width_without_styles(line).div_ceil(self.width.max(1)).max(1)).sum()
+        text.lines().map(|line| visible_width(line).div_ceil(self.width.max(1)).max(1)).sum()
     }
 
     fn paint(self, style: &str, text: &str) -> String {
@@ -122,36 +125,17 @@ pub struct Screen {
     pub notes: Vec<(&'static str, String)>,
 }
 
-fn width_without_styles(line: &str) -> usize {
-    let mut parts = line.split('\x1b');
-    let first = parts.next().map_or(0, width_of);
-    first + parts.filter_map(|part| part.split_once('m')).map(|(_, text)| width_of(text)).sum::<usize>()
-}
-
 fn cut(text: &str, most: usize) -> String {
     if width_of(text) <= most { text.to_owned() } else { wrap(text, most, 1).concat() }
 }
 
 /// Breaks lines between words. `indent` is the column at which the text starts.
 fn wrapped(text: &str, indent: usize, terminal: Terminal) -> String {
-    let (mut out, mut column) = (String::new(), indent);
-    for word in text.split(' ') {
-        if column > indent && column + width_of(word) >= terminal.width {
-            let _ = write!(out, "\n{:indent$}", "");
-            column = indent;
-        } else if column > indent {
-            out.push(' ');
-            column += 1;
-        }
-
-        out.push_str(word);
-        column += width_of(word);
-    }
-    out
+    fold_at(text, indent, indent, terminal.width)
 }
 
 impl Screen {
-    /// Remedies are never cut or broken, so that their commands can be copied.
+    /// Remedies are never cut, and their commands can be pasted as they are shown.
     pub fn render(&self, terminal: Terminal) -> String {
         self.render_with(if self.is_good { Mark::Good } else { Mark::Bad }, terminal)
     }
@@ -169,7 +153,8 @@ impl Screen {
         let mut left_out = 0;
         while terminal.height(&text) > rows && self.drop_last() {
             left_out += 1;
-            text = format!("{}  … and {left_out} more: {all}\n", self.render_with(mark, terminal));
+            let more = fold(&format!("  … and {left_out} more: {all}\n"), terminal.width);
+            text = self.render_with(mark, terminal) + more.as_str();
         }
 
         terminal.clip(&text, rows)
@@ -190,7 +175,7 @@ impl Screen {
         let safe = |text: &str| plain_text(text, false);
         let style = mark.style();
         let verdict = format!("{} {}", mark.sign(), wrapped(&safe(&self.verdict), 2, terminal));
-        let context = safe(&self.context);
+        let context = wrapped(&safe(&self.context), 2, terminal);
 
         // The context is aligned to the right of the verdict, or goes below it if they would come too close.
         let gap = terminal
@@ -203,7 +188,7 @@ impl Screen {
             vec![format!("{}{gap}{}\n", terminal.paint(style, &verdict), terminal.paint(DIM, &context))];
 
         let trouble = |(text, remedy): &(String, String)| {
-            let remedy = format!("  → {}\n", terminal.paint(CYAN, &safe(remedy)));
+            let remedy = format!("  → {}\n", terminal.paint(CYAN, &wrapped(&safe(remedy), 4, terminal)));
             if text.is_empty() {
                 remedy
             } else {
@@ -253,18 +238,35 @@ impl Screen {
         });
         let room = terminal.width.saturating_sub(counts + firsts + seconds + 8);
         let beside = room.checked_sub(remedies + 2).filter(|left| *left >= examples.min(MIN_EXAMPLE));
+        let is_stacked = room < examples.min(MIN_CUT_EXAMPLE);
         let examples = beside.unwrap_or(room).min(examples);
 
         let mut out = String::new();
         for (at, [count, first, second, example, remedy]) in rows.iter().enumerate() {
+            let labels = format!("  {count:>counts$}  {first:<firsts$}  {second:<seconds$}");
+            if is_stacked {
+                let labels = fold(labels.trim_end(), terminal.width);
+                let _ = if at == 0 {
+                    writeln!(out, "{}", terminal.paint(BOLD, &labels))
+                } else {
+                    let example = cut(example, terminal.width.saturating_sub(4));
+                    let remedy = terminal.paint(CYAN, &wrapped(remedy, 6, terminal));
+                    writeln!(out, "{labels}\n    {example}\n    → {remedy}")
+                };
+                continue;
+            }
+
             let example = cut(example, examples);
-            let start = format!("  {count:>counts$}  {first:<firsts$}  {second:<seconds$}  {example}");
+            let start = format!("{labels}  {example}");
             let pad = " ".repeat(examples.saturating_sub(width_of(&example)) + 2);
             let line = match (at, beside) {
                 (0, Some(_)) => terminal.paint(BOLD, &format!("{start}{pad}{remedy}")),
                 (0, None) => terminal.paint(BOLD, &start),
                 (_, Some(_)) => format!("{start}{pad}{}", terminal.paint(CYAN, remedy)),
-                (_, None) => format!("{start}\n  {:counts$}  → {}", "", terminal.paint(CYAN, remedy)),
+                (_, None) => {
+                    let remedy = terminal.paint(CYAN, &wrapped(remedy, counts + 6, terminal));
+                    format!("{start}\n  {:counts$}  → {remedy}", "")
+                }
             };
             let _ = writeln!(out, "{line}");
         }

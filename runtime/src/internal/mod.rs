@@ -6,6 +6,7 @@ pub use self::adapter::ReleasedForm;
 pub use crate::child::directory::{AccountDirectory, GroupEntry, LookupError, UserEntry};
 pub use crate::cli::columns::{fitted, wrap};
 use crate::config::yaml::{self, YamlDocument, YamlError};
+pub use crate::fold::fold_for_stdout;
 pub use crate::login::without_login;
 pub use crate::quote::{command_line, quoted};
 pub use crate::simulator::{Simulator, is_simulated, replace_simulator};

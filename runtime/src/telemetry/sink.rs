@@ -157,12 +157,12 @@ pub(crate) fn with_priorities(text: &str) -> String {
 }
 
 /// Writes to standard error and ignores failures. If standard error goes to the systemd journal, lines with
-/// an error or a warning get that priority.
+/// an error or a warning get that priority. On a terminal, long lines are broken between words.
 pub fn say(text: &str) {
     let _ = if is_journal(io::stderr()) {
         io::stderr().write_all(with_priorities(text).as_bytes())
     } else {
-        io::stderr().write_all(text.as_bytes())
+        io::stderr().write_all(crate::fold::fold_for(io::stderr(), text).as_bytes())
     };
 }
 

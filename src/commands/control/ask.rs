@@ -25,7 +25,9 @@ use crate::app::operators::{OperatorKey, REPLIES};
 use crate::app::responder::{ErrorBody, ErrorReply};
 use crate::app::{ControlClient, Route};
 use crate::config::settings::Config;
-use crate::operate::{HOSTS_PER_MESSAGE, RequestFields};
+use crate::operate::{
+    AmbiguousName, HOSTS_PER_MESSAGE, RequestFields, Spellings, named_servers, selects_all_spellings,
+};
 
 /// Without a new reply for this long, and with a reply from every known instance, the request is complete. A
 /// long timeout extends it, for instances that are too slow to become known in this time.
@@ -220,6 +222,30 @@ impl<'a> Instances<'a> {
         Ok(replies)
     }
 
+    /// Replaces the servers' names in a request by the spellings that the instances know.
+    pub async fn resolve_names(&self, verb: &str, fields: &mut RequestFields) -> Result<(), AmbiguousName> {
+        let mut spellings = Spellings::default();
+        let instance = self.access.instance.as_deref();
+        let needs_all = selects_all_spellings(verb, fields);
+
+        for request in Spellings::requests(&named_servers(verb, fields)) {
+            let names = named_servers(verb, &request);
+            let has_all = |reply: &InstanceReply| {
+                match &reply.body {
+                    Ok(response) => spellings.add_response(response),
+                    Err(_) => spellings.is_incomplete = true,
+                }
+                !needs_all && spellings.has_all(&names)
+            };
+
+            let replies = self.request_until(instance, "hosts", request, self.access.timeout, has_all).await;
+            // The names stay as they are, and the request itself reports why no instance can be reached.
+            let Ok(replies) = replies else { return Ok(()) };
+            spellings.is_incomplete |= !replies.silent.is_empty() && !spellings.has_all(&names);
+        }
+        spellings.apply(verb, fields)
+    }
+
     /// Asks one instance, which may need `extra` time. The error is a message for users.
     pub async fn ask_one<T: DeserializeOwned>(
         &self,
@@ -247,6 +273,18 @@ impl<'a> Instances<'a> {
         verb: &str,
         fields: RequestFields,
         timeout: Duration,
+    ) -> Result<InstanceReplies, AskFault> {
+        self.request_until(instance, verb, fields, timeout, |_| false).await
+    }
+
+    /// Like [`Self::request`], but passes each reply to `is_enough`, and ends as soon as that returns true.
+    async fn request_until(
+        &self,
+        instance: Option<&str>,
+        verb: &str,
+        fields: RequestFields,
+        timeout: Duration,
+        mut is_enough: impl FnMut(&InstanceReply) -> bool,
     ) -> Result<InstanceReplies, AskFault> {
         let disconnected = || AskFault::Broker("the connection was lost".to_owned());
         let client = self.client.client().ok_or_else(disconnected)?;
@@ -286,6 +324,9 @@ impl<'a> Instances<'a> {
                     replies.push(reply.unwrap_or_else(|why| {
                         InstanceReply::unreadable(instance.unwrap_or("unknown instance"), why)
                     }));
+                    if replies.last().is_some_and(&mut is_enough) {
+                        break;
+                    }
                 }
                 Some(message) = pings.next() => {
                     if let Some(Ok(reply)) = self.open(&message) {

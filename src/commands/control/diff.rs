@@ -15,6 +15,7 @@ use quartermaster_actors::rollout::{RehearsalCase, RehearsalPort as _};
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::internal::fold_for_stdout;
 use quartermaster_runtime::telemetry::plain_text;
 use serde_json::json;
 
@@ -114,7 +115,7 @@ pub(super) async fn run(
         });
         out.escaped(&format!("{output}\n"));
     } else {
-        out.text(&text(&groups, is_unapplied));
+        out.text(&fold_for_stdout(&text(&groups, is_unapplied)));
         diff.print_remarks();
     }
 
@@ -345,7 +346,15 @@ pub(super) fn text(groups: &[RehearsalGroup], is_unapplied: bool) -> String {
         // Only the first line of a group has something in the left column.
         let mut head = format!("{mark} {}", servers(group.hosts));
         for line in lines {
-            let _ = writeln!(out, "{head:INDENT$}{}", plain_text(&line, false));
+            // The line is folded without its head, so that it continues in its own column.
+            let margin = " ".repeat(INDENT);
+            let folded = fold_for_stdout(&format!("{margin}{}", plain_text(&line, false)));
+            let _ = match folded.strip_prefix(&margin) {
+                Some(text) => writeln!(out, "{head:INDENT$}{text}"),
+                // Its first word is too long for that column.
+                None if head.is_empty() => writeln!(out, "{folded}"),
+                None => writeln!(out, "{head}\n{folded}"),
+            };
             head.clear();
         }
     }

@@ -115,15 +115,18 @@ pub(super) fn list(replies: &InstanceReplies) -> String {
     with_failures(&text, rows.iter().map(|(host, _)| last_failure(host, true)), terminal)
 }
 
-/// Puts each failure below its row, where it has the whole width. The first line of `table` is its heading.
+/// Puts each failure below its row, where it has the whole width. The first line of `table` is its heading,
+/// and an indented line continues a row.
 fn with_failures<'a>(
     table: &str,
     failures: impl Iterator<Item = Option<&'a str>>,
     terminal: Terminal,
 ) -> String {
     let mut text = String::new();
-    for (row, failure) in table.lines().zip(std::iter::once(None).chain(failures)) {
-        let _ = writeln!(text, "{row}");
+    let lines: Vec<_> = table.lines().collect();
+    let rows = lines.chunk_by(|_, next| next.starts_with(' '));
+    for (row, failure) in rows.zip(std::iter::once(None).chain(failures)) {
+        let _ = writeln!(text, "{}", row.join("\n"));
         for line in wrap(failure.unwrap_or_default(), terminal.width.saturating_sub(2), MAX_FAILURE_LINES) {
             let _ = writeln!(text, "  {line}");
         }

@@ -16,20 +16,34 @@ use super::show::readable;
 use crate::app::Route;
 use crate::app::rehearsal::snapshot_keys;
 use crate::config::settings::Config;
-use crate::operate::{RequestFields, SnapshotsPage};
+use crate::operate::{AmbiguousName, RequestFields, SnapshotsPage};
 
 /// Authors of helpers often have no broker at hand, and should not wait long for one.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the newest input that an instance has, and where it comes from. The error says why there is none.
-pub fn real_input(config: &Config, name: &Identity) -> Result<(HelperInput, String), String> {
+/// Why a server's real input is not available.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NoInput {
+    #[error(transparent)]
+    Ambiguous(#[from] AmbiguousName),
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+fn unavailable(why: &str) -> NoInput {
+    NoInput::Unavailable(why.to_owned())
+}
+
+/// Returns the newest input that an instance has, and where it comes from.
+pub(crate) fn real_input(config: &Config, name: &Identity) -> Result<(HelperInput, String), NoInput> {
     let pages = actix_rt::System::new().block_on(fetch(config, name))?;
 
     let mut why = "no instance has the input of this server";
     let mut found = Vec::new();
     for page in &pages {
-        let Some(sealed) = page.hosts.first().and_then(|host| host.snapshot.as_ref()) else { continue };
-        match snapshot_keys(config, page.state_dir.as_deref()).open(name, sealed) {
+        let Some(host) = page.hosts.first() else { continue };
+        let Some(sealed) = &host.snapshot else { continue };
+        match snapshot_keys(config, page.state_dir.as_deref()).open(&host.name, sealed) {
             Some(snapshot) => found.push((snapshot, &page.instance)),
             None => {
                 why = "its real input cannot be decrypted without the instance's `state_dir` or `facts_key_file`";
@@ -37,24 +51,31 @@ pub fn real_input(config: &Config, name: &Identity) -> Result<(HelperInput, Stri
         }
     }
 
-    let (snapshot, instance) = found.into_iter().max_by_key(|(snapshot, _)| snapshot.taken).ok_or(why)?;
-    let input = snapshot
-        .helper_input()
-        .ok_or("its facts exceed the limit for one server, or are missing from the store")?;
+    let (snapshot, instance) =
+        found.into_iter().max_by_key(|(snapshot, _)| snapshot.taken).ok_or_else(|| unavailable(why))?;
+    let input = snapshot.helper_input().ok_or_else(|| {
+        unavailable("its facts exceed the limit for one server, or are missing from the store")
+    })?;
     Ok((input, format!("its real input of {}, from {instance}", rfc3339(snapshot.taken))))
 }
 
 /// Asks all instances for their snapshot of this server.
-async fn fetch(config: &Config, name: &Identity) -> Result<Vec<SnapshotsPage>, String> {
+async fn fetch(config: &Config, name: &Identity) -> Result<Vec<SnapshotsPage>, NoInput> {
     let access = AccessArgs { timeout: TIMEOUT, ..AccessArgs::default() };
     let route = Route::Instance(Arc::new(config.clone()));
     let connected = Instances::connect(&access, &route, config.control.subject_prefix.clone()).await;
-    let instances = connected.map_err(|why| format!("no instance can be asked: {why}"))?;
+    let instances =
+        connected.map_err(|why| NoInput::Unavailable(format!("no instance can be asked: {why}")))?;
 
-    let fields = RequestFields::from_iter([("name".to_owned(), name.as_str().into())]);
-    let replies = instances.ask("snapshots", fields).await;
+    let mut fields = RequestFields::from_iter([("name".to_owned(), name.as_str().into())]);
+    let replies = match instances.resolve_names("snapshots", &mut fields).await {
+        Ok(()) => {
+            instances.ask("snapshots", fields).await.map_err(|fault| NoInput::Unavailable(fault.to_string()))
+        }
+        Err(ambiguous) => Err(ambiguous.into()),
+    };
     instances.client.close().await;
 
-    let replies = replies.map_err(|fault| fault.to_string())?;
+    let replies = replies?;
     Ok(readable(&replies).collect())
 }

@@ -30,7 +30,7 @@ use self::args::{LocalOptions, similar_host};
 pub(crate) use self::ask::Instances;
 use self::ask::{InstanceReplies, InstanceReply};
 pub(crate) use self::former_admins::describe_invitations;
-pub(crate) use self::input::real_input;
+pub(crate) use self::input::{NoInput, real_input};
 pub(crate) use self::route::route;
 pub use self::watch::watch;
 use crate::app::Route;
@@ -132,6 +132,10 @@ pub async fn run_over(
     // For `reprovision`, one instance must reply with a plan: which servers it will provision again.
     let needs_plan = ask::needs_plan(verb.name, &fields);
     connected(network, access, verb.name, system, out, async |instances, out| {
+        if let Err(error) = instances.resolve_names(verb.name, &mut fields).await {
+            return failed(access, verb.name, &error.to_string(), out);
+        }
+
         if let LocalOptions::Diff(args) = options {
             let compared = diff::run(args, &fields, instances, system, out).await;
             return compared.unwrap_or_else(|why| failed(access, verb.name, &why, out));

@@ -11,6 +11,7 @@ use quartermaster_actors::internal::policy_warnings_in;
 use quartermaster_actors::rollout::{CallPlan, CallProgress, LeftOut};
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::internal::fold_for_stdout;
 use quartermaster_runtime::telemetry::plain_text;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -75,7 +76,7 @@ pub(super) async fn follow(
     } else if let Some(end) = progress
         && (total > 0 || end.is_stopped)
     {
-        out.text(&ending(&end, total));
+        out.text(&fold_for_stdout(&ending(&end, total)));
     }
     exit
 }

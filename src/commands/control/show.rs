@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quartermaster_kit::time::rounded;
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::internal::fold_for_stdout;
 use quartermaster_runtime::telemetry::plain_text;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -88,8 +89,14 @@ pub(crate) fn report_unreadable(verb: &str, replies: &mut InstanceReplies) {
     replies.replies.extend(errors);
 }
 
-/// The replies to this verb as text.
+/// The replies to this verb as text for standard output.
 pub fn text(verb: &str, replies: &InstanceReplies) -> String {
+    let text = unfolded_text(verb, replies);
+    // These print JSON, which a line break inside a string would change.
+    if matches!(verb, "config" | "invite") { text } else { fold_for_stdout(&text) }
+}
+
+fn unfolded_text(verb: &str, replies: &InstanceReplies) -> String {
     match verb {
         "status" => status::text(replies),
         "hosts" => hosts::list(replies),

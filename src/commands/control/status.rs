@@ -9,6 +9,7 @@ use quartermaster_actors::internal::{FleetOverview, shown_cause};
 use quartermaster_actors::model::{HostState, RolloutView};
 use quartermaster_runtime::cli::screen::{ProblemRow, Screen, Terminal};
 use quartermaster_runtime::clock::{now, rfc3339};
+use quartermaster_runtime::internal::fold_for_stdout;
 use quartermaster_runtime::page;
 
 use super::ask::InstanceReplies;
@@ -32,7 +33,8 @@ pub(super) fn text(replies: &InstanceReplies) -> String {
     let Some(terminal) = Terminal::of_stdout() else { return text_for_programs(replies, &sites) };
 
     // Errors follow the screens, and an empty line separates them from each other.
-    let other_rows = terminal.height(&problems(replies).join("\n")) + sites.len().saturating_sub(1);
+    let other_rows =
+        terminal.height(&fold_for_stdout(&problems(replies).join("\n"))) + sites.len().saturating_sub(1);
     let rows = rows().saturating_sub(other_rows) / sites.len().max(1);
 
     let render = |site: &JudgedSite| {

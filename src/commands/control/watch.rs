@@ -8,10 +8,11 @@ use std::ops::ControlFlow;
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::cli::screen::{REDRAW, Terminal};
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::internal::fold_for_stdout;
 use serde_json::Value;
 
 use super::ask::{InstanceReplies, InstanceReply, Instances};
-use super::{WatchArgs, add_finding, connected, diff, print, show, status, verdict};
+use super::{WatchArgs, add_finding, connected, diff, failed, print, show, status, verdict};
 use crate::app::network::NetworkAccess;
 use crate::config::SystemContext;
 use crate::operate::RequestFields;
@@ -29,6 +30,12 @@ pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exi
         system,
         out,
         async |instances, out| {
+            let mut fields: RequestFields =
+                args.name.iter().map(|name| ("name".to_owned(), name.as_str().into())).collect();
+            if let Err(error) = instances.resolve_names(verb, &mut fields).await {
+                return failed(&args.access, verb, &error.to_string(), out);
+            }
+
             let redraws = std::io::stdout().is_terminal() && !args.access.json;
             if redraws {
                 out.text(CLEAR);
@@ -39,7 +46,7 @@ pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exi
             loop {
                 tokio::select! {
                     _ = &mut interrupt => return Exit::Success,
-                    next = print_replies(args, instances, system, is_first, out) => {
+                    next = print_replies(args, verb, &fields, instances, system, is_first, out) => {
                         if let ControlFlow::Break(exit) = next {
                             return exit;
                         }
@@ -63,16 +70,14 @@ pub fn watch(args: &WatchArgs, system: &SystemContext<'_>, out: &mut Out) -> Exi
 /// help, or if the server is unknown from the start.
 async fn print_replies(
     args: &WatchArgs,
+    verb: &'static str,
+    fields: &RequestFields,
     instances: &Instances<'_>,
     system: &SystemContext<'_>,
     is_first: bool,
     out: &mut Out,
 ) -> ControlFlow<Exit> {
-    let (verb, fields) = match &args.name {
-        Some(name) => ("host", RequestFields::from_iter([("name".to_owned(), name.as_str().into())])),
-        None => ("status", RequestFields::new()),
-    };
-    let mut replies = instances.ask(verb, fields).await;
+    let mut replies = instances.ask(verb, fields.clone()).await;
 
     if let Ok(replies) = &mut replies {
         show::report_unreadable(verb, replies);
@@ -106,7 +111,7 @@ async fn print_replies(
     let frame = if args.access.json {
         format!("{shown}\n")
     } else if let Some(terminal) = Terminal::of_stdout() {
-        format!("{REDRAW}{}\n{now}   Ctrl-C ends\n", terminal.clip(&shown, status::rows()))
+        format!("{REDRAW}{}\n{now}   Ctrl-C ends\n", terminal.clip(&fold_for_stdout(&shown), status::rows()))
     } else {
         format!("{now}\n{shown}\n")
     };

@@ -12,6 +12,7 @@ use quartermaster_kit::time::whole_ms;
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_runtime::cli::screen::Terminal;
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::internal::fold_for_stdout;
 use quartermaster_runtime::internal::quoted;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
@@ -201,8 +202,8 @@ impl HelperReport {
 
     /// The verdict and what explains it, with as many of the server's settings as fit into `rows`.
     pub fn screen(&self, terminal: Terminal, rows: usize) -> String {
-        let top = [self.heading(), self.explanation()].concat().join("\n") + "\n";
-        let end = self.conclusion().join("\n") + "\n";
+        let top = fold_for_stdout(&[self.heading(), self.explanation()].concat().join("\n")) + "\n";
+        let end = fold_for_stdout(&self.conclusion().join("\n")) + "\n";
         let more = "  … add `| less` for the input and the whole reply\n";
 
         let room = rows.saturating_sub(terminal.height(&end) + terminal.height(more));

@@ -3,6 +3,7 @@
 //! If the site has joined an existing network, its brokers only need additional settings. New servers need
 //! provisioning.jwt, and with `--admission` also an invitation.
 
+use quartermaster_runtime::internal::fold_for_stdout;
 use quartermaster_runtime::internal::quoted;
 
 use super::InitArgs;
@@ -25,7 +26,7 @@ pub(super) fn report(args: &InitArgs, site: &Site) -> String {
     text.extend(folders(args, site));
     text.extend(warnings(args, site).iter().map(|warning| format!("\n{warning}")));
     text.push("\nNext:".to_owned());
-    text.extend(chained(commands(args, site)).iter().map(|command| format!("  {command}")));
+    text.extend(chained(commands(args, site)).iter().map(|command| fold_for_stdout(&format!("  {command}"))));
     text.join("\n") + "\n"
 }
 
@@ -77,7 +78,12 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
     if args.mesh.is_some() {
         written.push(("mesh/", "the keys of the mesh and the files of its brokers, see docs/mesh/index.md"));
     }
-    written.into_iter().map(|(name, about)| format!("  {name:<14}{about}")).collect()
+    let line = |(name, about): (&str, &str)| {
+        // Folded without its name, the description continues in its own column.
+        let folded = fold_for_stdout(&format!("{:16}{about}", ""));
+        format!("  {name:<14}{}", folded.trim_start())
+    };
+    written.into_iter().map(line).collect()
 }
 
 fn warnings(args: &InitArgs, site: &Site) -> Vec<String> {

@@ -24,6 +24,7 @@ use std::time::Duration;
 use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::duration::parse_duration;
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::internal::fold_for_stdout;
 use quartermaster_runtime::text::causes;
 use serde_json::json;
 
@@ -102,7 +103,7 @@ pub fn run(args: &RotateArgs, out: &mut Out) -> Exit {
         };
         out.escaped(&format!("{}\n", with_exit(output, exit)));
     } else if error.is_none() {
-        out.text(&outcome.text());
+        out.text(&fold_for_stdout(&outcome.text()));
     }
     exit
 }
@@ -211,7 +212,7 @@ impl RotateArgs {
 
         // The wait may depend on files that the operator has to copy.
         if !self.access.json {
-            out.text(&format!("{}\n", outcome.text()));
+            out.text(&format!("{}\n", fold_for_stdout(&outcome.text())));
             outcome.notes.clear();
         }
         self.proceed(outcome)

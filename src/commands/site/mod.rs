@@ -41,6 +41,7 @@ use quartermaster_proto::choria::sign::SigningKey;
 use quartermaster_proto::choria::trust::ChainRefusal;
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
+use quartermaster_runtime::internal::fold_for_stdout;
 use quartermaster_runtime::text::causes;
 use zeroize::Zeroizing;
 
@@ -104,7 +105,7 @@ pub(crate) enum SiteError {
 pub(crate) fn finish(result: Result<String, SiteError>, out: &mut Out) -> Exit {
     match result {
         Ok(report) => {
-            out.text(&report);
+            out.text(&fold_for_stdout(&report));
             Exit::Success
         }
         Err(error) => {

@@ -51,7 +51,7 @@ fn of_real_server(args: &InputArgs, name: &str) -> Result<Members, StepsError> {
         print(&loaded.faults);
         return Err(StepsError::Faults);
     };
-    let (input, _) = real_input(&config, &name).map_err(failed)?;
+    let (input, _) = real_input(&config, &name).map_err(|why| failed(why.to_string()))?;
 
     let server =
         input.server_value(&input.inventory, [[].as_slice()]).map_err(|error| failed(chain(&error)))?;

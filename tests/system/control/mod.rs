@@ -7,6 +7,7 @@ mod flood;
 mod forget;
 mod late;
 mod mistakes;
+mod names;
 mod pause;
 mod permissions;
 mod schema;

@@ -152,3 +152,41 @@ async fn a_server_has_its_facts_and_what_it_was_sent_also_after_a_restart() {
     }
     assert!(!page.contains("hunter2") && !page.contains("eyJ") && !page.contains('\u{202e}'), "{page}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn narrow_terminal_cuts_no_state_and_no_word() {
+    const FAILING: &str = "payments-database-replica-eu-central-1.example.net";
+    const SERVING: &str = "storefront-application-eu-central-1.example.net";
+
+    let site = Site::new();
+    site.yaml(&format!("retry: {{first: 10m}}\n{}", crate::rollout::staging::FLEET_LOGIN));
+    site.helper_also("case $identity in pay*) echo no record in the asset database >&2; exit 3;; esac");
+    let process = start(&site).await;
+    let _failing = site.servers("payments-database-replica-eu-central-", 1, |_| {}).await;
+    let _serving = site.servers("storefront-application-eu-central-", 1, |_| {}).await;
+    eventually("one serves and one fails", || process.fleet("serving") + process.fleet("retrying") == 2)
+        .await;
+
+    let remedy = format!("quartermaster helper test --identity {FAILING}");
+    for (line, expected) in [
+        ("status".to_owned(), vec!["retrying 1", &remedy]),
+        (
+            "hosts".to_owned(),
+            vec![FAILING, "retrying", SERVING, "serving", "no record in the asset database"],
+        ),
+        (format!("host {FAILING}"), vec!["retrying for", &remedy]),
+        (format!("host {SERVING}"), vec!["serving for"]),
+        ("diff".to_owned(), vec![SERVING]),
+        (format!("forget {SERVING} --dry-run"), vec![SERVING]),
+    ] {
+        for columns in [80, 60] {
+            let screen = shown(&site, &line, columns);
+            assert!(screen.lines().all(|line| line.chars().count() <= columns), "{line}:\n{screen}");
+
+            let words = screen.replace("\\\n", "").split_whitespace().collect::<Vec<_>>().join(" ");
+            for text in &expected {
+                assert!(words.contains(text), "{line} lacks `{text}`:\n{screen}");
+            }
+        }
+    }
+}

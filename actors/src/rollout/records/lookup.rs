@@ -191,6 +191,14 @@ impl Records {
         })
     }
 
+    /// The selected names among those of the records, and those under which renamed servers run.
+    pub(crate) fn names(&self, select: impl Fn(&Identity) -> bool) -> Vec<Identity> {
+        let state = self.read();
+        let records = state.records.all().iter();
+        let names = records.flat_map(|(host, record)| std::iter::once(host).chain(&record.serves_as));
+        names.filter(|name| select(name)).cloned().collect()
+    }
+
     /// Adds to the note about a machine which missing server it is, if it is one.
     pub fn with_missing_server(&self, host: &Identity, note: Option<String>) -> Option<String> {
         let missing = self.read().note_on_new_name(host);
