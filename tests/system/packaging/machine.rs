@@ -105,6 +105,11 @@ impl Machine {
         there
     }
 
+    /// Like [`Self::bring`], for a file of another machine.
+    pub fn bring_from(&self, other: &Self, path: &str) -> String {
+        self.bring(format!("/proc/{}/root{path}", other.inside))
+    }
+
     /// Brings the program of the Debian package with the same name, and returns its path on the machine.
     pub fn bring_debian_tool(&self, name: &str, libraries: &[&str]) -> String {
         let program = require::debian_tool(name, name, libraries);

@@ -1,6 +1,7 @@
 //! Follows docs/production.md under systemd, with the package and a real Choria broker and server. Also
 //! compares the ports and alerts that it names with the real ones.
 
+use std::collections::BTreeSet;
 use std::fs;
 
 use quartermaster_testkit::internal::assert_shown;
@@ -15,16 +16,61 @@ const GUIDE: &str = include_str!("../../../docs/production.md");
 const ALERTS: &str = include_str!("../../../monitoring/alerts.yaml");
 
 /// The functions of `production.sh`.
-const STEPS: [&str; 7] =
-    ["start_services", "add_server", "set_up_alerts", "back_up", "renew_logins", "rotate_signer", "restore"];
+const STEPS: [&str; 8] = [
+    "start_services",
+    "add_server",
+    "set_up_alerts",
+    "back_up",
+    "renew_logins",
+    "rotate_signer",
+    "back_up_keys",
+    "restore",
+];
+
+/// Brings the guide and Choria onto a machine, and returns a function that runs a step of `production.sh` there.
+fn guide_on(machine: &Machine, ports: &str) -> impl Fn(&str) {
+    let choria = machine.bring(require::fetched("choria"));
+    let script = machine.bring(repository().join("tests/system/packaging/production.sh"));
+    machine.must(&format!("mkdir -p /srv && ln -s {} /srv/docs", machine.bring(repository().join("docs"))));
+
+    move |step| drop(machine.must(&format!("CHORIA={choria} {ports} bash {script} {step}")))
+}
+
+/// Moves the broker and the instance to an empty machine, while `old` remains the server web1. Returns the blocks
+/// that were run there.
+fn restore_onto_empty_machine(old: &Machine, ports: &str) -> String {
+    let host_key = old.must("ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub | cut -d ' ' -f 2");
+    let token = old.must("cat /etc/choria/server.jwt");
+    old.must("systemctl stop quartermaster choria-broker");
+
+    let new = Machine::boot();
+    let follow = guide_on(&new, ports);
+    for file in ["keys.tar.gz", "state.tar.gz", "removed.txt"] {
+        new.bring_from(old, &format!("/srv/site/{file}"));
+    }
+
+    // The service's account has another number on the new machine.
+    let id = old.must("id -u quartermaster");
+    new.must(&format!("echo 'u other {}' | systemd-sysusers -", id.trim()));
+    new.install();
+    assert_ne!(new.must("id -u quartermaster"), id);
+
+    follow("prepare_replacement");
+    follow("restore");
+    let host = new.must("quartermaster host web1.example.net");
+    assert!(host.contains(&format!("belongs to the machine {}", host_key.trim())), "{host}");
+
+    follow("finish_replacement");
+    assert_ne!(old.must("cat /etc/choria/server.jwt"), token);
+    new.must("cat /srv/followed")
+}
 
 #[test]
 fn guide_works_as_printed_slow() {
     require::programs(&["/usr/bin/ssh-keygen", "/usr/bin/openssl", "/usr/bin/curl"]);
     let machine = Machine::boot();
-    let choria = machine.bring(require::fetched("choria"));
-    let script = machine.bring(repository().join("tests/system/packaging/production.sh"));
-    machine.must(&format!("mkdir -p /srv && ln -s {} /srv/docs", machine.bring(repository().join("docs"))));
+    let ports = format!("BROKER={} WEB={}", free_port(), free_port());
+    let follow = guide_on(&machine, &ports);
 
     let welcome = machine.must(&format!("dpkg --install --force-depends {}", machine.bring(package())));
     assert!(
@@ -32,9 +78,8 @@ fn guide_works_as_printed_slow() {
         "{welcome}"
     );
 
-    let settings = format!("CHORIA={choria} BROKER={} WEB={}", free_port(), free_port());
     for step in STEPS {
-        machine.must(&format!("{settings} bash {script} {step}"));
+        follow(step);
     }
 
     for words in ["check --connect &&", "quartermaster host web1", "--fail-on", "init --renew"] {
@@ -42,10 +87,16 @@ fn guide_works_as_printed_slow() {
         assert_shown("production", words, &printed);
     }
 
+    let followed = restore_onto_empty_machine(&machine, &ports) + &machine.must("cat /srv/followed");
+    let followed: BTreeSet<_> = followed.lines().filter(|line| line.starts_with("production ")).collect();
+
     // `tests/choria/backup.rs` restores a cluster.
     let (single_instance, _) = GUIDE.split_once("### Restore a cluster").unwrap();
-    let followed = machine.must("cat /srv/followed").matches("production").count();
-    assert_eq!(followed, single_instance.matches("```sh\n").count(), "a block of the guide was not run");
+    assert_eq!(
+        followed.len(),
+        single_instance.matches("```sh\n").count(),
+        "a block of the guide was not run"
+    );
 
     let farewell = machine.must("dpkg --purge quartermaster && test -s /etc/quartermaster/signer.seed");
     assert!(farewell.contains("the signer's key"), "{farewell}");

@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# Follows docs/production.md on one machine, which is also the server web1. Each function is a step.
+# Follows docs/production.md on one machine, which is also the server web1, and then on an empty one that
+# replaces its broker and instance. Each function is a step.
 # The caller sets CHORIA to Choria's program, and BROKER and WEB to free ports.
 set -eux
 
@@ -11,12 +12,12 @@ eventually() {
   done
 }
 
-# follow PAGE WORDS: runs the first `sh` block of a page that has these words, and keeps its output under them.
+# follow PAGE WORDS [N]: runs the first or Nth `sh` block of a page that has these words, and keeps its output under them.
 follow() {
   local block
-  block=$(awk -v words="$2" '
+  block=$(awk -v words="$2" -v nth="${3:-1}" '
     $0 == "```sh" { text = ""; inside = 1; next }
-    $0 == "```" && inside && index(text, words) { printf "%s", text; exit }
+    $0 == "```" && inside && index(text, words) && --nth == 0 { printf "%s", text; exit }
     $0 == "```" { inside = 0 }
     inside { text = text $0 "\n" }
   ' "/srv/docs/$1.md")
@@ -25,7 +26,7 @@ follow() {
   block=${block//--broker choria.example.net/--broker localhost:$BROKER --listen 127.0.0.2:$WEB}
   block=${block//0.0.0.0:8322/127.0.0.1:$WEB}
   eval "$block" >"/srv/printed/$2"
-  echo "$1" >>/srv/followed
+  echo "$1 $2" >>/srv/followed
 }
 
 scp() { cp "${@/web1:/}"; }
@@ -38,6 +39,7 @@ add_unit() {
 
 broker_listens() { (: <"/dev/tcp/127.0.0.1/$BROKER"); }
 is_good() { quartermaster status --fail-on any; }
+answers_operator() { HOME=/root client/choria ping | grep web1.example.net; }
 http_status() { curl --silent --output /dev/null --write-out '%{http_code}' "$@"; }
 
 has_counted_servers() {
@@ -104,17 +106,53 @@ rotate_signer() {
   follow production 'rotate signer'
   eventually is_good
   test "$(</etc/choria/server.jwt)" != "$before"
+}
+
+back_up_keys() {
+  follow production keys.new
+  test "$(stat -c %a keys.tar.gz)" = 600
   mv offline /srv/safe
 }
 
 restore() {
   follow production 'tar -xzf'
   eventually quartermaster status
+  quartermaster host web1.example.net | grep 'belongs to the machine'
   follow production uninvite
   eventually has_counted_servers
   follow production --expiry-unknown
   eventually is_good
   quartermaster host web1.example.net | grep 'belongs to the machine'
+}
+
+# The next two steps run on the empty machine, which has the backup in /opt/brought.
+prepare_replacement() {
+  hostname choria.example.net
+  echo '127.0.0.1 localhost' >/etc/hosts
+  add_unit choria-broker /etc/choria/broker.conf
+
+  cd /opt/brought
+  rmdir /srv/site
+  follow production 'tar -xzPf'
+  cd "$(tar -tzPf keys.tar.gz | head -n 1)"
+  for name in offline state.tar.gz removed.txt; do test ! -e "$name"; done
+  cp /opt/brought/{state.tar.gz,removed.txt} .
+
+  follow production 'systemctl enable choria-broker' 2
+  eventually broker_listens
+  follow production 'check --connect' 2
+  test "$(systemctl is-active quartermaster)" = inactive
+}
+
+finish_replacement() {
+  follow production 'systemctl enable quartermaster'
+  systemctl is-enabled quartermaster
+  systemctl is-enabled choria-broker
+  grep -P '^web1.example.net\tserving' '/srv/printed/systemctl enable quartermaster'
+
+  ln -s "$CHORIA" /usr/bin/choria
+  eventually answers_operator
+  quartermaster reprovision web1.example.net --wait --reason test
 }
 
 mkdir -p /srv/site /srv/printed
