@@ -13,7 +13,7 @@ use quartermaster_runtime::config::Faults;
 
 pub use self::rollout::RolloutOperations;
 pub use crate::admission::settings::AdmissionSettings;
-use crate::discovery::Discoverer;
+pub use crate::discovery::clock_check::with_clock_check;
 use crate::election::ElectionHandle;
 pub use crate::fleet::handle::FleetQueries;
 pub use crate::fleet::roster::{RetryPolicy, RosterSettings};
@@ -39,6 +39,7 @@ pub use crate::model::network::{NetworkDirectory, NetworkFinding, NetworkName, h
 pub use crate::model::reason::FailureReason;
 pub use crate::model::rehearsal::{detail_for, gaps_of, policy_warnings};
 pub use crate::model::shutdowns::{HostShutdown, RecentShutdowns};
+pub use crate::model::skew_table::ClockSkews;
 pub use crate::model::states::{STATE_GROUPS, state_group};
 use crate::rehearsal::Rehearser;
 pub use crate::rehearsal::programs::SitePrograms;
@@ -81,10 +82,9 @@ pub fn open_rules(
     Rules::read(path, RulesSources { table, steps, admins, skips_secrets: false }, site)
 }
 
-/// Makes `discoverer` note the servers whose clock is off by `ttl` seconds or more, for the reports of `rollout`.
-pub fn with_clock_check(mut discoverer: Discoverer, rollout: &Rollout, ttl: u32) -> Discoverer {
-    discoverer.clock_check = Some((Arc::clone(&rollout.clock_skews), ttl));
-    discoverer
+/// The servers with a wrong clock that `rollout` reports.
+pub fn clock_skews_of(rollout: &Rollout) -> Arc<ClockSkews> {
+    Arc::clone(&rollout.clock_skews)
 }
 
 /// Makes a server's answer on `link` end the note about its clock.

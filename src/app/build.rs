@@ -14,7 +14,9 @@ use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrive
 use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot};
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
 use quartermaster_actors::host::{CycleContext, ReplyCheck};
-use quartermaster_actors::internal::{RolloutSettings, fact_reader};
+use quartermaster_actors::internal::{
+    RolloutSettings, clear_clock_skew_on_answer, clock_skews_of, fact_reader, with_clock_check,
+};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkHandle, SinkFull};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
@@ -267,7 +269,11 @@ pub(super) fn build(
 
     // Discovered servers go to the fleet or, if instances share the work, through the claims.
     let seen = cluster.seen_port(&fleet);
-    let discoverer = discoverer(config, discovery_slot.clone(), &link, seen, &control, &recorder);
+    let discoverer = discoverer(config, discovery_slot.clone(), &link, seen, &control, &recorder, &rollout);
+    let further_links = network_links.iter().flat_map(|further| &further.links);
+    for link in fleet_links.iter().chain(further_links).chain([&link]) {
+        clear_clock_skew_on_answer(link, &rollout);
+    }
 
     let slots = ActorSlots {
         metrics: metrics.slot().clone(),
@@ -361,7 +367,10 @@ fn discoverer(
     seen: Arc<dyn SeenPort>,
     control: &ControlHandle,
     recorder: &Recorder,
+    rollout: &Rollout,
 ) -> ChildSpec<Discoverer> {
+    let skews = clock_skews_of(rollout);
+    let ttl = settings::link(config).ttl;
     let settings = DiscoverySettings {
         interval: config.roster.interval,
         component: config.lifecycle_component.clone(),
@@ -373,7 +382,7 @@ fn discoverer(
 
     // `below` makes it start after the fleet, and end with it.
     ChildSpec::new(slot, RestartPolicy::standard().at_once(), move |notice| {
-        Discoverer::new(settings.clone(), notice)
+        with_clock_check(Discoverer::new(settings.clone(), notice), Arc::clone(&skews), ttl)
     })
     .below("fleet")
 }

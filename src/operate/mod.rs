@@ -190,6 +190,7 @@ impl Operator {
             findings,
             missing: cluster.missing,
             deferral: None,
+            clock_skews: self.running().clock_skews(),
             rollout: rollout.view(),
             outlook: Some(rollout.outlook.summary()),
             run_state: run_state_view(&self.control.state()),

@@ -7,6 +7,7 @@ use quartermaster_actors::claim::ClaimSnapshot;
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::election::{ElectionSnapshot, ElectionState};
 use quartermaster_actors::fleet::FleetSnapshot;
+use quartermaster_actors::internal::ClockSkewSummary;
 use quartermaster_actors::link::{LinkSnapshot, LinkState};
 use quartermaster_actors::model::{Counts, FleetOutlook, RolloutView};
 use quartermaster_runtime::clock::rfc3339;
@@ -121,6 +122,9 @@ pub struct StatusReport {
     /// Why the first deferred host is deferred, and its name. Null if there is none.
     #[serde(default)]
     pub deferral: Option<String>,
+    /// Servers whose startup event shows a wrong clock.
+    #[serde(default)]
+    pub clock_skews: ClockSkewSummary,
     /// Whether the instance is working, paused, on standby or draining.
     pub run_state: RunStateView,
     /// Connection to the broker.

@@ -11,8 +11,8 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use quartermaster_actors::internal::{
-    CONDITION_REASONS, ExplainedAttempt, FailureReason, FleetOverview, HostPage, HostQuery, HostView,
-    RenewalCondition, explained_history,
+    CONDITION_REASONS, ClockSkew, ExplainedAttempt, FailureReason, FleetOverview, HostPage, HostQuery,
+    HostView, RenewalCondition, explained_history,
 };
 use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
 use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal, RehearsalReason};
@@ -291,6 +291,9 @@ pub struct HostReport {
     /// After which failures it can be put back, and what it lacks for that. Null without `renewal.put_back`.
     #[serde(default)]
     pub protection: Option<String>,
+    /// Null unless it has started with a wrong clock within the last day, and has not answered since.
+    #[serde(default)]
+    pub clock_skew: Option<ClockSkew>,
     /// True if the machine that is pending under this name was removed, or may have been.
     #[serde(default)]
     pub removed: bool,
@@ -457,6 +460,7 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
         conditions: operator.running().conditions_of(&identity),
         proven_key,
         protection,
+        clock_skew: operator.running().clock_skew_of(&identity),
         has_rules: operator.running().has_rules(),
     })
 }

@@ -9,6 +9,7 @@ use super::support::lab::lab;
 use super::support::network::{Kind, Network};
 use super::support::provisioner::Provisioner;
 use super::support::site::Site;
+use super::support::{PATIENCE, eventually_blocking_within};
 
 #[test]
 fn a_wrong_token_fails_visibly_and_the_daemon_goes_on() {
@@ -55,4 +56,23 @@ fn a_login_the_broker_refuses_is_tried_again_with_the_token_that_replaced_it() {
     fs::rename(&fresh, &login).expect("a token in its place");
     network.tap().startup(name, "server", 1);
     provisioner.stop();
+}
+
+#[test]
+fn clock_skew_is_named_although_the_server_never_answers() {
+    let name = "web1.example.net";
+    let mut network = Network::prepare(lab(), Kind::Plain, &[name]);
+    let site = Site::open(network.path());
+    let mut provisioner = Provisioner::start_with_wrong_clock(&network);
+    provisioner.says(&["Discovered 0 hosts"]);
+
+    network.start_server(name);
+    provisioner.says(&["The clock of web1.example.net is", "according to its startup event"]);
+
+    eventually_blocking_within(PATIENCE, "Choria to drop a request", || {
+        let log = fs::read_to_string(network.file(&format!("{name}.log"))).ok()?;
+        log.contains("is too old, TTL is 60").then_some(())
+    });
+    assert!(!provisioner.output().contains("Discovered 1 hosts"), "Choria has answered");
+    assert!(site.received(name).is_empty(), "the helper was asked about a server that ignores requests");
 }

@@ -2,8 +2,9 @@
 //! publish.
 //!
 //! It only reports what was seen, and the fleet decides what to do. `plan.rs` decides when to send a
-//! discovery.
+//! discovery, and `clock_check.rs` notes the servers whose clock is wrong.
 
+pub(crate) mod clock_check;
 mod plan;
 #[cfg(test)]
 mod tests;
@@ -15,7 +16,7 @@ use std::time::Duration;
 use actix::{Actor, ActorFutureExt, AsyncContext, Context, Handler, Message, SpawnHandle, WrapFuture};
 use bytes::Bytes;
 use quartermaster_proto::choria::event;
-use quartermaster_proto::choria::event::{EventError, EventKind};
+use quartermaster_proto::choria::event::{Event, EventError, EventKind};
 use quartermaster_proto::choria::identity::{Identity, IdentityError};
 use quartermaster_providers::steps::Boxed;
 use quartermaster_runtime::supervise::{ExitNotice, SendRefused};
@@ -26,6 +27,7 @@ use self::plan::{DiscoveryInput, DiscoveryPlan, Effect};
 use crate::control::RunStateReceiver;
 use crate::link::LinkHandle;
 use crate::metrics::Recorder;
+use crate::model::skew_table::ClockSkews;
 
 /// The component name in events of ordinary servers.
 const SERVER: &str = "server";
@@ -117,13 +119,15 @@ pub struct Discoverer {
     settings: DiscoverySettings,
     plan: DiscoveryPlan,
     timer: Option<SpawnHandle>,
+    /// Where wrong clocks are noted, and the TTL of our pings in seconds.
+    clock_check: Option<(Arc<ClockSkews>, u32)>,
     _notice: ExitNotice,
 }
 
 impl Discoverer {
     pub fn new(settings: DiscoverySettings, notice: ExitNotice) -> Self {
         let plan = DiscoveryPlan::new(settings.interval, Instant::now().into_std());
-        Self { settings, plan, timer: None, _notice: notice }
+        Self { settings, plan, timer: None, clock_check: None, _notice: notice }
     }
 
     /// Passes an input to the plan, and does what the plan decides.
@@ -229,11 +233,18 @@ impl Handler<EventArrived> for Discoverer {
     type Result = ();
 
     fn handle(&mut self, EventArrived(bytes): EventArrived, ctx: &mut Self::Context) {
-        let seen = match read_event(&bytes, &self.settings.component) {
-            Ok(Some(seen)) => seen,
+        let (seen, event) = match read_event(&bytes, &self.settings.component) {
+            Ok(Some(read)) => read,
             Ok(None) => return,
             Err(error) => return self.settings.recorder.event_rejected(&chain(&error)),
         };
+
+        // Choria repeats one alive event with its first timestamp, so only a startup event shows the clock.
+        if event.kind == EventKind::Startup
+            && let SeenHost::Started(host, ..) | SeenHost::Serves(host) = &seen
+        {
+            self.check_clock(host, event.timestamp);
+        }
 
         // The event may be forged, or others may have been lost, so the plan brings the next discovery
         // forward.
@@ -265,11 +276,11 @@ enum EventRefused {
 
 /// Reads a lifecycle event; `None` if it doesn't concern the fleet. `component` is that of hosts in
 /// provisioning mode.
-fn read_event(bytes: &[u8], component: &str) -> Result<Option<SeenHost>, EventRefused> {
+fn read_event(bytes: &[u8], component: &str) -> Result<Option<(SeenHost, Event)>, EventRefused> {
     let event = event::decode(bytes)?;
     let provisioning = event.component == component;
 
-    Ok(match event.kind {
+    let seen = match event.kind {
         EventKind::Startup if provisioning => {
             let mut digest = DefaultHasher::new();
             event.id.hash(&mut digest);
@@ -279,5 +290,6 @@ fn read_event(bytes: &[u8], component: &str) -> Result<Option<SeenHost>, EventRe
             Some(SeenHost::Serves(Identity::parse(&event.identity)?))
         }
         _ => None,
-    })
+    };
+    Ok(seen.map(|seen| (seen, event)))
 }

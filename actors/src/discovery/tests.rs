@@ -60,13 +60,14 @@ fn inner(component: &str, identity: &str) -> String {
 }
 
 fn check(bytes: &str, expected: &str) {
-    let got = match read_event(bytes.as_bytes(), "provision_mode_server") {
-        Ok(Some(SeenHost::Started(identity, _, stamp))) => format!("wants {identity} {stamp}"),
-        Ok(Some(SeenHost::Serves(identity))) => format!("serves {identity}"),
-        Ok(Some(seen)) => format!("{seen:?}"),
-        Ok(None) => "other".to_owned(),
-        Err(error) => format!("refused: {error}"),
-    };
+    let got =
+        match read_event(bytes.as_bytes(), "provision_mode_server").map(|read| read.map(|(seen, _)| seen)) {
+            Ok(Some(SeenHost::Started(identity, _, stamp))) => format!("wants {identity} {stamp}"),
+            Ok(Some(SeenHost::Serves(identity))) => format!("serves {identity}"),
+            Ok(Some(seen)) => format!("{seen:?}"),
+            Ok(None) => "other".to_owned(),
+            Err(error) => format!("refused: {error}"),
+        };
     assert_eq!(got, expected);
 }
 

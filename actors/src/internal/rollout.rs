@@ -7,6 +7,7 @@ use std::time::Duration;
 use quartermaster_proto::choria::Identity;
 
 use crate::model::RehearsalReason;
+use crate::model::clock_skew::{ClockSkew, ClockSkewSummary};
 use crate::model::conditions::RenewalCondition;
 use crate::model::network::NetworkFinding;
 use crate::rollout::{Decider, RehearsalPort, Rollout, UnixMillis};
@@ -16,6 +17,14 @@ use crate::snapshot::SealedSnapshot;
 pub struct RolloutOperations<'r>(pub &'r Rollout);
 
 impl RolloutOperations<'_> {
+    pub fn clock_skews(self) -> ClockSkewSummary {
+        self.0.clock_skews.summary(tokio::time::Instant::now().into_std())
+    }
+
+    pub fn clock_skew_of(self, host: &Identity) -> Option<ClockSkew> {
+        self.0.clock_skews.of(host, tokio::time::Instant::now().into_std())
+    }
+
     /// Makes running renewals roll their servers back instead of waiting for the helper, because the instance stops.
     pub fn stop_waiting_for_site(self) {
         self.0.begin_stop();

@@ -85,6 +85,7 @@ impl LinkInstance {
             Ok(sender) => sender,
             Err(RejectedReply { host, reason }) => return self.report_rejected(&host, reason),
         };
+        self.shared.note_answer(&identity);
 
         let mut runs = self.discoveries.borrow_mut();
         let Some(run) = runs.get_mut(id) else { return };

@@ -95,6 +95,7 @@ use tokio::time::Instant;
 
 use self::instance::LinkInstance;
 use self::isolation::JetStreamHealth;
+use crate::model::skew_table::ClockSkews;
 
 // Paths of earlier releases.
 #[doc(hidden)]
@@ -170,6 +171,8 @@ struct LinkShared {
     notice_sink: OnceLock<NoticeSink>,
     /// Why the latest fleet scan is incomplete.
     scan_loss: Mutex<Option<ScanLoss>>,
+    /// See [`LinkHandle::report_answers`].
+    clock_skews: OnceLock<Arc<ClockSkews>>,
 }
 
 impl LinkShared {
@@ -178,6 +181,12 @@ impl LinkShared {
             status.snapshot.state = state;
             status.changed_at = Instant::now();
         });
+    }
+
+    fn note_answer(&self, host: &Identity) {
+        if let Some(skews) = self.clock_skews.get() {
+            skews.note_answer(host);
+        }
     }
 
     fn is_current(&self, number: u64) -> bool {
@@ -224,6 +233,7 @@ impl LinkHandle {
             refusals: broadcast::Sender::new(REFUSALS_CAPACITY),
             notice_sink: OnceLock::new(),
             scan_loss: Mutex::new(None),
+            clock_skews: OnceLock::new(),
         };
 
         Self { slot, settings: Arc::new(settings), parts, shared: Arc::new(shared) }
@@ -234,6 +244,11 @@ impl LinkHandle {
     /// Only the first call has an effect.
     pub fn divert_notices(&self, sink: impl Fn(&str) + Send + Sync + 'static) {
         self.shared.notice_sink.get_or_init(|| Box::new(sink));
+    }
+
+    /// Removes each server from `skews` that answers a call, a discovery or a fleet scan.
+    pub(crate) fn report_answers(&self, skews: &Arc<ClockSkews>) {
+        self.shared.clock_skews.get_or_init(|| Arc::clone(skews));
     }
 
     /// The supervisor's slot for the actor.
@@ -287,7 +302,11 @@ impl LinkHandle {
         seconds: i64,
     ) -> Result<AgentReply, LinkError> {
         let timeout = self.settings.deadline(call.agent);
-        self.ask(timeout, move |link| Box::pin(link.call(call, seconds))).await
+        let host = call.identity.clone();
+
+        let reply = self.ask(timeout, move |link| Box::pin(link.call(call, seconds))).await?;
+        self.shared.note_answer(&host);
+        Ok(reply)
     }
 
     /// By how many seconds a host's clock is ahead of ours, judging by a reply that has just arrived.

@@ -219,8 +219,9 @@ impl LinkInstance {
         let scans = &mut *self.scans.borrow_mut();
         if let Some(scan) = scans.running.get_mut(id) {
             let sender = verify_discovery_reply(payload, id, &self.settings);
-            if let Err(RejectedReply { host, reason }) = &sender {
-                self.report_rejected(host, reason.clone());
+            match &sender {
+                Ok((host, _)) => self.shared.note_answer(host),
+                Err(RejectedReply { host, reason }) => self.report_rejected(host, reason.clone()),
             }
             scan.add(sender.ok());
             return true;

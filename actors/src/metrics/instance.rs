@@ -8,6 +8,7 @@ use quartermaster_runtime::supervise::ExitCause;
 
 use super::{MetricFactory, Recorder, compat, log_event, metric_group, name, text};
 use crate::model::LinkEvent;
+use crate::model::clock_skew::ClockSkew;
 
 /// Values of the label `actor`: the modules with actors, and the separate connection and vault of the control
 /// service. Providers share one value, and any other actor is counted as the last one.
@@ -99,6 +100,12 @@ impl Recorder {
     pub fn event_rejected(&self, error: &str) {
         self.metrics.instance.rejected_events.inc();
         log_event!(self, warn, "hosts", error; "Ignoring a lifecycle event: {error}");
+    }
+
+    /// A server's startup event has a time at which Choria would refuse our requests.
+    pub(crate) fn clock_skew_seen(&self, skew: &ClockSkew) {
+        let (host, amount) = (skew.host.as_str(), skew.amount());
+        log_event!(self, warn, host; "The clock of {host} is {amount} according to its startup event, so Choria ignores our requests; synchronize the clocks");
     }
 
     /// A discovered server was dropped, because this queue was full: `discovery`, `events` or `queue`. The

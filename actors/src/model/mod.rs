@@ -2,6 +2,7 @@
 //! either.
 
 mod attendance;
+pub(crate) mod clock_skew;
 pub(crate) mod conditions;
 pub(crate) mod failure;
 mod keys;
@@ -15,6 +16,7 @@ pub(crate) mod rehearsal;
 mod result;
 mod rollout;
 pub(crate) mod shutdowns;
+pub(crate) mod skew_table;
 pub(crate) mod states;
 mod steps;
 

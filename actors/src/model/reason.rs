@@ -128,6 +128,11 @@ named_enum! {
         /// configuration is wrong, correct the rules or the helper: with the [rescue script](rescue.md), it
         /// returns after about ten minutes. A server that comes up later becomes `serving` by itself. If it
         /// is gone for good, run `quartermaster forget NAME --reason gone`.
+        ///
+        /// If Choria runs, check two more things on the server. With [a wrong clock](troubleshooting.md#clock-skew),
+        /// it ignores every request. And `/etc/choria/plugin.d/choria.cfg` overrides the configuration that
+        /// Quartermaster sends, so `middleware_hosts` in that file takes the server to other brokers. Remove
+        /// the line there and from your image, and restart Choria.
         Unconfirmed = "unconfirmed",
     }
 }

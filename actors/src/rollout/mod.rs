@@ -68,6 +68,7 @@ use self::renewal::Renewal;
 use self::staging::Staging;
 use crate::admission::Admissions;
 use crate::journal::SavedState;
+use crate::model::skew_table::ClockSkews;
 use crate::model::{HostState, OwnCredential, PausedBy};
 
 // Paths of earlier releases.
@@ -101,6 +102,8 @@ pub struct Rollout {
     pub(crate) census: Arc<CensusTaker>,
     pub outlook: Arc<Outlook>,
     pub(crate) renewal: Arc<Renewal>,
+    /// Only for reports.
+    pub(crate) clock_skews: Arc<ClockSkews>,
     credentials: Mutex<Option<report::CachedCredentials>>,
     /// The instance is about to end or to hand over, so called servers no longer wait for the site.
     is_stopping: AtomicBool,
@@ -130,6 +133,7 @@ impl wiring::RolloutSettings {
             outlook,
             renewal,
             credentials: Mutex::default(),
+            clock_skews: Arc::default(),
             is_stopping: AtomicBool::new(false),
         })
     }

@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 
 use comfy_table::{Cell, Color, ColumnConstraint};
-use quartermaster_actors::internal::{ExplainedAttempt, HostView, shown_cause};
+use quartermaster_actors::internal::{ClockSkew, ExplainedAttempt, HostView, shown_cause};
 use quartermaster_actors::model::{AttemptResult, CredentialView, HostState, Step};
 use quartermaster_runtime::cli::screen::Terminal;
 use quartermaster_runtime::cli::{self, table};
@@ -173,6 +173,10 @@ pub(super) fn host(report: &HostReport) -> String {
     match &report.now {
         None => out.push_str("not in the fleet now\n"),
         Some(now) => now_in_fleet(&mut out, now, report.removed),
+    }
+
+    if let Some(skew) = &report.clock_skew {
+        let _ = writeln!(out, "  {skew}\n  what to do: {}", ClockSkew::FIX);
     }
 
     if let Some(details) = report.details.as_ref().filter(|details| !details.version.is_empty()) {

@@ -14,9 +14,9 @@ use super::{Finding, FindingKind, FindingLevel, by_number, servers};
 const ADD_FLEET: &str = "add the login `fleet`, see docs/renewal.md";
 
 /// A finding for each piece of evidence that is missing.
-pub(super) fn gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
+pub(super) fn gaps(figures: &ServerFigures<'_>, clock_skew: Option<&Finding>) -> Vec<Finding> {
     if figures.answering() == 0 {
-        return vec![none_serves(figures)];
+        return vec![none_serves(figures, clock_skew)];
     }
 
     if !figures.has_outlook() {
@@ -64,12 +64,17 @@ fn unproven(summary: impl Into<String>) -> Finding {
 }
 
 /// Explains why no server is known to serve.
-fn none_serves(figures: &ServerFigures<'_>) -> Finding {
+fn none_serves(figures: &ServerFigures<'_>, clock_skew: Option<&Finding>) -> Finding {
     // These were told to restart, and have not been seen since.
     let Counts { unconfirmed, .. } = figures.counts;
 
     if figures.all() == 0 && figures.shut_down().is_none() {
-        unproven("no server has been seen yet").remedy("start a server that has a provisioning.jwt")
+        match clock_skew {
+            Some(note) => unproven("no server has answered yet").remedy(&note.remedy),
+            None => {
+                unproven("no server has been seen yet").remedy("start a server that has a provisioning.jwt")
+            }
+        }
     } else if unconfirmed > 0 && !figures.any(|outlook| outlook.sees_servers) {
         unproven(format!("no server fails, but the restart of {} is not confirmed", servers(unconfirmed)))
             .text(format!("unconfirmed servers: {CANNOT_CONFIRM}"))

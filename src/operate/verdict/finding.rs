@@ -44,6 +44,8 @@ pub enum FindingKind {
     Failing,
     // A warning of an instance that no other kind covers.
     Warning,
+    // The startup events of servers show a wrong clock.
+    ClockSkew,
     // The certificates of servers expired while they were switched off.
     LockedOut,
     // Servers were shut down lately, as the site has decided.

@@ -7,6 +7,7 @@
 //! then harmless notes. Within a level, causes come before their consequences. So the first finding decides
 //! the verdict, and is its root cause.
 
+mod clock_skew;
 mod evidence;
 mod finding;
 mod instances;
@@ -70,8 +71,11 @@ impl FleetVerdict {
         site.instances.sort_by_key(|status| &status.instance);
         let figures = ServerFigures::new(&site);
 
-        let mut findings =
-            [instances::findings(&site), figures.findings(), evidence::gaps(&figures)].concat();
+        let clock_skew = clock_skew::finding(&site);
+        let gaps = evidence::gaps(&figures, clock_skew.as_ref());
+
+        let mut findings = [instances::findings(&site), figures.findings(), gaps].concat();
+        findings.extend(clock_skew);
         findings.sort_by_key(|finding| (finding.level, finding.kind));
         let findings = distinct(findings);
 

@@ -370,3 +370,18 @@ async fn counts_are_approximate_without_all_names() {
         assert!(FleetVerdict::new(site).headline.ends_with("(counts are approximate)"));
     }
 }
+
+#[actix::test]
+async fn clock_skew_is_one_note_for_a_cluster() {
+    let latest = json!([{"host": "web2", "ahead_seconds": -3600}, {"host": "web1", "ahead_seconds": 121}]);
+    let instance = |name: &str, hosts: usize| {
+        let skews = json!({"hosts": hosts, "is_truncated": true, "latest": latest});
+        report(&json!({"instance": name, "cluster": "shared", "clock_skews": skews}))
+    };
+
+    let verdict = judge(&[&instance("p1", 256), &instance("p2", 200)], true);
+
+    assert!(verdict.is_good && verdict.findings.len() == 1, "{verdict:?}");
+    assert_eq!(verdict.headline, "9 servers serve and can be renewed; clock skew on at least 256 servers");
+    assert!(verdict.findings[0].text.contains("web2 (1 h behind), web1 (2 min ahead)"), "{verdict:?}");
+}

@@ -2,6 +2,7 @@
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -28,6 +29,21 @@ impl Provisioner {
 
     /// Starts it with other configuration files of the network.
     pub fn start_with_both(network: &Network, yaml: &str, choria: &str) -> Self {
+        Self::start_with_variables(network, yaml, choria, &[])
+    }
+
+    /// Starts it with a clock that stands still in the past. The clocks of Choria's programs are not affected.
+    pub fn start_with_wrong_clock(network: &Network) -> Self {
+        let library = quartermaster_testkit::internal::clock_of_samples(network.path());
+        Self::start_with_variables(network, "provisioner.yaml", "choria.cfg", &[("LD_PRELOAD", library)])
+    }
+
+    fn start_with_variables(
+        network: &Network,
+        yaml: &str,
+        choria: &str,
+        variables: &[(&str, PathBuf)],
+    ) -> Self {
         let mut command = Command::new(env!("CARGO_BIN_EXE_quartermaster"));
         command
             .args(["run", "--config"])
@@ -36,6 +52,7 @@ impl Provisioner {
             .arg(network.file(choria))
             .current_dir(network.path())
             .env_clear()
+            .envs(variables.iter().cloned())
             .env("PATH", std::env::var_os("PATH").unwrap_or_default())
             .env("HOME", network.path())
             // Otherwise every connection loads the system's root certificates, which is slow.

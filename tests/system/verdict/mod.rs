@@ -1,6 +1,7 @@
 //! Tests that terminal, pipe, JSON, API and page have one verdict, and that it rests on evidence.
 
 mod brokers;
+mod clock_skew;
 mod servers;
 
 #[path = "."]

@@ -20,7 +20,7 @@ fn write_rules(site: &Site, rule: &str) {
     std::fs::rename(site.path("rules.new"), site.path("rules.yaml")).unwrap();
 }
 
-fn site_with_rules() -> Site {
+pub(super) fn site_with_rules() -> Site {
     let site = Site::new();
     write_rules(&site, "{names: ['web*']}");
     site.yaml(&format!(

@@ -1,0 +1,33 @@
+//! Notes the servers whose startup event shows a wrong clock. Operators see the result, and nothing else reads it.
+
+use std::sync::Arc;
+
+use quartermaster_proto::choria::Identity;
+use tokio::time::Instant;
+
+use super::Discoverer;
+use crate::model::clock_skew::ClockSkew;
+use crate::model::skew_table::ClockSkews;
+
+/// Makes `discoverer` add the servers to `skews` whose clock is off by `ttl` seconds or more.
+pub fn with_clock_check(mut discoverer: Discoverer, skews: Arc<ClockSkews>, ttl: u32) -> Discoverer {
+    discoverer.clock_check = Some((skews, ttl));
+    discoverer
+}
+
+impl Discoverer {
+    /// Compares the time in a server's startup event with ours.
+    pub(super) fn check_clock(&self, host: &Identity, timestamp: i64) {
+        let Some((skews, ttl)) = &self.clock_check else { return };
+        // A standby sends no requests, so it would not notice when the server answers again.
+        if !self.settings.run_state.borrow().is_responsible() {
+            return;
+        }
+
+        let ahead_seconds = timestamp.saturating_sub(quartermaster_runtime::clock::now().seconds());
+        let skew = ClockSkew { host: host.clone(), ahead_seconds };
+        if skews.note_start(&skew, *ttl, Instant::now().into_std()) {
+            self.settings.recorder.clock_skew_seen(&skew);
+        }
+    }
+}
