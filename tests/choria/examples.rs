@@ -102,7 +102,7 @@ fn rules_work(kind: Kind) {
     fs::create_dir(folder.file("provisioner/inventory")).unwrap();
     fs::write(folder.file("provisioner/inventory/hosts"), block("inventories", "[all:vars]")).unwrap();
     for token in ["netbox", "foreman"] {
-        write_private(&folder.file(&format!("provisioner/{token}.token")), "user:secret");
+        write_private(folder.file(&format!("provisioner/{token}.token")), "user:secret");
     }
     folder.follow(&five_commands()[2]);
 
@@ -142,7 +142,7 @@ fn helpers(folder: &Folder, kind: Kind) -> Vec<(String, Option<Kind>)> {
 
     let active = (1..=20).map(|number| (format!("web{number:02}.example.net"), json!({"state": "active"})));
     let site =
-        json!({"version": "", "brokers": brokers, "renewer": renewer, "servers": Value::from_iter(active)});
+        json!({"version": "", "brokers": brokers, "renewer": renewer, "servers": active.collect::<Value>()});
     fs::write(folder.file("site.json"), site.to_string()).unwrap();
 
     let mut helpers = vec![

@@ -135,7 +135,7 @@ pub(super) fn install(
     let installation = Installation::prepare(&source, &target, options, is_forced)?;
     if !is_forced && !installation.writes.is_empty() {
         let writes = installation.writes.iter().map(|write| (write.path.as_path(), write.bytes.as_slice()));
-        staged::require_valid(&target, &home, &Vec::from_iter(writes))?;
+        staged::require_valid(&target, &home, &writes.collect::<Vec<_>>())?;
     }
 
     let mut lines: Vec<_> =

@@ -74,7 +74,7 @@ impl Admin {
 #[actix_web::test]
 async fn form_with_a_field_has_one_button() {
     let admin = Admin::log_in().await;
-    let field = Regex::new(r#"<select|<input (?:id|name)="#).unwrap();
+    let field = Regex::new(r"<select|<input (?:id|name)=").unwrap();
     let hosts = [SERVING, FAILED, "new"].map(|host| format!("/hosts/{host}"));
 
     for path in ["/", "/hosts?cause=helper", "/invitations", "/removed"]
