@@ -15,24 +15,30 @@ pub enum MeshError {
     Read { path: PathBuf, source: std::io::Error },
     #[error("failed to write {}", path.display())]
     Write { path: PathBuf, source: std::io::Error },
-    #[error("{} is not the folder of a mesh: create one with `quartermaster-mesh init`, or choose another with --site", .0.display())]
+    #[error("{} is not the site directory of a mesh: create one with `quartermaster-mesh init`, or choose \
+         another with --site", .0.display())]
     NoSite(PathBuf),
     /// A key file has no valid seed. The message never contains the content of the file.
-    #[error("{} does not contain a user seed", .0.display())]
+    #[error("{} does not contain a user seed (a NATS nkey that starts with SU)", .0.display())]
     NoSeed(PathBuf),
-    #[error("{} does not contain the settings of a mesh", .0.display())]
+    #[error("{} does not contain the settings of a mesh: copy the file from another operator, or restore it \
+         from a backup", .0.display())]
     Settings(PathBuf),
     #[error(
         "no broker is configured: use --server, or save it with `quartermaster-mesh init --server HOST:PORT`"
     )]
     NoServers,
     #[error(
-        "this mesh has a fixed list of users, but `status`, `apply`, joining, groups and rollouts need a mesh with its own broker: use `show` and `report` to see its state, and `machine add` and `assign` to change it"
+        "this mesh has a fixed list of users, but `status`, `apply`, joining, groups and rollouts need a \
+         mesh with its own broker: use `show` and `report` to see the state of this mesh, and `machine add` \
+         and `assign` to change it"
     )]
     NoOwnBroker,
-    #[error("`quartermaster-mesh serve` does not respond")]
+    #[error("`quartermaster-mesh serve` does not respond: check that the service is running and connected \
+         to the broker")]
     NoService,
-    #[error("the vault does not respond")]
+    #[error("the vault does not respond: check that `quartermaster-mesh vault` is running and connected to \
+         the broker")]
     NoVault,
     #[error("the service cannot continue: {0}")]
     Fatal(String),
@@ -41,21 +47,25 @@ pub enum MeshError {
     #[error("could not connect to the broker at {servers}")]
     Away { servers: String, source: ConnectError },
     #[error(
-        "the broker refused the login of {account}: start it with the folder's nats.conf, or include the folder's broker.conf in the broker's configuration and reload it"
+        "the broker refused the credentials of {account}: start the broker with nats.conf from the site \
+         directory, or include that directory's broker.conf in the broker's configuration and reload the \
+         broker"
     )]
     Login { account: String },
     #[error(
-        "the broker did not acknowledge {0}: it is not available, or this account does not have the permission"
+        "the broker did not acknowledge {0}: the broker is unavailable, or this account lacks the permission"
     )]
     NoAnswer(String),
     #[error(
-        "{0} does not exist on the broker: run `quartermaster-mesh init`, or assign the provider that it belongs to"
+        "{0} does not exist on the broker: run `quartermaster-mesh init`, or, for a provider's bucket, \
+         assign that provider module"
     )]
     NoStream(String),
     #[error("the broker refused {what}: {why}")]
     Broker { what: String, why: String },
     #[error(
-        "{} is neither a folder nor a reference (nats-object:<bucket>/<name>, file:<path> or https://…)",
+        "{} is neither a directory nor a reference to published templates (nats-object:<bucket>/<name>, \
+         file:<path> or https://…)",
         .0.display()
     )]
     NoTemplates(PathBuf),
@@ -65,12 +75,14 @@ pub enum MeshError {
     /// Stored data has the format of a later release.
     #[error(transparent)]
     Newer(#[from] NewerFormat),
-    #[error("{0} was changed by somebody else at the same time: check it and try again")]
+    #[error("{0} was changed by another operator or process at the same time: check the current state and \
+         try again")]
     Changed(String),
     #[error("{what} is damaged")]
     Damaged { what: String, source: std::io::Error },
     #[error(
-        "this mesh was set up by an earlier release: upgrade `serve` and the programs of all operators, then run `quartermaster-mesh init` to convert it"
+        "this mesh was set up by an earlier release: upgrade `serve` and every operator's copy of \
+         quartermaster-mesh, then run `quartermaster-mesh init` to convert the stored data"
     )]
     NotConverted,
     #[error("refused: {}", .0.join("; "))]

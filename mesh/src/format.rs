@@ -99,7 +99,7 @@ pub(crate) fn check_readable<T: DeserializeOwned>(known: u64, file: &Path, remed
 pub(crate) fn read_store(file: &Path) -> io::Result<Vec<u8>> {
     fs::read(file).map_err(|error| {
         let message =
-            format!("{}: {error}; check that it belongs to the owner of its folder", file.display());
+            format!("{}: {error}; check that the file has the same owner as its directory", file.display());
         io::Error::new(error.kind(), message)
     })
 }

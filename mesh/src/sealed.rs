@@ -10,7 +10,7 @@ pub struct BoxKey(SecretKey);
 
 /// The value can't be decrypted with this key. The library gives no further reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("it cannot be decrypted with this key")]
+#[error("the value cannot be decrypted with this key")]
 pub struct SealedError;
 
 impl BoxKey {

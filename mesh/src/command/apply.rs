@@ -44,13 +44,14 @@ const MAX_KEPT: usize = 20;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct FolderArgs {
-    /// The folder with mesh.yaml and modules/
+    /// The directory with mesh.yaml and modules/
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Also remove the groups, assignments and values that the folder doesn't have
+    /// Also remove the groups, assignments and values that are not in the directory
     #[arg(long)]
     prune: bool,
-    /// Put back the files that modules replaced, also if --prune or an earlier command removes these modules
+    /// Restore the original files that modules replaced, even if --prune or an earlier command removes these
+    /// modules
     #[arg(long)]
     restore: bool,
     /// Change all machines at once, without a rollout
@@ -79,16 +80,16 @@ pub struct DiffArgs {
 pub struct ApplyArgs {
     #[command(flatten)]
     folder: FolderArgs,
-    /// Roll out a revision although it was rolled back before
+    /// Roll out a revision even if it was rolled back before
     #[arg(long)]
     retry: bool,
-    /// Give a secret the content of a file, in the same rollout; may be given more than once
+    /// Set a secret to the content of a file, as part of the same rollout; may be given more than once
     #[arg(long = "secret", value_name = "NAME=FILE", value_parser = secret_file)]
     secrets: Vec<SecretFile>,
     /// Remove spaces and line breaks from the start and end of these secrets
     #[arg(long, requires = "secrets")]
     trim: bool,
-    /// Wait for the rollouts and the machines; the exit code is 0 only if all of the change has arrived
+    /// Wait for the rollouts and the machines; exit with 0 only if the whole change has been applied
     #[arg(long)]
     wait: bool,
     /// How long to wait for machines after the rollouts have ended
@@ -103,10 +104,10 @@ pub struct ApplyArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ExportArgs {
-    /// The folder to write; it must be new or empty
+    /// The directory to write; it must be new or empty
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Only write members.jsonl, into a folder that may exist
+    /// Only write members.jsonl, the list of joined and removed machines; the directory may already exist
     #[arg(long)]
     members: bool,
 }
@@ -176,7 +177,7 @@ impl Proposal {
         }
         let stored = secret_names(&self.operator).await.ok_or(MeshError::NoVault)?;
         if let Some(name) = args.deleted.iter().find(|name| !stored.contains(*name)) {
-            return Err(MeshError::refused(format!("--without-secret: the vault has no {name}")));
+            return Err(MeshError::refused(format!("--without-secret: the vault has no secret {name}")));
         }
 
         let readers = SecretReaders::new(&self.change.after);
@@ -208,10 +209,11 @@ impl Proposal {
         warn(
             kept.iter()
                 .take(MAX_KEPT)
-                .map(|one| format!("{} is not in the folder, but stays without --prune", one.name())),
+                .map(|one| format!("{} is not in the directory, but is kept because --prune was not given", one.name())),
         );
         if kept.len() > MAX_KEPT {
-            warn([format!("{} more stay: see `quartermaster-mesh diff DIR`", kept.len() - MAX_KEPT)]);
+            warn([format!("{} more entries are kept because --prune was not given: list them with \
+                 `quartermaster-mesh diff DIR`", kept.len() - MAX_KEPT)]);
         }
         Ok(())
     }
@@ -300,7 +302,9 @@ fn rolled_back<'a>(modules: impl IntoIterator<Item = (&'a String, &'a ModuleChan
     let mut messages = Vec::new();
     for (name, _) in modules {
         messages.push(format!(
-            "this revision of {name} was rolled back: see `quartermaster-mesh rollout status {name}`, and change it or use `apply --retry`"
+            "this revision of {name} was rolled back before: see why with \
+             `quartermaster-mesh rollout status {name}`, then correct the module, or try the same revision \
+             again with `apply --retry`"
         ));
     }
     messages
@@ -359,7 +363,7 @@ pub(super) async fn diff(
     if found.is_empty() && !is_same {
         for (name, module) in modules.iter().filter(|(_, module)| module.is_new) {
             text.push_str(&escaped(&format!(
-                "~ {name}: {} without what is declared",
+                "~ {name}: {} not in the declared state",
                 counted(module.changed.len(), "machine")
             )));
             text.push('\n');
@@ -406,7 +410,7 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     operator.prepare_for(&desired.declared, &desired.archives).await?;
     let restored = operator.restore_members(&members).await?;
     if restored > 0 {
-        warn([format!("the broker had lost {}, now written back", counted(restored, "member"))]);
+        warn([format!("the broker had lost the records of {} of the mesh, so they were restored from members.jsonl", counted(restored, "member"))]);
     }
 
     // The vault keeps the secrets of a changed module aside, as a batch, until the declaration names it.
@@ -538,7 +542,7 @@ pub(super) async fn export(
 ) -> CommandResult {
     if !only_members && has_files(dir) {
         return Err(MeshError::refused(format!(
-            "{} is not empty: choose another folder, or use --members to update only the members",
+            "{} is not empty: choose another directory, or use --members to update only members.jsonl",
             dir.display()
         )));
     }
@@ -573,7 +577,7 @@ async fn declaration_files(operator: &Operator) -> Result<BTreeMap<PathBuf, Vec<
 
     let secrets = secret_names(operator).await;
     if secrets.is_none() && snapshot.needs_vault() {
-        warn(["the vault does not respond, so the names of the secrets are missing"]);
+        warn(["the vault does not respond, so the names of the secrets are missing from the export"]);
     }
 
     // Applying the same declaration again shows which machines don't have what is declared.
@@ -585,7 +589,8 @@ async fn declaration_files(operator: &Operator) -> Result<BTreeMap<PathBuf, Vec<
     for (name, module) in same.plan(&snapshot).iter().filter(|(_, module)| !module.changed.is_empty()) {
         let machines = counted(module.changed.len(), "machine");
         warn([format!(
-            "a change of groups was rolled back for {name}; `apply` of this export would try it again on {machines}"
+            "a group change was rolled back for the module {name}; applying this export would retry that \
+             change on {machines}"
         )]);
     }
 

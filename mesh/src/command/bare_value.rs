@@ -20,7 +20,7 @@ pub(super) enum Ambiguity {
 
 impl Ambiguity {
     pub fn of(argument: &str) -> Option<Self> {
-        let as_text = format!("'\"{argument}\"' for the text");
+        let as_text = format!("'\"{argument}\"' to store it as a string");
         if Json::read(argument).is_some() {
             return Some(Self::Spelling(format!("{}: write {as_text}", respelling(argument)?)));
         }

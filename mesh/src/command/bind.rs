@@ -17,16 +17,16 @@ use crate::wire::vault::Binding;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct BindArgs {
-    /// The consumer's machine
+    /// The machine of the consuming module
     #[arg(value_name = "NODE")]
     node: String,
-    /// The consumer
+    /// The module that consumes the provision
     #[arg(value_name = "MODULE")]
     module: String,
-    /// The provision
+    /// The provision: a service that the module requests from a provider, such as a database
     #[arg(value_name = "PROVISION")]
     provision: String,
-    /// The entry: {"state":"bound","as":..,"user":..,"values":{..}}
+    /// The provider's answer: {"state":"bound","as":..,"user":..,"values":{..}}
     #[arg(value_name = "JSON", required_unless_present_any = ["refuse", "remove"], conflicts_with_all = ["refuse", "remove"])]
     entry: Option<String>,
     /// The local name, if the module has the provision more than once
@@ -35,10 +35,10 @@ pub struct BindArgs {
     /// Refuse the provision, for this reason
     #[arg(long, value_name = "REASON", conflicts_with = "remove")]
     refuse: Option<String>,
-    /// Remove the entry
+    /// Remove the stored answer
     #[arg(long)]
     remove: bool,
-    /// The provider [default: the one in the consumer's plan]
+    /// The provider module [default: the one in the consuming module's plan]
     #[arg(long, value_name = "MODULE")]
     provider: Option<String>,
     /// The provider's machine [default: the one in the plan, or the only one with an account of the provider]
@@ -85,8 +85,8 @@ pub(super) async fn bind(site_args: &SiteArgs, args: &BindArgs, out: &mut Out) -
     });
 
     let [provision, module, node] = [provision, module, node].map(|name| escaped(name));
-    let text = format!("{provision} of {module} on {node} is {what}, as {account}\n");
-    say("note: this takes effect at once, without a rollout, like all that a provider serves\n");
+    let text = format!("{provision} of {module} on {node} is {what}, using the account {account}\n");
+    say("note: this takes effect at once, without a rollout, like all values that come from a provider\n");
     print(out, args.json, &value, &text);
     Ok(Exit::Success)
 }
@@ -108,7 +108,7 @@ async fn planned_provision(site_args: &SiteArgs, args: &BindArgs) -> Result<Prov
         args.local.as_ref().map_or_else(String::new, |local| format!(" with the local name `{local}`"));
     named.ok_or_else(|| {
         MeshError::refused(format!(
-            "the plan of {} on {} has no provision `{}`{asked}; to bind it nevertheless, add --provider",
+            "the plan of {} on {} has no provision `{}`{asked}; to bind it anyway, add --provider",
             args.module, args.node, args.provision
         ))
     })
@@ -131,7 +131,7 @@ fn provider_account(site: &Site, provider: &str, at: Option<String>) -> Result<A
             help: "create them with `quartermaster-mesh machine add NODE --provider MODULE`",
         }),
         (Some(_), Some(_)) => {
-            Err(MeshError::refused(format!("{provider} is on several machines: choose one with --at")))
+            Err(MeshError::refused(format!("the provider {provider} is on several machines: choose one with --at")))
         }
     }
 }

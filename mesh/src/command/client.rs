@@ -35,27 +35,27 @@ pub struct NodeArgs {
     /// This machine's name
     #[arg(long, value_name = "NAME", required = true)]
     pub node: Option<String>,
-    /// Brokers
+    /// Addresses of the NATS brokers
     #[arg(long = "server", value_name = "HOST:PORT,...", required = true)]
     pub servers: Option<String>,
     /// Credentials file of this machine's account, read again for every connection [default:
     /// provisioner-broker of the systemd credentials]
     #[arg(long = "creds", value_name = "FILE")]
     pub credentials: Option<PathBuf>,
-    /// Public key of the controller; entries that are not signed with it are rejected. May be given more than
-    /// once
+    /// Public key of the controller, which signs changes; entries without its signature are rejected. May be
+    /// given more than once
     #[arg(long = "pin", value_name = "NKEY")]
     pub pins: Vec<PublicNkey>,
-    /// The engine's socket
+    /// Socket of the engine, the privileged service that writes the files
     #[arg(long, value_name = "PATH", default_value = "/run/nox-mesh-host/fill.sock")]
     pub socket: PathBuf,
-    /// Folder for cache, lock and state
+    /// Directory for cache, lock and state
     #[arg(long = "state-dir", value_name = "DIR", default_value = STATE)]
     pub state: PathBuf,
     /// Address for Prometheus metrics (path /metrics) [default: none]
     #[arg(long, value_name = "HOST:PORT")]
     pub metrics: Option<String>,
-    /// Run as root, for tests
+    /// Allow running as root, for tests
     #[arg(long)]
     pub allow_root: bool,
     /// Run timers this many times faster, for tests
@@ -65,24 +65,24 @@ pub struct NodeArgs {
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum NodeCommand {
-    /// Show the state of each module, what it waits for and since when
+    /// Show each module's state, and what it is waiting for
     Status(NodeStatusArgs),
-    /// Print the public key with which this machine signs its requests to the vault, for
-    /// `quartermaster-mesh vault register`
+    /// Print this machine's public key, for `vault register`
     Key {
-        /// Folder of the client's state
+        /// The client's state directory
         #[arg(long = "state-dir", value_name = "DIR", default_value = STATE)]
         state: PathBuf,
     },
-    /// Print the digest that reports show for a file with secrets, which depends on this machine's key
+    /// Print a file's digest as reports show it; for a file with secrets, the digest depends on this
+    /// machine's key
     Digest {
         /// The file
         #[arg(value_name = "PATH")]
         file: PathBuf,
-        /// The digest of a file without a secret
+        /// Print the plain digest, which reports use for files without secrets
         #[arg(long)]
         plain: bool,
-        /// Folder of the client's state
+        /// The client's state directory
         #[arg(long = "state-dir", value_name = "DIR", default_value = STATE)]
         state: PathBuf,
     },
@@ -177,13 +177,13 @@ pub struct NodeStatusArgs {
     /// Only this module
     #[arg(value_name = "MODULE")]
     module: Option<String>,
-    /// Folder of the client's state
+    /// The client's state directory
     #[arg(long = "state-dir", value_name = "DIR", default_value = STATE)]
     state: PathBuf,
     /// Print JSON
     #[arg(long)]
     json: bool,
-    /// Wait until everything is applied; exit with 1 if something fails or is still missing after this long
+    /// Wait until all modules are applied; exit with 1 if one fails or is not applied within this time
     #[arg(long, value_name = "TIME", value_parser = parse_cfg_duration)]
     applied_within: Option<Duration>,
 }

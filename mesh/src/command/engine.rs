@@ -34,17 +34,18 @@ pub struct EngineArgs {
     pub node: Option<String>,
     #[command(flatten)]
     pub options: EngineOptions,
-    /// Brokers from which to read the declarations
+    /// Brokers from which to read the declared state
     #[arg(long = "server", value_name = "HOST:PORT,...", required_unless_present = "declarations")]
     pub servers: Option<String>,
     /// Credentials file of this machine's engine, read again for every connection
     #[arg(long = "creds", value_name = "FILE", requires = "servers")]
     pub credentials: Option<PathBuf>,
-    /// Public key of the controller; entries that are not signed with it are rejected. May be given more than
-    /// once
+    /// Public key of the controller, which signs changes; entries without its signature are rejected. May be
+    /// given more than once
     #[arg(long = "pin", value_name = "NKEY", requires = "servers")]
     pub pins: Vec<PublicNkey>,
-    /// Folder of declarations to use instead of a broker, one `<module>.json` each
+    /// Read the declared state from this directory instead of a broker; it has one `<module>.json` for each
+    /// module
     #[arg(long, value_name = "DIR", conflicts_with = "servers")]
     pub declarations: Option<PathBuf>,
     /// Address for Prometheus metrics (path /metrics) [default: none]
@@ -54,9 +55,9 @@ pub struct EngineArgs {
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum EngineCommand {
-    /// Show each module's files, and programs that still have to be restarted or reloaded
+    /// Show each module's files, and outstanding restarts or reloads
     Status {
-        /// Folder for state and status
+        /// The engine's state directory
         #[arg(long = "state-dir", value_name = "DIR", default_value = STATE)]
         state: PathBuf,
         /// Print JSON
@@ -110,7 +111,7 @@ pub fn engine(args: &EngineArgs, log: &LogArgs, out: &mut Out) -> Exit {
 fn systemd_status(modules: Option<usize>) -> String {
     match modules {
         Some(modules) => format!("{modules} modules declared"),
-        None => "waiting for the declarations".to_owned(),
+        None => "waiting for the declared state".to_owned(),
     }
 }
 
@@ -147,7 +148,7 @@ fn for_people(status: &EngineStatus) -> String {
         let owed = if module.owed == 0 {
             String::new()
         } else {
-            format!(", {} programs to restart or reload", module.owed)
+            format!(", {} services to restart or reload", module.owed)
         };
         lines.push(format!("  {name}: {declared}, {} files{owed}", module.files.len()));
         lines.extend(module.files.iter().map(|path| format!("    {path}")));
@@ -156,7 +157,7 @@ fn for_people(status: &EngineStatus) -> String {
     for (path, module, how) in &status.removed {
         lines.push(format!("  {how}: {path} ({module})"));
     }
-    lines.extend(status.unreadable.iter().map(|row| format!("  unreadable row of the state: {row}")));
+    lines.extend(status.unreadable.iter().map(|row| format!("  unreadable row in the engine's database: {row}")));
     lines.join("\n") + "\n"
 }
 
@@ -185,9 +186,9 @@ mod tests {
         };
         assert_eq!(
             for_people(&status),
-            "engine of web1\n  forge: declared, 1 files, 1 programs to restart or reload\n    \
-             /etc/forge/app.ini\n  removed: /etc/old (hub)\n  unreadable row of the state: files /etc/x: \
-             unknown variant\n"
+            "engine of web1\n  forge: declared, 1 files, 1 services to restart or reload\n    \
+             /etc/forge/app.ini\n  removed: /etc/old (hub)\n  unreadable row in the engine's database: \
+             files /etc/x: unknown variant\n"
         );
         let module = json!({"revision": 0, "declared": true, "readable": true, "files": ["/etc/forge/app.ini"], "owed": 1});
         let removed = json!([{"path": "/etc/old", "module": "hub", "how": "removed"}]);

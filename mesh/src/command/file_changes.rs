@@ -17,7 +17,7 @@ pub(super) fn describe_files(changes: &[FileChange<'_>]) -> String {
         let (shown, hidden) = variants.split_at(variants.len().min(MAX_VARIANTS));
         for change in shown {
             let diff =
-                change.effect.diff.as_deref().unwrap_or("(the content is binary, or only machines know it)");
+                change.effect.diff.as_deref().unwrap_or("(the content is binary, or is known only on the machines)");
             parts.push(format!("\n{}\n{}", escaped(&heading(change)), printable(diff)));
         }
 
@@ -29,7 +29,7 @@ pub(super) fn describe_files(changes: &[FileChange<'_>]) -> String {
                 counted(hidden.len(), "other change"),
                 machine_names(&machines)
             );
-            parts.push(format!("\n{}: use --machine or --json\n", escaped(&line)));
+            parts.push(format!("\n{}: use --machine or --json to see them\n", escaped(&line)));
         }
     }
 
@@ -57,7 +57,7 @@ pub(super) fn describe_files(changes: &[FileChange<'_>]) -> String {
 fn heading(FileChange { machines, effect }: &FileChange<'_>) -> String {
     let verb = match (effect.action, effect.owner_at_runtime) {
         // The file becomes a seed. If it was one earlier, it gets back what it had then.
-        (FileAction::Revert, _) => "restore, if it was a seed before,",
+        (FileAction::Revert, _) => "restore, if it was a seed file before,",
         // `Keep` means that the text of a seed changes, which leaves an existing file alone.
         (FileAction::Create | FileAction::Write | FileAction::Keep, Ownership::Seed) => {
             "create, unless it exists,"
@@ -78,11 +78,11 @@ fn heading(FileChange { machines, effect }: &FileChange<'_>) -> String {
     notes.extend(effect.attributes.iter().map(String::as_str));
     // A machine writes none of a module's files while a template lacks a value or has an error.
     if effect.waits {
-        notes.push("only when the whole module can be filled");
+        notes.push("only when all files of the module can be rendered");
     }
     // The diff was made with stand-ins for values that only machines know, such as secrets.
     if !effect.exact && effect.diff.is_some() {
-        notes.push("the real values may give another text");
+        notes.push("rendered with dummy values, so the real content may differ");
     }
     format!("{verb} {} on {} ({})", effect.path, machine_names(machines), notes.join("; "))
 }

@@ -121,7 +121,8 @@ impl Mesh for FixedUsersMesh<'_> {
                 && let Some(needed) = similar_key(self.site_args, args).await
             {
                 let [module, node, needed, key] = [module, node, &needed, key].map(|name| escaped(name));
-                say(&format!("warning: {module} on {node} needs `{needed}`, but not `{key}`\n"));
+                say(&format!("warning: {module} on {node} uses the config key `{needed}`, but not `{key}`; \
+                     check the spelling\n"));
             }
 
             // The account for values can't read plans, and may be all that this folder has.
@@ -130,7 +131,7 @@ impl Mesh for FixedUsersMesh<'_> {
                     let setting = ModuleSetting { module: module.clone(), config: Some(key.clone()) };
                     warn(guard_direct(&bus, node, &setting, value.as_ref().map(Json::get)).await?);
                 }
-                Err(error) => warn([format!("the change was not checked: {error}")]),
+                Err(error) => warn([format!("the change could not be validated: {error}")]),
             }
 
             let (_, bus) = self.site_args.connect(&Account::Config).await?;

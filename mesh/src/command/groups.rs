@@ -24,16 +24,16 @@ use crate::wire::join::NamePattern;
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum GroupCommand {
-    /// Add machines to a group, which is created if necessary; they get its modules and config values
+    /// Add machines to a group, which is created if necessary; they get the group's modules and config values
     Add {
         #[command(flatten)]
         args: GroupArgs,
-        /// If several groups of a machine have a value, the highest priority wins, then the first name
-        /// [default: 0]
+        /// If several of a machine's groups set the same value, the highest priority wins, and then the first
+        /// name in alphabetical order [default: 0]
         #[arg(long, value_name = "N", allow_negative_numbers = true)]
         priority: Option<i32>,
     },
-    /// Remove machines from a group; they lose its modules and config values
+    /// Remove machines from a group; they lose the group's modules and config values
     Remove(GroupArgs),
     /// List the groups in their order of precedence
     List {
@@ -60,7 +60,7 @@ pub struct ChangeArgs {
     /// Change all machines at once, without a rollout
     #[arg(long)]
     pub now: bool,
-    /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
+    /// Wait for the change; exit with 1 if a rollout or machine fails, and warn about offline machines
     #[arg(long)]
     pub wait: bool,
     #[command(flatten)]
@@ -227,7 +227,7 @@ fn check_removal(
 
     match source {
         Some((source, _)) if source != target => {
-            Err(MeshError::refused(format!("{target} has {name} from {source}: change the group instead")))
+            Err(MeshError::refused(format!("{target} inherits {name} from the group {source}: change the group instead")))
         }
         // A removal is repeated for machines that have missed it, or that are to get their originals back.
         None if !may_repeat => Err(MeshError::refused(format!("{target} does not have {name}"))),
@@ -249,14 +249,16 @@ pub(super) fn describe(done: &Declared, has_heading: bool) -> (String, Map<Strin
         let name = escaped(module);
         let id = &rollout.id;
         if rollout.state == ModuleRolloutState::Paused {
-            lines.push(format!("the rollout to {count} is paused, like the one that it replaces: run `quartermaster-mesh rollout resume {name}`\n"));
+            lines.push(format!("the rollout to {count} is paused, because it replaces a paused rollout: run \
+                 `quartermaster-mesh rollout resume {name}`\n"));
         } else if *machines > 0 || rollout.linked.is_empty() {
             lines.push(format!("rolling out to {count}, {limit} at a time: see `quartermaster-mesh rollout status {name} --id {id} --watch`\n"));
         }
         if !rollout.linked.is_empty() {
             let others = escaped(&Vec::from_iter(rollout.linked.clone()).join(", "));
             lines
-                .push(format!("{name} shares a program with {others}, so a rollback includes all of them\n"));
+                .push(format!("{name} notifies the same service as {others}, so these modules can only be \
+                     rolled back together\n"));
         }
         rollouts.push(json!({"module": module, "machines": machines, "id": id}));
     }

@@ -25,12 +25,12 @@ use crate::wire::accounts::Account;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct InitArgs {
-    /// Give the mesh its own broker, which machines reach at this address, and write its configuration; three
-    /// addresses make a cluster
+    /// Give the mesh its own broker, which machines reach at this address, and write the broker's
+    /// configuration; three addresses create a cluster
     #[arg(long, value_name = "[tls://]HOST:PORT,...")]
     broker: Option<String>,
-    /// Change the kind of an existing mesh, with --broker or --server; its present broker then refuses this
-    /// folder
+    /// Switch an existing mesh between its own broker (with --broker) and a shared broker with a fixed list
+    /// of users (with --server); the current broker then refuses the keys in this site directory
     #[arg(
         long,
         value_name = "KIND",
@@ -40,26 +40,28 @@ pub struct InitArgs {
     switch_to: Option<MeshKind>,
     #[command(flatten)]
     trust: JoinTrust,
-    /// Replace the keys in service.json; all machines get new logins by themselves
+    /// Replace the keys in service.json; all machines then get new credentials automatically
     #[arg(long)]
     replace_service_keys: bool,
-    /// Public key for deposits into the vault, as printed by `quartermaster-mesh vault init`
+    /// Public key that encrypts secrets deposited in the vault, as printed by `quartermaster-mesh vault init`
     #[arg(long, value_name = "BASE64")]
     box_key: Option<String>,
-    /// Create a new key for the controller, and tell the machines about it
+    /// Start rotating the controller key, which signs changes: generate a new key and announce it to the
+    /// machines
     #[arg(long, conflicts_with_all = ["broker", "replace_service_keys"])]
     replace_controller_key: bool,
-    /// Switch to that key once all machines have it; the old one then opens nothing
+    /// Finish rotating the controller key once all machines have the new one; the old key is then no longer
+    /// accepted
     #[arg(long, conflicts_with_all = ["broker", "replace_service_keys", "replace_controller_key"])]
     retire_controller_key: bool,
-    /// Switch even if some machines don't have it; they have to join again
+    /// Retire the old controller key even if some machines lack the new one; those machines must join again
     #[arg(long, requires = "retire_controller_key")]
     force: bool,
     /// Replicas of each bucket in a cluster of brokers [default: 3 if --broker names at least three,
     /// otherwise 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=5))]
     replicas: Option<u8>,
-    /// Reset all entries of the registry, including changed ones, to their defaults
+    /// Reset all entries of the registry, which records who provides each kind of value, to their defaults
     #[arg(long)]
     anew: bool,
     /// Print JSON
@@ -77,13 +79,14 @@ fn check_kind(site: &Site, site_args: &SiteArgs, args: &InitArgs) -> Result<(), 
             "--switch-to fixed-users needs --server, and cannot be used with --broker, --issuer or --ca"
         }
         (None, Some(MeshKind::FixedUsers)) if args.broker.is_some() => {
-            "this mesh has a fixed list of users, and after --broker its broker would refuse this folder. To \
-             change the broker's address, use --server. To start again with a new, empty broker, which all \
-             machines must join, add `--switch-to own-broker`"
+            "this mesh has a fixed list of users, and after --broker its current broker would refuse the \
+             keys in this site directory. To change the broker's address, use --server. To start again with \
+             a new, empty broker, which all machines must join, add `--switch-to own-broker`"
         }
         (None, Some(MeshKind::OwnBroker)) if !knows_own_broker => {
-            "these keys belong to a mesh with its own broker, but its site.json is missing: copy it from another \
-             operator, or name the brokers with --broker. To leave that broker, add `--switch-to fixed-users`"
+            "these keys belong to a mesh with its own broker, but site.json is missing from the site \
+             directory: copy the file from another operator, or name the brokers with --broker. To leave \
+             that broker, add `--switch-to fixed-users`"
         }
         _ => return Ok(()),
     };
@@ -129,12 +132,14 @@ async fn change_controller_key(site_args: &SiteArgs, args: &InitArgs, out: &mut 
     let mut operator = site_args.operator().await?;
     let (pin, next) = if args.replace_controller_key {
         let pin = operator.announce_key().await?;
-        let next = "machines are learning it; run `quartermaster-mesh init --retire-controller-key` with this folder";
+        let next = "the machines are now fetching the new key; when they have it, run \
+             `quartermaster-mesh init --retire-controller-key` with this site directory";
         (pin, next.to_owned())
     } else {
         let files: Vec<_> =
             operator.broker.configurations().iter().map(|path| path.display().to_string()).collect();
-        let steps = "run `quartermaster-mesh init`, and start `serve` and the vault with their new files and this pin";
+        let steps = "run `quartermaster-mesh init`, and start `serve` and the vault with their new files \
+             and this public key as --pin";
         let pin = operator.retire_key(args.force).await?;
         (pin, format!("stop `serve` and the vault, restart the brokers with {}, {steps}", files.join(" ")))
     };
@@ -226,8 +231,8 @@ pub(super) async fn init(site_args: &SiteArgs, args: &InitArgs, out: &mut Out) -
         let key = escaped(key);
         let why = escaped(why);
         say(&format!(
-            "warning: the assignment {key} was not signed again, because {why}. Machines with a pin refuse it: \
-             assign the module again, or unassign it\n"
+            "warning: the assignment {key} was not signed again, because {why}. Machines that verify \
+             signatures (--pin) reject it: assign the module again, or unassign it\n"
         ));
     }
 
@@ -260,7 +265,8 @@ impl InitOutput<'_> {
     fn print_next_step(&self, own: Option<&OwnBroker>, has_moved: bool, out: &mut Out) {
         for file in own.map(OwnBroker::outdated_configurations).unwrap_or_default() {
             warn([format!(
-                "{} lacks an address or TLS for the other brokers: add it, or delete the file and run `init` again",
+                "{} lacks an address or the TLS settings for the other brokers of the cluster: add them, or \
+                 delete the file and run `init` again",
                 file.display()
             )]);
         }
@@ -324,8 +330,8 @@ fn upgrade_lines(signed: &SignedAgain) -> String {
 
     if !signed.vault_users.is_empty() {
         lines.push(
-            "next: register the key of each machine that gets secrets. `quartermaster-mesh node key` prints it on \
-             the machine. Then run on the vault's machine:"
+            "next: register the key of each machine that gets secrets. `quartermaster-mesh node key` prints \
+             the key on that machine. Then run on the vault's machine:"
                 .to_owned(),
         );
     }
@@ -349,7 +355,7 @@ pub struct AccountsArgs {
     /// Accounts with their public keys: `provisioner.web1=UABC...`. With --json, keys may be omitted
     #[arg(value_name = "ACCOUNT[=NKEY]", required = true)]
     accounts: Vec<String>,
-    /// Print the table as JSON instead of the broker's configuration
+    /// Print the permissions as JSON instead of as broker configuration
     #[arg(long)]
     json: bool,
 }

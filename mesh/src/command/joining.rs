@@ -36,17 +36,18 @@ const MAX_TOKEN: u16 = 16 * 1024;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct InviteArgs {
-    /// The machines that may join with it: `web1` or `web[001-250].example.net`
+    /// The machines that may join with this invitation (a join token): `web1` or `web[001-250].example.net`
     #[arg(value_name = "NODES", required_unless_present = "choria")]
     names: Option<NamePattern>,
-    /// How long it can be used
+    /// How long the invitation is valid
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_cfg_duration)]
     valid_for: Duration,
-    /// For machines that come and go: a name can be used again after ten minutes offline, and machines that
-    /// stay away are forgotten
+    /// For short-lived machines, as in autoscaling: a name can be reused after ten minutes offline, and
+    /// machines that stay offline are deleted
     #[arg(long)]
     ephemeral: bool,
-    /// Print the three settings for the `configuration` in a helper's reply instead
+    /// Instead of an invitation, print the three settings that let Choria servers join; add them to
+    /// `configuration` in your rules or your helper's response
     #[arg(long, conflicts_with_all = ["names", "valid_for", "ephemeral"])]
     choria: bool,
 }
@@ -79,18 +80,19 @@ pub(super) fn invite(site_args: &SiteArgs, args: &InviteArgs, out: &mut Out) -> 
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct JoinArgs {
-    /// Join as the Choria server with this configuration, instead of reading an invitation from standard
-    /// input
+    /// Authenticate with the credentials of the Choria server that has this configuration file, instead of
+    /// reading an invitation from standard input
     #[arg(long, value_name = "FILE")]
     choria_config: Option<PathBuf>,
-    /// This machine's name [default: the one in the invitation, or the host name if that has several]
+    /// This machine's name [default: the one in the invitation, or the host name if the invitation is for
+    /// several machines]
     #[arg(long, value_name = "NAME", conflicts_with = "choria_config")]
     node: Option<String>,
-    /// Folder for keys and settings. With the default, the systemd units of client and engine are enabled and
-    /// started
+    /// Directory for keys and settings. With the default, the systemd units of client and engine are enabled
+    /// and started
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
-    /// For trials: run client and engine in this process, and write all files below DIR/root
+    /// For trying it out: run the client and the engine in this process, and write all files below DIR/root
     #[arg(long, requires = "dir")]
     run: bool,
     /// How long to retry
@@ -120,7 +122,8 @@ pub(super) async fn join(args: &JoinArgs, log: &LogArgs, out: &mut Out) -> Comma
     if args.dir.is_none() {
         let has_started = systemctl("enable") && systemctl("restart");
         if !has_started {
-            return Ok(fail("could not start the units quartermaster-engine and quartermaster-node"));
+            return Ok(fail("could not start the units quartermaster-engine and quartermaster-node: see \
+                 `systemctl status` for these units"));
         }
     }
     Ok(Exit::Success)

@@ -31,9 +31,10 @@ const CREDENTIAL: &str = "provisioner-broker";
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum MachineCommand {
-    /// Create the missing keys of a machine's client, engine and tool runner, instead of letting it join
+    /// Create missing keys for a machine's client, engine and tool runner, as an alternative to `join`
     Add {
-        /// Also for the helper of this provider on the machine; may be given more than once
+        /// Also create a key for the helper of this provider module on the machine; may be given more than
+        /// once
         #[arg(long = "provider", value_name = "MODULE")]
         providers: Vec<String>,
         #[command(flatten)]
@@ -41,10 +42,9 @@ pub enum MachineCommand {
     },
     /// Replace every key of a machine
     Rotate(MachineArgs),
-    /// Delete every key of a machine, so that the broker refuses its logins
+    /// Delete a machine's keys, so that the broker refuses it
     Remove(MachineArgs),
-    /// List the machines that have joined, wait to be accepted, or are only named in a group, and whether
-    /// they are online
+    /// List joined, pending and declared machines, and whether they are online
     List {
         /// Print JSON
         #[arg(long)]

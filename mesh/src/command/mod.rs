@@ -66,15 +66,15 @@ use crate::command::compat::{Translated, translate};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum MeshCommand {
-    /// Keep this machine's files up to date
+    /// Run the client, which keeps this machine's files up to date
     Node(Box<NodeArgs>),
-    /// Write this machine's files for the client, with the necessary rights
+    /// Run the engine, the privileged service that writes files
     Engine(Box<EngineArgs>),
-    /// Store the mesh's secrets and give each to the machines that need it
+    /// Run the vault, or manage the secrets that it stores
     Vault(Box<VaultArgs>),
-    /// Let machines join, run rollouts, and watch the mesh
+    /// Run the service for joining, rollouts and monitoring
     Serve(Box<WithSite<ServeArgs>>),
-    /// Make this machine a member of a mesh
+    /// Join this machine to a mesh
     Join(JoinArgs),
     #[command(flatten)]
     Operator(Box<OperatorCommand>),
@@ -82,51 +82,51 @@ pub enum MeshCommand {
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum OperatorCommand {
-    /// Create keys and the broker's configuration; with --server also buckets and streams
+    /// Create keys, broker configuration, buckets and streams
     Init(WithSite<InitArgs>),
-    /// Print a token with which machines can join
+    /// Print an invitation (a join token) for new machines
     Invite(WithSite<InviteArgs>),
     /// Accept the new keys of a machine that has joined before
     Accept(WithSite<AcceptArgs>),
-    /// Disconnect a machine and revoke its keys; the same as `machine remove`
+    /// Disconnect a machine and revoke its keys (`machine remove`)
     Remove(WithSite<MachineArgs>),
     /// Show what `apply` would change
     Diff(WithSite<DiffArgs>),
-    /// Make the mesh equal to a folder with mesh.yaml and modules/
+    /// Apply the declared state in a directory with mesh.yaml
     Apply(WithSite<ApplyArgs>),
-    /// Write such a folder from the mesh, with its members
+    /// Export the declared state and the members to a directory
     Export(WithSite<ExportArgs>),
-    /// Ask all machines, and say whether the mesh is all right
+    /// Poll all machines and show the health of the mesh
     Status(WithSite<StatusArgs>),
-    /// Show the status again and again, until Ctrl-C
+    /// Show the status continuously, until Ctrl-C
     Watch(WithSite<WatchArgs>),
     /// Manage groups of machines
     Group(Subcommands<GroupCommand>),
     /// Show, pause and undo rollouts
     Rollout(Subcommands<RolloutCommand>),
-    /// List, add and remove machines, replace their keys
+    /// List, add and remove machines, and rotate their keys
     Machine(Subcommands<MachineCommand>),
     /// Upload templates and print their reference for plans
     Publish(WithSite<PublishArgs>),
-    /// Assign a module to a machine or a group: check, sign and publish it
+    /// Assign a module to a machine or a group
     Assign(WithSite<AssignArgs>),
     /// Remove a module from a machine or a group
     Unassign(WithSite<UnassignArgs>),
     /// Set, remove, list and explain config values
     Config(Subcommands<ConfigCommand>),
-    /// Answer a module's provision request in place of the provider's helper
+    /// Set the values that a provider supplies to a module
     Bind(WithSite<BindArgs>),
     /// Show the last report about each module
     Report(WithSite<ReportArgs>),
-    /// Show what modules need, and who provides it
+    /// Show the values that modules need, and their sources
     Needs(WithSite<NeedsArgs>),
-    /// Check a folder with mesh.yaml, a catalogue, a module's file or an assignment without a broker
+    /// Validate a directory, module or template without a broker
     Check(CheckModulesArgs),
-    /// Show assignments and their state, or everything about one module
+    /// Show assignments and their state, or one module in detail
     Show(WithSite<ShowArgs>),
-    /// Print the permissions of each account as configuration of the broker
+    /// Print account permissions as broker configuration
     Accounts(AccountsArgs),
-    /// Print the files that a folder with mesh.yaml gives a machine, without a broker
+    /// Render a machine's files from a directory, without a broker
     Render(RenderArgs),
 }
 

@@ -31,11 +31,11 @@ use crate::wire::{Kind, key};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct PublishArgs {
-    /// Folder of templates, or an archive of them (tar, plain or compressed with gzip or zstd)
+    /// Directory of templates, or an archive of them (tar, plain or compressed with gzip or zstd)
     #[arg(value_name = "DIR|ARCHIVE")]
     templates: PathBuf,
-    /// Name in the object store [default: for a folder its name and the start of the digest, for an archive
-    /// its file name]
+    /// Name in the object store [default: a directory's name with the start of its digest, or an archive's
+    /// file name]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// Print JSON
@@ -51,15 +51,15 @@ pub struct AssignArgs {
     /// The module
     #[arg(value_name = "MODULE")]
     module: String,
-    /// The module's file (module.json); without it, none of its files are written
+    /// The module's file (module.json); without this option, the module writes no files
     #[arg(long = "module", value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Its templates: a reference printed by `publish`, or a folder to publish now [default: the reference in
-    /// FILE]
+    /// The module's templates: a reference printed by `publish`, or a directory to publish now [default: the
+    /// reference in FILE]
     #[arg(long, value_name = "REFERENCE|DIR", requires = "file")]
     templates: Option<String>,
-    /// A placement value for this machine: `port.http=3000`, `dir.data=/var/lib/forge`; may be given more
-    /// than once
+    /// A placement value, such as a port or path on this machine: `port.http=3000`,
+    /// `dir.data=/var/lib/forge`; may be given more than once
     #[arg(long = "set", value_name = "KIND.NAME=VALUE", value_parser = parse_placement, requires = "file")]
     placement: Vec<(Kind, String, Json)>,
     #[command(flatten)]
@@ -74,8 +74,8 @@ pub struct UnassignArgs {
     /// The module
     #[arg(value_name = "MODULE")]
     module: String,
-    /// Put back the files that the module replaced instead of deleting them, and notify their programs; this
-    /// also works after its removal
+    /// Restore the original files that the module replaced instead of deleting them, and notify the services
+    /// that use them; this also works after the module was removed
     #[arg(long)]
     restore: bool,
     #[command(flatten)]
@@ -84,8 +84,8 @@ pub struct UnassignArgs {
 
 /// Parses `KIND.NAME=VALUE`. A value that isn't valid JSON is a string.
 fn parse_placement(text: &str) -> Result<(Kind, String, Json), String> {
-    let (name, value) = text.split_once('=').ok_or("write KIND.NAME=VALUE")?;
-    let (kind, name) = name.split_once('.').ok_or("write KIND.NAME=VALUE")?;
+    let (name, value) = text.split_once('=').ok_or("expected KIND.NAME=VALUE")?;
+    let (kind, name) = name.split_once('.').ok_or("expected KIND.NAME=VALUE")?;
     let kind = Kind::from_name(kind).filter(|kind| kind.is_placement());
     let kind = kind.ok_or("the kind must be dir, access, port, seat or machine")?;
     if name.is_empty() {
@@ -214,7 +214,7 @@ fn module_file(path: &Path) -> Result<ModuleFile, MeshError> {
         .map_err(|fault| MeshError::refused(format!("{}: {fault}", path.display())))?;
     for place in unknown {
         let place = escaped(&place);
-        say(&format!("warning: {}: {place}: unknown member, ignored\n", path.display()));
+        say(&format!("warning: {}: {place}: unknown field, ignored\n", path.display()));
     }
     Ok(file)
 }
@@ -227,11 +227,12 @@ pub(super) async fn unassign(site_args: &SiteArgs, args: &UnassignArgs, out: &mu
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct CheckModulesArgs {
-    /// A folder with mesh.yaml, a module's file, an assignment, a module's folder, or a catalogue: a folder
-    /// with a folder for each module, which has a module.json and a folder templates
+    /// A directory with mesh.yaml, a module's file or directory, an assignment, or a module catalog (a
+    /// directory with one subdirectory per module, each with module.json and templates/)
     #[arg(value_name = "FILE|DIR")]
     path: PathBuf,
-    /// Its templates: an archive or a folder [default: the folder `templates` beside the file]
+    /// The module's templates: an archive or a directory [default: the directory `templates` next to the
+    /// file]
     #[arg(long, value_name = "PATH", conflicts_with = "template")]
     templates: Option<PathBuf>,
     /// FILE is a single template
@@ -240,7 +241,7 @@ pub struct CheckModulesArgs {
     /// With --template: allow filters in placeholders
     #[arg(long, requires = "template")]
     filters: bool,
-    /// Also fail for warnings and unknown members
+    /// Also fail for warnings and unknown fields
     #[arg(long)]
     strict: bool,
     #[command(flatten)]
@@ -256,13 +257,14 @@ pub(super) fn check(args: &CheckModulesArgs, out: &mut Out) -> Exit {
     }
     if args.jinja.earlier_jinja {
         return fail(
-            "--earlier-jinja needs a folder with mesh.yaml: in a single module, name the template with \"jinja\"",
+            "--earlier-jinja needs a directory with mesh.yaml: for a single module, use the field \"jinja\" \
+             instead of \"template\" to name the template",
         );
     }
 
     match findings(args) {
         Ok(found) if found.is_empty() => {
-            fail(&format!("{} contains neither {MODULE} nor a folder with one", args.path.display()))
+            fail(&format!("{} contains neither {MODULE} nor a subdirectory with that file", args.path.display()))
         }
         Ok(mut found) => {
             if args.strict {
@@ -286,7 +288,7 @@ fn findings(args: &CheckModulesArgs) -> Result<Vec<Findings>, OfflineError> {
 /// Turns warnings and unknown members into faults.
 fn make_strict(found: &mut Findings) {
     found.faults.append(&mut found.warnings);
-    found.faults.extend(found.unknown.drain(..).map(|place| format!("{place}: unknown member")));
+    found.faults.extend(found.unknown.drain(..).map(|place| format!("{place}: unknown field")));
 }
 
 /// Prints the result of `check`. The `needs` are the values that the templates use; only faults fail it.

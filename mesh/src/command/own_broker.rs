@@ -115,7 +115,7 @@ impl Mesh for OwnBrokerMesh<'_> {
 
     /// Completes the sentence about a machine that `remove` doesn't know.
     fn unknown_machine(&self) -> &'static str {
-        "is not a member: see `quartermaster-mesh machine list`"
+        "is not a member of the mesh: see `quartermaster-mesh machine list`"
     }
 
     /// The operator needn't reload this broker after a change of accounts.

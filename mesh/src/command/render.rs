@@ -26,14 +26,15 @@ use crate::wire::plan::JinjaRules;
 
 #[derive(Debug, Clone, Copy, clap::Args)]
 pub(super) struct JinjaArgs {
-    /// Fill files with "engine":"jinja" by the rules of version 0.2.0, as plans that it stored do
+    /// Render files with "engine":"jinja" by the Jinja rules of version 0.2.0, which modules assigned by that
+    /// version still use
     #[arg(long)]
     pub earlier_jinja: bool,
 }
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct RenderArgs {
-    /// The folder with mesh.yaml and modules/
+    /// The directory with mesh.yaml and modules/
     #[arg(value_name = "DIR")]
     dir: PathBuf,
     /// The machine
@@ -42,7 +43,7 @@ pub struct RenderArgs {
     /// Print only the content of this file, byte for byte
     #[arg(value_name = "PATH", conflicts_with_all = ["out", "json"])]
     path: Option<String>,
-    /// Write the files below this folder, which must be new or empty
+    /// Write the files below this directory, which must be new or empty
     #[arg(long, value_name = "DIR", conflicts_with = "json")]
     out: Option<PathBuf>,
     #[command(flatten)]
@@ -116,7 +117,7 @@ pub(super) async fn render(args: &RenderArgs, out: &mut Out) -> CommandResult {
     if !known.contains(&args.node) {
         let similar = hint(near(&args.node, known.iter().map(String::as_str)));
         return Err(MeshError::refused(format!(
-            "{} has no machine {}{similar}",
+            "{} declares no machine {}{similar}",
             args.dir.display(),
             args.node
         )));
@@ -154,7 +155,7 @@ fn content_of<'m>(machine: &'m MachinePreview<'_>, path: &str) -> Result<&'m [u8
         return Err(MeshError::refused(format!("no module of this machine has the file {path}{similar}")));
     };
     file.content()
-        .ok_or_else(|| MeshError::refused(format!("only the machine can fill {path}: see the warnings")))
+        .ok_or_else(|| MeshError::refused(format!("{path} can only be rendered on the machine itself: the warnings give the reason")))
 }
 
 /// Writes the files that can be filled, and returns their number. They stay inside the folder, because the
@@ -162,7 +163,7 @@ fn content_of<'m>(machine: &'m MachinePreview<'_>, path: &str) -> Result<&'m [u8
 fn write_files(machine: &MachinePreview<'_>, folder: &Path) -> Result<usize, MeshError> {
     fs::create_dir_all(folder).map_err(MeshError::write(folder))?;
     if folder.read_dir().map_err(MeshError::read(folder))?.next().is_some() {
-        return Err(MeshError::refused(format!("{} is not empty: choose another folder", folder.display())));
+        return Err(MeshError::refused(format!("{} is not empty: choose another directory", folder.display())));
     }
 
     let mut count = 0;
@@ -196,7 +197,7 @@ fn files_text(machine: &MachinePreview<'_>) -> String {
         match (file.as_text(), file.content()) {
             (Some(text), _) => format!("{heading}\n{}", printable(text)),
             (None, Some(bytes)) => format!("{heading}\n(binary, {})\n", counted(bytes.len(), "byte")),
-            (None, None) => format!("{heading}\n(not filled)\n"),
+            (None, None) => format!("{heading}\n(not rendered)\n"),
         }
     });
     files.collect::<Vec<_>>().join("\n")

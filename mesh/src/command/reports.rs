@@ -32,7 +32,7 @@ pub struct ReportArgs {
     /// Show new reports until Ctrl-C
     #[arg(long)]
     watch: bool,
-    /// Exit with 1 if a module is in one of these states; with --watch, as soon as a report says so
+    /// Exit with 1 if a module is in one of these states; with --watch, as soon as a report has such a state
     #[arg(long, value_name = "STATE,...", value_delimiter = ',', value_parser = ["applied", "waiting", "failed", "removed", "behind", "offline", "unknown", "unchecked"])]
     fail_on: Vec<String>,
     /// JSON output: one list, or with --watch a line for each report

@@ -40,29 +40,29 @@ pub enum RolloutCommand {
     Status {
         /// Only this module
         module: Option<String>,
-        /// This rollout instead of the last one
+        /// Show the rollout with this ID instead of the last one
         #[arg(long, value_name = "ID", requires = "module")]
         id: Option<String>,
-        /// Follow it to its end; the exit code is 1 if it was rolled back or replaced
+        /// Follow the rollout until it ends; exit with 1 if it was rolled back or replaced
         #[arg(long, requires = "module")]
         watch: bool,
         /// Print JSON, one line for each rollout
         #[arg(long)]
         json: bool,
     },
-    /// Change no further machines
+    /// Pause a rollout, so that no more machines are updated
     Pause(RolloutArgs),
-    /// Continue after a pause, or change the speed
+    /// Resume a paused rollout, or change its speed
     Resume {
         #[command(flatten)]
         args: RolloutArgs,
-        /// A new limit for this rollout
+        /// How many machines this rollout may update at the same time
         #[arg(long, value_name = "N|N%")]
         max_parallel: Option<MaxParallel>,
     },
-    /// Give all changed machines their old state
+    /// Roll all updated machines back to the previous revision
     Undo(RolloutArgs),
-    /// Don't wait for machines that are offline; they get the change when they return
+    /// Stop waiting for offline machines; they get the change when they return
     Finish(RolloutArgs),
 }
 
@@ -125,7 +125,7 @@ async fn show_one(
     let last = snapshot.rollouts(module).last;
     let Some(wanted) = id.or(last.as_ref().map(|last| last.id.as_str())) else {
         say(&format!(
-            "{} has had no rollout; `quartermaster-mesh report` shows its state\n",
+            "{} has had no rollout; `quartermaster-mesh report` shows the state of the module\n",
             escaped(module)
         ));
         return Ok(Exit::Success);
@@ -136,7 +136,7 @@ async fn show_one(
     // Without an ID, the user asks about the module's last change. An older rollout's failure must not become
     // its exit code.
     if watch && id.is_none() && last.as_ref().is_some_and(|last| last.is_superseded) {
-        say("the module was changed after this rollout, without another one\n");
+        say("the module was changed again after this rollout, and that change had no rollout\n");
         return Ok(Exit::Success);
     }
     Ok(exit)
@@ -199,7 +199,8 @@ fn check_linked_undo(snapshot: &Snapshot, module: &str) -> Result<(), MeshError>
     match own.iter().chain(linked.keys().copied()).find(|name| !can_follow(name)) {
         None => Ok(()),
         Some(other) => Err(MeshError::refused(format!(
-            "{module} can only be rolled back together with {other}, which has new secrets or was changed since: apply the earlier folder instead"
+            "{module} can only be rolled back together with {other}, which has new secrets or was changed \
+             after the rollout: apply the previous version of the directory instead"
         ))),
     }
 }
@@ -254,7 +255,8 @@ async fn wait_for_secret_rollout(operator: &Operator, name: &str) -> Result<(), 
     }
 
     say(
-        "waiting for the vault, which may have a new secret to roll out; with --id, this command doesn't need it\n",
+        "waiting for the vault, which may have a new secret to roll out; to follow a known rollout without \
+         the vault, use --id\n",
     );
     retry_during(|error| matches!(error, MeshError::NoVault) || error.is_transient(), start).await
 }
@@ -322,12 +324,14 @@ fn control(
         }
         (Finish(_), Running) => rollout.skips_offline = true,
         (Undo(_), Done) if !rollout.secrets.is_empty() => {
-            return Err(MeshError::refused("the vault no longer has the old value: set it again"));
+            return Err(MeshError::refused("cannot undo the rollout, because the vault no longer has the old \
+                 value of the secret: set the old value again with `vault set`"));
         }
         // `base` is the old revision, which is only kept until the module's next change.
         (Undo(_), Done) if rollout.is_superseded || module.base.is_none() => {
             return Err(MeshError::refused(
-                "the module was changed after this rollout: assign or set the old state again",
+                "cannot undo the rollout, because the module was changed after this rollout: restore the \
+                 previous revision with `apply`, `assign` or `config set`",
             ));
         }
         (Undo(_), Running | Done) => rollouts.roll_back("undone by an operator".to_owned(), Some(module)),
@@ -439,7 +443,8 @@ async fn follow(
                 let has_skipped = skip_offline(operator, &view).await?;
                 if !has_skipped {
                     let exit = fail(&format!(
-                        "no machine is online to try the change, so the rollout keeps waiting; to store it without a check, run `quartermaster-mesh rollout finish {module}`"
+                        "no machine is online to test the change, so the rollout keeps waiting; to release \
+                         the change without a health check, run `quartermaster-mesh rollout finish {module}`"
                     ));
                     return Ok((exit, view));
                 }
@@ -502,7 +507,7 @@ pub(super) async fn follow_rollouts<'a>(
         } else if view.unchecked.len() > allowed {
             let machines = counted(view.unchecked.len(), "machine");
             exit =
-                fail(&format!("the change of {} is stored, but unchecked on {machines}", escaped(&module)));
+                fail(&format!("the change of {} is stored, but its health could not be checked on {machines}", escaped(&module)));
         }
     }
     Ok(exit)

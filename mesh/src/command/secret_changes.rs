@@ -113,7 +113,8 @@ async fn update_vault(operator: &Operator) -> Result<(), MeshError> {
     match activate_batches(&operator.connections, &operator.store).await {
         Err(MeshError::NoVault) if operator.connections.vault_status().await.is_some() => {
             Err(MeshError::refused(
-                "the vault runs, but did not accept a revision's secrets: see its log, and upgrade it if it is older than this program",
+                "the vault is running, but did not accept the secrets of the new revision: read the vault's \
+                 log, and upgrade the vault if it is older than this command",
             ))
         }
         result => result.map(drop),
@@ -143,11 +144,11 @@ pub(super) async fn check_restored_secrets(
     if let Some(operator) = connected.and_then(|result| result.or_log("connect to the broker")) {
         match operator.check_restored_secrets(&names, is_deletion).await {
             result @ (Ok(()) | Err(MeshError::Refused(_))) => return result,
-            Err(error) => tracing::debug!(component = "mesh", %error, "could not check for a restore"),
+            Err(error) => tracing::debug!(component = "mesh", %error, "could not check whether a backup was restored"),
         }
     }
 
-    warn(["could not check whether a restore has lost values that belong to this secret"]);
+    warn(["could not check whether values that belong with this secret were lost when a backup was restored"]);
     Ok(())
 }
 
@@ -185,7 +186,7 @@ pub(super) async fn declare_group_secrets(operator: &Operator, names: &[&str]) -
         let side = snapshot.rollouts(module).side();
         let plan_of = |node: &String| read_plan(&snapshot.modules.get(module)?.entry(side, node, PLAN)?);
         if !group.machines.iter().filter_map(plan_of).any(|plan| secret.is_in(&plan)) {
-            warn([format!("no machine gets {name}, because no member of {target} has a plan that names it")]);
+            warn([format!("no machine gets {name}, because no member of {target} has a module that uses this secret")]);
         }
     }
     Ok(())

@@ -8,7 +8,8 @@ use crate::wire::vault::SecretName;
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct SecretDiffArgs {
-    /// Also show where a new value of this secret would go; may be given more than once. FILE is not read
+    /// Also show which machines and files a new value of this secret would affect; may be given more than
+    /// once. FILE is not read
     #[arg(long = "secret", value_name = "NAME[=FILE]", value_parser = secret_name)]
     pub set: Vec<String>,
     /// Also show what `vault delete` of this secret would do; may be given more than once
@@ -42,7 +43,7 @@ pub(super) fn describe_secret(effect: &SecretPreview) -> String {
         lines.push(format!("  changes {}", listed(&effect.files)));
     }
     if !effect.waiting.is_empty() {
-        lines.push(format!("  no value is left on {}, where the files stay", machine_names(&effect.waiting)));
+        lines.push(format!("  leaves {} without a value, so the existing files are kept there", machine_names(&effect.waiting)));
     }
     lines.iter().map(|line| escaped(line) + "\n").collect()
 }

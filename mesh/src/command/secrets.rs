@@ -41,7 +41,7 @@ pub struct SocketArgs {
     /// or else the mesh's broker]
     #[arg(long, value_name = "PATH")]
     socket: Option<PathBuf>,
-    /// The operator's folder
+    /// The site directory, which has the mesh's keys
     #[arg(long, value_name = "DIR", env = "QM_MESH_SITE", default_value = SITE)]
     site: PathBuf,
 }
@@ -50,7 +50,7 @@ pub struct SocketArgs {
 pub(super) type SecretFile = (String, PathBuf);
 
 pub(super) fn secret_file(text: &str) -> Result<SecretFile, String> {
-    let (name, file) = text.split_once('=').ok_or("write NAME=FILE")?;
+    let (name, file) = text.split_once('=').ok_or("expected NAME=FILE")?;
     name.parse::<SecretName>().map_err(|fault| fault.to_string())?;
     Ok((name.to_owned(), file.into()))
 }
@@ -103,7 +103,8 @@ fn trimmed(value: &[u8]) -> &[u8] {
 fn doubt(value: &[u8]) -> Option<&'static str> {
     if value.trim_ascii().is_empty() {
         Some(
-            "the value is empty or only white space; `quartermaster-mesh vault undo NAME` brings back the one that it replaces",
+            "the value is empty or only white space; `quartermaster-mesh vault undo NAME` restores the \
+             previous value",
         )
     } else if value.starts_with(BYTE_ORDER_MARK) {
         Some("the value begins with a byte order mark, which is stored too; --trim removes it")
@@ -182,7 +183,8 @@ async fn start_rollout(
         store.latest().check_readable(module).inspect_err(|_| {
             tracing::warn!(
                 component = "mesh",
-                "the secret is staged, and waits for a `serve` that can read its module"
+                "the rollout of the new secret cannot start until `serve` is upgraded to a version that can \
+                 read the module"
             );
         })?;
     }
@@ -202,7 +204,7 @@ impl SocketArgs {
         let has_broker = site_args.own_broker().is_ok();
         if wait && !has_broker {
             return Err(MeshError::refused(
-                "--wait needs the operator's folder of a mesh with its own broker: use --site",
+                "--wait needs the site directory of a mesh with its own broker: use --site",
             ));
         }
 
@@ -219,7 +221,8 @@ impl SocketArgs {
                 declare_group_secrets(&site_args.operator().await?, &new_names).await?;
             } else {
                 warn([
-                    "groups can only be checked with the operator's folder of a mesh with its own broker: use --site",
+                    "groups can only be checked with the site directory of a mesh with its own broker: use \
+                     --site",
                 ]);
             }
         }
@@ -323,12 +326,12 @@ fn why_at_once(request: &OperatorRequest, reply: &AdminReply) -> Option<&'static
     let is_for_one_machine = |name: &&str| split_target(name).1.is_some() && group_of(name).is_none();
     let is_credential = |name: &&str| !matches!(name.parse(), Ok(SecretName::Own { .. }));
     if names.iter().any(is_for_one_machine) {
-        Some("it is the secret of a single machine")
+        Some("the secret belongs to a single machine")
     } else if names.iter().any(is_credential) {
-        Some("it is a credential")
+        Some("the secret is a provider credential, which must match what the provider has set up")
     } else {
         let is_deletion = matches!(reply, AdminReply::Deleted(_));
-        is_deletion.then_some("no machine with a rollout policy gets another value in its place")
+        is_deletion.then_some("no machine with a rollout policy gets another value in place of the deleted secret")
     }
 }
 

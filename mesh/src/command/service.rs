@@ -30,14 +30,15 @@ const MIN_TOKEN: usize = 16;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ServeArgs {
-    /// Seconds for which the logins of machines are valid; they are renewed after half of that
+    /// Lifetime of the machines' credentials in seconds; they are renewed after half of that time
     #[arg(long, value_name = "SECONDS", default_value_t = MAX_LOGIN_SECONDS, value_parser = 5..=MAX_LOGIN_SECONDS)]
     login_lifetime: i64,
-    /// Folder for the copies from which a broker is repaired [default: systemd's StateDirectory, or `copy` in
-    /// --site]
+    /// Directory for the copy of the mesh's state, from which data that a broker loses is restored [default:
+    /// systemd's StateDirectory, or `copy` in --site]
     #[arg(long = "state-dir", value_name = "DIR", env = "STATE_DIRECTORY")]
     state: Option<PathBuf>,
-    /// How long an ephemeral machine must stay away before it is forgotten; at least ten minutes
+    /// How long an ephemeral machine must be offline before its keys and records are deleted; at least ten
+    /// minutes
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_cfg_duration)]
     forget_after: Duration,
     /// How long an ephemeral machine must be offline before another can have its name, for tests
@@ -46,10 +47,10 @@ pub struct ServeArgs {
     /// Address for Prometheus metrics (path /metrics) [default: none]
     #[arg(long, value_name = "HOST:PORT")]
     metrics: Option<String>,
-    /// Address for a read-only page with the status [default: none]
+    /// Address for the read-only web UI [default: none]
     #[arg(long, value_name = "HOST:PORT")]
     page: Option<String>,
-    /// File with the password for the page; needed unless only this machine can reach it
+    /// File with the password for the web UI; required unless --page is a loopback address
     #[arg(long, value_name = "FILE", requires = "page")]
     page_token_file: Option<PathBuf>,
 }
@@ -113,10 +114,10 @@ fn start(site_args: &SiteArgs, args: &ServeArgs, log: &LogArgs) -> Result<Exit, 
 
         let Some(page) = page else { return };
         if let Ok(address) = page.local_addr() {
-            tracing::info!(%address, "serving the page");
+            tracing::info!(%address, "serving the web UI");
         }
         if let Err(error) = serve_http(vec![page], None, move |routes| page_routes(routes, running, token)) {
-            tracing::warn!(%error, "could not start the listener for the page");
+            tracing::warn!(%error, "could not start the listener for the web UI");
         }
     };
 
@@ -135,14 +136,14 @@ fn page_token(args: &ServeArgs, page: &TcpListener) -> Result<Option<Digest>, Me
         return if is_local {
             Ok(None)
         } else {
-            Err(MeshError::refused("a page that other machines can reach needs --page-token-file"))
+            Err(MeshError::refused("--page is not a loopback address, so the web UI needs a password: add --page-token-file"))
         };
     };
 
     let token = read_bytes(path, SMALL_FILE).map_err(MeshError::read(path))?;
     if token.trim_ascii().len() < MIN_TOKEN {
         return Err(MeshError::refused(format!(
-            "the token in {} must have at least {MIN_TOKEN} characters",
+            "the web UI password in {} must have at least {MIN_TOKEN} characters",
             path.display()
         )));
     }

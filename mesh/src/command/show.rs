@@ -118,14 +118,14 @@ fn state_of(assigned: &AssignedModule) -> (String, String) {
         return ("failed".to_owned(), escaped(&fault));
     }
     if assigned.assignment.plan().is_none() {
-        return ("unplanned".to_owned(), "it has no plan".to_owned());
+        return ("unplanned".to_owned(), "the module was assigned without a plan (module.json), so it writes no files".to_owned());
     }
     if let Some(present) = &assigned.present {
         return state_now(assigned.report.as_ref(), present);
     }
 
     match &assigned.report {
-        None => ("unknown".to_owned(), "no report from its client yet".to_owned()),
+        None => ("unknown".to_owned(), "no report from the machine's client yet".to_owned()),
         // The revision is that of the assignment in its bucket, so this report is about another assignment.
         Some(report) if report.revision != assigned.revision => {
             let state = if matches!(report.outcome, Outcome::Applied { .. }) {
@@ -133,7 +133,7 @@ fn state_of(assigned: &AssignedModule) -> (String, String) {
             } else {
                 report.outcome.as_str()
             };
-            (state.to_owned(), format!("revision {}, not yet {}", report.revision, assigned.revision))
+            (state.to_owned(), format!("the machine reports revision {}, not yet {}", report.revision, assigned.revision))
         }
         Some(report) => (report.outcome.as_str().to_owned(), summarize(report)),
     }
@@ -256,7 +256,7 @@ mod tests {
         let reported = AssignedModule { report: Some(report(7)), ..with_plan() };
         assert_eq!(state_of(&reported), ("failed".to_owned(), "why".to_owned()));
         let older = AssignedModule { report: Some(report(6)), ..with_plan() };
-        assert_eq!(state_of(&older).1, "revision 6, not yet 7");
+        assert_eq!(state_of(&older).1, "the machine reports revision 6, not yet 7");
         check(
             &AssignedModule { signature_error: Some("it is not signed".to_owned()), ..reported },
             "rejected",
@@ -297,7 +297,7 @@ mod tests {
         assert_eq!(shown["provisioning"]["files"][0]["path"], "/etc/a");
         assert_eq!(
             (&shown["state"], &shown["what"]),
-            (&json!("unknown"), &json!("no report from its client yet"))
+            (&json!("unknown"), &json!("no report from the machine's client yet"))
         );
     }
 }

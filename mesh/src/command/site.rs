@@ -21,10 +21,10 @@ pub(super) const SITE: &str = "/etc/quartermaster/mesh";
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct SiteArgs {
-    /// Folder of the mesh's keys
+    /// The site directory, which has the mesh's keys
     #[arg(long, global = true, value_name = "DIR", env = "QM_MESH_SITE", default_value = SITE)]
     pub site: PathBuf,
-    /// Brokers [default: those given to `init --server`]
+    /// Addresses of the NATS brokers [default: those given to `init --server`]
     #[arg(long = "server", global = true, value_name = "HOST:PORT,...", env = "QM_MESH_SERVER")]
     pub servers: Option<String>,
 }

@@ -27,8 +27,9 @@ const MAX_FINDINGS: usize = 15;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct StatusArgs {
-    /// Exit with 1 if a module is in one of these states, if one of the `services` has a problem, or on `any`
-    /// problem. A stopped unit and a machine without systemd only count for `unchecked`
+    /// Exit with 1 if a module is in one of these states. `services` matches a problem with the mesh's own
+    /// services, and `any` matches every problem. Stopped units and machines without systemd only match
+    /// `unchecked`
     #[arg(long, value_name = "STATE,...", value_delimiter = ',', value_parser = ["failed", "offline", "waiting", "behind", "unknown", "unchecked", "services", "any"])]
     fail_on: Vec<String>,
     /// Print JSON
@@ -38,10 +39,10 @@ pub struct StatusArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct WatchArgs {
-    /// Time between two looks, at least 1s. Each look asks all machines
+    /// Time between status polls, at least 1s. Each poll queries all machines
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_cfg_duration)]
     every: Duration,
-    /// Print JSON, one line for each look
+    /// Print JSON, one line for each status poll
     #[arg(long)]
     json: bool,
 }
@@ -64,7 +65,7 @@ pub(super) async fn watch(site_args: &SiteArgs, args: &WatchArgs, out: &mut Out)
 
             let time = rfc3339(now().seconds());
             let shown = match Terminal::of_stdout() {
-                Some(_) => format!("{REDRAW}{shown}\n{time}   Ctrl-C ends\n"),
+                Some(_) => format!("{REDRAW}{shown}\n{time}   Ctrl-C to quit\n"),
                 None => format!("{time}\n{shown}\n"),
             };
             print(out, args.json, &value, &shown);
@@ -169,7 +170,7 @@ fn screen(status: &MeshStatus) -> Screen {
     let mut notes = Vec::new();
     let more = status.findings.len().saturating_sub(MAX_FINDINGS);
     if more > 0 {
-        notes.push(("more", format!("{more} further problems: see `quartermaster-mesh show`")));
+        notes.push(("more", format!("{more} more problems: see `quartermaster-mesh show`")));
     }
     notes.extend(status.rollouts.iter().flat_map(RolloutView::lines).map(|line| ("rollout", line)));
 
@@ -180,8 +181,8 @@ fn screen(status: &MeshStatus) -> Screen {
             continue;
         };
         let remedy = problem.command.as_deref().unwrap_or(match name {
-            "serve" => "on its machine: systemctl status quartermaster-mesh",
-            "vault" => "on its machine: systemctl status quartermaster-vault",
+            "serve" => "where `serve` runs: systemctl status quartermaster-mesh",
+            "vault" => "where the vault runs: systemctl status quartermaster-vault",
             _ => "read the logs of the brokers",
         });
         troubles.push((format!("{name}: {}", problem.what), remedy.to_owned()));
@@ -235,7 +236,7 @@ pub(super) async fn present(
 
             let is_offline = found.state == Condition::Offline;
             if is_offline && removed.contains(&node) {
-                "it was removed from the mesh".clone_into(&mut found.reason);
+                "the machine was removed from the mesh".clone_into(&mut found.reason);
             }
             // Such a machine was invited to come and go, so being offline is no problem.
             if is_offline && ephemeral.contains(&node) {

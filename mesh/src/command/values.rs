@@ -26,10 +26,10 @@ pub enum ConfigCommand {
         /// The value as JSON; anything else is a string
         #[arg(value_name = "JSON", allow_hyphen_values = true, required_unless_present_any = ["file", "json_file"])]
         value: Option<String>,
-        /// Take the text of this file as a string
+        /// Use the content of this file as a string value
         #[arg(long, value_name = "FILE", conflicts_with_all = ["value", "json_file"])]
         file: Option<PathBuf>,
-        /// Take the JSON in this file
+        /// Read the value from this JSON file
         #[arg(long, value_name = "FILE", conflicts_with = "value")]
         json_file: Option<PathBuf>,
     },

@@ -40,13 +40,13 @@ pub struct VaultArgs {
     pub command: Option<VaultCommand>,
     #[command(flatten)]
     pub store: StoreArgs,
-    /// Without --server: the operator's folder. All settings come from there, and the vault's files are in
+    /// The site directory. Without --server, all settings come from there, and the vault's files are in
     /// DIR/vault
     #[arg(long, value_name = "DIR", env = "QM_MESH_SITE", default_value = SITE)]
     pub site: PathBuf,
     #[command(flatten)]
     pub trust: JoinTrust,
-    /// Brokers
+    /// Addresses of the NATS brokers
     #[arg(long = "server", value_name = "HOST:PORT,...")]
     pub servers: Option<String>,
     /// Credentials file of the account mesh-vault, read again for every connection
@@ -64,7 +64,7 @@ pub struct VaultArgs {
 /// The store, and its key.
 #[derive(Debug, Clone, clap::Args)]
 pub struct StoreArgs {
-    /// File of the store
+    /// File in which the vault stores its secrets
     #[arg(long, value_name = "FILE", default_value = STORE)]
     pub store: PathBuf,
     /// File with the store's key: 32 bytes or 64 hexadecimal digits, mode 0400 or 0600 [default: vault-key of
@@ -75,7 +75,7 @@ pub struct StoreArgs {
 
 #[derive(Debug, Clone, clap::Subcommand)]
 pub enum VaultCommand {
-    /// Create the store and print the public key for deposits
+    /// Create the store, and print the public key for `init --box-key`
     Init(StoreArgs),
     /// Encrypt the whole store with a new key; the vault must not be running
     Rekey {
@@ -85,88 +85,88 @@ pub enum VaultCommand {
         #[arg(long, value_name = "FILE")]
         new_key_file: PathBuf,
     },
-    /// Store a value from standard input, or several from files as one change
+    /// Store a secret from standard input, or several from files as one change
     Set {
-        /// Its name: `own/MODULE/NAME[/MACHINE|/@GROUP]`, provision/... or pair/...
+        /// Name of the secret: `own/MODULE/NAME[/MACHINE|/@GROUP]`, provision/... or pair/...
         #[arg(required_unless_present = "files")]
         name: Option<String>,
-        /// A name and the file with its value; may be given more than once. Values that are the same as
-        /// before are left alone
+        /// A name and the file with its value; may be given more than once. Unchanged values are skipped
         #[arg(long = "file", value_name = "NAME=FILE", value_parser = secret_file, conflicts_with = "name")]
         files: Vec<SecretFile>,
-        /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
+        /// Wait for the change; exit with 1 if a rollout or machine fails, and warn about offline machines
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
         unchecked: UncheckedArgs,
-        /// Give it to all machines at once, without a rollout
+        /// Send the secret to all machines at once, without a rollout
         #[arg(long)]
         now: bool,
-        /// Remove spaces and line breaks from its start and end
+        /// Remove spaces and line breaks from the start and end of the value
         #[arg(long)]
         trim: bool,
         #[command(flatten)]
         socket: SocketArgs,
     },
-    /// Generate a random value (base64url)
+    /// Set a secret to a new random value (base64url)
     Rotate {
-        /// Its name
+        /// Name of the secret
         name: String,
-        /// How many random bytes
+        /// Number of random bytes
         #[arg(long, value_name = "BYTES", default_value_t = 32)]
         random: usize,
-        /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
+        /// Wait for the change; exit with 1 if a rollout or machine fails, and warn about offline machines
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
         unchecked: UncheckedArgs,
-        /// Give it to all machines at once, without a rollout
+        /// Send the secret to all machines at once, without a rollout
         #[arg(long)]
         now: bool,
         #[command(flatten)]
         socket: SocketArgs,
     },
-    /// Bring back values that were replaced by empty ones, as one change
+    /// Restore secrets that were overwritten with empty values
     Undo {
-        /// Their names
+        /// Names of the secrets
         #[arg(value_name = "NAME", required = true)]
         names: Vec<String>,
-        /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
+        /// Wait for the change; exit with 1 if a rollout or machine fails, and warn about offline machines
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
         unchecked: UncheckedArgs,
-        /// Give them to all machines at once, without a rollout
+        /// Send the secrets to all machines at once, without a rollout
         #[arg(long)]
         now: bool,
         #[command(flatten)]
         socket: SocketArgs,
     },
-    /// Delete a value
+    /// Delete a secret
     Delete {
-        /// Its name
+        /// Name of the secret
         name: String,
-        /// Wait for the change; exit with 1 if a rollout or machine fails, and warn of offline machines
+        /// Wait for the change; exit with 1 if a rollout or machine fails, and warn about offline machines
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
         unchecked: UncheckedArgs,
-        /// Delete it for all machines at once, even if they get another value in its place
+        /// Delete the secret for all machines at once, without a rollout, even if they get another value in
+        /// its place
         #[arg(long)]
         now: bool,
         #[command(flatten)]
         socket: SocketArgs,
     },
-    /// Register the key with which an account signs its requests; it replaces an earlier one
+    /// Register or replace the key with which an account signs its requests
     Register {
         /// The account: provisioner.MACHINE, or provider.MACHINE.MODULE for a provider's helper
         account: String,
-        /// Its public key, as printed by `quartermaster-mesh node key` on the machine
+        /// The account's public key, as printed by `quartermaster-mesh node key` on the machine
         key: String,
         #[command(flatten)]
         socket: SocketArgs,
     },
-    /// Delete the key of an account; its requests are no longer answered
+    /// Delete an account's key, so that the vault refuses its requests
     Unregister {
         /// The account
         account: String,
@@ -181,7 +181,7 @@ pub enum VaultCommand {
         #[command(flatten)]
         socket: SocketArgs,
     },
-    /// List names and versions
+    /// List the names and versions of the secrets
     List {
         /// Print JSON
         #[arg(long)]
@@ -198,23 +198,23 @@ pub struct KvArgs {
     /// the vault's own file
     #[arg(long, value_name = "https://HOST:PORT")]
     pub kv: Option<String>,
-    /// Mount of the key-value store
+    /// Mount path of the key-value store
     #[arg(long, value_name = "PATH", default_value = "secret", requires = "kv")]
     pub kv_mount: String,
-    /// File with the token for the login, mode 0400 or 0600 [default: vault-kv-token of the systemd
-    /// credentials]
+    /// File with the token for OpenBao or HashiCorp Vault, mode 0400 or 0600 [default: vault-kv-token of the
+    /// systemd credentials]
     #[arg(long, value_name = "FILE", requires = "kv", conflicts_with = "kv_role")]
     pub kv_token_file: Option<PathBuf>,
-    /// Role id of an AppRole for the login, instead of a token
+    /// Role ID for AppRole authentication, instead of a token
     #[arg(long, value_name = "ID", requires = "kv", requires = "kv_secret_file")]
     pub kv_role: Option<String>,
-    /// File with the AppRole's secret id, mode 0400 or 0600
+    /// File with the AppRole's secret ID, mode 0400 or 0600
     #[arg(long, value_name = "FILE", requires = "kv_role")]
     pub kv_secret_file: Option<PathBuf>,
-    /// Mount of the AppRole
+    /// Mount path of the AppRole auth method
     #[arg(long, value_name = "PATH", default_value = "approle", requires = "kv")]
     pub kv_role_mount: String,
-    /// Namespace of the store and of the login
+    /// Namespace of the key-value store and the auth method
     #[arg(long, value_name = "PATH", requires = "kv")]
     pub kv_namespace: Option<String>,
     /// File with the CA certificates (PEM) to trust instead of the system's
@@ -311,7 +311,7 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
 fn from_site(args: &VaultArgs) -> Result<VaultArgs, MeshError> {
     let site_args = SiteArgs { site: args.site.clone(), servers: None };
     let broker = site_args.own_broker().map_err(|error| match error {
-        MeshError::NoOwnBroker => MeshError::refused("this mesh has no broker of its own: use --server"),
+        MeshError::NoOwnBroker => MeshError::refused("this mesh has no broker of its own: give the vault the broker's address with --server"),
         error => error,
     })?;
 

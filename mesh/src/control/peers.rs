@@ -15,7 +15,7 @@ impl Connections {
         // `serve` takes a renewal of logins without a machine's name as a request to compare the broker with
         // its own copy of what operators have declared. Any reply will do.
         let asked = RenewRequest { node: String::new(), provider: None };
-        request::<JoinReply>(&self.mesh, key::RENEW, &asked).await.or_log("ask `serve`").is_some()
+        request::<JoinReply>(&self.mesh, key::RENEW, &asked).await.or_log("send a request to `serve`").is_some()
     }
 
     /// Returns `None` if no vault responds with its status.
@@ -30,6 +30,6 @@ impl Connections {
     /// Sends a request to the vault. Every failure becomes [`MeshError::NoVault`], and its cause is logged.
     pub async fn ask_vault(&self, asked: ServiceRequest) -> Result<ServiceReply, MeshError> {
         let reply = request(&self.mesh, key::VAULT_SERVICE, &asked).await;
-        reply.or_log("ask the vault").ok_or(MeshError::NoVault)
+        reply.or_log("send a request to the vault").ok_or(MeshError::NoVault)
     }
 }

@@ -263,7 +263,7 @@ async fn raise_replicas(bus: &Bus, stream: &str, replicas: usize) -> Result<Opti
 fn keeps_limit(name: &str, error: &UpdateStreamError) -> Result<String, MeshError> {
     match error.kind() {
         CreateStreamErrorKind::JetStream(why) => Ok(format!(
-            "has a limit of consumers that is enough for 500 machines, because the broker refused a higher \
+            "has a consumer limit that is only enough for 500 machines, because the broker refused a higher \
              one ({why}). For more machines, update nats-server and run this command again"
         )),
         _ => Err(refused(name, error)),
@@ -297,7 +297,7 @@ pub async fn register(
             if let Err(newer @ SignatureError::Newer(_)) = row.serial(&public) {
                 let key = row.key.escape_debug();
                 return Err(MeshError::refused(format!(
-                    "the registry's entry {key} is not replaced: {newer}"
+                    "cannot replace the registry entry {key}: {newer}"
                 )));
             }
         }

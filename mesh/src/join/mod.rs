@@ -89,7 +89,8 @@ impl JoinSettings {
     pub fn from_invitation(token: &str) -> Result<Self, MeshError> {
         let json = Zeroizing::new(URL_SAFE_NO_PAD.decode(token.trim()).unwrap_or_default());
         let InvitationToken { mesh, invitation, signature, key } = decode(&json).map_err(|_| {
-            MeshError::refused("this is not a complete token of `quartermaster-mesh invite NAMES`")
+            MeshError::refused("the invitation is incomplete or invalid: pass the whole output of \
+                 `quartermaster-mesh invite NAMES` on standard input")
         })?;
 
         let node = match invitation.names.names().take(2).collect::<Vec<_>>().as_slice() {
@@ -142,7 +143,9 @@ impl ChoriaServerConfig<'_> {
 
     fn required(&self, name: &str) -> Result<&str, MeshError> {
         self.setting(name)
-            .ok_or_else(|| self.invalid(&format!("{name} is missing: add it to the helper's reply")))
+            .ok_or_else(|| self.invalid(&format!("{name} is missing: add the settings that \
+                 `quartermaster-mesh invite --choria` prints to `configuration` in the provisioner's rules \
+                 or helper response")))
     }
 
     /// The path in a setting, or else `default` beside the configuration file.
@@ -180,12 +183,12 @@ impl ChoriaServerConfig<'_> {
         // The file may also contain the private key, so only its certificates are passed on.
         let pem = read_text(&self.file("plugin.security.file.certificate", "ssl/certificate.pem"))?;
         let chain = certificates(&pem)
-            .map_err(|error| self.invalid(&format!("the server's certificate cannot be read: {error}")))?;
+            .map_err(|error| self.invalid(&format!("the Choria server's certificate cannot be read: {error}")))?;
         let certificate: String = chain.iter().map(|der| armour(der)).collect();
         let key = read_text(&self.file("plugin.security.file.key", "ssl/private.pem"))?;
 
         let node = CertificateFacts::first(&certificate).and_then(|facts| facts.common_name);
-        let node = node.ok_or_else(|| self.invalid("the server's certificate has no common name"))?;
+        let node = node.ok_or_else(|| self.invalid("the Choria server's certificate has no common name"))?;
         Ok((node, MachineIdentity::X509 { certificate, key }))
     }
 
@@ -197,7 +200,7 @@ impl ChoriaServerConfig<'_> {
         let mut seed = Zeroizing::new([0; 32]);
         let digits = read_text(&self.file("plugin.security.choria.seed_file", "server.seed"))?;
         hex::decode_to_slice(digits.trim(), seed.as_mut_slice())
-            .map_err(|_| self.invalid("the server's seed is not 64 hexadecimal digits"))?;
+            .map_err(|_| self.invalid("the Choria server's seed is not 64 hexadecimal digits"))?;
 
         Ok((node, MachineIdentity::Ed25519(IdentityDocument::Token(token), SigningNkey::from_seed(seed))))
     }
@@ -235,7 +238,8 @@ pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Res
             Ok(JoinReply::Removed) => {
                 // The keys of a removed machine are revoked.
                 write_private(dir, MACHINE_KEY, &SigningNkey::generate().text())?;
-                MeshError::refused(format!("{node} was removed from the mesh; the next attempt has new keys"))
+                MeshError::refused(format!("{node} was removed from the mesh; the next attempt to join uses \
+                     new keys, which an operator must accept"))
             }
             Ok(JoinReply::Pending) => MeshError::refused(format!(
                 "{node} has joined with other keys before: an operator must run `quartermaster-mesh accept {node} --key {}`",
@@ -246,7 +250,7 @@ pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Res
         };
 
         let Some(left) = timeout.checked_sub(began.elapsed()) else { return Err(error) };
-        tracing::warn!(error = causes(&error), "could not join yet, will retry");
+        tracing::warn!(error = causes(&error), "could not join the mesh yet, will retry");
         sleep(RetryDelays::ENGINE.delay(failed).min(left)).await;
         failed += 1;
     }

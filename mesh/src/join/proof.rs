@@ -44,7 +44,7 @@ impl MachineIdentity {
             Self::Ed25519(document, key) => (document.clone(), key.sign_bytes(&text)),
             Self::X509 { certificate, key } => {
                 let signature = sign_with_pem_key(key, &text).ok_or_else(|| {
-                    MeshError::refused("the server's private key is not an unencrypted PEM key")
+                    MeshError::refused("the Choria server's private key is not an unencrypted PEM key")
                 })?;
                 (IdentityDocument::Certificate(certificate.clone()), signature)
             }
@@ -66,7 +66,7 @@ fn sign_with_pem_key(pem: &str, text: &[u8]) -> Option<Vec<u8>> {
 /// The issuers and CAs that are trusted to name Choria servers. The comments of the fields are help texts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, clap::Args)]
 pub struct JoinTrust {
-    /// Public key of a Choria organisation issuer whose servers may join; may be given more than once
+    /// Public key of a Choria organization issuer whose servers may join; may be given more than once
     #[arg(long = "issuer", value_name = "HEX", value_parser = issuer)]
     pub issuers: Vec<String>,
     /// Certificate (PEM) of a CA whose Choria servers may join; may be given more than once
@@ -105,12 +105,12 @@ fn check_invitation(
     let Invitation { names, expires, .. } = invitation;
 
     let is_ours = verify(Some(signature), pins, purpose::INVITE, &encode(invitation)).is_ok();
-    ensure(is_ours, "the invitation is not signed by this mesh")?;
+    ensure(is_ours, "the invitation is not signed by this mesh: create another with `quartermaster-mesh invite NAMES`")?;
 
     let reason = "the invitation has expired: create another with `quartermaster-mesh invite NAMES`";
     ensure(now.seconds() < *expires, reason)?;
 
-    let reason = format!("the invitation is only for {names}: use --node");
+    let reason = format!("the invitation is only for {names}: choose one of these names with --node");
     ensure(names.contains(node), &reason)
 }
 
@@ -121,7 +121,8 @@ impl JoinTrust {
         let JoinRequest { keys, proof, .. } = request;
         let reason = "the machine's name may only contain letters, digits, `.`, `-` and `_`";
         ensure(is_host_name(&keys.node), reason)?;
-        ensure(pins.contains(&keys.mesh), "the pin belongs to another mesh")?;
+        ensure(pins.contains(&keys.mesh), "the pinned public key belongs to another mesh: create a new \
+             invitation, or correct plugin.mesh.pin")?;
 
         let text = encode(keys);
         let signature = hex::decode(&proof.signature).unwrap_or_default();
@@ -140,7 +141,7 @@ impl JoinTrust {
         };
 
         // The new keys must have signed too. Otherwise, removing this machine could revoke somebody else's.
-        ensure(is_signed && request.has_its_keys(), "the request is not signed with the right keys")
+        ensure(is_signed && request.has_its_keys(), "the request to join is not signed with the right keys")
     }
 
     /// Whether the key of a certificate has signed the text. Fails unless a trusted CA has issued the
@@ -153,12 +154,13 @@ impl JoinTrust {
         signature: &[u8],
         now: WallClock,
     ) -> Result<bool, String> {
-        let reason = "the mesh trusts no CA: run `quartermaster-mesh init --ca FILE`";
+        let reason = "the mesh trusts no CA, so machines cannot join with a certificate: run \
+             `quartermaster-mesh init --ca FILE`";
         ensure(!self.authorities.is_empty(), reason)?;
 
         let chain: Vec<_> = certificates(pem).collect();
-        let (first, intermediates) = chain.split_first().ok_or("the certificate is not PEM")?;
-        ensure(common_name(first).as_deref() == Some(node), "the certificate has another name")?;
+        let (first, intermediates) = chain.split_first().ok_or("the certificate is not in PEM format")?;
+        ensure(common_name(first).as_deref() == Some(node), "the certificate's common name differs from the machine's name")?;
 
         let invalid = |error| format!("the certificate is not valid: {error}");
         let certificate = webpki::EndEntityCert::try_from(first).map_err(invalid)?;
@@ -179,15 +181,16 @@ impl JoinTrust {
 
     /// Verifies a server's token and returns the public key in it.
     fn token_key(&self, jwt: &str, node: &str, now: WallClock) -> Result<Vec<u8>, String> {
-        let mut reason = "the mesh trusts no issuer: run `quartermaster-mesh init --issuer KEY`".to_owned();
+        let mut reason = "the mesh trusts no issuer, so machines cannot join with a Choria token: run \
+             `quartermaster-mesh init --issuer KEY`".to_owned();
         for issuer in &self.issuers {
             match VerifyKey::from_text(issuer).and_then(|key| verify_server(jwt, &key, now)) {
                 Ok(claims) => {
-                    ensure(claims.identity == node, "the token has another identity")?;
+                    ensure(claims.identity == node, "the identity in the Choria token differs from the machine's name")?;
                     let public_key = claims.standard.public_key.unwrap_or_default();
                     return Ok(hex::decode(public_key).unwrap_or_default());
                 }
-                Err(error) => reason = format!("the server's token is not valid: {error}"),
+                Err(error) => reason = format!("the Choria server's token is not valid: {error}"),
             }
         }
         Err(reason)

@@ -46,7 +46,8 @@ const SECRET_TIME: Duration = Duration::from_secs(2);
 /// The option of all commands that have `--wait`.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 pub struct UncheckedArgs {
-    /// Also exit with 1 if a module is unchecked because its unit is stopped or the machine has no systemd
+    /// Also exit with 1 if a module's health cannot be checked because its unit is stopped or the machine has
+    /// no systemd
     #[arg(long, requires = "wait")]
     pub fail_on_unchecked: bool,
 }
@@ -92,7 +93,8 @@ impl Arrival<'_> {
 
             if !is_declared(operator.store.latest().declared()) {
                 return Ok(fail(
-                    "the declaration was changed or rolled back in the meantime: see `quartermaster-mesh diff DIR`",
+                    "the declared state was changed or rolled back while this command was waiting: see \
+                     `quartermaster-mesh diff DIR`",
                 ));
             }
 
@@ -103,7 +105,7 @@ impl Arrival<'_> {
             if lacking.is_empty() {
                 warn(allowed.iter().take(MAX_NAMED).map(|lack| &lack.line));
                 say(&match self.reached(&status) {
-                    0 => "the change is stored, but no machine that it concerns is online\n".to_owned(),
+                    0 => "the change is stored, but none of the affected machines is online\n".to_owned(),
                     reached => format!("the change has arrived on {}\n", counted(reached, "machine")),
                 });
                 return Ok(Exit::Success);
@@ -415,7 +417,8 @@ fn timeout_for(found: &Finding) -> Duration {
 }
 
 fn starting_line(node: &str) -> String {
-    format!("{node}: its client does not know yet which modules are left: check that its engine runs")
+    format!("{node}: the client does not know yet which modules are still installed: check that the engine \
+         (quartermaster-engine) is running there")
 }
 
 /// A line for each module that a change has taken from a machine that can't say whether it is gone.
@@ -433,7 +436,7 @@ fn unconfirmed_removals(
     let removed =
         changed.iter().filter(|(module, nodes)| nodes.contains(node) && !view.modules.contains_key(*module));
     removed
-        .map(|(module, _)| format!("{node} {module}: {}: it may still have the module", state.name()))
+        .map(|(module, _)| format!("{node} {module}: {}: the machine may still have the module", state.name()))
         .collect()
 }
 
@@ -480,7 +483,8 @@ fn warn_unconfirmed(lacking: &[Lack<'_>]) {
 
     warn(lacking.iter().take(MAX_NAMED).map(|lack| &lack.line));
     warn([format!(
-        "the change is stored, but not confirmed on {}: `quartermaster-mesh apply DIR --wait` fails until it is",
+        "the change is stored, but not confirmed on {}: to require confirmation, use \
+         `quartermaster-mesh apply DIR --wait`",
         count_machines(lacking)
     )]);
 }
@@ -497,7 +501,7 @@ fn not_arrived(lacking: &[Lack<'_>], done: &Declared) -> Exit {
 
     let machines = count_machines(lacking);
     if lacking.iter().all(|lack| lack.is_final) {
-        fail(&format!("the files have arrived, but the change is not healthy on {machines}"))
+        fail(&format!("the files were written, but the change is not healthy on {machines}"))
     } else {
         fail(&format!("the change has not arrived on {machines}"))
     }

@@ -33,13 +33,14 @@ pub(super) fn restore_hints<'a>(
             format!("run `quartermaster-mesh unassign {} {} --restore`", quoted(&target), quoted(module))
         } else if target == ALL {
             format!(
-                "take {machines} out of mesh.yaml, and run `quartermaster-mesh apply DIR --prune --restore`"
+                "remove {machines} from mesh.yaml, and run `quartermaster-mesh apply DIR --prune --restore`"
             )
         } else {
             format!("run `quartermaster-mesh group remove {} {machines}`", quoted(&target))
         };
         format!(
-            "a first assignment is not rolled back: to bring back the files that {module} has replaced, {how}"
+            "the first assignment of a module is not rolled back automatically: to restore the files that \
+             {module} replaced, {how}"
         )
     };
     added.into_iter().map(hint).collect()

@@ -52,10 +52,10 @@ impl Watch {
 
     fn update(&mut self, health: Option<ChangeHealth>) {
         let progress = match health.as_ref().map(|health| &health.verdict) {
-            None => "it does not say how its programs are doing".to_owned(),
+            None => "the machine does not report the health of the module's services".to_owned(),
             Some(Verdict::Pending(reason)) => reason.clone(),
             Some(Verdict::CheckFailed(error)) => check_failure(error),
-            Some(_) => "its programs are still being watched".to_owned(),
+            Some(_) => "the module's services are still being monitored".to_owned(),
         };
 
         let before = MachineProgress::default();
@@ -65,7 +65,7 @@ impl Watch {
             Some(WatchResult::Failed(reason)) => Finding::of_programs(Condition::Failed, &reason),
             Some(WatchResult::Unchecked(reason)) => Finding::of_programs(Condition::Unchecked, &reason),
             Some(WatchResult::Skipped(reason)) => Finding::skipped(&reason),
-            Some(WatchResult::Incomplete) => Finding::of_programs(Condition::Unchecked, "it lacks a value"),
+            Some(WatchResult::Incomplete) => Finding::of_programs(Condition::Unchecked, "the module is missing a value"),
         };
     }
 }

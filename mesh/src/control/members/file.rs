@@ -45,7 +45,7 @@ impl Writer {
                  `quartermaster-mesh export DIR --members`"
             }
         };
-        let message = format!("line {line} is damaged ({why}), and may be a revocation: {remedy}");
+        let message = format!("line {line} is damaged ({why}), and may contain the revocation of a machine's keys: {remedy}");
         io::Error::new(io::ErrorKind::InvalidData, message)
     }
 }
@@ -78,7 +78,7 @@ pub(super) fn parse(path: &Path, bytes: &[u8], writer: Writer) -> io::Result<Vec
 
         // A merge in git may have moved or repeated the first line.
         if let Ok(version) = serde_json::from_str::<Version>(line) {
-            format::check_up_to(format::MEMBERS, "it", Some(version.format)).map_err(io::Error::other)?;
+            format::check_up_to(format::MEMBERS, "the file", Some(version.format)).map_err(io::Error::other)?;
             continue;
         }
 
@@ -87,7 +87,7 @@ pub(super) fn parse(path: &Path, bytes: &[u8], writer: Writer) -> io::Result<Vec
         let is_incomplete = !line.ends_with('\n') || line.contains('\0');
         let is_interrupted = writer == Writer::Service && number > 1 && is_incomplete;
         if !is_interrupted {
-            let why = if error.is_data() { "it is not a known record" } else { "it is not valid JSON" };
+            let why = if error.is_data() { "unknown record type" } else { "not valid JSON" };
             return Err(writer.unreadable(number, why));
         }
 
@@ -95,7 +95,7 @@ pub(super) fn parse(path: &Path, bytes: &[u8], writer: Writer) -> io::Result<Vec
             component = "mesh",
             file = %path.display(),
             line = number,
-            "a line was not written completely; its record is read from the broker again"
+            "a line of the members file was not written completely; the record is read from the broker again"
         );
     }
     Ok(records)

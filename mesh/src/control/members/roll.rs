@@ -74,14 +74,15 @@ impl MemberRoll {
         // another mesh, or from before the controller's key was replaced.
         let is_ours = |member: &MeshMember| member.request.keys.mesh == pin || roll.decided(member).is_some();
         if roll.members.values().any(is_ours) {
-            return Err(Writer::Export.unreadable(*line, "its signature is not valid"));
+            return Err(Writer::Export.unreadable(*line, "invalid signature"));
         }
 
         tracing::warn!(
             component = "mesh",
             file = %file.display(),
             line,
-            "revocations that this mesh's key has not signed are not used: run `quartermaster-mesh export DIR --members`"
+            "ignoring revocations that are not signed with this mesh's controller key: update the file with \
+             `quartermaster-mesh export DIR --members`"
         );
         Ok(roll)
     }
@@ -137,7 +138,7 @@ impl MemberRoll {
             && !self.has_warned
         {
             self.has_warned = true;
-            tracing::warn!(component = "mesh", file = %path.display(), %error, "could not keep a copy of the members");
+            tracing::warn!(component = "mesh", file = %path.display(), %error, "could not write the local copy of the list of members");
         }
     }
 

@@ -67,7 +67,7 @@ pub(crate) async fn restore_access(
     {
         tracing::warn!(
             component = "mesh",
-            "the broker has lost the newest list of revoked keys, which is written back"
+            "the broker has lost the newest list of revoked keys; restoring it from a copy"
         );
         save(state, MEMBERS, ACCESS, &newest, Some(revision)).await?;
     }
@@ -76,7 +76,8 @@ pub(crate) async fn restore_access(
     for (access, signed) in kept {
         tracing::error!(
             component = "mesh",
-            "some revocations were lost in a restore: run `quartermaster-mesh init`"
+            "some key revocations were lost when a backup was restored: run `quartermaster-mesh init` to \
+             revoke these keys again"
         );
         save(state, MEMBERS, &format!("{UNMERGED}.{}", access.list.updated), &signed, None).await?;
     }

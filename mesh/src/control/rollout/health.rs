@@ -54,7 +54,7 @@ impl RestoreObserver {
             // A machine that was offline for the whole rollout is `Unchecked`, and isn't waited for.
             let was_offline = before.state == MachineState::Unchecked && before.unchecked.is_none();
             let was_absent = was_offline && self.last_pending.is_none();
-            return (is_late || was_absent).then(|| Err("it does not respond".to_owned()));
+            return (is_late || was_absent).then(|| Err("the machine does not respond".to_owned()));
         };
 
         match verdict {
@@ -128,7 +128,7 @@ impl HealthObserver {
         let failed = |reason| Some(WatchResult::Failed(reason));
         let Some(ChangeHealth { verdict, cause, units, actions }) = health else {
             let is_gone = now >= self.last_reply + SILENCE_LIMIT;
-            return is_gone.then(|| WatchResult::Failed("it no longer responds".to_owned()));
+            return is_gone.then(|| WatchResult::Failed("the machine no longer responds".to_owned()));
         };
         self.last_reply = now;
 
@@ -295,7 +295,7 @@ mod tests {
             ("1+23", "a was restarted"),
             ("+1p2", "a was restarted"),
             (&"+1".repeat(20), "healthy"),
-            ("11---", "it no longer responds"),
+            ("11---", "the machine no longer responds"),
             ("1f", "failed"),
             ("i", "incomplete"),
             (&"p".repeat(21), "pending"),

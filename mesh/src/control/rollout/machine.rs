@@ -218,7 +218,7 @@ async fn send_request(
         _ = connects.changed() => return lost(),
     };
 
-    match reply.or_log("ask a machine") {
+    match reply.or_log("check the health of a machine") {
         None if !bus.is_connected() => lost(),
         Some(reply) if reply.payload.len() <= MAX_REPLY => {
             Ok(ChangeHealth::read(&reply.payload).or_log("read the reply of a machine"))

@@ -149,7 +149,7 @@ fn with_secrets(
     // `staged` returns the machines that need a turn: here, even without any secret.
     let has_revision = !module.staged(&[]).is_empty();
     if secrets.is_empty() && !has_revision {
-        after.roll_back("the new value was replaced or deleted in the vault".to_owned(), None);
+        after.roll_back("the secret's new value was replaced or deleted in the vault".to_owned(), None);
         return Some(after);
     }
 

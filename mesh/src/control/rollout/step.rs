@@ -105,7 +105,7 @@ async fn change(
                 module = port.module(),
                 machine = node,
                 reason = unchecked.as_deref(),
-                "a change could not be checked on a machine"
+                "could not check the health of a machine after updating it"
             );
             MachineProgress { state: MachineState::Unchecked, unchecked, is_skipped, ..machine }
         }

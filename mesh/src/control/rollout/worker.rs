@@ -39,7 +39,7 @@ pub(super) async fn run_phase(port: &Rc<impl PhasePort>) {
 
     while let Err(error) = work(port).await {
         if has_warned || matches!(error, MeshError::Changed(_)) {
-            tracing::debug!(module, error = causes(&error), "a rollout reads its progress again");
+            tracing::debug!(module, error = causes(&error), "reloading the progress of a rollout");
         } else {
             has_warned = true;
             tracing::warn!(module, error = causes(&error), "a rollout cannot continue, will retry");
@@ -151,13 +151,13 @@ impl Steps {
             match next_step(&*port, &node, machine, min_healthy).await {
                 Ok(next) => return Some(next),
                 Err(error @ MeshError::Changed(_)) => {
-                    tracing::debug!(machine = node, %error, "a step of a rollout starts again");
+                    tracing::debug!(machine = node, %error, "restarting the update of a machine in a rollout");
                 }
                 Err(error) => {
                     tracing::warn!(
                         machine = node,
                         error = causes(&error),
-                        "could not change a machine, will retry"
+                        "could not update a machine in a rollout, will retry"
                     );
                 }
             }
@@ -194,7 +194,7 @@ impl Steps {
             Ok(ended) => ended,
             Err(error) => {
                 if error.is_panic() {
-                    tracing::warn!(%error, "could not change a machine, will retry");
+                    tracing::warn!(%error, "could not update a machine in a rollout, will retry");
                 }
                 (error.id(), None)
             }

@@ -39,7 +39,7 @@ impl Service {
             }
 
             let result = self.check_feed(&mut lag).await;
-            let has_succeeded = failures.note("check the stream for machines", result);
+            let has_succeeded = failures.note("check the stream that machines read", result);
             if !has_succeeded {
                 lag = FeedLag::default();
             }
@@ -54,7 +54,7 @@ impl Service {
             ticks.tick().await;
             if *self.is_leader.borrow() {
                 // Machines that get nothing poll.
-                self.send_stream_ends().await.or_log("tell the machines where their streams end");
+                self.send_stream_ends().await.or_log("announce the latest stream positions to the machines");
             }
         }
     }
@@ -93,7 +93,7 @@ impl Service {
 
         *lag = FeedLag::default();
         tracing::warn!(
-            "the broker no longer copies entries for the machines, so their stream is created again"
+            "the broker has stopped copying entries into the stream that machines read; recreating the stream"
         );
 
         let deleted = mesh.jetstream().delete_stream(MACHINES).await;

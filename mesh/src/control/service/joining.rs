@@ -78,7 +78,7 @@ impl Service {
             Ok(reply) => reply,
             Err(MeshError::Fault(fault)) => JoinReply::Refused(fault.to_string()),
             Err(error) => {
-                tracing::warn!(error = causes(&error), "a request was not answered");
+                tracing::warn!(error = causes(&error), "could not answer a request to join the mesh or to renew credentials");
                 return;
             }
         };
@@ -116,7 +116,7 @@ impl Service {
         let keys = request.keys.clone();
         let machine = if is_host_name(&keys.node) { keys.node.as_str() } else { "(invalid name)" };
         if let Err(reason) = self.settings.trust.verify(&request, &[self.settings.pin], now()) {
-            tracing::warn!(machine, reason, "refused a request to join");
+            tracing::warn!(machine, reason, "refused a request to join the mesh");
             return Ok(JoinReply::Refused(reason));
         }
 
@@ -164,7 +164,8 @@ impl Service {
         save(state, MEMBERS, &pending_key(machine), request, None).await?;
 
         if earlier.is_none_or(|earlier| earlier.keys != *keys) {
-            tracing::warn!(machine, key = %keys.client, "a known machine has new keys: if it was reinstalled, run `quartermaster-mesh accept NODE --key KEY`");
+            tracing::warn!(machine, key = %keys.client, "a known machine asks to join with new keys: if the machine \
+                 was reinstalled, run `quartermaster-mesh accept NODE --key KEY`");
         }
         Ok(())
     }

@@ -53,7 +53,7 @@ impl Service {
 
         loop {
             let result = self.keep_once(&mut deliveries, &mut compared).await;
-            let has_succeeded = failures.note("bring the broker up to date", result);
+            let has_succeeded = failures.note("synchronize the broker with the declared state", result);
             if !has_succeeded {
                 deliveries.note_failure();
                 sleep(TICK).await;
@@ -75,12 +75,12 @@ impl Service {
             let is_due = agreed.is_none_or(|(known, at)| known != current || at.elapsed() > BATCHES_EVERY);
 
             // A mesh needn't have a vault, and `status` reports one that is down.
-            if is_due && let Some(vault) = vault_batches(&self.connections).await.or_log("list the batches") {
+            if is_due && let Some(vault) = vault_batches(&self.connections).await.or_log("list the vault's batches of secrets") {
                 if snapshot.activations(&vault).is_empty() {
                     agreed = Some((current, Instant::now()));
                 } else {
                     let activated = activate_batches(&self.connections, &self.store).await;
-                    failures.note("bring the vault up to date", activated.map(drop));
+                    failures.note("activate new secrets in the vault", activated.map(drop));
                 }
             }
             sleep(2 * TICK).await;
@@ -214,7 +214,7 @@ impl Service {
         tracing::info!(
             module = name,
             machines = written.len(),
-            "wrote entries that were missing or out of date"
+            "rewrote assignments or config values that were missing or out of date on the broker"
         );
         Ok(DeliveryResult::Repaired)
     }

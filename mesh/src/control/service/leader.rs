@@ -43,9 +43,9 @@ impl Service {
 
             if matches!(result, Err(MeshError::NoStream(_))) {
                 // On a new broker, `keep_state` is about to create the bucket, and warns if it can't.
-                result.or_log("take part in the election");
+                result.or_log("take part in the leader election");
             } else {
-                failures.note("take part in the election", result);
+                failures.note("take part in the leader election", result);
             }
 
             if has_succeeded {
@@ -86,7 +86,7 @@ impl Service {
         let mut leadership = self.is_leader.subscribe();
 
         while leadership.wait_for(|is_leader| *is_leader).await.is_ok() {
-            tracing::info!("this service runs the rollouts");
+            tracing::info!("this instance of `serve` is now the leader, and runs the rollouts");
             tokio::select! {
                 () = run_rollouts(&self.connections, &self.store, &self.roll) => {}
                 _ = leadership.wait_for(|is_leader| !*is_leader) => {}

@@ -103,7 +103,7 @@ impl Service {
 
         let answer = async |request| {
             // Without a reply, the command asks all machines.
-            self.tell_unheard(request).await.or_log("list the unheard machines");
+            self.tell_unheard(request).await.or_log("list the machines that have not answered a status poll");
         };
         requests.for_each_concurrent(MAX_REQUESTS, answer).await;
         Err("the subscription ended".to_owned())
@@ -127,13 +127,15 @@ fn log_new_losses(known: &RestoreLosses, record: &RestoreLosses) {
     for module in record.revisions.keys().filter(|module| !known.revisions.contains_key(*module)) {
         tracing::warn!(
             module,
-            "recorded that a restore has lost a revision, so changes of the module are refused: run `{APPLY_NOW}`"
+            "a backup was restored that lacks the module's newest revision, so changes to the module are \
+             refused: run `{APPLY_NOW}`"
         );
     }
     for name in record.secrets.keys().filter(|name| !known.secrets.contains_key(*name)) {
         tracing::warn!(
             name,
-            "recorded that a restore has lost a secret: run the command that `quartermaster-mesh status` shows"
+            "a backup was restored that lacks the newest value of a secret: run the command that \
+             `quartermaster-mesh status` shows"
         );
     }
 }

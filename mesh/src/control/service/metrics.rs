@@ -55,10 +55,11 @@ impl ServeMetrics {
 
         Ok(Self {
             connected: gauge("quartermaster_mesh_connected", "1 while `serve` is connected to a broker")?,
-            leader: gauge("quartermaster_mesh_leader", "1 while this `serve` runs the rollouts")?,
+            leader: gauge("quartermaster_mesh_leader", "1 while this instance of `serve` is the leader, which runs the rollouts")?,
             surveyed: gauge(
                 "quartermaster_mesh_surveyed",
-                "1 if the last survey has succeeded. Otherwise, the numbers of machines, modules, rollouts and problems are missing",
+                "1 if the last status poll of the machines succeeded. Otherwise, the numbers of machines, \
+                 modules, rollouts and problems are missing",
             )?,
             machines: gauges(
                 "quartermaster_mesh_machines",
@@ -68,7 +69,7 @@ impl ServeMetrics {
             )?,
             modules: gauges(
                 "quartermaster_mesh_modules",
-                "Modules on machines by state, without those that wait for a rollout",
+                "Modules on machines by state, excluding those that a rollout has not reached yet",
                 "state",
                 &Condition::ALL.map(Condition::name),
             )?,
@@ -80,7 +81,7 @@ impl ServeMetrics {
             )?,
             problems: gauges(
                 "quartermaster_mesh_problem",
-                "1 if `status` shows a problem with this part",
+                "1 if `status` shows a problem with this component of the mesh",
                 "part",
                 &[MeshStatus::SERVICES.as_slice(), &[ROLLOUTS]].concat(),
             )?,

@@ -48,7 +48,7 @@ pub(crate) fn page_routes(
 fn ask_for_password() -> HttpResponse {
     HttpResponse::Unauthorized()
         .insert_header((WWW_AUTHENTICATE, "Basic realm=\"Quartermaster mesh\""))
-        .body("Log in with the page's token as the password.\n")
+        .body("Log in with any user name, and the content of the file in --page-token-file as the password.\n")
 }
 
 fn status_page(running: &RunningService) -> HttpResponse {
@@ -86,7 +86,7 @@ fn render(status: Result<&MeshStatus, &str>) -> Markup {
             span.where { "mesh" }
         }
         main #main {
-            p.notice.bad #stale hidden role="alert" { "This page is out of date, because the service does not respond." }
+            p.notice.bad #stale hidden role="alert" { "This page is out of date, because quartermaster-mesh serve does not respond." }
             h1.notice.(if is_ok { "good" } else { "bad" }) #verdict { (mark) " " (Text(&verdict)) }
             @if let Ok(status) = status { (details(status)) }
         }
@@ -100,7 +100,7 @@ fn details(status: &MeshStatus) -> Markup {
         (machines_section(status))
         (rollouts_section(status))
         (services_section(status))
-        p.calm { "The machines were asked at " (clock(status.at)) "." }
+        p.calm { "The machines were last polled at " (clock(status.at)) "." }
     }
 }
 
@@ -109,7 +109,7 @@ fn findings_section(status: &MeshStatus) -> Markup {
         section #findings {
             h2 { "Modules that are not applied" }
             table.failures {
-                thead { tr { th { "Machines" } th { "Module" } th { "Why" } } }
+                thead { tr { th { "Machines" } th { "Module" } th { "Reason" } } }
                 tbody {
                     @for group in status.findings.iter().take(MAX_FINDINGS) {
                         // States are ordered from the worst, so this means failed or offline.
@@ -121,7 +121,7 @@ fn findings_section(status: &MeshStatus) -> Markup {
                             td.why {
                                 span.badge.small.(severity) { (group.state.name()) }
                                 " " (Text(&group.reason))
-                                p { "What to do: " (remedy(&group.remedy)) }
+                                p { "Fix: " (remedy(&group.remedy)) }
                                 p.said.host {
                                     (Text(named.join(" ")))
                                     @if group.machines.len() > MAX_NAMED { " …" }
@@ -132,7 +132,7 @@ fn findings_section(status: &MeshStatus) -> Markup {
                 }
             }
             @if status.findings.len() > MAX_FINDINGS {
-                p.calm { code { "quartermaster-mesh status --json" } " lists the others." }
+                p.calm { code { "quartermaster-mesh status --json" } " lists the remaining problems." }
             }
         }
     }
@@ -162,7 +162,7 @@ fn rollouts_section(status: &MeshStatus) -> Markup {
         section #rollouts {
             h2 { "Rollouts" }
             @for line in status.rollouts.iter().flat_map(RolloutView::lines) { p.why { (Text(line)) } }
-            @if status.rollouts.is_empty() { p.calm { "None is under way." } }
+            @if status.rollouts.is_empty() { p.calm { "No rollout is in progress." } }
         }
     }
 }

@@ -89,7 +89,7 @@ impl Service {
         let mut failures = FailureLog::default();
 
         loop {
-            failures.note("compare the members with the broker's", self.follow_members().await);
+            failures.note("synchronize the list of members with the broker", self.follow_members().await);
             self.has_members.send_replace(false);
             sleep(TICK / 2).await;
         }
@@ -207,7 +207,8 @@ impl Service {
 
         let members = restored.into_iter().filter(|was_lost| *was_lost).count();
         if members > 0 {
-            tracing::warn!(members, "the broker had lost members, which were written back");
+            tracing::warn!(members, "the broker had lost the records of some members of the mesh, so they \
+                 were restored from the local copy");
         }
         Ok(())
     }
@@ -337,7 +338,8 @@ impl Service {
         if let ServiceReply::Refused(reason) = reply {
             tracing::warn!(
                 reason,
-                "the vault refuses a machine: check the vault's --issuer and --ca, or run `quartermaster-mesh accept {node} --key {client}`"
+                "the vault refuses to register a machine that has joined: check the vault's --issuer and \
+                 --ca, or run `quartermaster-mesh accept {node} --key {client}`"
             );
             return Ok(false);
         }
@@ -348,7 +350,8 @@ impl Service {
     async fn keep_accounts(&self) -> Result<(), String> {
         let Some(system) = &self.system else {
             tracing::warn!(
-                "service.json is from an earlier release: run `quartermaster-mesh init`, and restart `serve` with the new file"
+                "service.json is from an earlier release, so `serve` cannot send revoked keys to the \
+                 brokers: run `quartermaster-mesh init`, and restart `serve` with the new file"
             );
             return std::future::pending().await;
         };
@@ -401,7 +404,7 @@ impl Service {
             return Ok(());
         }
 
-        tracing::info!("the brokers check their connections against the revoked keys");
+        tracing::info!("asking the brokers to close connections that use revoked keys");
 
         // A broker ignores a JWT that it already has, so it first gets one that was issued a second earlier.
         let mut earlier = access.clone();
@@ -424,7 +427,7 @@ impl Service {
         let access = self.roll().newest_access().filter(|access| is_needed(access.list.updated)).cloned();
         let Some(access) = access else { return Ok(()) };
 
-        tracing::info!("a broker lacks revoked keys, which are sent again");
+        tracing::info!("a broker has an outdated list of revoked keys; sending the current list");
         send_accounts(system, &access).await
     }
 }

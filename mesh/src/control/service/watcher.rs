@@ -68,7 +68,7 @@ impl Service {
 
             if let Ok(status) = &survey {
                 let recorded = self.record_losses(epoch, status, &replies.losses, &mut losses).await;
-                recording_failures.note("record what a restore has lost", recorded);
+                recording_failures.note("record what was lost when a backup was restored", recorded);
             }
 
             // Declared names are asked too, even if no machine has joined with them.
@@ -80,7 +80,7 @@ impl Service {
                 Ok(_) => Ok(()),
                 Err(error) => Err(error),
             };
-            failures.note("look after the machines", result);
+            failures.note("poll the machines and correct configuration drift", result);
 
             sleep(PAUSE + PER_MACHINE * u32::try_from(asked).unwrap_or_default()).await;
         }
@@ -100,7 +100,7 @@ impl Service {
     ) -> Result<(), MeshError> {
         if status.has_intruder && memory.rechecked.is_none_or(|at| at.elapsed() > RECHECK_EVERY) {
             memory.rechecked = Some(Instant::now());
-            tracing::warn!("a machine that was removed is connected, so the revoked keys are sent again");
+            tracing::warn!("a removed machine is still connected; sending the list of revoked keys to the brokers again");
             self.recheck_connections().await?;
         }
 
@@ -255,7 +255,7 @@ impl Service {
         self.roll().forget(node);
         self.away.lock().remove(node);
 
-        tracing::info!(machine = node, "an ephemeral machine has stayed away, and is forgotten");
+        tracing::info!(machine = node, "deleted the records of an ephemeral machine that has stayed offline");
         Ok(true)
     }
 }

@@ -62,7 +62,7 @@ impl StateCopy {
     }
 
     fn check_files(&self) -> io::Result<()> {
-        const REMEDY: &str = "restore it from a backup, or delete it if the broker has lost nothing";
+        const REMEDY: &str = "restore the file from a backup, or delete it if the broker has lost no data";
         type Registry = BTreeMap<String, (u64, EntryWrite)>;
 
         check_readable::<Version>(format::DECLARATION, &self.dir.join(VERSION_FILE), REMEDY)?;
@@ -136,7 +136,7 @@ impl StateCopy {
         if let Err(error) = write()
             && !self.has_warned.swap(true, Ordering::Relaxed)
         {
-            tracing::warn!(component = "mesh", file = %path.display(), %error, "could not keep a copy of the broker's state");
+            tracing::warn!(component = "mesh", file = %path.display(), %error, "could not write the local copy of the broker's state");
         }
     }
 

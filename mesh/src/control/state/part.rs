@@ -74,8 +74,8 @@ impl Part<ModuleRevisions> {
         let Some(fault) = self.unreadable_plans().values().next() else { return Ok(()) };
 
         Err(MeshError::refused(format!(
-            "this version cannot read a plan of {module} ({fault}): upgrade quartermaster-mesh, \
-             unassign the module, or replace its plan with --now"
+            "this version cannot read a plan of {module} ({fault}): upgrade quartermaster-mesh, unassign \
+             the module, or assign it again with --now"
         )))
     }
 }

@@ -237,7 +237,8 @@ impl StateStore {
         match head.declaration.open(&[self.pin], purpose::DECLARE) {
             Ok(declaration) => Ok(VerifiedHead { head, declaration }),
             Err(why) => Err(MeshError::refused(format!(
-                "the declaration on the broker is not valid: {why}; start `quartermaster-mesh serve`, which has a copy"
+                "the declared state on the broker is not valid: {why}; start `quartermaster-mesh serve`, \
+                 which restores it from a local copy"
             ))),
         }
     }
@@ -314,7 +315,8 @@ impl StateStore {
         if !has_warned {
             tracing::warn!(
                 component = "mesh",
-                "the broker has lost the newest declaration, so a copy is shown: start `quartermaster-mesh serve`"
+                "the broker has lost the newest declared state, so a local copy is shown: start \
+                 `quartermaster-mesh serve` to restore it"
             );
         }
 
@@ -330,7 +332,7 @@ impl StateStore {
     async fn write_back(&self, kept: Snapshot) -> Result<Arc<Snapshot>, MeshError> {
         tracing::warn!(
             component = "mesh",
-            "the broker has lost the newest declaration, which is written back"
+            "the broker has lost the newest declared state; restoring it from the local copy"
         );
 
         // Its recency stays the same, so that a program with a newer copy still replaces it.
@@ -377,7 +379,7 @@ impl StateStore {
             return Ok(Arc::clone(known));
         }
 
-        let what = format!("the part {} of the declaration", name.sha256);
+        let what = format!("the part {} of the declared state", name.sha256);
         let copied = || self.copy.read_checked(PARTS, &name.sha256);
         let mut bytes = known.map(|known| known.bytes.clone()).or_else(copied).unwrap_or_default();
         if bytes.is_empty() {
@@ -470,7 +472,7 @@ impl StateStore {
         for (name, _) in unused.parts().filter(|(name, _)| !used.has_part(&name.sha256)) {
             purge(&self.bus, &kv_stream(DECLARED), kv_subject(DECLARED, &part_key(name, "*")))
                 .await
-                .or_log("delete an unused part");
+                .or_log("delete an unused part of the declared state");
         }
     }
 

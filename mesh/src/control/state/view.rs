@@ -180,7 +180,7 @@ impl RolloutView {
 
         if !self.waits_for.is_empty() {
             lines.push(format!(
-                "  has passed, and waits for the linked rollout of {}",
+                "  this rollout has succeeded so far, and is waiting for the linked rollout of {}",
                 self.waits_for.join(", ")
             ));
         }

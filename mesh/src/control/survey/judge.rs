@@ -86,7 +86,7 @@ fn leftover(answer: &ModuleAnswer, cause: Option<Cause>) -> Finding {
     let found = match (&answer.health, cause) {
         (ModuleHealth::Failed(reason), Some(Cause::Removing)) => settled(Failed, reason),
         (ModuleHealth::Pending(reason), Some(Cause::Removing)) => lacking(Waiting, reason),
-        _ => lacking(Behind, "it still has the module, which is no longer declared"),
+        _ => lacking(Behind, "the machine still has the module, which is no longer declared"),
     };
     Finding { is_leftover: true, ..found }
 }
@@ -104,10 +104,11 @@ impl Expected<'_> {
                 ([], None) => settled(Offline, "not seen yet"),
                 ([], Some(at)) => settled(Offline, &format!("last seen {}", rfc3339(at))),
                 ([Some(reply)], _) => self.judge(module, node, reply),
-                ([None], _) => settled(Unknown, "its client is too old to say"),
+                ([None], _) => settled(Unknown, "the machine's client is too old to report its state"),
                 _ => settled(
                     Failed,
-                    "several machines use this name: let the clones join with new keys and names",
+                    "several machines use this name: if they are clones, join each with its own name and \
+                     new keys",
                 ),
             };
             modules.insert(module.name.to_owned(), found);
@@ -180,14 +181,14 @@ impl Expected<'_> {
             // the client that replies. Sending the entries again helps in both cases.
             (ModuleHealth::Pending(reason), Some(Cause::PartialRevision)) => lacking(Waiting, reason),
             (ModuleHealth::Pending(reason), Some(Cause::EngineDiffers)) => lacking(Behind, reason),
-            _ => lacking(Behind, "it is still applying a change"),
+            _ => lacking(Behind, "the machine is still applying a change"),
         }
     }
 
     /// A confirmed module is applied, and has the declared plan and values.
     fn judge_confirmed(&self, module: &ExpectedModule<'_>, node: &str, reply: &SurveyReply) -> Finding {
         let Some(secrets) = reply.confirmed.get(module.name) else {
-            return lacking(Behind, "it has not received the module");
+            return lacking(Behind, "the machine has not received the module");
         };
 
         let secrets = self.judge_secrets(node, secrets);
@@ -199,7 +200,7 @@ impl Expected<'_> {
         let mut old = Vec::new();
         for (name, used) in secrets {
             let Some(versions) = &self.versions else {
-                return settled(Unknown, "the vault does not respond, so its secrets may be old");
+                return settled(Unknown, "the vault does not respond, so it is unknown whether the machine's secrets are current");
             };
             if let Some(current) = versions.get(&(node.to_owned(), name.clone()))
                 && current > used
@@ -213,9 +214,9 @@ impl Expected<'_> {
         let is_required = |name: &str| !matches!(name.parse(), Ok(SecretName::Pair(_)));
         let denied = old.iter().find(|(name, version)| *version == DENIED && is_required(name));
         let found = match (denied, old.first()) {
-            (Some((name, _)), _) => passing(Failed, &format!("the vault denies it the secret {name}")),
+            (Some((name, _)), _) => passing(Failed, &format!("the vault denies the machine access to the secret {name}")),
             (None, Some((name, _))) => {
-                passing(Behind, &format!("it has an old version of the secret {name}"))
+                passing(Behind, &format!("the machine has an old version of the secret {name}"))
             }
             (None, None) => return Finding::of_programs(Applied, ""),
         };
@@ -238,7 +239,7 @@ impl ExpectedModule<'_> {
 
     fn wait_for_turn(&self, node: &str) -> Option<Finding> {
         let (id, _) = self.queue.as_ref().filter(|(_, queue)| queue.contains(node))?;
-        let reason = format!("it waits for its turn in the rollout {id}");
+        let reason = format!("the rollout {id} has not reached this machine yet");
         Some(Finding { is_expected: true, ..passing(Behind, &reason) })
     }
 
@@ -249,7 +250,7 @@ impl ExpectedModule<'_> {
         }
 
         if answer.plan != TextId::of(self.assignment(node)) {
-            return Some(lacking(Behind, "it has another plan"));
+            return Some(lacking(Behind, "the machine has a different version of the module than the declared one"));
         }
 
         let declared = self.revisions.revision(self.side).machines.get(node)?;
@@ -261,7 +262,7 @@ impl ExpectedModule<'_> {
         // The repair names the value, so that it is covered even if it is no longer declared. The name may
         // come from the machine's reply, so it has to be checked.
         let value = config_key(node, self.name, name).is_ok().then(|| name.clone());
-        let reason = format!("it does not have the current value of config {name}");
+        let reason = format!("the machine does not have the current value of the config key {name}");
         Some(Finding { repair: Some(Repair::Entries(value)), ..passing(Behind, &reason) })
     }
 }

@@ -177,8 +177,9 @@ impl RestoreLosses {
         let (value, revision) = get(state, ROLLOUTS, LOSSES).await?;
         let Some(value) = value else { return Ok((Some(Self::default()), revision)) };
 
-        let record = unpack(&value, "the record of restores").inspect_err(|error| {
-            tracing::warn!(component = "mesh", %error, "only the machines that are online can report a restore");
+        let record = unpack(&value, "the record of data lost by restoring a backup").inspect_err(|error| {
+            tracing::warn!(component = "mesh", %error, "could not read which data was lost when a backup was \
+                 restored; only losses that online machines report are detected");
         });
         Ok((record.ok(), revision))
     }

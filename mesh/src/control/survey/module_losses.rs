@@ -64,7 +64,7 @@ pub(crate) async fn module_losses(
     let snapshot = store.latest();
     let mut declared = modules.iter().filter_map(|module| snapshot.modules.get(module));
     if declared.any(|module| module.plans().values().any(Plan::needs_vault)) {
-        let listed = vault_batches(connections).await.or_log("list the batches").unwrap_or_default();
+        let listed = vault_batches(connections).await.or_log("list the vault's batches of secrets").unwrap_or_default();
         for name in listed.into_values().flat_map(|module| module.newer_secrets) {
             let loss = losses.entry(module_of(&name).to_owned()).or_default();
             loss.has_lost_revision = true;
@@ -106,5 +106,5 @@ async fn current_record(
 async fn ask_for_unheard(connections: &Connections, modules: &BTreeSet<String>) -> Option<BTreeSet<String>> {
     let asked = UnheardRequest { modules: modules.clone() };
     let reply = request::<UnheardReply>(&connections.state, UNHEARD, &asked).await;
-    reply.or_log("ask `serve` for unheard machines")?.machines
+    reply.or_log("ask `serve` which machines have not answered a status poll")?.machines
 }

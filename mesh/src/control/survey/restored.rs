@@ -128,7 +128,7 @@ impl Expected<'_> {
             if found.is_leftover {
                 let has_removal = self.has_signature(module, node) && !has_declaration;
                 if !has_removal && reply.cause(module) != Some(Cause::Removing) {
-                    let why = format!("{}, perhaps because of a restore", found.reason);
+                    let why = format!("{}, perhaps because a backup was restored", found.reason);
                     found.set_restored(
                         &why,
                         format!("quartermaster-mesh unassign NODE {module} --now"),
@@ -151,14 +151,16 @@ impl Expected<'_> {
 
             if !names.is_empty() && found.state != Condition::Failed {
                 found.state = Condition::Waiting;
-                let why = "it keeps its files, because a restore has lost newer secrets or their values";
+                let why = "the machine keeps its files, because a restored backup lacks newer secrets or \
+                     the values that belong with them";
                 found.set_restored(why, set_again_command(&names), requests);
             } else if has_declaration && found.state == Condition::Failed {
-                let why = format!("{}; it has had a newer declaration", found.reason);
+                let why = format!("{}; the machine has already had a newer revision than the declared one", found.reason);
                 found.set_restored(&why, APPLY_NOW.to_owned(), Vec::new());
             } else if has_declaration {
                 found.state = Condition::Waiting;
-                let why = "it keeps its files, because a restore has lost a newer plan or newer values";
+                let why = "the machine keeps its files, because a restored backup lacks a newer version of \
+                     the module or newer values";
                 found.set_restored(why, APPLY_NOW.to_owned(), Vec::new());
             } else if !requests.is_empty() && found.repair.is_none() && names.is_empty() {
                 // They were set again, and are on their way.

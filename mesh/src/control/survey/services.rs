@@ -64,7 +64,7 @@ impl ServiceStates {
         if needs_controller(state).await? {
             problems.insert(
                 "access",
-                ServiceProblem::with_command("some revocations were lost in a restore", INIT),
+                ServiceProblem::with_command("some key revocations were lost when a backup was restored", INIT),
             );
         }
 
@@ -73,13 +73,14 @@ impl ServiceStates {
                 problems.insert("vault", ServiceProblem::new(what));
             }
         } else if snapshot.needs_vault() {
-            problems.insert("vault", ServiceProblem::new("it does not respond, so machines get no secrets"));
+            problems.insert("vault", ServiceProblem::new("the vault does not respond, so machines get no secrets"));
         } else {
             remarks.insert("vault", "not running; no module needs it");
         }
 
         if !connections.has_service().await {
-            let what = "it does not respond, so no machine can join or renew its login, and rollouts wait";
+            let what = "the service does not respond, so machines cannot join or renew their credentials, \
+                 and rollouts make no progress";
             problems.insert("serve", ServiceProblem::new(what));
         }
 
@@ -103,7 +104,7 @@ async fn replica_problem(bus: &Bus, wanted: usize) -> Result<Option<ServiceProbl
 
     // A stream without a leader has a name, but is missing from the detailed list.
     if let Some(name) = names.iter().find(|name| streams.iter().all(|stream| stream.config.name != **name)) {
-        return Ok(Some(ServiceProblem::new(format!("{name} has no leader"))));
+        return Ok(Some(ServiceProblem::new(format!("the stream {name} has no leader"))));
     }
     Ok(streams.iter().find_map(|stream| stream_problem(stream, wanted)))
 }
@@ -113,7 +114,7 @@ fn stream_problem(stream: &Info, wanted: usize) -> Option<ServiceProblem> {
     let configured = stream.config.num_replicas;
     if configured < wanted {
         return Some(ServiceProblem::with_command(
-            format!("{name} has {configured} of {wanted} replicas"),
+            format!("the stream {name} has {configured} of {wanted} replicas"),
             INIT,
         ));
     }
@@ -122,7 +123,8 @@ fn stream_problem(stream: &Info, wanted: usize) -> Option<ServiceProblem> {
     let is_nearly_full = limit > 0 && stream.state.bytes >= limit - limit / 20;
     if is_nearly_full {
         return Some(ServiceProblem::new(format!(
-            "{name} has used {} of its {limit} bytes: check the free space of the brokers, and whether a machine writes too much",
+            "the stream {name} has used {} of its {limit} bytes: check the free space of the brokers, and \
+             whether a machine writes too much",
             stream.state.bytes
         )));
     }
@@ -138,10 +140,11 @@ fn stream_problem(stream: &Info, wanted: usize) -> Option<ServiceProblem> {
     if let Some(peer) = cluster.replicas.iter().find(lags) {
         let peer = peer.name.escape_debug();
         return Some(ServiceProblem::new(format!(
-            "the broker {peer} does not keep up with {name}: check that it runs"
+            "the replica of the stream {name} on the broker {peer} is not current: check that this broker \
+             is running"
         )));
     }
 
     let lacks_leader = cluster.leader.is_none() && configured > 1;
-    lacks_leader.then(|| ServiceProblem::new(format!("{name} has no leader")))
+    lacks_leader.then(|| ServiceProblem::new(format!("the stream {name} has no leader")))
 }

@@ -53,10 +53,10 @@ fn remedy(found: &Finding, node: &str, module: &str) -> String {
     match found.state {
         // The module is no longer assigned, so `show` wouldn't list it.
         _ if found.is_leftover => format!("quartermaster-mesh report {node} {module}"),
-        Condition::Offline => format!("check that they are on, or: quartermaster-mesh remove {node}"),
-        Condition::Waiting => format!("set what it lacks; see: quartermaster-mesh show {node} {module}"),
-        Condition::Unknown => "upgrade their client, or start the vault".to_owned(),
-        Condition::Unchecked => format!("on {node}, start the unit; or take it out of `on-change`"),
+        Condition::Offline => format!("check that the machines are running, or decommission them: quartermaster-mesh remove {node}"),
+        Condition::Waiting => format!("set the missing values; list them with: quartermaster-mesh show {node} {module}"),
+        Condition::Unknown => "upgrade the client on these machines, or start the vault".to_owned(),
+        Condition::Unchecked => format!("start the systemd unit on {node}, or remove it from `on-change` in module.json"),
         Condition::Failed | Condition::Behind | Condition::Applied => {
             format!("quartermaster-mesh show {node} {module}")
         }
@@ -206,10 +206,10 @@ impl MeshStatus {
 
         match (self.rollouts.len(), self.views.len()) {
             (0, 0) => "no machine has joined yet".to_owned(),
-            (0, 1) => "the only machine has what is declared".to_owned(),
-            (0, all) => format!("all {all} machines have what is declared"),
-            (1, _) => "a rollout is under way, and no machine needs attention".to_owned(),
-            (active, _) => format!("{active} rollouts are under way, and no machine needs attention"),
+            (0, 1) => "the only machine is in the declared state".to_owned(),
+            (0, all) => format!("all {all} machines are in the declared state"),
+            (1, _) => "a rollout is in progress, and no machine needs attention".to_owned(),
+            (active, _) => format!("{active} rollouts are in progress, and no machine needs attention"),
         }
     }
 }

@@ -31,8 +31,9 @@ impl Service {
         let subject = format!("{READ}.>");
         if !may_subscribe(&settings.mesh_login, &subject) {
             tracing::warn!(
-                "service.json is from an earlier release, so machines read with consumers, which cost the broker more: \
-                 run `quartermaster-mesh init`, and restart `serve` with the new file"
+                "service.json is from an earlier release, so machines read through JetStream consumers, \
+                 which put more load on the broker: run `quartermaster-mesh init`, and restart `serve` with \
+                 the new file"
             );
             return std::future::pending().await;
         }
@@ -62,7 +63,7 @@ impl Service {
             };
 
             let (subject, body) = read.request.direct_get();
-            client.publish_with_reply(subject, read.inbox, body.into()).await.or_log("pass a read on");
+            client.publish_with_reply(subject, read.inbox, body.into()).await.or_log("forward a machine's read request");
 
             in_flight += 1;
             if in_flight == IN_FLIGHT {
@@ -82,7 +83,7 @@ fn may_subscribe(login: &str, subject: &str) -> bool {
 async fn enqueue(client: &Client, queue: &mut ReadQueue, message: &Message) {
     let inbox = message.reply.as_deref().unwrap_or_default();
     let checked = MachineRead::check(&message.subject, inbox, &message.payload);
-    let Some(read) = checked.or_log("check a machine's read") else { return };
+    let Some(read) = checked.or_log("validate a machine's read request") else { return };
 
     // Without a sign of life, the machine would turn to a consumer just when the broker is busiest.
     let is_repeated = queue.push(read);

@@ -43,7 +43,7 @@ impl MachineRead {
 
         let request: ReadRequest = decode(body)?;
         if !request.is_allowed(&account) {
-            return Err(FieldError::new("filter", "is not one that the sender may read"));
+            return Err(FieldError::new("filter", "selects entries that the sender may not read"));
         }
         Ok(Self { account, request, inbox: inbox.to_owned() })
     }

@@ -41,8 +41,9 @@ fn layer_key(name: &PartName, chunk: impl std::fmt::Display) -> String {
 /// The error for a record that names a layer which can't be read.
 fn incomplete(what: String, record: &str) -> BrokerError {
     let remedy = format!(
-        "a part is missing: start a `serve` that has a whole copy, or delete {record}; machines in an active \
-         rollout may then get their old revision at once"
+        "a part of the record is missing: start an instance of `serve` that has a complete copy, or delete \
+         {record}; after a deletion, machines in an active rollout may all revert to the previous revision \
+         at once"
     );
     BrokerError::Damaged { what, source: io::Error::other(remedy) }
 }
@@ -61,7 +62,7 @@ impl StateStore {
     }
 
     async fn read_progress(&self, module: &str) -> Result<StoredProgress, BrokerError> {
-        let what = format!("the progress of {module}");
+        let what = format!("the rollout progress of {module}");
         let key = record_key(module);
 
         // The copy is read before the broker, so that a change in between doesn't look like a loss.
@@ -104,7 +105,7 @@ impl StateStore {
                 if self.copy.read(&file) != packed {
                     return Err(BrokerError::Changed(what));
                 }
-                return Err(incomplete(what, &format!("{file} in this program's copy")));
+                return Err(incomplete(what, &format!("{file} in the local copy of the state")));
             };
             if self.copy.is_read_only() {
                 return Ok(kept);
@@ -232,7 +233,7 @@ impl StateStore {
     async fn delete_layers(&self, unused: &ProgressRecord, used: &ProgressRecord) {
         for name in unused.layers.iter().filter(|name| !used.layers.contains(name)) {
             let chunks = kv_subject(ROLLOUTS, &layer_key(name, "*"));
-            purge(&self.bus, &kv_stream(ROLLOUTS), chunks).await.or_log("delete an unused layer");
+            purge(&self.bus, &kv_stream(ROLLOUTS), chunks).await.or_log("delete an unused part of a rollout's progress");
         }
     }
 }
