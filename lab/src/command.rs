@@ -12,25 +12,25 @@ use crate::{bench, compat, demo, emulate};
 /// The commands of `quartermaster-lab`.
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Provision 200 emulated servers on this machine, live
+    /// Run a demo that provisions 200 emulated servers
     Demo(Box<demo::DemoArgs>),
     /// Run a fleet of emulated Choria servers
     Emulate(Box<emulate::EmulateArgs>),
-    /// Measure the provisioner on this machine
+    /// Benchmark the provisioner on this machine
     Bench(Box<bench::BenchArgs>),
-    /// Measure all figures of the manual, which takes about an hour
+    /// Run the manual's provisioner benchmarks (about an hour)
     Figures(bench::table::FiguresArgs),
-    /// Show two machines of a mesh on this one, live
+    /// Run a demo of a two-machine mesh on this machine
     DemoNode(mesh::demo::NodeDemoArgs),
-    /// Measure a machine with many modules: broker, vault, engine and client
+    /// Benchmark one mesh machine that has many modules
     BenchNode(mesh::bench::NodeBenchArgs),
-    /// Measure a mesh with many emulated machines
+    /// Benchmark a mesh with many emulated machines
     BenchMesh(mesh::bench::MeshBenchArgs),
 }
 
 impl Program for Command {
     const NAME: &'static str = "quartermaster-lab";
-    const ABOUT: &'static str = "Test fleets, demos and measurements for Quartermaster";
+    const ABOUT: &'static str = "Emulated servers, demos and benchmarks for Quartermaster";
     const NOTES: &'static str = "Exit codes: 0 success, 1 failure, 2 wrong command line.";
     const EXAMPLES: &'static str = include_str!("examples.txt");
 

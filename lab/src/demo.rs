@@ -16,7 +16,8 @@ use crate::terminal::wait_for_key;
 
 /// Maximum number of the provisioner's error messages to show.
 const REASONS: usize = 5;
-const NEXT_STEP: &str = "Next, real servers: quartermaster init --broker choria.example.net --names '*.example.net', see docs/tutorial.md";
+const NEXT_STEP: &str = "To provision real servers, follow docs/tutorial.md. It starts with:\n  \
+    quartermaster init --broker choria.example.net --names '*.example.net'";
 
 /// Arguments of `quartermaster-lab demo`.
 #[derive(Debug, Clone, clap::Args)]
@@ -24,22 +25,22 @@ pub struct DemoArgs {
     /// How many servers to provision
     #[arg(long, value_name = "N", default_value_t = 200)]
     servers: usize,
-    /// The provisioner's workers [default: one for each CPU]
+    /// Number of provisioner workers [default: one for each CPU]
     #[arg(long, value_name = "N")]
     workers: Option<usize>,
-    /// Connections of the fleet
+    /// Number of broker connections that the servers share
     #[arg(long, value_name = "C", default_value_t = 1)]
     connections: usize,
     /// Use a test network of this kind and a sample helper, instead of `quartermaster init` and rules
     #[arg(long, value_name = "KIND", value_parser = ["plain", "issuer"])]
     network: Option<String>,
-    /// Use this helper, in a plain test network by default
+    /// Use this helper; the test network is `plain` unless you set --network
     #[arg(long, value_name = "COMMAND")]
     helper: Option<String>,
-    /// Faults of the servers, see `quartermaster-lab emulate`
+    /// Faults to inject into the servers; see `quartermaster-lab emulate --help`
     #[arg(long, value_name = "FAULTS")]
     fault: Vec<String>,
-    /// Restart time of the servers instead of the real 2 s
+    /// How long a server takes to restart, instead of Choria's 2 s
     #[arg(long, value_name = "TIME", value_parser = parse_cfg_duration)]
     restart_delay: Option<Duration>,
     /// Give up after this long
@@ -47,7 +48,7 @@ pub struct DemoArgs {
     timeout: Duration,
     #[command(flatten)]
     nats_server: NatsServerArg,
-    /// Use this program instead of the provisioner; it is called with the same arguments
+    /// Run this executable instead of the provisioner, with the same arguments
     #[arg(long, value_name = "FILE", hide = true)]
     provisioner: Option<PathBuf>,
     /// Print JSON
@@ -96,9 +97,9 @@ async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
             if uses_rules { run.initialise(&mut children).await? } else { run.stage(&mut children).await? };
         let page = format!("http://127.0.0.1:{}/", setup.monitor);
         let decided =
-            if uses_rules { "decided by rules".to_owned() } else { format!("helper {}", setting.helper) };
+            if uses_rules { "configured by rules".to_owned() } else { format!("helper {}", setting.helper) };
         run.view.say(&format!("broker       {} on 127.0.0.1:{}", programs.nats_server.display(), setup.port));
-        run.view.say(&format!("provisioner  {}, page on {page}", setup.network.config.display()));
+        run.view.say(&format!("provisioner  {}, web UI at {page}", setup.network.config.display()));
         run.view.say(&format!("fleet        {} servers, {decided}", args.servers));
         let figures = run.measure(&setup, &mut children).await?;
         run.view.clear();
@@ -110,7 +111,7 @@ async fn demo(args: &DemoArgs) -> Result<Exit, StageError> {
                 "
 {NEXT_STEP}"
             );
-            wait_for_key(&format!("The page stays open on {page} until you press a key.")).await;
+            wait_for_key(&format!("The web UI stays available at {page} until you press a key.")).await;
         }
         Ok(figures)
     }))
@@ -155,11 +156,11 @@ fn as_text(figures: &RunFigures) -> String {
         ("failed", figures.servers.saturating_sub(figures.provisioned).to_string()),
         ("confirmed", figures.confirmed.to_string()),
         ("configured twice", figures.duplicate_configures.to_string()),
-        ("cycles that failed", figures.failures.to_string()),
+        ("failed attempts", figures.failures.to_string()),
         ("helper runs", figures.helper_runs.to_string()),
         ("time", format!("{:.1} s", figures.elapsed_s)),
-        ("servers a minute", format!("{:.0}", figures.per_minute)),
-        ("median cycle", median),
+        ("servers per minute", format!("{:.0}", figures.per_minute)),
+        ("median time per attempt", median),
         ("provisioner's CPU time", format!("{:.1} s", figures.provisioner.cpu_s)),
         ("provisioner's peak memory", format!("{:.0} MiB", figures.provisioner.peak_rss_mib.ceil())),
     ];

@@ -26,7 +26,7 @@ pub fn program(name: &str) -> io::Result<PathBuf> {
     let folders = own.ancestors().skip(1).take(2).map(PathBuf::from).chain(std::env::split_paths(&path));
     let found = folders.map(|folder| folder.join(name)).find(|file| file.is_file()).map(std::path::absolute);
     found.unwrap_or_else(|| {
-        let why = format!("`{name}` is neither in the folder of this program nor in the PATH");
+        let why = format!("`{name}` was not found in the directory of this executable or in the PATH");
         Err(io::Error::new(io::ErrorKind::NotFound, why))
     })
 }

@@ -75,7 +75,7 @@ fn headers_must_be_an_object() {
 fn transport_must_be_known_and_base64() {
     assert_eq!(
         reply_fault("{\"protocol\":\"x\\u001b\",\"data\":\"\",\"headers\":{}}"),
-        "the transport layer has unknown protocol `x\\u{1b}`"
+        "the transport layer of the Choria message has the unknown protocol `x\\u{1b}`"
     );
 
     for data in ["e30", "e3=0", "e30=\\n", "-_-_", "é"] {
@@ -84,8 +84,8 @@ fn transport_must_be_known_and_base64() {
     }
 
     for text in ["", "null", "[]", "{}", "{\"protocol\":7}", "x", "\u{feff}{}"] {
-        assert!(reply_fault(text).starts_with("cannot read the transport layer: "), "{text}");
-        assert!(request_fault(text).starts_with("cannot read the transport layer: "), "{text}");
+        assert!(reply_fault(text).starts_with("cannot decode the transport layer of the Choria message: "), "{text}");
+        assert!(request_fault(text).starts_with("cannot decode the transport layer of the Choria message: "), "{text}");
     }
 }
 
@@ -102,7 +102,7 @@ fn a_reply_address_that_is_no_plain_subject_is_refused() {
 
 #[test]
 fn every_part_of_a_protocol_1_reply_is_checked() {
-    check_reply(REPLY_V1, "choria:reply:1", "choria:reply:2", "the message layer has unknown protocol");
+    check_reply(REPLY_V1, "choria:reply:1", "choria:reply:2", "the message layer of the Choria message has the unknown protocol");
     check_reply(REPLY_V1, r#""message":"pong""#, r#""message":7"#, "invalid type integer, expected a string");
     check_reply(REPLY_V1, r#""message":"pong""#, r#""message":null"#, "invalid type null, expected a string");
     check_reply(REPLY_V1, r#""message":"pong","#, "", "missing field `message`");
@@ -121,7 +121,7 @@ fn every_part_of_a_protocol_2_reply_is_checked() {
         REPLY_V2,
         "io.choria.protocol.v2.reply",
         "choria:reply:1",
-        "the message layer has unknown protocol",
+        "the message layer of the Choria message has the unknown protocol",
     );
     check_reply(REPLY_V2, "cG9uZw==", "cG9uZw", "field `message` of the message layer is not base64");
     check_reply(REPLY_V2, r#""request":"x","#, "", "missing field `request`");
@@ -166,7 +166,7 @@ fn a_secure_layer_of_another_protocol_is_refused() {
         transport["data"] = STANDARD.encode(secure.replacen(from, "x", 1)).into();
         transport.to_string()
     };
-    let expected = "the secure layer has unknown protocol `x`";
+    let expected = "the secure layer of the Choria message has the unknown protocol `x`";
 
     assert_eq!(reply_fault(&relabel(&reply_v1(REPLY_V1), "choria:secure:reply:1")), expected);
     assert_eq!(reply_fault(&relabel(&reply_v2(REPLY_V2), "io.choria.protocol.v2.secure_reply")), expected);
@@ -324,7 +324,7 @@ fn every_layer_is_measured_before_it_is_read() {
     let large = " ".repeat(Limits::FRAME.max_bytes + 1);
     assert_eq!(
         reply_fault(&large),
-        "cannot read the transport layer: JSON of 8388609 bytes exceeds the limit of 8388608"
+        "cannot decode the transport layer of the Choria message: JSON of 8388609 bytes exceeds the limit of 8388608"
     );
     assert!(rpc::decode_reply(large.as_bytes()).is_err());
     assert!(event::decode(&large.as_bytes()[..=Limits::EVENT.max_bytes]).is_err());

@@ -30,7 +30,7 @@ impl BenchRun<'_> {
         }
         let key_file = self.dir.join("admission.key");
         std::fs::write(&key_file, hex::encode(rand::random::<[u8; 32]>()))
-            .map_err(StageError::setup("the key of admission"))?;
+            .map_err(StageError::setup("the admission key file"))?;
         set_key(&network.config, "admission", &json!({"new": "invited", "key_file": key_file}))
     }
 
@@ -51,7 +51,11 @@ impl BenchRun<'_> {
             log = vec![String::from_utf8_lossy(&run.stderr).into_owned()];
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        if log.is_empty() { Ok(()) } else { Err(StageError::Ended { how: "invite failed".to_owned(), log }) }
+        if log.is_empty() {
+            Ok(())
+        } else {
+            Err(StageError::Ended { how: "`quartermaster invite` failed".to_owned(), log })
+        }
     }
 
     /// Adds the options for evidence and invitation to the command that starts the emulated servers.

@@ -42,9 +42,9 @@ pub(super) fn panels(reports: &[BenchReport]) -> Vec<Panel> {
     };
     let panel = |title, lines| Panel { title, lines };
     vec![
-        panel("Servers a minute", vec![line("quartermaster", |run| run.per_minute)]),
+        panel("Servers per minute", vec![line("quartermaster", |run| run.per_minute)]),
         panel(
-            "CPU time for each server, ms",
+            "CPU time per server, ms",
             vec![
                 line("provisioner", |run| ms_per_server(run, run.provisioner.cpu_s)),
                 line("helper", |run| ms_per_server(run, run.helpers_cpu_s)),
@@ -63,7 +63,7 @@ pub(super) fn panels(reports: &[BenchReport]) -> Vec<Panel> {
             vec![
                 line("/metrics, median", |run| run.metrics_answer.p50_ms),
                 line("/metrics, longest", |run| run.metrics_answer.max_ms),
-                line("control, longest", |run| run.control_answer.map_or(0.0, |times| times.max_ms)),
+                line("status, longest", |run| run.control_answer.map_or(0.0, |times| times.max_ms)),
             ],
         ),
     ]

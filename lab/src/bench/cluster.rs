@@ -53,7 +53,7 @@ impl BenchRun<'_> {
             let knows_all =
                 async |port| Samples::get(port).await.is_some_and(|samples| samples.sum(MEMBERS) >= all);
             let is_sharing = async || knows_all(*port).await && knows_all(setup.monitor).await;
-            peer.wait_until("the instances did not find each other", is_sharing).await?;
+            peer.wait_until("the Quartermaster instances did not form a cluster", is_sharing).await?;
         }
         Ok(ports)
     }

@@ -45,7 +45,7 @@ impl BenchRun<'_> {
             let log = [output.stdout, output.stderr]
                 .map(|text| String::from_utf8_lossy(&text).chars().take(500).collect());
             return Err(StageError::Ended {
-                how: "diff did not find the change".to_owned(),
+                how: "`quartermaster diff` did not report the change to the rules".to_owned(),
                 log: log.into(),
             });
         }

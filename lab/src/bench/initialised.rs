@@ -58,7 +58,7 @@ impl BenchRun<'_> {
             init.output().await.map_err(|source| StageError::Start { name: "init".to_owned(), source })?;
         if !run.status.success() {
             let log = vec![String::from_utf8_lossy(&run.stderr).into_owned()];
-            return Err(StageError::Ended { how: format!("init ended with {}", run.status), log });
+            return Err(StageError::Ended { how: format!("`quartermaster init` ended with {}", run.status), log });
         }
         let [config, choria_config, helper] =
             ["provisioner.yaml", "choria.cfg", "rules.yaml"].map(|name| dir.join("provisioner").join(name));
@@ -180,7 +180,7 @@ impl BenchRun<'_> {
         children.earlier = Some(self.start("proof", command, false)?);
 
         let is_done = |_: &ProgressLine, probe: &Probe| probe.latest().sum(CONFIRMED) >= servers as f64;
-        wait_for_earlier("the revision was not proven", probe, children, is_done).await
+        wait_for_earlier("the servers for --proven were not confirmed", probe, children, is_done).await
     }
 }
 

@@ -352,7 +352,7 @@ impl BenchRun<'_> {
         children.earlier = Some(self.start("warm-up", command, false)?);
 
         let is_done = |line: &ProgressLine, _: &Probe| line.totals.provisioned == servers as u64;
-        wait_for_earlier("the servers of the warm-up were not provisioned", probe, children, is_done).await
+        wait_for_earlier("the warm-up servers were not provisioned", probe, children, is_done).await
     }
 
     fn start_fleet(
@@ -378,7 +378,7 @@ impl BenchRun<'_> {
         }
         let fleet = children.fleet.insert(self.start("fleet", command, true)?);
         FleetOutput::of(fleet)
-            .ok_or_else(|| StageError::Ended { how: "the fleet has no output".to_owned(), log: Vec::new() })
+            .ok_or_else(|| StageError::Ended { how: "the emulator has no stdout".to_owned(), log: Vec::new() })
     }
 
     /// The disk space of the first instance's state, if it has any.

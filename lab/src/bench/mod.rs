@@ -46,12 +46,12 @@ pub struct BenchArgs {
     /// Number of runs, each with newly started processes
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     runs: u32,
-    /// Compare staged provisioning, no staging, and staging with the fleet login; the first is reported in
-    /// full [default: on,off,fleet; with --sweep or --broker: on]
+    /// Modes to compare: with a canary rollout (on), without (off), or with a canary rollout and the fleet
+    /// connection (fleet). The first mode is reported in full [default: on,off,fleet; with --sweep or --broker: on]
     #[arg(long, value_name = "MODE,...", value_delimiter = ',', conflicts_with = "soak")]
     staging: Vec<StagingMode>,
-    /// Measure this provisioner in the same way, in turns with ours; {config} and {choria_config} are
-    /// replaced by its files
+    /// Also benchmark the provisioner that this command starts, alternating with Quartermaster; {config} and
+    /// {choria_config} are replaced with the paths of its configuration files
     #[arg(long, value_name = "CMD")]
     against: Option<String>,
     /// Measure fleets of these sizes instead of --servers, and draw a chart of CPU, memory and response times
@@ -60,14 +60,14 @@ pub struct BenchArgs {
     /// With --sweep: file for the chart
     #[arg(long, value_name = "FILE", default_value = "quartermaster-bench.svg", requires = "sweep")]
     svg: PathBuf,
-    /// Instead, provision waves of --servers for this long, and check whether the provisioner's memory grows
-    /// (10m: with --servers 4000)
+    /// Run a soak test: provision waves of --servers for this long, and check whether the provisioner's memory
+    /// grows. For example, use 10m with --servers 4000
     #[arg(long, value_name = "TIME", value_parser = parse_cfg_duration, conflicts_with_all = ["sweep", "against", "lone", "announce"])]
     soak: Option<Duration>,
     #[command(flatten)]
     nats_server: NatsServerArg,
-    /// Start this broker instead, for example `choria broker run --config {choria_broker_config}`;
-    /// {broker_config} is nats-server's
+    /// Start this broker instead of nats-server, for example `choria broker run --config {choria_broker_config}`;
+    /// {broker_config} is replaced with the path of the nats-server configuration
     #[arg(long, value_name = "CMD")]
     broker: Option<String>,
     /// Print JSON
@@ -76,13 +76,13 @@ pub struct BenchArgs {
     /// Keep the keys, configuration and logs of every run in this directory
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
-    /// The long-lived helper of a network in DIR
+    /// Act as the long-running helper of the test network in DIR
     #[arg(long, value_name = "DIR", hide = true)]
     provide_as: Option<PathBuf>,
-    /// What --provide-as is asked for: `schema`, or nothing
+    /// The argument for --provide-as: `schema`, or none
     #[arg(last = true, hide = true, requires = "provide_as")]
     rest: Vec<String>,
-    /// The helper of the x509 network: signs a request with the authority in DIR
+    /// Act as the helper of the x509 network, which signs a CSR with the CA in DIR
     #[arg(long, value_name = "DIR", hide = true, exclusive = true)]
     sign_as: Option<PathBuf>,
 }
@@ -118,7 +118,8 @@ fn commands(args: &BenchArgs) -> Result<[Option<Vec<String>>; 2], String> {
                 || args.broker.is_some() =>
         {
             return Err(
-                "--network init takes the helpers rules, exec, python and preload, --helper-delay only with exec, and no --broker"
+                "--network init needs --helper rules, exec, python or preload, allows --helper-delay only with \
+                 exec, and cannot be used with --broker"
                     .to_owned(),
             );
         }
@@ -153,7 +154,7 @@ fn words(option: &str, text: Option<&str>, placeholders: &[&str]) -> Result<Opti
     let Some(text) = text else { return Ok(None) };
     let mut words = split(text).map_err(|error| format!("{option}: {error}"))?;
     let Some(program) = words.first_mut().filter(|program| !program.is_empty()) else {
-        return Err(format!("{option}: it has no program"));
+        return Err(format!("{option}: the command is empty"));
     };
     // The program is started in another directory.
     *program = absolute(program);
@@ -214,7 +215,7 @@ impl BenchRunner<'_> {
             reports.push(self.report(servers).await?);
         }
         std::fs::write(&args.svg, chart::svg(&chart::panels(&reports)))
-            .map_err(StageError::setup("the picture"))?;
+            .map_err(StageError::setup("the chart"))?;
         let text = if args.json {
             as_json(serde_json::to_string(&serde_json::json!({ "sweep": reports })))
         } else {
@@ -242,7 +243,7 @@ impl BenchRunner<'_> {
         let (machine, versions) = (MachineInfo::here(), Versions::of(&self.programs, None));
         let (dir, _temporary) = work_dir(self.args.keep.as_deref())?;
         let mut view = ProgressView::new(length.as_secs());
-        view.say(&format!("waves of {} servers for {} s", setting.servers, length.as_secs()));
+        view.say(&format!("soak test: provisioning waves of {} servers for {} s", setting.servers, length.as_secs()));
         let mut run =
             BenchRun { programs: &self.programs, setting: &setting, other: None, dir: &dir, view: &mut view };
         let soak = run.soak(length, machine, versions, &mut self.children).await;
@@ -292,7 +293,7 @@ impl BenchRunner<'_> {
             let mode = setting.staging;
             (format!("ours-{mode:?}").to_lowercase(), format!("quartermaster {}", mode.label()))
         } else {
-            ("theirs".to_owned(), "the other".to_owned())
+            ("theirs".to_owned(), "other provisioner".to_owned())
         };
         let (servers, runs) = (setting.servers, self.args.runs);
         let keep = self.args.keep.as_ref().map(|keep| keep.join(format!("{name}-{servers}-{number}")));
@@ -315,16 +316,17 @@ pub struct BenchSetting {
     /// How many servers to provision
     #[arg(long, value_name = "N", default_value_t = 1000)]
     pub(crate) servers: usize,
-    /// Connections of the fleet; use the number of servers for one each
+    /// Number of broker connections that the servers share; set it to --servers to give each its own
     #[arg(long, value_name = "C", default_value_t = 1)]
     pub(crate) connections: usize,
-    /// Instances of Quartermaster that share the work; the other provisioner always has one
+    /// Number of Quartermaster instances that share the work; the provisioner of --against always has one
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=9), conflicts_with_all = ["soak", "broker"])]
     pub(crate) instances: u8,
-    /// With --network init: brokers that form a cluster
+    /// With --network init: number of brokers, which form a cluster
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=5), conflicts_with = "broker")]
     pub(crate) brokers: u8,
-    /// First provision enough servers for the highest limit of staging that the run can use
+    /// Before measuring, provision enough servers for the canary rollout to reach the highest limit that the
+    /// run can use
     #[arg(long, conflicts_with_all = ["announce", "soak"])]
     pub(crate) proven: bool,
     /// With --network init --helper rules: afterwards change the rules, and time `quartermaster diff`
@@ -348,14 +350,15 @@ pub struct BenchSetting {
     #[arg(skip)]
     #[serde(skip)]
     pub(crate) skips_status: bool,
-    /// The provisioner's workers
+    /// Number of provisioner workers
     #[arg(long, value_name = "W", default_value_t = 4)]
     pub(crate) workers: usize,
-    /// The helper: a small shell script for each server (exec), a long-running one (provider), rules (the
-    /// other provisioner gets the example x509.py or issuer.rb), or your own program
+    /// What produces the configuration: a shell script that runs for each server (exec), a long-running helper
+    /// (provider), rules, or your own helper. With rules, the provisioner of --against uses the example x509.py or
+    /// issuer.rb
     #[arg(long, value_name = "exec|provider|rules|PATH", default_value = "exec")]
     pub(crate) helper: String,
-    /// Additional run time of the helper
+    /// Delay to add to each helper run
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_cfg_duration)]
     #[serde(rename = "helper_delay_ms", serialize_with = "as_millis")]
     pub(crate) helper_delay: Duration,
@@ -363,7 +366,7 @@ pub struct BenchSetting {
     /// rules, exec, python, and preload (the same Python helper, kept loaded)
     #[arg(long, value_name = "KIND", default_value = "plain", value_parser = ["plain", "issuer", "x509", "init"])]
     pub(crate) network: String,
-    /// The servers have two facts, instead of 9 kB like those of Facter
+    /// Give each server only two facts, instead of 9 kB of Facter-like facts
     #[arg(long)]
     pub(crate) few_facts: bool,
     /// How servers are found: by their startup events (events), or by a discovery after the provisioner's
@@ -374,7 +377,7 @@ pub struct BenchSetting {
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_cfg_duration)]
     #[serde(rename = "reply_delay_ms", serialize_with = "as_millis")]
     pub(crate) reply_delay: Duration,
-    /// Restart time of the servers instead of the real 2 s
+    /// How long a server takes to restart, instead of Choria's 2 s
     #[arg(long, value_name = "TIME", value_parser = parse_cfg_duration)]
     #[serde(rename = "restart_delay_ms", serialize_with = "as_millis")]
     pub(crate) restart_delay: Option<Duration>,
@@ -382,17 +385,18 @@ pub struct BenchSetting {
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_cfg_duration)]
     #[serde(rename = "ramp_ms", serialize_with = "as_millis")]
     pub(crate) ramp: Duration,
-    /// Faults of the servers, see `quartermaster-lab emulate`
+    /// Faults to inject into the servers; see `quartermaster-lab emulate --help`
     #[arg(long, value_name = "FAULTS")]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) fault: Vec<String>,
-    /// Servers to provision before the measurement; not with --announce discovery
+    /// Number of servers to provision before the measurement; not used with --announce discovery
     #[arg(long, value_name = "N", default_value_t = 50)]
     pub(crate) warm_up: usize,
     /// Save the provisioner's state on disk (`state_dir`)
     #[arg(long = "on-disk")]
     pub(crate) state: bool,
-    /// Bind names to machines: each shows an invitation, and evidence this long after its key
+    /// Enable admission: each server presents an invitation (join token), and has its host key attestation
+    /// ready this long after generating its key
     #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "0s", value_parser = parse_cfg_duration, conflicts_with_all = ["announce", "soak"])]
     #[serde(rename = "evidence_ms", serialize_with = "as_millis", skip_serializing_if = "Option::is_none")]
     pub(crate) admission: Option<Duration>,
@@ -402,7 +406,7 @@ pub struct BenchSetting {
     /// One of the modes of `--staging`.
     #[arg(skip)]
     pub(crate) staging: StagingMode,
-    /// Give up a run after this long
+    /// Abort a run after this long
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_cfg_duration)]
     #[serde(skip)]
     pub(crate) timeout: Duration,
@@ -420,9 +424,9 @@ pub(crate) enum StagingMode {
 impl StagingMode {
     const fn label(self) -> &'static str {
         match self {
-            Self::On => "with staging",
-            Self::Off => "without staging",
-            Self::Fleet => "with staging and fleet login",
+            Self::On => "with canary rollout",
+            Self::Off => "without canary rollout",
+            Self::Fleet => "with canary rollout and fleet connection",
         }
     }
 }
@@ -467,7 +471,7 @@ mod tests {
         for (text, expected) in [
             ("peer --choria-config {choria_config}", "--against: {config} is missing"),
             ("peer --config {config}", "--against: {choria_config} is missing"),
-            ("  ", "--against: it has no program"),
+            ("  ", "--against: the command is empty"),
         ] {
             assert_eq!(against(text), Err(expected.to_owned()), "{text}");
         }

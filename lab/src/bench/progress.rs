@@ -41,14 +41,14 @@ pub(super) fn logged_progress(fleet: &ChildProcess) -> ProgressLine {
 /// lost server decides, because staging then holds the others back.
 pub(super) fn dead_end(ProgressLine { totals, defect, .. }: &ProgressLine, failures: u64) -> Option<String> {
     if totals.vanished > 0 {
-        let why = defect.as_deref().unwrap_or("no reason is known");
-        Some(format!("servers do not start with the helper's reply: {why}"))
+        let why = defect.as_deref().unwrap_or("the reason is unknown");
+        Some(format!("servers do not start with the configuration that they received: {why}"))
     } else if totals.relapses > 0 {
         Some("servers return to provisioning mode: set plugin.choria.server.provision to false".to_owned())
     } else if totals.stopped > 0 {
-        Some("the helper's reply shuts servers down".to_owned())
+        Some("the helper's response shuts servers down".to_owned())
     } else if totals.configures == 0 && failures >= totals.servers.max(MIN_FAILURES) {
-        Some(format!("{failures} attempts have failed, and no server was configured"))
+        Some(format!("{failures} provisioning attempts have failed, and no server was configured"))
     } else {
         None
     }

@@ -137,7 +137,7 @@ impl BenchRun<'_> {
         let output = output.map_err(|source| StageError::Start { name: "reprovision".to_owned(), source })?;
         if !output.status.success() {
             let log = [output.stdout, output.stderr].map(|text| String::from_utf8_lossy(&text).into_owned());
-            let how = format!("reprovision ended with {}", output.status);
+            let how = format!("`quartermaster reprovision` ended with {}", output.status);
             return Err(StageError::Ended { how, log: log.into() });
         }
         Ok(took)
@@ -145,5 +145,5 @@ impl BenchRun<'_> {
 }
 
 fn fleet_has_ended() -> StageError {
-    StageError::Ended { how: "the fleet ended during the renewals".to_owned(), log: Vec::new() }
+    StageError::Ended { how: "the emulator exited during the renewals".to_owned(), log: Vec::new() }
 }

@@ -46,7 +46,7 @@ impl MachineInfo {
 
     pub(super) fn line(&self) -> String {
         format!(
-            "{} cores, {}, {} MiB, {}; load before {:.1}",
+            "{} cores, {}, {} MiB, {}; load average before the run {:.1}",
             self.cores, self.processor, self.memory_mib, self.kernel, self.load_before
         )
     }
@@ -172,7 +172,7 @@ impl BenchReport {
             let _ = writeln!(text, "{}", self.speeds());
         }
         if !self.ratios.is_empty() {
-            let other = self.versions.against.as_deref().unwrap_or("the other");
+            let other = self.versions.against.as_deref().unwrap_or("the other provisioner");
             let _ = writeln!(text, "against {other}\n{}", self.comparison());
         }
         let _ = write!(text, "{}", self.latencies());
@@ -184,28 +184,28 @@ impl BenchReport {
         let counted =
             |count: fn(&RunFigures) -> u64| Spread::of(self.runs.iter().map(|run| count(run) as f64));
         add(&mut table, "provisioned", counted(|run| run.provisioned));
-        add(&mut table, "duplicate configures", counted(|run| run.duplicate_configures));
+        add(&mut table, "duplicate configure requests", counted(|run| run.duplicate_configures));
         for summary in &self.summary {
-            add(&mut table, summary.figure, summary.spread);
+            add(&mut table, label(summary.figure), summary.spread);
         }
         // A slow helper, the program that runs for each server, caps the rate at one run for each worker at a
         // time.
         if let Some(limit) = self.setting.helper_limit() {
             let share = Spread::of(self.runs.iter().map(|run| run.per_minute * 100.0 / limit));
-            add(&mut table, "of the maximum with this helper, %", share);
+            add(&mut table, "rate, % of the maximum with this helper", share);
         }
-        add(&mut table, "most servers in the queue", counted(|run| run.most_waiting));
+        add(&mut table, "peak queue length", counted(|run| run.most_waiting));
         let answers = |times: fn(&RunFigures) -> f64| Spread::of(self.runs.iter().map(times));
-        add(&mut table, "slowest response of /metrics, ms", answers(|run| run.metrics_answer.max_ms));
+        add(&mut table, "slowest /metrics response, ms", answers(|run| run.metrics_answer.max_ms));
         if self.runs.iter().any(|run| run.control_answer.is_some()) {
             let longest = answers(|run| run.control_answer.map_or(0.0, |times| times.max_ms));
-            add(&mut table, "slowest response of control, ms", longest);
+            add(&mut table, "slowest status response, ms", longest);
         }
         table
     }
 
     fn speeds(&self) -> Table {
-        let mut table = table(&["servers a minute", "min", "median", "max"]);
+        let mut table = table(&["servers per minute", "min", "median", "max"]);
         let further = self.staging.iter().map(|staging| (staging.mode, &staging.runs));
         for (mode, runs) in std::iter::once((self.setting.staging, &self.runs)).chain(further) {
             add(&mut table, mode.label(), Spread::of(runs.iter().map(|run| run.per_minute)));
@@ -214,10 +214,11 @@ impl BenchReport {
     }
 
     fn comparison(&self) -> Table {
-        let mut table = table(&["median", "quartermaster", "the other", "times better"]);
+        let mut table = table(&["median", "quartermaster", "other provisioner", "times better"]);
         for ratio in &self.ratios {
             let times = ratio.times_better.map_or_else(|| "–".to_owned(), |times| format!("{times:.1}"));
-            row(&mut table, ratio.figure, &[number(ratio.ours.median), number(ratio.theirs.median), times]);
+            let values = [number(ratio.ours.median), number(ratio.theirs.median), times];
+            row(&mut table, label(ratio.figure), &values);
         }
         table
     }
@@ -239,6 +240,17 @@ impl BenchReport {
             }
         }
         table
+    }
+}
+
+/// The row label for a figure. Scripts select figures in the JSON by name, so the names there don't change.
+fn label(figure: &str) -> &str {
+    match figure {
+        "servers a minute" => "servers per minute",
+        "cycles that failed" => "failed attempts",
+        "fleet's CPU time, s" => "emulator's CPU time, s",
+        "fleet's peak memory, MiB" => "emulator's peak memory, MiB",
+        other => other,
     }
 }
 

@@ -60,7 +60,7 @@ impl BenchRun<'_> {
         tokio::select! {
             figures = self.restart(network, children) => figures.map(Some),
             () = read_all => {
-                Err(StageError::Ended { how: "the fleet ended during the restart".to_owned(), log: Vec::new() })
+                Err(StageError::Ended { how: "the emulator exited during the restart".to_owned(), log: Vec::new() })
             }
         }
     }
@@ -100,7 +100,7 @@ impl BenchRun<'_> {
         }
 
         let log = ["warnings", "outlook"].iter().filter_map(|field| status.get(field)).map(Value::to_string);
-        let what = "the restarted instance did not check all servers and become healthy";
+        let what = "the restarted instance did not complete the preflight checks of all servers and become healthy";
         Err(StageError::TooLate { what, limit: self.setting.timeout, log: log.collect() })
     }
 

@@ -81,13 +81,13 @@ impl Soak {
         let mut table = table(&["provisioner", "second quarter", "last quarter"]);
         let mut add = |name, trend: Trend| row(&mut table, name, &[trend.early, trend.late].map(number));
         add("memory, KiB", self.memory_kib);
-        add("descriptors", self.descriptors);
+        add("file descriptors", self.descriptors);
         add("threads", self.threads);
 
         let grown = grown_resources(self.memory_kib, self.descriptors, self.threads);
-        let verdict = if self.flat { "flat".to_owned() } else { grown.join(", ") };
+        let verdict = if self.flat { "resource usage is stable".to_owned() } else { grown.join(", ") };
         format!(
-            "{}\n{} servers in {} waves over {:.0} s, {} of them unfinished in their time\n{table}\n{verdict}",
+            "{}\n{} servers in {} waves over {:.0} s, {} waves did not finish in time\n{table}\n{verdict}",
             self.machine.line(),
             self.provisioned,
             self.waves,
@@ -105,13 +105,13 @@ impl Soak {
 fn grown_resources(memory_kib: Trend, descriptors: Trend, threads: Trend) -> Vec<&'static str> {
     let mut grown = Vec::new();
     if !memory_kib.within((memory_kib.early * MEMORY_SHARE).max(MEMORY_KIB)) {
-        grown.push("memory grows");
+        grown.push("memory usage is growing");
     }
     if !descriptors.within(DESCRIPTORS) {
-        grown.push("descriptors grow");
+        grown.push("the number of file descriptors is growing");
     }
     if !threads.within(THREADS) {
-        grown.push("threads grow");
+        grown.push("the number of threads is growing");
     }
     grown
 }
@@ -258,7 +258,7 @@ mod tests {
             threads: rising,
             flat: false,
         };
-        assert_eq!(soak.text().lines().last(), Some("descriptors grow, threads grow"));
+        assert_eq!(soak.text().lines().last(), Some("the number of file descriptors is growing, the number of threads is growing"));
     }
 
     #[test]

@@ -385,7 +385,7 @@ pub(super) fn configure(server: &mut EmulatedServer, arguments: &Arguments, now:
         Refusal::failed(format!("TLS Setup Failed: could not decrypt private key: {error}"))
     })?;
     if let Some(Err(error)) = key.map(|key| match_certificate(&key, &arguments.certificate)) {
-        server.complain(format!("the private key does not fit the certificate: {error}"));
+        server.complain(format!("the private key does not match the certificate: {error}"));
     }
     if !arguments.server_jwt.is_empty() {
         if let Err(error) = check_token(server, &arguments.server_jwt, now) {
@@ -495,13 +495,13 @@ fn match_certificate(key_pem: &str, certificate_pem: &str) -> Result<(), String>
     let key = pem::parse(key_pem).map_err(|error| format!("the key is not valid PEM: {error}"))?;
     let key = rustls::pki_types::PrivateKeyDer::try_from(key.contents()).map_err(str::to_owned)?;
     let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).map_err(|error| error.to_string())?;
-    let public = key.public_key().ok_or("the key has no public half")?;
+    let public = key.public_key().ok_or("the public key cannot be derived from the private key")?;
     let certificate =
         pem::parse(certificate_pem).map_err(|error| format!("the certificate is not valid PEM: {error}"))?;
     let (_, certificate) =
         X509Certificate::from_der(certificate.contents()).map_err(|error| error.to_string())?;
     let matches = certificate.public_key().raw == public.as_ref();
-    if matches { Ok(()) } else { Err("they have different keys".to_owned()) }
+    if matches { Ok(()) } else { Err("their public keys differ".to_owned()) }
 }
 
 /// Checks that the server token verifies, names this server and contains its public key.
@@ -517,7 +517,7 @@ fn check_token(server: &EmulatedServer, jwt: &str, now: WallClock) -> Result<(),
     let is_issuer =
         network.generation() == Generation::V2 && matches!(network.server_key, Some(VerifyKey::Ed25519(_)));
     if claims.identity != server.identity.as_str() {
-        Err(format!("it is for {}", claims.identity))
+        Err(format!("it was issued for {}", claims.identity))
     } else if claims.standard.public_key != own.map(|key| hex::encode(key.to_bytes())) {
         Err("it contains a different public key".to_owned())
     } else if claims.collectives.is_empty() {

@@ -42,7 +42,7 @@ pub enum FleetConnectError {
     /// The broker's address can't be used.
     #[error("could not connect to {broker}")]
     Connect { broker: String, source: async_nats::ConnectError },
-    #[error("could not subscribe")]
+    #[error("could not subscribe on the broker")]
     Subscribe(#[source] async_nats::SubscribeError),
     /// The broker did not confirm the subscriptions.
     #[error("could not flush the subscriptions")]
@@ -135,7 +135,7 @@ impl Connector {
                 Event::Connected if is_first.swap(false, Ordering::Relaxed) => {}
                 Event::Connected => totals.add(FleetEvent::Connected),
                 Event::Disconnected => totals.add(FleetEvent::Disconnected),
-                Event::SlowConsumer(_) => tracing::warn!("a subscription of the emulated fleet is full"),
+                Event::SlowConsumer(_) => tracing::warn!("the emulator is a slow NATS consumer"),
                 other => tracing::debug!(%other, "connection event"),
             }
             std::future::ready(())

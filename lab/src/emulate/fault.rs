@@ -81,14 +81,14 @@ const fn kind(
 }
 
 pub const FAULTS: &[FaultKind] = &[
-    kind("silence", true, Argument::None(ServerFault::Silence), "answers only discovery"),
+    kind("silence", true, Argument::None(ServerFault::Silence), "answers only discovery requests"),
     kind("late", true, Argument::Time(25, ServerFault::Late), "delays each reply"),
     kind(
         "vanish",
         true,
         Argument::OptionalTime(ServerFault::Vanish),
-        "disappears after its announcement, or when it gets a request for the given action. With a time, it loses power once for \
-         this long and starts again with what is on its disk",
+        "disappears after its startup event, or when it receives a request for the given action. With a duration, it \
+         loses power once for that long, and then boots with the files on its disk",
     ),
     kind("duplicate", true, Argument::None(ServerFault::Duplicate), "sends each reply twice"),
     kind(
@@ -103,24 +103,24 @@ pub const FAULTS: &[FaultKind] = &[
         Argument::Count(ServerFault::LoseReply),
         "executes the request but loses the reply, this many times",
     ),
-    kind("wrong_token", true, Argument::None(ServerFault::WrongToken), "has another provisioning token"),
+    kind("wrong_token", true, Argument::None(ServerFault::WrongToken), "has a different provisioning token"),
     kind(
         "denies_calls",
         false,
         Argument::None(ServerFault::EditedPolicy { allows: false }),
-        "refuses `reprovision`, whatever policy it was sent",
+        "denies `reprovision` requests, regardless of its action policy",
     ),
     kind(
         "allows_calls",
         false,
         Argument::None(ServerFault::EditedPolicy { allows: true }),
-        "allows `reprovision`, whatever policy it was sent",
+        "allows `reprovision` requests, regardless of its action policy",
     ),
     kind(
         "ignores_arguments",
         false,
         Argument::None(ServerFault::IgnoresArguments),
-        "obeys any `reprovision`, like early Choria",
+        "accepts a `reprovision` request without checking its arguments, like early Choria versions",
     ),
     kind(
         "malformed",
@@ -132,13 +132,13 @@ pub const FAULTS: &[FaultKind] = &[
         "lock",
         false,
         Argument::Time(120, ServerFault::Lock),
-        "is locked by another provisioner for this long after the start",
+        "is locked by another provisioner for this long after it starts",
     ),
     kind(
         "clock",
         false,
         Argument::Offset(ServerFault::ClockOff),
-        "has a wrong clock, which affects replies, events and validity checks",
+        "has this much clock skew, which affects replies, events and validity checks",
     ),
     kind(
         "abort_configure",
@@ -150,9 +150,14 @@ pub const FAULTS: &[FaultKind] = &[
         "slow_update",
         false,
         Argument::Time(25, ServerFault::SlowUpdate),
-        "upgrades slowly. After more than 20 s, the request is never answered",
+        "takes this long to upgrade. If that is more than 20 s, it never answers the request",
     ),
-    kind("fail_update", false, Argument::None(ServerFault::FailUpdate), "rolls the upgrade back"),
+    kind(
+        "fail_update",
+        false,
+        Argument::None(ServerFault::FailUpdate),
+        "fails to upgrade, and rolls back to its previous version",
+    ),
     kind(
         "relapse",
         false,
@@ -165,7 +170,7 @@ pub const FAULTS: &[FaultKind] = &[
         "facter",
         false,
         Argument::None(ServerFault::Facter),
-        "has 9 kB of facts like Facter's, all its own",
+        "has 9 kB of Facter-like facts that differ between servers",
     ),
     kind(
         "dials_brokers",
@@ -292,7 +297,7 @@ impl FaultPlan {
 fn parse_entry(entry: &str) -> Result<FaultEntry, String> {
     let Some((what, who)) = entry.split_once('=') else {
         return Err(format!(
-            "fault `{entry}` has no servers: use {entry}=0.1, {entry}=all or {entry}=@identity"
+            "fault `{entry}` does not say which servers it affects: use {entry}=0.1, {entry}=all or {entry}=@identity"
         ));
     };
     // The short form `facts=2MiB` applies to all servers.
@@ -326,7 +331,7 @@ fn parse_entry(entry: &str) -> Result<FaultEntry, String> {
     let why = match only {
         Some(only) => format!("it only affects the reply to {only}"),
         None if per_action => return Ok(FaultEntry { fault, action: Some(action), who }),
-        None => "it does not affect single replies".to_owned(),
+        None => "it affects the whole server, not individual replies".to_owned(),
     };
     Err(format!("fault `{name}` cannot be limited to action `{action}`: {why}"))
 }
@@ -431,7 +436,11 @@ mod tests {
     fn errors_say_what_would_be_valid() {
         let time = "expected a duration such as 500ms, 25s or 2m";
         let cases = [
-            ("silence", "fault `silence` has no servers: use silence=0.1, silence=all or silence=@identity"),
+            (
+                "silence",
+                "fault `silence` does not say which servers it affects: use silence=0.1, silence=all or \
+                 silence=@identity",
+            ),
             (
                 "silence=2",
                 "`2` in fault `silence=2` must be a fraction between 0 and 1, `all` or `@identity`",
@@ -465,7 +474,8 @@ mod tests {
             ("silence/jwr=all", "unknown action `jwr` in fault `silence/jwr=all`; did you mean `jwt`?"),
             (
                 "relapse/restart=all",
-                "fault `relapse` cannot be limited to action `restart`: it does not affect single replies",
+                "fault `relapse` cannot be limited to action `restart`: it affects the whole server, not \
+                 individual replies",
             ),
             (
                 "jwt_expired/configure=all",

@@ -113,10 +113,11 @@ pub enum FleetError {
     #[error("no broker is configured: use --server")]
     NoBroker,
     /// A connection failed permanently.
-    #[error("the fleet lost a connection")]
+    #[error("the emulator lost a connection to the broker")]
     Connection(#[source] FleetConnectError),
     /// The expected state was not reached in time.
-    #[error("not reached within {}: {stats:?}; for example {examples:?}", rounded(*.waited))]
+    #[error("the emulated servers did not reach the expected state within {}: {stats:?}; for example \
+        {examples:?}", rounded(*.waited))]
     TimedOut {
         waited: Duration,
         stats: Box<FleetStats>,

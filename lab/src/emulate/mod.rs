@@ -62,23 +62,23 @@ pub struct EmulateArgs {
     /// Create keys, tokens, a helper and configuration files for three test networks in DIR, and exit
     #[arg(long, value_name = "DIR", conflicts_with_all = ["network", "jwt"])]
     pub prepare: Option<PathBuf>,
-    /// The network to join: DIR/plain, DIR/issuer or DIR/x509, as created by --prepare; or the folder of
-    /// `quartermaster init`
+    /// The network to join: DIR/plain, DIR/issuer or DIR/x509, as created by --prepare; or the site directory
+    /// that `quartermaster init` created
     #[arg(long, value_name = "DIR", required_unless_present_any = ["prepare", "jwt"], conflicts_with = "jwt")]
     pub network: Option<PathBuf>,
     /// Join an existing network with this provisioning.jwt
     #[arg(long, value_name = "FILE")]
     pub jwt: Option<PathBuf>,
-    /// Brokers [default: those of the provisioning token]
+    /// Broker URLs [default: those in provisioning.jwt]
     #[arg(long = "server", value_name = "URL,...", value_delimiter = ',')]
     pub broker: Vec<String>,
     /// Number of servers
     #[arg(long, value_name = "N", default_value_t = 200)]
     pub servers: usize,
-    /// Connections of the fleet; use the number of servers for one each
+    /// Number of broker connections that the servers share; set it to --servers to give each its own
     #[arg(long, value_name = "C", default_value_t = 1)]
     pub connections: usize,
-    /// Use protocol 1 or 2, regardless of the token
+    /// Use version 1 or 2 of the Choria protocol, regardless of provisioning.jwt
     #[arg(long, value_name = "1|2", value_parser = clap::value_parser!(u8).range(1..=2))]
     pub generation: Option<u8>,
     /// Connect without TLS
@@ -87,32 +87,33 @@ pub struct EmulateArgs {
     /// Names of the servers: {} is the number, {:05} the number with five digits
     #[arg(long, value_name = "FORMAT", default_value = "node{}.example.net")]
     pub identity_format: String,
-    /// File with the facts, one JSON object
+    /// File with the servers' facts, as one JSON object
     #[arg(long, value_name = "FILE")]
     pub facts: Option<PathBuf>,
-    /// The machines show evidence this long after each new key; their host keys follow from --seed
+    /// Enable host key attestation, which is ready this long after a server generates a new key; the host keys
+    /// are derived from --seed
     #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "0s", value_parser = parse_cfg_duration)]
     pub evidence: Option<Duration>,
-    /// The file of `quartermaster invite`, which all machines show
+    /// File with the invitation (join token) from `quartermaster invite`, which all servers present
     #[arg(long, value_name = "FILE")]
     pub invitation: Option<PathBuf>,
-    /// The version of the servers
+    /// The Choria version that the servers report
     #[arg(long, value_name = "VERSION", default_value = "0.29.4")]
     pub server_version: String,
-    /// The servers may be upgraded
+    /// Let the servers accept upgrade requests
     #[arg(long)]
     pub upgradable: bool,
-    /// Faults: `KIND[:ARGUMENT][/ACTION]=WHO`, where WHO is a fraction, `all`, an @identity, or several
-    /// joined with +
+    /// Faults to inject: `KIND[:ARGUMENT][/ACTION]=WHO`, where WHO is a fraction of the servers, `all`, an
+    /// @identity, or several identities joined with +
     #[arg(long, value_name = "FAULTS", value_parser = FaultPlan::parse)]
     pub fault: Vec<FaultPlan>,
     /// Delay before each reply
     #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_cfg_duration)]
     pub reply_delay: Duration,
-    /// Delay of restarts and shutdowns instead of the real 2 s or more
+    /// Delay of restarts and shutdowns instead of Choria's 2 s or more
     #[arg(long, value_name = "TIME", value_parser = parse_cfg_duration)]
     pub restart_delay: Option<Duration>,
-    /// Duration of a provisioning lock instead of the real 2 m
+    /// Duration of a provisioning lock instead of Choria's 2 minutes
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = parse_cfg_duration)]
     pub lock_time: Duration,
     /// Period over which the servers are started
@@ -133,7 +134,7 @@ pub struct EmulateArgs {
     /// Print one JSON object per line
     #[arg(long)]
     pub json: bool,
-    /// Exit when every server is provisioned, shut down or gone
+    /// Exit when every server is provisioned, has shut down or has disappeared
     #[arg(long)]
     pub until_done: bool,
     /// Exit after this long
@@ -173,7 +174,7 @@ enum EmulateError {
     Read { path: PathBuf, source: io::Error },
     #[error("{} is not the output of `quartermaster invite`", .0.display())]
     Invitation(PathBuf),
-    #[error("could not start the fleet")]
+    #[error("could not start the emulated servers")]
     Start(#[source] io::Error),
     #[error("could not write the report")]
     Report(#[source] io::Error),
@@ -342,8 +343,9 @@ fn show(args: &EmulateArgs, fleet: &Fleet) -> bool {
             .unwrap_or_default()
     } else {
         format!(
-            "{} of {} provisioned, {} waiting, {} restarting, {} stopped, {} gone, {} off; {} configures \
-             ({} repeated), {} replies lost, {} relapses, {} complaints",
+            "{} of {} provisioned, {} waiting, {} restarting, {} shut down, {} disappeared, {} powered off; \
+             {} configure requests ({} repeated), {} replies lost, {} returns to provisioning mode, \
+             {} invalid credentials",
             stats.provisioned,
             stats.servers,
             stats.provisioning + stats.down,

@@ -317,11 +317,11 @@ impl NetworkFolder<'_> {
 
 /// A helper in plain shell. It only uses builtins, so each run needs a single process.
 const SAMPLE_HELPER: &str = r#"#!/bin/sh
-# Decides what a server gets. The request arrives as one JSON object on stdin, the answer goes to stdout.
+# Produces a server's configuration. The request is one JSON object on stdin, and the response goes to stdout.
 request=""
 while IFS= read -r line || [ -n "$line" ]; do request="$request$line"; done
 
-# The identity is the first member of the request.
+# The identity is the first field of the request.
 identity=${request#*\"identity\":\"}
 identity=${identity%%\"*}
 

@@ -55,7 +55,7 @@ pub enum Malformation {
     DeepJson,
     /// The reply names another server as sender
     WrongSender,
-    /// The reply names another request
+    /// The reply has the ID of another request
     WrongRequest,
     /// The reply names another agent
     WrongAgent,
@@ -103,7 +103,7 @@ pub enum Malformation {
     PublicKeyLong,
     /// A public key that is not hexadecimal
     PublicKeyNotHex,
-    /// A signature of another nonce
+    /// A signature over a different nonce
     SignatureWrong,
     /// A signature of 63 bytes
     SignatureShort,
@@ -117,11 +117,11 @@ pub enum Malformation {
     CsrWrongName,
     /// A privileged name as alternative DNS name
     CsrPrivilegedName,
-    /// The same in capital letters
+    /// A privileged DNS name in capital letters
     CsrPrivilegedUpper,
-    /// The same with a trailing dot
+    /// A privileged DNS name with a trailing dot
     CsrPrivilegedDot,
-    /// The same followed by NUL, which truncates C strings
+    /// A privileged DNS name followed by NUL, which truncates C strings
     CsrPrivilegedNul,
     /// A privileged name as host of an e-mail address
     CsrPrivilegedEmail,
@@ -133,7 +133,7 @@ pub enum Malformation {
     CsrPrivilegedOther,
     /// A request for a CA certificate
     CsrCa,
-    /// The right to sign certificates, without the CA flag
+    /// The key usage for signing certificates, without the CA flag
     CsrCertSign,
     /// An unknown critical extension
     CsrUnknownCritical,

@@ -173,7 +173,7 @@ impl Programs {
         command.arg("--socket").arg(socket);
         self.0.push(ChildProcess::start(name, command, &mesh.dir, false)?);
         let Some(program) = self.0.last_mut() else { return Ok(()) };
-        program.wait_until("a program did not open its socket", async || socket.exists()).await
+        program.wait_until("a mesh service did not open its socket", async || socket.exists()).await
     }
 
     /// The resource usage of each program with this name.

@@ -27,7 +27,7 @@ use quartermaster_mesh::error::MeshError;
 pub enum StageError {
     #[error("nats-server not found: install it in the PATH, use --nats-server, or run tools/get-nats-server")]
     NoBroker,
-    #[error("could not find a Quartermaster program")]
+    #[error("could not find a Quartermaster binary")]
     Program(#[source] io::Error),
     /// Something on this machine could not be prepared.
     #[error("could not prepare {what}")]
@@ -67,7 +67,7 @@ impl StageError {
 pub(crate) fn block_on(command: impl Future<Output = Result<Exit, StageError>>) -> Exit {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let outcome =
-        runtime.map_err(StageError::setup("the runtime")).and_then(|runtime| runtime.block_on(command));
+        runtime.map_err(StageError::setup("the async runtime")).and_then(|runtime| runtime.block_on(command));
     outcome.unwrap_or_else(|error| complain(&error))
 }
 
@@ -76,7 +76,7 @@ pub(crate) fn block_on(command: impl Future<Output = Result<Exit, StageError>>) 
 pub(crate) async fn until_interrupted<T>(
     work: impl Future<Output = Result<T, StageError>>,
 ) -> Result<Option<T>, StageError> {
-    let interrupted = interrupted().map_err(StageError::setup("signals"))?;
+    let interrupted = interrupted().map_err(StageError::setup("the signal handlers"))?;
     tokio::select! {
         outcome = work => outcome.map(Some),
         () = interrupted => {
@@ -91,7 +91,7 @@ pub(crate) async fn until_interrupted<T>(
 pub(crate) fn work_dir(keep: Option<&Path>) -> Result<(PathBuf, Option<TempDir>), StageError> {
     if let Some(keep) = keep {
         let created = std::fs::create_dir_all(keep).and_then(|()| std::path::absolute(keep));
-        return Ok((created.map_err(StageError::setup("the directory to keep"))?, None));
+        return Ok((created.map_err(StageError::setup("the directory for --keep"))?, None));
     }
     let temporary = tempfile::Builder::new().prefix("quartermaster-lab-").tempdir();
     let temporary = temporary.map_err(StageError::setup("a temporary directory"))?;
@@ -246,7 +246,7 @@ pub(crate) async fn http_get(port: u16, path: &str) -> io::Result<String> {
     stream.take(MAX_BYTES).read_to_string(&mut response).await?;
     match response.split_once("\r\n\r\n") {
         Some((head, body)) if head.split_whitespace().nth(1) == Some("200") => Ok(body.to_owned()),
-        _ => Err(io::Error::other("the status is not 200")),
+        _ => Err(io::Error::other("the HTTP status is not 200")),
     }
 }
 

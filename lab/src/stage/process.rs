@@ -206,7 +206,7 @@ impl Usage {
 
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct NatsServerArg {
-    /// The nats-server to start [default: the one on the PATH, or one fetched by tools/get-nats-server]
+    /// The nats-server binary to start [default: the one on the PATH, or one fetched by tools/get-nats-server]
     #[arg(long, value_name = "FILE", env = "QM_NATS_SERVER")]
     nats_server: Option<PathBuf>,
 }

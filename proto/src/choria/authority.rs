@@ -20,23 +20,23 @@ const ISSUER_FIELD: usize = 3;
 
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    #[error("its key cannot be read")]
+    #[error("the CA's private key cannot be read")]
     KeyFile(#[source] super::pem::PemError),
-    #[error("the file of the CA contains no PEM certificate")]
+    #[error("the CA file contains no PEM certificate")]
     NoCertificate,
-    #[error("the first certificate in the file is not that of a CA")]
+    #[error("the first certificate in the CA file is not a CA certificate")]
     NotAuthority,
-    #[error("the key of the CA is not an unencrypted PEM private key")]
+    #[error("the CA's key is not an unencrypted PEM private key")]
     Key(#[source] rcgen::Error),
-    #[error("the key does not belong to the first certificate in the file of the CA")]
+    #[error("the private key does not match the first certificate in the CA file")]
     ForeignKey,
-    #[error("the certificate of the CA has expired")]
+    #[error("the CA certificate has expired")]
     Expired,
-    #[error("the name of the CA cannot be written into certificates unchanged")]
+    #[error("the CA's subject name cannot be copied unchanged into the issuer field of new certificates")]
     Name,
     #[error("the certificate request cannot be read")]
     Request,
-    #[error("a certificate cannot be valid for that long")]
+    #[error("the requested validity period is too long for a certificate")]
     Validity(#[source] time::error::ComponentRange),
     #[error("failed to create a certificate")]
     Sign(#[from] rcgen::Error),

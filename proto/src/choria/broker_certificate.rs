@@ -20,27 +20,30 @@ const MAX_NAMES: usize = 5;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateDefect {
     #[error(
-        "is not valid for {wanted}, but for {}: connect to one of its names, or issue it again with this one",
+        "is not valid for {wanted}, but for {}: connect to a name in the certificate, or reissue the certificate \
+         for {wanted}",
         list(names)
     )]
     OtherName { wanted: String, names: Vec<String> },
     #[error(
-        "has its name only as the common name: issue it again with subjectAltName, or with the provider `file` set `plugin.security.support_legacy_certificates = true`"
+        "has its host name only in the common name: reissue it with a subjectAltName or, if you use the security \
+         provider `file`, set `plugin.security.support_legacy_certificates = true`"
     )]
     CommonNameOnly,
     #[error("expired on {}: renew it", date(*.0))]
     Expired(i64),
-    #[error("is valid from {}: check the clock of this machine", date(*.0))]
+    #[error("is not valid until {}: check the clock of this machine", date(*.0))]
     NotYetValid(i64),
-    #[error("is not for TLS servers: issue it again with the extended key usage serverAuth")]
+    #[error("is not a TLS server certificate: reissue it with the extended key usage serverAuth")]
     Usage,
     #[error(
-        "may not sign this certificate: issue it again with basicConstraints CA:TRUE, a sufficient pathlen and the key usage keyCertSign"
+        "is not allowed to sign this certificate: reissue it with basicConstraints CA:TRUE, a sufficient pathlen \
+         and the key usage keyCertSign"
     )]
     NotAuthority,
-    #[error("has an RSA key of {0} bits: issue it again for a key of at least {MIN_RSA_BITS} bits")]
+    #[error("has an RSA key of {0} bits: reissue it with a key of at least {MIN_RSA_BITS} bits")]
     ShortKey(usize),
-    #[error("has the unknown critical extension {0}: issue it again without `critical`")]
+    #[error("has the unknown critical extension {0}: reissue it without marking that extension as critical")]
     UnknownExtension(String),
 }
 

@@ -37,7 +37,7 @@ pub enum ChainError {
     #[error("no Trust Chain Signature claim in JWT Signing Token")]
     NoTrustChainSignature,
     /// A required claim is missing or empty.
-    #[error("no `{claim}` claim, which the chain of trust needs")]
+    #[error("the token has no `{claim}` claim, which is required for the chain of trust")]
     Missing { claim: &'static str },
     /// `tcs` is set, but `iss` is not a chain issuer.
     #[error("claim `tcs` is present but `iss` is not a chain issuer (`{CHAIN_PREFIX}…`)")]
@@ -48,22 +48,22 @@ pub enum ChainError {
     #[error("the issuer's token is expired: it ended {}, and now is {}", rfc3339(*.at), rfc3339(*.now))]
     IssuerExpired { at: i64, now: i64 },
     /// A claim has the wrong format.
-    #[error("claim `{claim}` does not have the form of the chain of trust")]
+    #[error("claim `{claim}` is not in the format that the chain of trust requires")]
     Form { claim: &'static str },
     /// The timestamp in the token's id differs from `iat`.
     #[error("id is not based on issued time")]
     IdNotFromIssuedTime,
-    #[error("the organisation's issuer did not sign the chain issuer")]
+    #[error("the chain issuer's token was not signed by the organization issuer")]
     IssuerSignature,
     /// The chain issuer didn't sign this token.
-    #[error("the chain issuer did not sign this token's id")]
+    #[error("the token's ID was not signed by its chain issuer")]
     TokenSignature,
     #[error("the chain of trust needs Ed25519 keys")]
     NotEd25519,
     /// The signing token was issued for another key.
     #[error("the signing key does not match the `public_key` of the signing token")]
     ForeignKey,
-    #[error("failed to sign")]
+    #[error("failed to sign the chain of trust")]
     Sign,
 }
 
@@ -330,14 +330,15 @@ pub enum IssueError {
     #[error("failed to sign a server token")]
     Sign(#[from] SignError),
     /// The claims couldn't be encoded.
-    #[error("failed to write the claims of a server token")]
+    #[error("failed to encode the claims of a server token")]
     Encode(#[from] serde_json::Error),
 }
 
 /// The helper asked for a validity of an hour or less, so the configured validity was used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "server_claims exp {exp} is {validity} s away, an hour or less: using the configured validity of {used} s"
+    "ignoring `server_claims.exp` ({exp}), because it is {validity} s from now and must be more than an hour: \
+     using the configured validity of {used} s"
 )]
 pub struct IssueWarning {
     /// The expiry that the helper asked for, in Unix seconds.

@@ -77,23 +77,23 @@ pub struct CheckedCsr {
 /// Why a request was refused. Names in messages are escaped and shortened.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum CsrError {
-    #[error("it has {bytes} bytes, the maximum is {MAX_CSR}")]
+    #[error("the CSR has {bytes} bytes, but the maximum is {MAX_CSR}")]
     TooLong { bytes: usize },
     /// The text is not exactly one PEM block.
-    #[error("it is not a single PEM block of type `CERTIFICATE REQUEST`")]
+    #[error("the CSR is not a single PEM block of type `CERTIFICATE REQUEST`")]
     Pem,
     /// The block doesn't contain a request.
-    #[error("it is not a valid PKCS#10 request")]
+    #[error("the CSR is not a valid PKCS#10 request")]
     Der,
     /// The request isn't signed with its own key, so the sender hasn't proven that it owns the key.
-    #[error("it is not signed with its own key")]
+    #[error("the CSR is not signed with its own key")]
     ProofOfPossession,
-    #[error("its RSA key has {bits} bits, but at least 2048 are required")]
+    #[error("the CSR's RSA key has {bits} bits, but at least 2048 are required")]
     ShortKey { bits: usize },
-    #[error("the algorithm of its key or signature is not supported")]
+    #[error("the CSR uses an unsupported key or signature algorithm")]
     Algorithm,
     /// The subject is not exactly one common name.
-    #[error("its subject must be CN=<identity> and nothing else, but is `{subject}`")]
+    #[error("the CSR's subject must be CN=<identity> and nothing else, but is `{subject}`")]
     Subject { subject: String },
     /// The common name belongs to another server.
     #[error("common name {cn} does not match identity {identity}")]
@@ -103,14 +103,15 @@ pub enum CsrError {
     Denied { name: String, pattern: String },
     /// An alternative name is not allowed.
     #[error(
-        "it requests the name {name}, but servers may only request their own; add the name to `csr_names` to allow it"
+        "the CSR requests the name {name}, but servers may only request their own name; add the name to \
+         `csr_names` to allow it"
     )]
     Name { name: String },
     /// An alternative name is neither a DNS name nor an address.
-    #[error("it requests an alternative name that is neither a DNS name nor an IP address")]
+    #[error("the CSR requests a subject alternative name that is neither a DNS name nor an IP address")]
     NameKind,
     /// It contains an attribute or extension other than alternative names.
-    #[error("it requests {what}, but servers may only request alternative names")]
+    #[error("the CSR requests {what}, but servers may only request subject alternative names")]
     Extension {
         /// The attribute or extension, and its OID.
         what: String,

@@ -293,10 +293,10 @@ impl fmt::Display for Layer {
 #[non_exhaustive]
 pub enum WireError {
     /// A layer is not valid JSON, has the wrong fields, or exceeds a limit.
-    #[error("cannot read the {layer} layer")]
+    #[error("cannot decode the {layer} layer of the Choria message")]
     Json { layer: Layer, source: JsonError },
     /// A layer has an unexpected protocol.
-    #[error("the {layer} layer has unknown protocol `{found}`")]
+    #[error("the {layer} layer of the Choria message has the unknown protocol `{found}`")]
     Protocol { layer: Layer, found: String },
     #[error("field `{field}` of the {layer} layer is not base64")]
     Base64 { layer: Layer, field: &'static str },
@@ -315,7 +315,7 @@ pub enum WireError {
     #[error("protocol 1 can only transmit text, but the payload is not UTF-8")]
     NotText,
     /// The proof belongs to the other generation.
-    #[error("a request of {generation:?} cannot carry {proof}")]
+    #[error("a protocol {generation:?} request cannot be sent with {proof}")]
     ProofKind { generation: Generation, proof: &'static str },
 }
 

@@ -64,10 +64,10 @@ pub struct Event {
 #[non_exhaustive]
 pub enum EventError {
     /// The event is not valid JSON, has the wrong fields, or exceeds a limit.
-    #[error("cannot read the event")]
+    #[error("cannot decode the lifecycle event")]
     Json(#[source] JsonError),
     /// The event has neither of the two encodings.
-    #[error("neither a lifecycle event nor a CloudEvent with a lifecycle event")]
+    #[error("the message is neither a lifecycle event nor a CloudEvent that contains one")]
     Unsupported,
     #[error("unknown event protocol `{found}`")]
     Kind { found: String },
@@ -233,7 +233,7 @@ mod tests {
         ] {
             assert_eq!(
                 fault(text),
-                "neither a lifecycle event nor a CloudEvent with a lifecycle event",
+                "the message is neither a lifecycle event nor a CloudEvent that contains one",
                 "{text}"
             );
         }
@@ -254,7 +254,7 @@ mod tests {
         for field in ["id", "identity", "component", "timestamp"] {
             let text = whole.replace(&format!("\"{field}\":"), "\"x\":");
             assert!(
-                fault(&text).starts_with(&format!("cannot read the event: missing field `{field}`")),
+                fault(&text).starts_with(&format!("cannot decode the lifecycle event: missing field `{field}`")),
                 "{text}"
             );
         }

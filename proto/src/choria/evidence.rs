@@ -36,7 +36,7 @@ pub const SSH: &str = "ssh";
 /// Keeps signatures that the host key makes for other purposes from counting as evidence.
 pub const NAMESPACE: &str = "evidence@quartermaster";
 /// Maximum size of each fact, in bytes.
-// limit: evidence, and an invitation: {bytes} each
+// limit: a host key attestation, and an invitation: {bytes} each
 const MAX_FACT: usize = 8192;
 /// Maximum number of signatures that are looked at.
 const MAX_SIGNATURES: usize = 8;
@@ -130,20 +130,20 @@ impl InvitationDigest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, thiserror::Error)]
 pub enum EvidenceError {
     #[default]
-    #[error("it shows no evidence")]
+    #[error("this machine sent no host key attestation")]
     Missing,
-    #[error("its evidence cannot be read")]
+    #[error("this machine's host key attestation is malformed")]
     Malformed,
-    #[error("its evidence is of the unknown kind `{0}`")]
+    #[error("this machine's host key attestation is of the unknown kind `{0}`")]
     Kind(String),
     /// The script on the machine that writes the evidence may not have signed the new key yet.
-    #[error("its evidence is for another key than the one that it has just made")]
+    #[error("this machine's host key attestation does not cover the key that Choria has just generated")]
     OtherKey,
-    #[error("its evidence is for the name {0}")]
+    #[error("this machine's host key attestation is for a different name, {0}")]
     OtherName(String),
-    #[error("its host key is not Ed25519, ECDSA or RSA")]
+    #[error("this machine's SSH host key is not Ed25519, ECDSA or RSA")]
     Algorithm,
-    #[error("the signature of its evidence is wrong")]
+    #[error("this machine's host key attestation has an invalid signature")]
     Signature,
 }
 

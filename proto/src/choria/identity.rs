@@ -19,7 +19,7 @@ pub struct Identity(Arc<str>);
 pub enum IdentityError {
     #[error("an identity must not be empty")]
     Empty,
-    #[error("an identity of {length} bytes is longer than {MAX_IDENTITY}")]
+    #[error("an identity of {length} bytes exceeds the limit of {MAX_IDENTITY} bytes")]
     TooLong { length: usize },
     /// The text contains a character that is not allowed at this position.
     #[error(

@@ -27,7 +27,7 @@ const COLUMNS: usize = 64;
 /// Why a PEM text couldn't be read, encrypted or decrypted. Messages don't contain its content.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum PemError {
-    #[error("PEM text of {bytes} bytes is longer than {MAX_PEM_TEXT}")]
+    #[error("PEM text of {bytes} bytes exceeds the limit of {MAX_PEM_TEXT} bytes")]
     TooLong { bytes: usize },
     #[error("no complete PEM block found")]
     NoBlock,
@@ -57,7 +57,7 @@ pub enum PemError {
     AlreadyEncrypted,
     #[error("key is not encrypted")]
     NotEncrypted,
-    #[error("key is encrypted in a way that is not AES-256-CBC with a 16-byte IV")]
+    #[error("key is encrypted with an unsupported cipher: expected AES-256-CBC with a 16-byte IV")]
     UnknownCipher,
     /// The secret is wrong, or the content is damaged.
     #[error("failed to decrypt: wrong secret or corrupted content")]

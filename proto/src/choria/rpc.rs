@@ -57,7 +57,7 @@ impl StatusCode {
 #[non_exhaustive]
 pub enum RpcError {
     /// The payload is not valid JSON, has the wrong fields, or exceeds a limit.
-    #[error("cannot read the payload")]
+    #[error("cannot decode the RPC payload")]
     Json(#[source] JsonError),
     /// The host answered with a status other than 0.
     #[error("refused with status {}: {message}", code.number())]
@@ -66,7 +66,7 @@ pub enum RpcError {
         /// The host's message: escaped, at most 200 characters.
         message: String,
     },
-    #[error("unknown status {number}")]
+    #[error("unknown RPC status code {number}")]
     Status { number: u8 },
     /// An input or output is missing or has the wrong type.
     #[error("`{key}` should be {expected} but is {found}")]

@@ -22,7 +22,7 @@ pub enum SignError {
     /// The text is neither a seed in hex nor a PEM private key.
     #[error("failed to read a signing key: neither a seed of 64 hexadecimal digits nor a PEM private key")]
     UnknownKey,
-    #[error("failed to read a signing key: {bytes} bytes are too long for a key")]
+    #[error("failed to read a signing key: the input has {bytes} bytes, which is too large for a key")]
     TooLong { bytes: usize },
     /// The PEM block of an RSA key is invalid.
     #[error("failed to read a signing key")]

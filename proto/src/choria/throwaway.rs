@@ -21,7 +21,7 @@ pub enum ThrowawayError {
     Request(#[from] rcgen::Error),
     #[error("the system did not provide random bytes for a throwaway key")]
     Randomness,
-    #[error("the thread that makes a throwaway key has ended")]
+    #[error("the thread that generates a throwaway key stopped unexpectedly")]
     Interrupted,
 }
 

@@ -204,7 +204,8 @@ pub fn dry_run_json(input: &HelperInput) -> Vec<u8> {
 pub fn dry_run_obstacle(schema: &Schema) -> Option<&'static str> {
     let has_sign = schema.actions.get(PROVISION).is_some_and(|action| action.attrs.contains_key(DRY_RUN));
     (!has_sign)
-        .then_some("the helper gets no dry runs, because its schema does not declare the attribute `dry_run`")
+        .then_some("the helper cannot be used for dry runs, because its schema does not declare the attribute \
+            `dry_run`")
 }
 
 /// The memory that the values of one server may take while steps or rules use them, in bytes.
@@ -232,7 +233,7 @@ pub fn schema_problems(schema: &Schema, features: Features) -> Vec<String> {
     let Some(action) = schema.actions.get(PROVISION) else {
         let known: Vec<&str> = schema.actions.keys().map(String::as_str).take(20).collect();
         let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-        return vec![format!("it does not declare the action `{PROVISION}`; declared actions: {known}")];
+        return vec![format!("its schema does not declare the action `{PROVISION}`; declared actions: {known}")];
     };
 
     let mut problems = missing(action, &HelperInput::example(features).members(&Limits::PROVIDER));
@@ -257,16 +258,16 @@ fn missing(action: &ActionSchema, always: &Members) -> Vec<String> {
     let required = action.attrs.iter().filter(|(_, attr)| attr.required && attr.default.is_none());
     let each = required.filter_map(|(name, _)| {
         if name == DRY_RUN {
-            return Some(format!("it requires the attribute `{DRY_RUN}`, which real runs do not have"));
+            return Some(format!("its schema requires the attribute `{DRY_RUN}`, which is only sent in dry runs"));
         }
         if !ATTRS.contains(&name.as_str()) {
             let known = ATTRS.join(", ");
             return Some(format!(
-                "it requires the attribute `{name}`, which helpers do not get; available: {known}"
+                "its schema requires the attribute `{name}`, which is not sent to helpers; available: {known}"
             ));
         }
         (!always.contains_key(name)).then(|| {
-            format!("it requires the attribute `{name}`, which is not available with the enabled `features`")
+            format!("its schema requires the attribute `{name}`, which is not available with the enabled `features`")
         })
     });
     each.collect()

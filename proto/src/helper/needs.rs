@@ -173,7 +173,8 @@ pub fn out_of_reach(reply: &HelperReply, network: &ServerNetwork) -> Option<Stri
 
     (!is_found).then(|| {
         format!(
-            "the server cannot be confirmed or renewed, because it is in none of `fleet.collectives`: {}",
+            "the server cannot be confirmed or renewed, because it joins none of the collectives in \
+             `fleet.collectives`: {}",
             searched.join(", ")
         )
     })
@@ -273,11 +274,13 @@ impl<'a> Judge<'a> {
     fn leaves_provisioning(&mut self) {
         if self.is_on(PROVISION) {
             self.unfit(format!(
-                "`configuration[\"{PROVISION}\"]` is not false: the server will return in provisioning mode again and again"
+                "`configuration[\"{PROVISION}\"]` is not false, so the server will return to provisioning mode \
+                 after every restart: set it to \"false\""
             ));
         } else if self.setting(PROVISION).is_none() {
             let problem = format!(
-                "`configuration` has no `{PROVISION}`: set it to \"false\", or the server may return in provisioning mode again and again"
+                "`configuration` has no `{PROVISION}`: set it to \"false\", or the server may return to \
+                 provisioning mode after every restart"
             );
             if self.certain.provisions_by_default {
                 self.unfit(problem);
@@ -298,7 +301,7 @@ impl<'a> Judge<'a> {
             return if uses_srv {
                 self.doubt(format!("{problem} finds a broker if its domain has SRV records"));
             } else {
-                self.unfit_here(format!("{problem} tries the broker `puppet`"));
+                self.unfit_here(format!("{problem} tries Choria's default broker, `puppet`"));
             };
         };
 
@@ -312,12 +315,13 @@ impl<'a> Judge<'a> {
     fn keeps_its_name(&mut self) {
         let own = self.server.identity.as_str();
         let Some(other) = self.setting("identity").filter(|name| *name != own) else { return };
-        let text = format!("`configuration[\"identity\"]` is {:?}, but the server is {own:?}", shown(other));
+        let text = format!("`configuration[\"identity\"]` is {:?}, but the server's identity is {own:?}", shown(other));
 
         if self.server.token_folder.is_some() {
             self.found
                 .errors
-                .push(format!("{text}: its token would not match and the broker would refuse it"));
+                .push(format!("{text}: the token would not match the configured identity, so the broker would \
+                    refuse the server"));
         } else {
             self.doubt(text);
         }
@@ -331,7 +335,7 @@ impl<'a> Judge<'a> {
         ] {
             for name in policies.keys().filter(|name| !name.ends_with(end)) {
                 self.unfit(format!(
-                    "the server refuses `{}` in `{key}`: the name must end with `{end}`",
+                    "the server will reject the policy `{}` in `{key}`: the file name must end with `{end}`",
                     shown(name)
                 ));
             }
@@ -354,7 +358,8 @@ impl<'a> Judge<'a> {
         // brokers refuse tokens.
         if uses_tokens && self.server.token_folder.is_some() {
             self.doubt(
-                "the server gets a token, but choria.cfg has a certificate: its brokers must accept tokens"
+                "the server gets a token, but Quartermaster's choria.cfg uses a certificate: make sure that the \
+                 server's brokers accept tokens"
                     .to_owned(),
             );
             return true;
@@ -378,7 +383,7 @@ impl<'a> Judge<'a> {
         let has_signer = self.setting("plugin.choria.security.request_signer.url").is_some()
             || self.is_on("plugin.choria.security.request_signer.service");
         if self.is_on(CLIENT_ANONYMOUS) && (provider == Some("choria") || !has_signer) {
-            self.unfit(format!("`{CLIENT_ANONYMOUS}` is for clients; the server exits with it"));
+            self.unfit(format!("`{CLIENT_ANONYMOUS}` is a client setting that makes the server exit: remove it"));
         }
 
         // Without a certificate from us, it must already have one. The default provider is `puppet`.
@@ -393,14 +398,15 @@ impl<'a> Judge<'a> {
             Some("file") => self.certificate_files(),
             Some("puppet") | None if has_own_files && self.network.trust == NetworkTrust::Unknown => {}
             Some("puppet") | None if has_own_files => {
-                self.doubt(format!("the server needs Puppet and its certificate, because `{PROVIDER}` is neither `file` nor `choria`"));
+                self.doubt(format!("the server needs an existing Puppet certificate, because `{PROVIDER}` is \
+                    neither `file` nor `choria`"));
             }
             Some("puppet") | None => {
                 self.unfit(format!("set `{PROVIDER}` to `file`, or the server looks for Puppet's certificate instead of its new one"));
             }
             Some("pkcs11" | "certmanager") => {}
             Some(other) => {
-                self.unfit(format!("`{PROVIDER}` is `{}`, which Choria does not know", shown(other)));
+                self.unfit(format!("`{PROVIDER}` is `{}`, which is not a Choria security provider", shown(other)));
             }
         }
 
@@ -410,14 +416,15 @@ impl<'a> Judge<'a> {
     fn token(&mut self) {
         let Some(folder) = self.server.token_folder else {
             return self
-                .unfit("the provider `choria` needs a token, but `features.ed25519` is off".to_owned());
+                .unfit("the security provider `choria` needs a token, but `features.ed25519` is off".to_owned());
         };
 
         for (key, name) in [("token_file", "server.jwt"), ("seed_file", "server.seed")] {
             let key = format!("plugin.security.choria.{key}");
             if !self.setting(&key).is_some_and(|path| is_file_in(path, folder, name)) {
                 self.unfit(format!(
-                    "`{key}` must be `{}/{name}`, or the server returns to provisioning mode; the folder is `ed25519_pubkey.directory` of the input",
+                    "`{key}` must be `{}/{name}`, or the server returns to provisioning mode; the directory is \
+                     `ed25519_pubkey.directory` in the helper's input",
                     shown(folder)
                 ));
             }
@@ -425,12 +432,12 @@ impl<'a> Judge<'a> {
 
         let other = OTHER_TOKENS.into_iter().find(|key| self.setting(key).is_some());
         if let Some(key) = other.or(Some(SERVER_ANONYMOUS).filter(|key| self.is_on(key))) {
-            self.unfit(format!("remove `{key}`: the server exits if it is used with the provider `choria`"));
+            self.unfit(format!("remove `{key}`: the server exits if it is used with the security provider `choria`"));
         }
 
         match (self.setting(ISSUERS), self.setting(SIGNERS)) {
             (None, None) => {
-                self.unfit(format!("the server exits without `{ISSUERS}` and the issuer's public key"));
+                self.unfit(format!("the server exits unless `{ISSUERS}` and the issuer's public key are set"));
             }
             (Some(_), Some(_)) => {
                 self.unfit(format!("the server exits if both `{ISSUERS}` and `{SIGNERS}` are set"));
@@ -453,11 +460,12 @@ impl<'a> Judge<'a> {
             let key = format!("plugin.security.issuer.{}.public", shown(name));
             match (self.setting(&key).map(hex::decode), expected) {
                 (None | Some(Err(_)), _) => {
-                    self.unfit(format!("the server exits unless `{key}` is a key in hexadecimal digits"));
+                    self.unfit(format!("the server exits unless `{key}` is set to a hex-encoded public key"));
                 }
                 (Some(Ok(found)), Some(expected)) if Some(name) == organisation && found != expected => self
                     .unfit_here(format!(
-                        "`{key}` must be this network's issuer, {}, or the server refuses all requests",
+                        "`{key}` must be the public key of this network's issuer, {}, or the server refuses all \
+                         requests",
                         hex::encode(expected)
                     )),
                 _ => {}
@@ -470,7 +478,8 @@ impl<'a> Judge<'a> {
         let joins_other_organisation = of_token != organisation && list(names).any(|name| name == of_token);
         if joins_other_organisation {
             return self.doubt(format!(
-                "the token is for the organisation `{}`, which its brokers must know; provisioning.jwt is for `{}`",
+                "the server's token is for the organization `{}`, but its provisioning.jwt is for `{}`: make sure \
+                 that its brokers trust the token's organization",
                 shown(&of_token),
                 shown(organisation)
             ));
@@ -500,7 +509,8 @@ impl<'a> Judge<'a> {
         let (listed, joined) = listed_and_joined(self.reply);
         if let Some(name) = listed.iter().find(|name| name.is_empty() || name.contains(char::is_whitespace)) {
             return self.unfit(format!(
-                "the server cannot subscribe to the collective {:?} in `collectives`",
+                "the server cannot subscribe to the collective {:?} in `collectives`: a name must not be empty or \
+                 contain spaces",
                 shown(name)
             ));
         }

@@ -21,9 +21,9 @@ use crate::choria::Identity;
 use crate::choria::chain::ServerClaimsOrder;
 use crate::choria::token::ServerPermissions;
 
-// limit: a helper's reply: {} levels
+// limit: a helper's response: {} levels
 const MAX_DEPTH: usize = 64;
-// limit: a helper's reply: {} values
+// limit: a helper's response: {} values
 const MAX_ITEMS: usize = 200_000;
 /// The length is limited where the output is read from the helper.
 const LIMITS: Limits = Limits { max_bytes: usize::MAX, max_depth: MAX_DEPTH, max_items: MAX_ITEMS };
@@ -242,22 +242,22 @@ pub enum HelperReplyError {
     /// The output is empty or consists of white space.
     #[error("zero bytes received")]
     Empty,
-    #[error("the reply is not UTF-8 at byte {offset}")]
+    #[error("the response is not UTF-8 at byte {offset}")]
     NotUtf8 { offset: usize },
     /// The reply is nested too deeply or contains too many values.
-    #[error("the reply was rejected without parsing")]
+    #[error("the response exceeds a limit and was not parsed")]
     Limit(#[source] JsonError),
     /// There is other text before the JSON object.
     #[error(
-        "text before the JSON object, at byte {offset}: write only the reply to stdout, and logs to stderr"
+        "text before the JSON object, at byte {offset}: write only the response to stdout, and logs to stderr"
     )]
     Leading { offset: usize },
     /// There is other text after the JSON object.
     #[error(
-        "text after the JSON object, at byte {offset}: write only the reply to stdout, and logs to stderr"
+        "text after the JSON object, at byte {offset}: write only the response to stdout, and logs to stderr"
     )]
     Trailing { offset: usize },
-    #[error("the reply is not JSON at byte {offset}: {detail}")]
+    #[error("the response is not JSON at byte {offset}: {detail}")]
     Syntax { offset: usize, detail: String },
     #[error("`{path}` should be {expected} but is {found}")]
     Type {

@@ -176,7 +176,7 @@ fn a_server_may_ask_for_its_own_name_and_for_those_the_site_allows() {
     accepted(web1().san(ip("192.0.2.7")), &["192.0.2.7"]);
     accepted(web1().san(ip("2001:db8::7")), &["2001:db8::7"]);
 
-    let how_to_allow = "requests the name www.example.net, but servers may only request their own; add the name to `csr_names`";
+    let how_to_allow = "requests the name www.example.net, but servers may only request their own name; add the name to `csr_names`";
     refused(web1().dns("www.example.net"), &[], how_to_allow);
     for name in
         ["*", "*.example.net", "*.web1.example.net", "web2.example.net", "web1.example.net.", "web1", "", " "]

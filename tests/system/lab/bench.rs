@@ -187,7 +187,7 @@ fn growing_fleets_are_drawn() {
             report["sweep"].as_array().unwrap().iter().map(|one| &one["setting"]["servers"]).collect();
         assert_eq!(sizes, [3, 6]);
         let picture = std::fs::read_to_string(dir.join("quartermaster-bench.svg")).unwrap();
-        assert!(picture.starts_with("<svg") && picture.contains("CPU time for each server"), "{picture}");
+        assert!(picture.starts_with("<svg") && picture.contains("CPU time per server"), "{picture}");
     });
 }
 
@@ -270,7 +270,7 @@ fn provisioners_take_turns() {
 
     let told = String::from_utf8(output.stderr).unwrap();
     let turns: Vec<_> = told.lines().filter_map(|line| Some(line.split_once(", run ")?.0)).collect();
-    assert_eq!(turns, ["quartermaster with staging", "the other"].repeat(2), "{told}");
+    assert_eq!(turns, ["quartermaster with canary rollout", "other provisioner"].repeat(2), "{told}");
 }
 
 #[test]

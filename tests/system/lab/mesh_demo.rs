@@ -83,5 +83,5 @@ fn what_an_earlier_run_left_is_not_taken_for_this_one() {
     let child = started(dir.path());
     let output = child.wait_with_output().unwrap();
     assert_eq!(output.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("it is not empty"));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("the directory is not empty"));
 }

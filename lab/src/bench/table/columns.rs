@@ -52,14 +52,14 @@ fn ms_for_one(seconds: f64, run: &RunFigures) -> f64 {
     seconds * 1_000.0 / run.servers as f64
 }
 
-pub(super) const RATE: FigureColumn = FigureColumn::new("servers a minute", 0, |run| Some(run.per_minute));
+pub(super) const RATE: FigureColumn = FigureColumn::new("servers per minute", 0, |run| Some(run.per_minute));
 
 pub(super) const SERVING: FigureColumn =
-    FigureColumn::new("seconds until all serve", 0, |run| Some(run.serving_s));
+    FigureColumn::new("time until all are in service, s", 0, |run| Some(run.serving_s));
 
 /// With that of the helpers.
 pub(super) const PROCESSOR: FigureColumn =
-    FigureColumn::new("processor time for one, ms", 2, |run| Some(ms_for_one(run.cpu_s(), run)));
+    FigureColumn::new("CPU time per server, ms", 2, |run| Some(ms_for_one(run.cpu_s(), run)));
 
 pub(super) const MEMORY: FigureColumn =
     FigureColumn::new("peak memory, MiB", 0, |run| Some(run.provisioner.peak_rss_mib));
@@ -70,20 +70,20 @@ pub(super) const FAILURES: FigureColumn =
     FigureColumn::new("failed attempts", 0, |run| Some(run.failures as f64));
 
 pub(super) const DELIVERIES: FigureColumn =
-    FigureColumn::new("deliveries for one", 0, |run| run.deliveries_per_server);
+    FigureColumn::new("messages delivered per server", 0, |run| run.deliveries_per_server);
 
 pub(super) const DELIVERED: FigureColumn =
-    FigureColumn::new("delivered for one, kB", 1, |run| run.delivered_kb_per_server);
+    FigureColumn::new("data delivered per server, kB", 1, |run| run.delivered_kb_per_server);
 
 pub(super) const RENEWAL: [FigureColumn; 8] = [
-    FigureColumn { head: "first provisioning, ms of processor time", ..PROCESSOR },
-    FigureColumn::new("renewal, ms", 2, |run| Some(ms_for_one(run.renewal?.cpu_s, run))),
+    FigureColumn { head: "first provisioning, CPU ms", ..PROCESSOR },
+    FigureColumn::new("renewal, CPU ms", 2, |run| Some(ms_for_one(run.renewal?.cpu_s, run))),
     FigureColumn { head: "ratio", decimals: None, value: |run| quotient(run.renewal?.cpu_s, run.cpu_s()) },
-    FigureColumn::new("out of service, s", 1, |run| Some(run.renewal?.median_outage_s)),
-    FigureColumn::new("at most, s", 1, |run| Some(run.renewal?.longest_outage_s)),
+    FigureColumn::new("median out of service, s", 1, |run| Some(run.renewal?.median_outage_s)),
+    FigureColumn::new("longest out of service, s", 1, |run| Some(run.renewal?.longest_outage_s)),
     FigureColumn::new("`--wait` for all, s", 0, |run| Some(run.renewal?.all_s)),
     FigureColumn::new("`--wait` for one, s", 1, |run| Some(run.renewal?.one_s)),
-    FigureColumn::new("of that, Choria's delays, s", 1, |run| Some(run.renewal?.own_delay_s)),
+    FigureColumn::new("Choria's delays for one, s", 1, |run| Some(run.renewal?.own_delay_s)),
 ];
 
 #[cfg(test)]

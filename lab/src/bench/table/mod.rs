@@ -21,10 +21,11 @@ use crate::stage::{NatsServerArg, ProgressView, StageError, block_on, until_inte
 /// Arguments of `quartermaster-lab figures`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct FiguresArgs {
-    /// Also measure the Choria Provisioner; {config} and {choria_config} are replaced by its files
+    /// Also benchmark Choria Provisioner with this command; {config} and {choria_config} are replaced with the
+    /// paths of its configuration files
     #[arg(long, value_name = "CMD")]
     against: Option<String>,
-    /// Also measure this older `quartermaster`, in the tables init, certificates, instances and memory
+    /// Also benchmark this older `quartermaster` binary, in the tables init, certificates, instances and memory
     #[arg(long, value_name = "PROGRAM", value_parser = existing_program)]
     older: Option<PathBuf>,
     /// The tables to measure
@@ -35,7 +36,7 @@ pub struct FiguresArgs {
         default_value = "init,fleets,certificates,instances,memory,renewal,slow-helper"
     )]
     tables: Vec<FigureTable>,
-    /// The smallest fleet. The others have 2, 3, 10 and 50 times as many servers
+    /// Number of servers in the smallest fleet. The other fleets have 2, 3, 10 and 50 times as many servers
     #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..=1000))]
     servers: u16,
     /// Number of runs for each row, of which the median is shown
@@ -48,7 +49,7 @@ pub struct FiguresArgs {
 /// The absolute path, because the program is started in another directory.
 fn existing_program(path: &str) -> Result<PathBuf, String> {
     let program = std::path::absolute(path).ok().filter(|program| program.is_file());
-    program.ok_or_else(|| "it is not a file; give the path of the program `quartermaster`".to_owned())
+    program.ok_or_else(|| "not a file: give the path of a `quartermaster` binary".to_owned())
 }
 
 /// Measures, and prints Markdown.
@@ -189,7 +190,7 @@ impl Tables {
         }
         let RunFigures { provisioned, servers, duplicate_configures, .. } = figures;
         let how = format!(
-            "{provisioned} of {servers} servers came back, and {duplicate_configures} were configured twice"
+            "{provisioned} of {servers} servers came into service, and {duplicate_configures} were configured twice"
         );
         Err(StageError::Ended { how, log: Vec::new() })
     }

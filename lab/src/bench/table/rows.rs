@@ -153,11 +153,11 @@ impl FigureTable {
                 new_instance(Older, "9 kB of facts", false),
             ],
             Self::Fleets => vec![
-                large("as `init` writes", &|_| {}),
-                large("without staging and `fleet`", &|it| it.staging = StagingMode::Off),
+                large("settings of `init`", &|_| {}),
+                large("without canary rollout or fleet connection", &|it| it.staging = StagingMode::Off),
                 large("with admission", &|it| it.admission = Some(Duration::ZERO)),
                 large("three instances on three brokers", &cluster),
-                large("as `init` writes", &|it| it.servers *= 5),
+                large("settings of `init`", &|it| it.servers *= 5),
             ],
         }
     }

@@ -28,10 +28,10 @@ use crate::stage::{ChildProcess, NatsServerArg, StageError, block_on, http_get, 
 /// Arguments of `quartermaster-lab bench-node`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct NodeBenchArgs {
-    /// Modules of the machine
+    /// Number of modules on the machine
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     modules: u32,
-    /// Files of each module
+    /// Number of files per module
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     files: u32,
     /// Number of config values to change, one after the other
@@ -276,12 +276,12 @@ impl NodeFigures {
         let Self { modules, files, changes, .. } = self;
         let (median, late) = (millis(self.quantile(50)), millis(self.quantile(99)));
         let mut lines = vec![
-            format!("{modules} modules of {files} files"),
-            format!("first start to all applied      {:>9.2} s", self.first_start.as_secs_f64()),
-            format!("start to all applied            {:>9.2} s", self.start.as_secs_f64()),
-            format!("config value to file, median    {median:>9.1} ms ({} changes)", changes.len()),
-            format!("config value to file, 99 %      {late:>9.1} ms"),
-            format!("config value to file, maximum   {:>9.1} ms", millis(self.quantile(100))),
+            format!("{modules} modules with {files} files each"),
+            format!("first start until all applied   {:>9.2} s", self.first_start.as_secs_f64()),
+            format!("restart until all applied       {:>9.2} s", self.start.as_secs_f64()),
+            format!("config change to disk, median   {median:>9.1} ms ({} changes)", changes.len()),
+            format!("config change to disk, p99      {late:>9.1} ms"),
+            format!("config change to disk, maximum  {:>9.1} ms", millis(self.quantile(100))),
         ];
         for program in &self.programs {
             lines.push(format!(
@@ -293,11 +293,11 @@ impl NodeFigures {
             ));
         }
         lines.push(format!(
-            "idle bus                        {:>9} bytes in {} s",
+            "idle broker traffic             {:>9} bytes in {} s",
             self.bytes,
             self.idle.as_secs()
         ));
-        lines.push(format!("vault                           {:>9.0} answers a second", self.answers));
+        lines.push(format!("vault                           {:>9.0} replies per second", self.answers));
         lines.join("\n") + "\n"
     }
 

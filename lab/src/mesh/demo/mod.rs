@@ -59,8 +59,8 @@ async fn run(args: &NodeDemoArgs) -> Result<Exit, StageError> {
     let (dir, _temporary) = work_dir(args.keep.as_deref())?;
     // Ports, keys and state of an earlier run would be mistaken for this one's.
     if fs::read_dir(&dir).map_err(StageError::setup("the directory"))?.next().is_some() {
-        let source = io::Error::new(io::ErrorKind::DirectoryNotEmpty, "it is not empty");
-        return Err(StageError::Setup { what: "the directory to keep", source });
+        let source = io::Error::new(io::ErrorKind::DirectoryNotEmpty, "the directory is not empty");
+        return Err(StageError::Setup { what: "the directory for --keep", source });
     }
     // The engine doesn't follow symbolic links.
     let dir = fs::canonicalize(dir).map_err(StageError::setup("the directory"))?;
@@ -109,7 +109,7 @@ async fn show(nats: &Path, dir: &Path, programs: &mut Programs) -> Result<DemoRe
     let reports = ReportLog::subscribe(&bus, log).await?;
 
     for machine in [DB, WEB] {
-        fs::create_dir(dir.join(machine)).map_err(StageError::setup("a machine's folder"))?;
+        fs::create_dir(dir.join(machine)).map_err(StageError::setup("a machine's directory"))?;
         let token = zeroize::Zeroizing::new(cli.mesh(&["invite", machine]).await?);
         cli.run(&["join", "--dir", &format!("{machine}/credentials")], Some(&token)).await?;
         start_machine(programs, &mesh, &system, machine).await?;
@@ -153,7 +153,7 @@ async fn start_machine(
     machine: &str,
 ) -> Result<(), StageError> {
     let credentials =
-        prepare_machine(mesh, system, machine).map_err(StageError::setup("a machine's folder"))?;
+        prepare_machine(mesh, system, machine).map_err(StageError::setup("a machine's directory"))?;
     let own = rustix::process::geteuid().as_raw().to_string();
     let user = system.client.as_ref().map_or(&own, |client| &client.name);
     programs
@@ -236,15 +236,15 @@ impl DemoResults {
     }
 
     fn tables(&self) -> String {
-        let mut files = table(&["machine", "module", "file", "action", "digest", "on the disk"]);
+        let mut files = table(&["machine", "module", "file", "action", "digest", "file on disk"]);
         for file in &self.files {
-            let agrees = if file.agrees { "the same" } else { "ANOTHER" };
+            let agrees = if file.agrees { "matches" } else { "DIFFERS" };
             // The type of the digest and its first 12 digits.
             let end = file.digest.find(':').map_or(usize::MAX, |colon| colon + 13);
             let digest = file.digest.get(..end).unwrap_or(&file.digest);
             files.add_row([file.machine, file.module, &file.path, file.action, digest, agrees]);
         }
-        let mut checks = table(&["expected", "found", "note"]);
+        let mut checks = table(&["check", "result", "note"]);
         for check in &self.checks {
             checks.add_row([check.what, if check.seen { "seen" } else { "NOT SEEN" }, &check.note]);
         }
@@ -280,6 +280,6 @@ mod tests {
         let failed = results(true, false, true);
         assert!(!failed.is_good() && failed.tables().contains("NOT SEEN"));
         let other = results(true, true, false);
-        assert!(!other.is_good() && other.tables().contains("ANOTHER"));
+        assert!(!other.is_good() && other.tables().contains("DIFFERS"));
     }
 }

@@ -29,7 +29,7 @@ pub(super) struct ReportLog {
 impl ReportLog {
     pub(super) async fn subscribe(bus: &Bus, log: ProgressLog) -> Result<Self, StageError> {
         let messages = bus.client().subscribe("prov.applied.>").await.map_err(std::io::Error::other);
-        let messages = messages.map_err(StageError::setup("the connection for reports"))?;
+        let messages = messages.map_err(StageError::setup("the subscription to the machines' reports"))?;
         // After this, no report is missed.
         let _ = bus.client().flush().await;
         Ok(Self { log, messages, reports: Vec::new() })

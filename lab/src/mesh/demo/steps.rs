@@ -96,7 +96,7 @@ impl Demo {
     async fn check(&mut self, modules: &[DemoModule]) -> Result<(), StageError> {
         let folder = self.cli.dir.join("catalogue");
         for module in modules {
-            module.write(&folder).map_err(StageError::setup("the catalogue"))?;
+            module.write(&folder).map_err(StageError::setup("the module catalog"))?;
         }
         let output = self.cli.mesh(&["check", "catalogue"]).await?;
         self.record("the catalogue is valid", true, output.lines().last().unwrap_or_default());
@@ -264,14 +264,14 @@ impl Demo {
         self.record(
             "a bad secret was rolled back",
             is_stopped,
-            &format!("it reached {reached} of 10 machines"),
+            &format!("the secret reached {reached} of 10 machines"),
         );
         Ok(())
     }
 
     /// Waits until the client has reverted the edit. Only the reports from the index `from` on count.
     async fn put_back(&mut self, from: usize) {
-        self.cli.log.say("all files are checked every minute; waiting for the next check");
+        self.cli.log.say("waiting for the next check for configuration drift, which runs every minute");
         let path = self.catalogue.file(WEB, "etc/profile.d/mesh.sh");
         let name = path.to_string_lossy().into_owned();
         let is_back = self
@@ -297,7 +297,7 @@ impl Demo {
             let told = std::fs::read_to_string(self.cli.dir.join(WEB).join("told")).unwrap_or_default();
             // Once for the first writing, once for the rotation. The lines are counted, and not the reports,
             // because a later report can replace the one with the notification before it is seen.
-            (format!("{} times in total", told.lines().count()), told.lines().count() == 2)
+            (format!("notified {} times, including the first write", told.lines().count()), told.lines().count() == 2)
         };
         self.record("the web app was restarted once", is_once, &note);
     }
@@ -335,7 +335,7 @@ impl Demo {
         ];
         wanted.extend(old.map(|old| (old.as_bytes(), Vec::new())));
         let (is_safe, note) = match search(&self.cli.dir, &wanted) {
-            Ok((files, None)) => (true, format!("searched {files} files for {} values", wanted.len())),
+            Ok((files, None)) => (true, format!("searched {files} files for {} secrets", wanted.len())),
             Ok((_, Some(path))) => (false, path.display().to_string()),
             Err(error) => (false, error.to_string()),
         };

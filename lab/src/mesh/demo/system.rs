@@ -53,8 +53,8 @@ impl LocalSystem {
         };
         let manager = match self.manager {
             Some(ServiceManager::System) => "systemd restarts the web app",
-            Some(ServiceManager::User) => "the user's systemd restarts the web app",
-            None => "no systemd, the web app is notified with a command",
+            Some(ServiceManager::User) => "the systemd user instance restarts the web app",
+            None => "systemd is not available, so the web app is notified with a command",
         };
         format!("{rights}; {manager}")
     }

@@ -147,7 +147,7 @@ pub enum TokenError {
     },
     #[error("token is expired: it ended {}, and now is {}", rfc3339(*.at), rfc3339(*.now))]
     Expired { at: i64, now: i64 },
-    #[error("token is not yet valid: it begins {}, and now is {}", rfc3339(*.from), rfc3339(*.now))]
+    #[error("token is not yet valid: it is valid from {}, and the current time is {}", rfc3339(*.from), rfc3339(*.now))]
     NotYetValid { from: i64, now: i64 },
     /// The configured verification key is invalid.
     #[error(

@@ -26,11 +26,11 @@ use x509_parser::prelude::X509Certificate;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChainRefusal {
-    #[error("a certificate of its chain is damaged: replace it")]
+    #[error("a certificate in the chain is malformed: replace that certificate")]
     Damaged,
     #[error(
-        "it does not lead to the CA of choria.cfg: append the missing intermediate certificates, or add its root to \
-         the CA files of broker and choria.cfg"
+        "the certificate does not chain to the CA in choria.cfg: append the missing intermediate certificates, or \
+         add its root CA to the CA files of the broker and of choria.cfg"
     )]
     UnknownIssuer,
     #[error("`{subject}` {defect}")]
@@ -43,15 +43,16 @@ pub enum ChainRefusal {
 pub enum ChainDefect {
     #[error("expired on {}: renew it", date(*.0))]
     Expired(i64),
-    #[error("is only valid from {}: check the clock of this machine", date(*.0))]
+    #[error("is not valid until {}: check the clock of this machine", date(*.0))]
     NotYetValid(i64),
-    #[error("has {0}, which Choria does not support: issue it again without that")]
+    #[error("has {0}, which Choria does not support: reissue the certificate without it")]
     Unsupported(String),
-    #[error("may not sign certificates: issue it again with CA:TRUE and the key usage keyCertSign")]
+    #[error("is not allowed to sign certificates: reissue it with CA:TRUE and the key usage keyCertSign")]
     NotAuthority,
-    #[error("has pathlen:{0}, but more CAs below it: sign with a CA that is closer to it")]
+    #[error("has pathlen:{0}, but the chain has more intermediate CAs below it: sign with a CA that is higher in \
+        the chain")]
     PathLength(u32),
-    #[error("lacks the extended key usage {0}: issue it again with that usage, or use another CA")]
+    #[error("lacks the extended key usage {0}: reissue it with that usage, or use another CA")]
     Usage(&'static str),
     #[error("has name constraints that do not allow {0}: use another name, or a CA that allows it")]
     Name(String),

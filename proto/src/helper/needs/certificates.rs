@@ -49,7 +49,7 @@ impl Judge<'_> {
                 // used.
                 (true, false) if name != "ca" => {
                     self.unfit(format!(
-                        "`{}` must be `{}/{file}`, where the server saves it",
+                        "`{}` must be `{}/{file}`, where the server saves that file",
                         key(name),
                         shown(folder)
                     ));
@@ -57,7 +57,8 @@ impl Judge<'_> {
                 // The setting names the usual file, but no certificate will be saved for the new key.
                 (false, true) if csr.is_some() => {
                     return self.unfit(
-                        "the server has a new key, but gets no `certificate`: return one, or add the section `certificates`".to_owned(),
+                        "the server generated a new key, but gets no `certificate`: return one from the helper, \
+                         or add the section `certificates` to Quartermaster's configuration".to_owned(),
                     );
                 }
                 _ => self.doubt(format!("the server exits unless `{}` is already on its disk", shown(path))),
@@ -91,7 +92,7 @@ impl Judge<'_> {
         // Either side may have an intermediate CA where the other has its root.
         if !is_below(&sent, &ours) && !is_below(&ours, &sent) {
             self.unfit_here(
-                "`ca` does not contain the CA of choria.cfg, so the server cannot verify its broker"
+                "`ca` does not contain the CA that choria.cfg trusts, so the server cannot verify its broker"
                     .to_owned(),
             );
         }
@@ -105,19 +106,21 @@ impl Judge<'_> {
         // The chain doesn't reach our CA. Either its intermediate is only in `ca`, or it has another CA,
         // which the broker may trust without our knowledge.
         if certificate::leads_to(&[chain.as_slice(), &sent].concat(), &ours, now) {
-            self.unfit_here("the intermediate certificate must follow the server's in `certificate`, or the broker refuses it".to_owned());
+            self.unfit_here("the intermediate certificate must follow the server's certificate in `certificate`, \
+                or the broker refuses the connection".to_owned());
         } else if let Err(refusal @ ChainRefusal::Defect { .. }) =
             verify(&chain, &sent, CertificateUse::Client, now)
         {
             self.unfit_here(format!("even a broker that trusts `ca` refuses `certificate`: {refusal}"));
         } else if certificate::leads_to(&chain, &sent, now) {
             self.doubt(
-                "`certificate` is not from the CA of choria.cfg, so the broker must trust another one"
+                "`certificate` was not issued by the CA in choria.cfg: make sure that the broker also trusts the \
+                 issuing CA"
                     .to_owned(),
             );
         } else {
             self.unfit_here(
-                "the broker refuses `certificate`: it does not lead to the CA of choria.cfg".to_owned(),
+                "the broker refuses `certificate`: it does not chain to the CA in choria.cfg".to_owned(),
             );
         }
     }

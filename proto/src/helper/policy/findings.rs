@@ -48,7 +48,8 @@ pub fn policy_findings(reply: &HelperReply) -> Vec<String> {
     }
 
     if !admits_operator {
-        let finding = "the policies admit no operator, and replace all that the server has: send one for your operators too, or none";
+        let finding = "the action policies allow no operator to send requests, and they replace all existing \
+            policies on the server: add a policy for your operators, or send no policies";
         findings.push(finding.to_owned());
     }
     findings
@@ -68,10 +69,11 @@ pub fn locked_out_admins(reply: &HelperReply, admins: &[String]) -> Option<Strin
         admins.iter().any(|admin| may_allow_something(&policy, admin))
     });
 
-    let others = if admins.len() > 1 { ", and the others too" } else { "" };
+    let others = if admins.len() > 1 { " and the other admins" } else { "" };
     (!admits_admin).then(|| {
         format!(
-            "the policies admit none of the admins: allow `{}`{others}. In rules, write `${{fleet.admins}}`",
+            "the action policies allow none of the admins to send requests: allow `{}`{others}. In rules, write \
+             `${{fleet.admins}}`",
             escape_bounded(first, MAX_NAME)
         )
     })
@@ -96,12 +98,12 @@ fn mistake(line: &PolicyLine<'_>, text: &str) -> Option<&'static str> {
         PolicyLine::Invalid if text.trim_start().starts_with('#') => None,
         PolicyLine::Default(_) => Some("counts as `policy default deny`: write `allow` or `deny`"),
         PolicyLine::Invalid => {
-            Some("is skipped by Choria: write five fields with tabs between them, and don't indent")
+            Some("is skipped by Choria: write five tab-separated fields, without indentation")
         }
         PolicyLine::Compound => {
-            Some("is skipped by Choria, which knows no `and`, `or`, `not`, `!` or brackets")
+            Some("is skipped by Choria, which does not support `and`, `or`, `not`, `!` or brackets")
         }
-        PolicyLine::TooLong => Some("is too long for Choria, which then refuses: split it"),
+        PolicyLine::TooLong => Some("is too long for Choria, which then denies requests: split the line"),
         PolicyLine::Rule(rule) => mistake_in_rule(rule, text),
     }
 }
@@ -114,15 +116,16 @@ fn mistake_in_rule(rule: &PolicyRule<'_>, text: &str) -> Option<&'static str> {
     };
 
     if rule.is_broken() {
-        Some("refuses all whom it names: its fourth field must be facts or `*`, and its fifth classes or `*`")
+        Some("denies every caller that it lists: its fourth field must be facts or `*`, and its fifth classes or `*`")
     } else if text.split('\t').filter(|field| !field.is_empty()).count() > 5 || has_text_after_classes(rule) {
-        Some("has a space, a comment or a field at its end, which Choria reads as classes: remove it")
+        Some("ends with a space, a comment or an extra field, which Choria reads as classes: remove the trailing text")
     } else if rule.callers != "*" && !rule.callers.split_whitespace().all(is_caller) {
         Some(
-            "has a caller that matches no client: write `*` alone, or `choria=NAME` and `/PATTERN/` with spaces between them. Choria deletes the file `groups`",
+            "has a caller that matches no client: write `*` alone, or `choria=NAME` and `/PATTERN/` separated by \
+             spaces. Groups do not work, because Choria deletes the file `groups`",
         )
     } else if rule.actions != "*" && !rule.actions.split(' ').all(is_action) {
-        Some("has an action that matches nothing: write `*` alone, or names with spaces between them")
+        Some("has an action that matches nothing: write `*` alone, or action names separated by spaces")
     } else {
         None
     }

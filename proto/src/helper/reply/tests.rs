@@ -130,7 +130,7 @@ fn nothing_but_white_space_is_the_error_of_the_peer() {
 fn text_before_the_object_is_refused_at_its_offset() {
     let message = |offset| {
         format!(
-            "text before the JSON object, at byte {offset}: write only the reply to stdout, and logs to stderr"
+            "text before the JSON object, at byte {offset}: write only the response to stdout, and logs to stderr"
         )
     };
     bad("loading\n{}", &message(0));
@@ -146,7 +146,7 @@ fn text_before_the_object_is_refused_at_its_offset() {
 fn text_after_the_object_is_refused_at_its_offset() {
     let message = |offset| {
         format!(
-            "text after the JSON object, at byte {offset}: write only the reply to stdout, and logs to stderr"
+            "text after the JSON object, at byte {offset}: write only the response to stdout, and logs to stderr"
         )
     };
     bad("{} done", &message(3));
@@ -157,16 +157,16 @@ fn text_after_the_object_is_refused_at_its_offset() {
 
 #[test]
 fn a_broken_object_is_refused_at_its_offset() {
-    bad("{\"a\":1", "the reply is not JSON at byte 5: EOF while parsing an object");
-    bad("{\n\"a\" 1}", "the reply is not JSON at byte 6: expected `:`");
-    bad("{'a':1}", "the reply is not JSON at byte 1: key must be a string");
+    bad("{\"a\":1", "the response is not JSON at byte 5: EOF while parsing an object");
+    bad("{\n\"a\" 1}", "the response is not JSON at byte 6: expected `:`");
+    bad("{'a':1}", "the response is not JSON at byte 1: key must be a string");
     bad(
         "{\"a\":\"\n\"}",
-        "the reply is not JSON at byte 5: control character (\\u0000-\\u001F) found while parsing a string",
+        "the response is not JSON at byte 5: control character (\\u0000-\\u001F) found while parsing a string",
     );
     assert_eq!(
         decode_reply(b"{\"msg\":\"\xff\"}").unwrap_err().to_string(),
-        "the reply is not UTF-8 at byte 8"
+        "the response is not UTF-8 at byte 8"
     );
 }
 

@@ -29,10 +29,10 @@ pub struct MeshBenchArgs {
     /// Number of emulated machines
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(1..=20_000))]
     machines: u32,
-    /// Modules of each machine
+    /// Number of modules per machine
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=200))]
     modules: u16,
-    /// Config values of each module
+    /// Number of config values per module
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=200))]
     values: u16,
     /// Number of brokers; together they need two open files for each machine
@@ -44,21 +44,21 @@ pub struct MeshBenchArgs {
     /// Seconds without changes, to measure idle load
     #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = clap::value_parser!(u32).range(1..))]
     idle: u32,
-    /// Seconds for which the brokers stand still in the phase `stall`
+    /// Seconds for which the brokers are suspended in the phase `stall`
     #[arg(long, value_name = "SECONDS", default_value_t = 30)]
     stall: u32,
-    /// Also measure this number of machines, and show the growth from it
+    /// Also benchmark this smaller number of machines, and show by what factor each result grows
     #[arg(long, value_name = "MACHINES", value_parser = clap::value_parser!(u32).range(1..=20_000))]
     grow_from: Option<u32>,
-    /// Also measure the quartermaster-mesh and quartermaster-lab in this folder
+    /// Also benchmark the quartermaster-mesh and quartermaster-lab binaries in this directory
     #[arg(long, value_name = "DIR")]
     baseline: Option<PathBuf>,
-    /// Stop measuring a size of a build after this time, and print the figures until then
+    /// Time limit for each run (one build with one number of machines); partial results are still printed
     #[arg(long, value_name = "SECONDS", default_value_t = 3_600)]
     time_limit: u32,
     #[command(flatten)]
     nats_server: NatsServerArg,
-    /// Keep the mesh and the logs in this folder
+    /// Keep the mesh and the logs in this directory
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
     /// Print JSON
@@ -128,7 +128,7 @@ async fn measure_all(args: &MeshBenchArgs, runs: &mut Vec<MeshRun>) -> Result<()
         for machines in args.grow_from.into_iter().chain([args.machines]) {
             let dir =
                 if is_comparison { top.join(format!("{}-{machines}", build.name)) } else { top.clone() };
-            std::fs::create_dir_all(&dir).map_err(StageError::setup("the folder of a run"))?;
+            std::fs::create_dir_all(&dir).map_err(StageError::setup("the directory for a run"))?;
 
             let mesh =
                 FleetMesh::with_brokers(build.mesh.clone(), args.brokers.into(), &nats, &dir, &[]).await?;
@@ -153,7 +153,7 @@ async fn measure(args: &MeshBenchArgs, build: &MeshBuild, mesh: FleetMesh, run: 
     let limit = Duration::from_secs(args.time_limit.into());
     let failure = match tokio::time::timeout(limit, measurement.run_phases(args, &build.lab)).await {
         Ok(result) => result.err().map(|error| causes(&error)),
-        Err(_) => Some(format!("the time limit of {} s has passed", args.time_limit)),
+        Err(_) => Some(format!("the time limit of {} s was reached", args.time_limit)),
     };
     measurement.finish(failure).await;
 }

@@ -54,9 +54,9 @@ pub(super) enum MeshPhase {
     Idle,
     /// An operator runs `status`
     Status,
-    /// A bad secret is rolled out and back
+    /// A bad secret is rolled out and then rolled back
     Rollback,
-    /// The brokers stand still, and all machines must recover by themselves
+    /// The brokers are suspended, and all machines must recover by themselves
     Stall,
 }
 
@@ -318,7 +318,7 @@ impl<'a> Measurement<'a> {
         let entries = u32::try_from(self.size.machines * self.size.values).unwrap_or(u32::MAX);
         let needed = COMPARED_WITHIN + COMPARED_WITHIN_PER_ENTRY * entries;
         self.log
-            .say(&format!("waiting until nothing has been stored or compared for {} s", needed.as_secs()));
+            .say(&format!("waiting until the mesh's buckets have been idle for {} s", needed.as_secs()));
 
         let mut last = None;
         let mut quiet_since = Instant::now();
