@@ -29,12 +29,12 @@ const EVENT_DEPTH: usize = 16;
 // limit: an event from a server: {} values
 const EVENT_ITEMS: usize = 2_000;
 
-// limit: a provider's line: {} levels
+// limit: a message from a provider: {} levels
 // limit: a provider's schema: {} levels
 // limit: `--server`, `--helper`, `--config @FILE`: {} levels
 // limit: an inventory: {} levels of JSON
 const PROVIDER_DEPTH: usize = 128;
-// limit: a provider's line: {} values
+// limit: a message from a provider: {} values
 // limit: a provider's schema: {} values
 // limit: `--server`, `--helper`, `--config @FILE`: {} values
 const PROVIDER_ITEMS: usize = 200_000;
@@ -89,7 +89,7 @@ pub enum JsonError {
         limit: usize,
     },
     /// Numbers are stored without exponent.
-    #[error("the exponents of its numbers add more than {limit} digits")]
+    #[error("JSON has numbers whose exponents add more than {limit} digits in total")]
     TooManyDigits {
         /// How many digits the exponents of a document of this length may add.
         limit: usize,

@@ -27,5 +27,5 @@ pub fn unix_ms() -> i64 {
 pub fn rfc3339(seconds: i64) -> String {
     let known = time::OffsetDateTime::from_unix_timestamp(seconds).ok();
     let shown = known.and_then(|at| at.format(&time::format_description::well_known::Rfc3339).ok());
-    shown.unwrap_or_else(|| format!("second {seconds}"))
+    shown.unwrap_or_else(|| format!("Unix time {seconds}"))
 }

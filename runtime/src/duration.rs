@@ -10,7 +10,7 @@ use std::time::Duration;
 /// Why a text isn't a valid duration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError {
-    #[error("it is empty")]
+    #[error("the value is empty")]
     Empty,
     #[error("`{0}` has no unit (for example `{0}s` or `{0}m`)")]
     NoUnit(String),
@@ -18,9 +18,9 @@ pub enum DurationError {
     UnknownUnit(String),
     #[error("`{0}` is not a number")]
     NotANumber(String),
-    #[error("it is negative")]
+    #[error("the duration is negative")]
     Negative,
-    #[error("it is too long")]
+    #[error("the duration is too long")]
     TooLong,
 }
 

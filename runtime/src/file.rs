@@ -49,7 +49,7 @@ fn fill(buffer: Vec<u8>, from: impl Read, limit: u64) -> io::Result<Zeroizing<Ve
 
 fn too_large(limit: u64) -> io::Error {
     let size = if limit >= 1 << 20 { format!("{} MiB", limit >> 20) } else { format!("{} KiB", limit >> 10) };
-    io::Error::new(ErrorKind::FileTooLarge, format!("it is larger than {size}"))
+    io::Error::new(ErrorKind::FileTooLarge, format!("the file is larger than {size}"))
 }
 
 /// Reads a file with [`read_bytes`] and [`decode`].
@@ -135,7 +135,7 @@ mod tests {
 
         assert_eq!(read_bytes(file.path(), 2048).unwrap().len(), 2048);
         for path in [file.path(), Path::new("/dev/zero")] {
-            assert_eq!(read_bytes(path, 1024).unwrap_err().to_string(), "it is larger than 1 KiB");
+            assert_eq!(read_bytes(path, 1024).unwrap_err().to_string(), "the file is larger than 1 KiB");
         }
     }
 }

@@ -91,7 +91,7 @@ async fn limit_body(
     next: Next<impl MessageBody>,
 ) -> Result<ServiceResponse<impl MessageBody>, Error> {
     let response = timeout(BODY_LIMIT, next.call(request)).await;
-    response.unwrap_or_else(|_| Err(ErrorRequestTimeout("the body of the request did not arrive in time\n")))
+    response.unwrap_or_else(|_| Err(ErrorRequestTimeout("the request body did not arrive in time\n")))
 }
 
 async fn accept<S>(listener: TcpListener, tls: Option<TlsAcceptor>, http: Rc<S>)

@@ -38,7 +38,7 @@ pub(crate) fn if_first_process() -> Option<ExitCode> {
     let name = arguments.next().unwrap_or_else(|| "quartermaster".into());
     let status = run_as_init(&name, arguments.collect()).unwrap_or_else(|error| {
         // This process has no log, so write to standard error.
-        let _ = writeln!(std::io::stderr(), "cannot run as process 1: {error}");
+        let _ = writeln!(std::io::stderr(), "cannot run as the init process (PID 1): {error}");
         Exit::Failure.code()
     });
     Some(ExitCode::from(status))

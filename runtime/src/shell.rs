@@ -13,7 +13,7 @@ pub enum SplitError {
     /// An unclosed `"`, with its position in characters, starting at 1.
     #[error("the double quote (\") opened at character {0} is never closed")]
     DoubleQuote(usize),
-    #[error("it ends with a backslash")]
+    #[error("the command line ends with a backslash")]
     Backslash,
 }
 

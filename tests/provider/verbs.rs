@@ -147,7 +147,7 @@ fn what_would_stop_orchard_is_said() {
             "should be `object({…})` or `any`",
         ),
         ("before = '\\n'", "describe", "a blank line"),
-        ("done['undo'] = [done['undo']]", "try", "one call, not a list"),
+        ("done['undo'] = [done['undo']]", "try", "a single action, not a list"),
         ("done['undo']['action'] = 'elsewhere'", "try", "which the schema does not declare"),
         ("done['undo']['attrs'] = {'x': 'many'}", "try", "`x`: expected a number"),
         ("done['outputs']['z'] = 1", "try", "`z`: unknown field"),
@@ -206,7 +206,7 @@ fn a_lock_notices_another_program_and_other_declarations() {
     assert_eq!(run(&["--check", name]).0, 0);
     program(folder.path(), "p", &(PLAIN.replace("VERSION", "1.2") + "# another\n"));
     let (code, said) = run(&["--check", name]);
-    assert!(code == 1 && said.contains("a different program with the same schema"), "{said}");
+    assert!(code == 1 && said.contains("a different executable with the same schema"), "{said}");
     program(folder.path(), "p", &PLAIN.replace("VERSION", "1.3"));
     let (code, said) = run(&["--check", name]);
     assert!(code == 1 && said.contains("has a different schema: p 1.3, expected p 1.2"), "{said}");

@@ -105,7 +105,8 @@ impl HttpClient {
     async fn wait_for_rate_limit(&self, deadline: Instant) -> Result<(), RequestError> {
         while let Some(until) = self.rate_limit.held_until() {
             if until > deadline {
-                return Err(RequestError("it has asked for a pause with `Retry-After`".to_owned()));
+                return Err(RequestError("the service is rate-limiting requests, and its `Retry-After` delay is \
+                    longer than the request timeout allows".to_owned()));
             }
             sleep_until(until).await;
         }
@@ -127,7 +128,7 @@ impl HttpClient {
         let mut request = self.client.request(method, url.clone());
         for (name, value) in headers {
             let mut value = HeaderValue::from_str(value)
-                .map_err(|_| RequestError("the token is not valid".to_owned()))?;
+                .map_err(|_| RequestError("the token contains characters that are not valid in an HTTP header".to_owned()))?;
             value.set_sensitive(true);
             request = request.header(*name, value);
         }
@@ -147,7 +148,7 @@ impl HttpClient {
         while let Some(chunk) = response.chunk().await.map_err(failed)? {
             if body.len() + chunk.len() > self.max_body {
                 return Err(RequestError(format!(
-                    "its response is too large: more than {} bytes",
+                    "the response is too large: more than {} bytes",
                     self.max_body
                 )));
             }

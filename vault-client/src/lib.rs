@@ -54,14 +54,15 @@ pub struct RequestError(pub String);
 pub enum SetupError {
     /// The address is invalid, or would send secrets without encryption.
     #[error(
-        "`{0}` is not a valid address of Vault or OpenBao: write https://HOST:PORT, or http:// for one on this machine"
+        "`{0}` is not a valid Vault or OpenBao address: use https://HOST:PORT; http:// is only allowed for a \
+            loopback address"
     )]
     Address(String),
     #[error("`{0}` is not a valid mount or path in Vault or OpenBao")]
     Mount(String),
     #[error("cannot use {path}")]
     File { path: String, source: std::io::Error },
-    #[error("{path} has mode {mode:04o}, but a credential's file must have 0400 or 0600")]
+    #[error("{path} has mode {mode:04o}, but a credentials file must have mode 0400 or 0600")]
     TooOpen { path: String, mode: u32 },
     #[error("{path} does not contain PEM certificates")]
     Certificates { path: String },

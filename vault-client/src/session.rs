@@ -160,8 +160,9 @@ impl VaultClient {
         let response = self.http.send(method, url, &headers, body).await?;
         if (300..400).contains(&response.0) {
             return Err(RequestError(format!(
-                "it redirects with status {}, as a standby does, and the token is not sent elsewhere: use the address \
-                 of the active node or of a load balancer, or let the standby forward requests",
+                "Vault responded with a redirect (status {}), as a standby node does, and redirects are not \
+                    followed, to protect the token: use the address of the active node or of a load balancer, \
+                    or enable request forwarding on the standby",
                 response.0
             )));
         }
@@ -337,7 +338,7 @@ fn issued_token((status, body): &HttpResponse) -> Result<TokenLease, RequestErro
                 OwnToken { ttl: auth.lease_duration, renewable: auth.renewable, ..OwnToken::default() };
             Ok(TokenLease::new(Zeroizing::new(auth.client_token), Some(facts)))
         }
-        _ => Err(RequestError(format!("the login failed with status {status}"))),
+        _ => Err(RequestError(format!("the Vault login failed with status {status}"))),
     }
 }
 
@@ -348,13 +349,13 @@ fn own_token(status: u16, body: &[u8]) -> Result<OwnToken, RequestError> {
     }
     Err(RequestError(match (status, serde_json::from_slice(body)) {
         (200, Ok(LookupReply { data })) => return Ok(data),
-        (200, Err(_)) => "its response is not that of Vault or OpenBao".to_owned(),
+        (200, Err(_)) => "the response does not look like one from Vault or OpenBao; check the address".to_owned(),
         (403, _) => {
-            "the vault's token is not valid, or its policy does not allow auth/token/lookup-self".to_owned()
+            "the Vault token is not valid, or its policy does not allow auth/token/lookup-self".to_owned()
         }
-        (429, _) => "too many requests".to_owned(),
-        (503, _) => format!("it is sealed or not ready ({})", error_text(body)),
-        _ => format!("status {status} ({})", error_text(body)),
+        (429, _) => "Vault is rate-limiting the client: too many requests".to_owned(),
+        (503, _) => format!("Vault is sealed or not ready ({})", error_text(body)),
+        _ => format!("Vault responded with status {status} ({})", error_text(body)),
     }))
 }
 

@@ -108,7 +108,8 @@ impl HostOffer {
         if !missing.is_empty() {
             let offered: Vec<&str> = self.extensions.iter().map(|extension| extension.name()).collect();
             let message = format!(
-                "the provider requires {}, which this host does not support (supported: {})",
+                "the provider requires {}, which the host application does not support (supported protocol \
+                    extensions: {})",
                 missing.join(", "),
                 if offered.is_empty() { "none".to_owned() } else { offered.join(", ") }
             );

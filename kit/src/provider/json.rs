@@ -172,7 +172,7 @@ impl<'a> JsonParser<'a> {
 
         loop {
             if self.peek() != Some(b'"') {
-                return self.fail("expected a name in quotes");
+                return self.fail("expected a field name in quotes");
             }
             let name = self.string()?;
             if !self.accept(b':') {

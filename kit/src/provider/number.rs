@@ -32,7 +32,7 @@ pub enum NumberError {
     #[error("not a decimal number")]
     Syntax,
     /// The exponent adds too many zeros.
-    #[error("an exponent of more than {MAX_ZEROS} zeros")]
+    #[error("the exponent is too large: it adds more than {MAX_ZEROS} zeros")]
     Exponent,
     /// A float is infinite or NaN, which JSON can't express.
     #[error("infinity and NaN cannot be represented")]

@@ -55,7 +55,7 @@ fn every_complaint_names_the_attribute() {
             "`zone`: required, expected string",
         ],
     );
-    refuses("{}", r#"{"a":1}"#, &["`a`: unknown attribute; none is declared"]);
+    refuses("{}", r#"{"a":1}"#, &["`a`: unknown attribute; the schema declares no attributes"]);
 }
 
 #[test]
@@ -197,12 +197,12 @@ fn an_undo_is_checked_against_the_schema() {
     assert_eq!(read("drop", wrapped), (r#"{"id":"x","tags":{"a":1}}"#.to_owned(), None));
 
     for (action, attrs, warning) in [
-        ("a\u{1b}b", "{}", "the undo calls `a\\u{1b}b`, which the schema does not declare"),
-        ("drop", "{}", "the undo calls `drop`, but `id`: required, expected string"),
+        ("a\u{1b}b", "{}", "the returned undo action is `a\\u{1b}b`, which the schema does not declare"),
+        ("drop", "{}", "the returned undo action is `drop`, but its attributes are invalid: `id`: required, expected string"),
         (
             "drop",
             r#"{"id":"x","zone":1}"#,
-            "the undo calls `drop`, but `zone`: unknown attribute; known: id, tags",
+            "the returned undo action is `drop`, but its attributes are invalid: `zone`: unknown attribute; known: id, tags",
         ),
     ] {
         assert_eq!(read(action, attrs), (attrs.to_owned(), Some(warning.to_owned())));

@@ -94,8 +94,8 @@ fn lists_sets_and_tuples_become_each_other() {
     becomes("list(string)", "[1,\"b\"]", "[\"1\",\"b\"]");
     becomes("tuple([number,string])", "[\"1\",2]", "[1,\"2\"]");
     becomes("set(number)", "[\"2\",1]", "[1,2]");
-    refuses("tuple([string,string])", "[\"a\"]", &["expected a tuple of 2, found a list of 1"]);
-    refuses("tuple([])", "[1]", &["expected a tuple of 0, found a list of 1"]);
+    refuses("tuple([string,string])", "[\"a\"]", &["expected a tuple of length 2, found a list of length 1"]);
+    refuses("tuple([])", "[1]", &["expected a tuple of length 0, found a list of length 1"]);
 }
 
 #[test]

@@ -77,11 +77,11 @@ fn an_extension_that_is_required_and_refused_or_unknown_ends_the_handshake() {
         agree(&[Extension::Ping], r#"{"cancel":true,"require":["cancel","teleport","ping"]}"#).unwrap_err();
     assert_eq!(
         error.to_string(),
-        "host.unsupported_protocol: the provider requires cancel, teleport, which this host does not support (supported: ping)"
+        "host.unsupported_protocol: the provider requires cancel, teleport, which the host application does not support (supported protocol extensions: ping)"
     );
 
     let error = agree(&[], r#"{"require":["cancel"]}"#).unwrap_err();
-    assert!(error.to_string().ends_with("(supported: none)"));
+    assert!(error.to_string().ends_with("(supported protocol extensions: none)"));
 }
 
 #[test]

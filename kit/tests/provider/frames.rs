@@ -66,18 +66,18 @@ fn text_that_is_no_json_is_told_by_its_offset_and_is_stray() {
             "{\"id\":1,\"result\":{}}{\"id\":2,\"result\":{}}",
             "the line is not JSON: unexpected text after the value at byte 20",
         ),
-        ("{\"id\":1,}", "the line is not JSON: expected a name in quotes at byte 8"),
+        ("{\"id\":1,}", "the line is not JSON: expected a field name in quotes at byte 8"),
         ("{\"id\":1,\"result\":[1,]}", "the line is not JSON: not a JSON value at byte 20"),
         ("{\"id\" 1}", "the line is not JSON: `:` is missing at byte 6"),
-        ("{id:1}", "the line is not JSON: expected a name in quotes at byte 1"),
-        ("{'id':1}", "the line is not JSON: expected a name in quotes at byte 1"),
+        ("{id:1}", "the line is not JSON: expected a field name in quotes at byte 1"),
+        ("{'id':1}", "the line is not JSON: expected a field name in quotes at byte 1"),
         ("{\"id\":1,\"result\":NaN}", "the line is not JSON: not a JSON value at byte 17"),
         ("{\"id\":1,\"result\":Infinity}", "the line is not JSON: not a JSON value at byte 17"),
         ("{\"id\":1,\"result\":-Infinity}", "the line is not JSON: not a decimal number at byte 17"),
         ("{\"id\":1,\"result\":01}", "the line is not JSON: not a decimal number at byte 17"),
         (
             "{\"id\":1,\"result\":1e99999}",
-            "the line is not JSON: an exponent of more than 4096 zeros at byte 17",
+            "the line is not JSON: the exponent is too large: it adds more than 4096 zeros at byte 17",
         ),
         ("{\"id\":1,\"result\":\"a\tb\"}", "the line is not JSON: control character in a string at byte 19"),
         ("{\"id\":1,\"result\":\"a\\x\"}", "the line is not JSON: invalid escape sequence at byte 19"),
@@ -123,13 +123,13 @@ fn a_broken_line_between_good_ones_is_an_error_and_the_next_line_is_read() {
 fn an_id_is_a_json_integer_of_64_bits() {
     assert_eq!(reply("{\"id\":9223372036854775807,\"result\":{}}").id, CallId(i64::MAX));
     assert_eq!(reply("{\"id\":-1,\"result\":{}}").id, CallId(-1));
-    refuses("{\"id\":\"1\",\"result\":{}}", "the id is a string, not a 64-bit integer");
-    refuses("{\"id\":1.0,\"result\":{}}", "the id is a number, not a 64-bit integer");
-    refuses("{\"id\":1.5,\"result\":{}}", "the id is a number, not a 64-bit integer");
-    refuses("{\"id\":9223372036854775808,\"result\":{}}", "the id is a number, not a 64-bit integer");
-    refuses("{\"id\":null,\"result\":{}}", "the id is null, not a 64-bit integer");
-    refuses("{\"id\":[1],\"result\":{}}", "the id is a list, not a 64-bit integer");
-    refuses("{\"id\":true,\"error\":{}}", "the id is a bool, not a 64-bit integer");
+    refuses("{\"id\":\"1\",\"result\":{}}", "the message id is a string, not a 64-bit integer");
+    refuses("{\"id\":1.0,\"result\":{}}", "the message id is a number, not a 64-bit integer");
+    refuses("{\"id\":1.5,\"result\":{}}", "the message id is a number, not a 64-bit integer");
+    refuses("{\"id\":9223372036854775808,\"result\":{}}", "the message id is a number, not a 64-bit integer");
+    refuses("{\"id\":null,\"result\":{}}", "the message id is null, not a 64-bit integer");
+    refuses("{\"id\":[1],\"result\":{}}", "the message id is a list, not a 64-bit integer");
+    refuses("{\"id\":true,\"error\":{}}", "the message id is a bool, not a 64-bit integer");
 }
 
 #[test]
@@ -145,8 +145,8 @@ fn of_result_and_error_the_error_counts_and_neither_is_an_empty_result() {
 
 #[test]
 fn an_answer_without_an_id_is_no_frame() {
-    refuses("{\"result\":{}}", "a response without an id");
-    refuses("{\"error\":{\"code\":\"failed\",\"message\":\"\"}}", "a response without an id");
+    refuses("{\"result\":{}}", "received a response without an id");
+    refuses("{\"error\":{\"code\":\"failed\",\"message\":\"\"}}", "received a response without an id");
     assert!(!refused("{\"result\":{}}").is_stray());
 }
 
@@ -154,7 +154,7 @@ fn an_answer_without_an_id_is_no_frame() {
 fn a_provider_that_echoes_what_it_reads_is_found_at_once() {
     refuses(
         "{\"id\":1,\"method\":\"describe\",\"params\":{}}",
-        "a request with id 1, but only the host can send requests",
+        "received a request with id 1, but providers cannot send requests",
     );
 }
 
@@ -177,7 +177,7 @@ fn of_a_name_that_stands_twice_the_last_value_counts() {
     assert_eq!(warnings(line).len(), 1, "said once a line");
     assert_eq!(
         warnings("{\"id\":1,\"id\":1,\"result\":{}}"),
-        ["`id` is set twice in one object, the last value is used"]
+        ["`id` is set twice in one object; the last value is used"]
     );
 }
 
@@ -201,10 +201,10 @@ fn half_a_character_pair_becomes_the_replacement_character() {
 #[test]
 fn frames_without_an_id_are_dropped_with_their_method() {
     for (line, warning) in [
-        ("{}", "a frame without an id was ignored (method: absent)"),
-        ("{\"method\":\"log\",\"params\":{}}", "a frame without an id was ignored (method: `log`)"),
-        ("{\"method\":\"x/new\"}", "a frame without an id was ignored (method: `x/new`)"),
-        ("{\"method\":\"a\\nb\"}", "a frame without an id was ignored (method: `a\\nb`)"),
+        ("{}", "a protocol message without an id was ignored (method: absent)"),
+        ("{\"method\":\"log\",\"params\":{}}", "a protocol message without an id was ignored (method: `log`)"),
+        ("{\"method\":\"x/new\"}", "a protocol message without an id was ignored (method: `x/new`)"),
+        ("{\"method\":\"a\\nb\"}", "a protocol message without an id was ignored (method: `a\\nb`)"),
         (
             "{\"method\":\"x/progress\",\"params\":{\"done\":1}}",
             "`x/progress` has an unknown format and was ignored",
@@ -247,7 +247,7 @@ fn lines_below_the_limits_are_read_and_lines_over_them_are_not() {
         let error = decode(line.as_bytes(), &limits(65_534)).unwrap_err();
         assert_eq!(
             (error.code(), error.to_string()),
-            (HostCode::FrameTooLarge, "a line of more than 65534 bytes".to_owned())
+            (HostCode::FrameTooLarge, "received a line of more than 65534 bytes".to_owned())
         );
         assert!(!error.is_stray());
     }
@@ -279,7 +279,7 @@ fn nesting_and_counts_have_their_limits() {
     let error = refused(many);
     assert_eq!(
         (error.code(), error.to_string()),
-        (HostCode::FrameTooLarge, "a line with more than 200000 values".to_owned())
+        (HostCode::FrameTooLarge, "received a line with more than 200000 values".to_owned())
     );
     assert!(decode("[".repeat(1_000_000).as_bytes(), &Limits::PROVIDER).is_err());
 }

@@ -93,7 +93,7 @@ fn the_reason_of_a_refusal_is_told_once_and_nothing_is_held_after_it() {
     let error = told.remove(0).unwrap_err();
     assert_eq!(
         (error.code(), error.to_string()),
-        (HostCode::FrameTooLarge, "a line of more than 65536 bytes".to_owned())
+        (HostCode::FrameTooLarge, "received a line of more than 65536 bytes".to_owned())
     );
 
     lines.push(b"\n{}\n");

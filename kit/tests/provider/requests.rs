@@ -164,7 +164,7 @@ fn a_frame_over_the_limit_is_not_made() {
         let error = encode(&call(limit + 1), &limits).unwrap_err();
         assert_eq!(
             error.to_string(),
-            format!("the frame has {} bytes, more than the limit of {limit}; it was not sent", limit + 1)
+            format!("the protocol message was not sent, because it has {} bytes, more than the limit of {limit}", limit + 1)
         );
 
         let error = quartermaster_kit::provider::ProviderError::from(error);
@@ -186,7 +186,7 @@ fn a_frame_that_nests_too_deep_is_not_made() {
     assert!(call(125).is_ok());
     assert_eq!(
         call(126).unwrap_err().to_string(),
-        "the frame is nested 129 levels deep, more than the limit of 128; it was not sent"
+        "the protocol message was not sent, because it is nested 129 levels deep, more than the limit of 128"
     );
 }
 

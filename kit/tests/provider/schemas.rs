@@ -113,12 +113,12 @@ fn only_protocol_one_is_spoken() {
         let error = ProviderError::from(Schema::from_value(&json(&document)).unwrap_err());
         assert_eq!(
             error.to_string(),
-            format!("host.unsupported_protocol: the provider uses protocol {found}, this host uses \"1\"")
+            format!("host.unsupported_protocol: the provider uses protocol {found}, but the host application uses \"1\"")
         );
     }
 
     let none = Schema::from_value(&json(r#"{"name":"a"}"#)).unwrap_err();
-    assert_eq!(none.to_string(), "the provider uses protocol (none named), this host uses \"1\"");
+    assert_eq!(none.to_string(), "the provider uses protocol (not specified), but the host application uses \"1\"");
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn members_of_other_types_are_faults_also_those_of_ours() {
 fn what_is_odd_but_works_is_a_warning() {
     assert_eq!(
         warnings(r#""config":{"a":{"type":"number","required":true,"default":1}}"#),
-        ["config.a: a required attribute has no use for a default"]
+        ["config.a: a required attribute should not have a default"]
     );
     assert_eq!(
         warnings(r#""config":{"a":{"type":"number","default":"many"}}"#),
@@ -318,11 +318,11 @@ fn differences_are_told_one_by_one() {
         .replace("\"zone_list\":{}", "\"zone_drop\":{}")
         .replace("record_id = string", "record_id = number");
     let sentences = [
-        r#"`actions.record_create.outputs.type` was "object({fqdn=string,record_id=string})", is "object({fqdn=string,record_id=number})""#,
+        r#"`actions.record_create.outputs.type` changed from "object({fqdn=string,record_id=string})" to "object({fqdn=string,record_id=number})""#,
         "`actions.zone_list` was removed",
         "`actions.zone_drop` was added",
-        "`config.retries.default` was 3, is 5",
-        r#"`version` was "0.4.1", is "0.5.0""#,
+        "`config.retries.default` changed from 3 to 5",
+        r#"`version` changed from "0.4.1" to "0.5.0""#,
     ];
 
     assert_eq!(before.differences(&read(&after)), sentences);
@@ -346,7 +346,7 @@ fn differences_hide_sensitive_values() {
 #[test]
 fn people_read_a_schema_as_plain_text() {
     let expected = "dns 0.4.1 (protocol 1)
-extensions: cancel, 8 calls at a time
+extensions: cancel, 8 concurrent calls
 
 config
   endpoint  string \
@@ -363,7 +363,7 @@ string (default \"A\", one of \"A\" \"AAAA\")
   zone  string (required)
   outputs \
 object({fqdn=string,record_id=string})
-  safe to repeat, runs exclusively, limit 5000 ms, can be \
+  idempotent, runs exclusively, timeout 5000 ms, can be \
 undone
 
 action zone_list

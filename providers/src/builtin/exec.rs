@@ -48,7 +48,7 @@ impl AsyncProvider for Exec {
             result = run(self, &call) => result,
             // Dropping the other future kills the program, which may have done a part of its work.
             () = stop.cancelled() => {
-                let error = ProviderError::new(ErrorCode::Cancelled, "the program was cancelled");
+                let error = ProviderError::new(ErrorCode::Cancelled, "the command was canceled");
                 Err(error.with_state(DoneState::Partial))
             }
         }
@@ -77,7 +77,7 @@ async fn run(exec: &Exec, call: &Execute) -> Result<Executed, ProviderError> {
     let refused = |message: String| ProviderError::new(ErrorCode::ValidationFailed, message);
     let mut command = strings(attrs, "command").unwrap_or_default().into_iter();
     let Some(program) = command.next().filter(|program| !program.is_empty()) else {
-        return Err(refused("`command` has no program".to_owned()));
+        return Err(refused("`command` is empty; its first item must be the executable to run".to_owned()));
     };
 
     let launch = Launch {
@@ -124,7 +124,7 @@ fn ended(program: &str, run: &Execution, attrs: &Members) -> Result<Executed, Pr
     };
 
     if run.ending == RunEnding::Overflowed {
-        return Err(failed(format!("{program} printed more than {MAX_STDOUT} bytes")));
+        return Err(failed(format!("{program} printed more than {MAX_STDOUT} bytes to standard output")));
     }
 
     match run.status {
@@ -139,7 +139,7 @@ fn ended(program: &str, run: &Execution, attrs: &Members) -> Result<Executed, Pr
             let outputs = Members::from([("stdout".to_owned(), Value::from(&*printed))]);
             Ok(Executed { outputs, undo })
         }
-        Some(status) => Err(failed(format!("{program} ended with {status}"))),
-        None => Err(failed(format!("{program} has no exit status"))),
+        Some(status) => Err(failed(format!("{program} failed with {status}"))),
+        None => Err(failed(format!("{program} ended, but its exit status is unknown"))),
     }
 }

@@ -53,7 +53,7 @@ impl AsyncProvider for Files {
     fn configure(&self, config: &Members) -> Result<(), ProviderError> {
         let root = PathBuf::from(text(config, "root"));
         if !root.is_absolute() || !root.is_dir() {
-            let message = format!("`root`: {} is not the absolute path of a folder", root.display());
+            let message = format!("`root`: {} is not the absolute path of an existing directory", root.display());
             return Err(ProviderError::new(ErrorCode::ConfigureFailed, message));
         }
 
@@ -83,7 +83,7 @@ fn act(root: &Path, call: &Execute) -> Result<Executed, ProviderError> {
     let line = || {
         let line = text(&call.attrs, "line");
         if line.is_empty() || line.contains(['\n', '\r']) {
-            return Err(refused("`line` must be a single line"));
+            return Err(refused("`line` must be a single, non-empty line"));
         }
         Ok(line)
     };
@@ -179,7 +179,7 @@ fn line_remove(root: &Path, path: &str, line: &str, keep: u64) -> Result<Execute
     let kept: String = found.content.split_inclusive('\n').filter(stays).collect();
 
     if before <= keep {
-        let message = format!("{path} does not have this line, or only the copies to keep");
+        let message = format!("{path} does not contain this line, or contains no more copies than `keep`");
         return Err(ProviderError::new(ErrorCode::NotFound, message));
     }
 
@@ -233,7 +233,7 @@ impl FileLocation {
         for component in Path::new(path).components() {
             match component.as_os_str().to_str().filter(|_| matches!(component, Component::Normal(_))) {
                 Some(name) => names.push(name),
-                None => return Err(refused(format!("`path`: {path:?} is not a path below the root"))),
+                None => return Err(refused(format!("`path`: {path:?} must be a relative path inside `root`, without `..`"))),
             }
         }
 
@@ -267,7 +267,7 @@ impl FileLocation {
 
         let found = fstat(&file).map_err(|error| self.failed(error))?;
         let conflict = |what: &str| {
-            let message = format!("{} {what}; it was not changed", self.path.display());
+            let message = format!("{} {what}; the file was not changed", self.path.display());
             ProviderError::new(ErrorCode::Conflict, message)
         };
         if FileType::from_raw_mode(found.st_mode) != FileType::RegularFile {
@@ -282,7 +282,7 @@ impl FileLocation {
         })?;
 
         if content.len() as u64 > MAX_SIZE {
-            return Err(conflict("is too large to be restored by an undo"));
+            return Err(conflict("is too large to be backed up for undo"));
         }
 
         Ok(Some(PreviousFile { content, mode: found.st_mode & 0o777 }))

@@ -149,10 +149,10 @@ type Ended = (CallId, String, UndoRequest, Result<Executed, ProviderError>);
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// Reading or writing failed.
-    #[error("standard input or output cannot be used")]
+    #[error("the provider cannot use its standard input or output")]
     Stream(#[from] io::Error),
     /// A line was too long.
-    #[error("could not read a line")]
+    #[error("the provider could not read a request")]
     Line(#[from] FrameError),
     #[error("the provider has an invalid schema")]
     Schema(#[from] SchemaError),

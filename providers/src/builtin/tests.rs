@@ -122,7 +122,7 @@ async fn calls_before_configure_and_undeclared_actions_fail() {
     let wrong = client.configure(members("{}")).await.unwrap_err().to_string();
     assert!(wrong.starts_with("validation_failed: `root`"), "{wrong}");
     let none = client.configure(members(r#"{"root":"not/there"}"#)).await.unwrap_err().to_string();
-    assert!(none.contains("not the absolute path of a folder"), "{none}");
+    assert!(none.contains("not the absolute path of an existing directory"), "{none}");
 
     let (_root, client) = files().await;
     assert!(fails(&client, "chmod", "{}").await.starts_with("unknown_action"));

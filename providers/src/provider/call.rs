@@ -264,7 +264,7 @@ impl CallError {
 
     /// The caller has cancelled the call in time.
     pub(super) fn cancelled() -> Self {
-        Self::refused(ErrorCode::Cancelled, "cancelled before it was sent")
+        Self::refused(ErrorCode::Cancelled, "the provider call was canceled before it was sent")
     }
 
     pub fn answered(error: ProviderError) -> Self {

@@ -39,6 +39,6 @@ pub(super) fn switch_to_boolean(process: &Connection, call: &ProviderCall, error
     error
         .error
         .message
-        .push_str("; if it can't read the member `undo`, set `compat.undo` to `boolean` or `never`");
+        .push_str("; if the provider cannot parse the field `undo`, set `compat.undo` to `boolean` or `never`");
     false
 }

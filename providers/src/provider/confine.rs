@@ -16,17 +16,17 @@ section! {
     #[derive(PartialEq, Eq)]
     #[derive(Debug)]
     pub struct ProviderConfine {
-        /// No program can gain privileges, for example by setuid.
+        /// Prevent the provider and its child processes from gaining privileges, for example through setuid.
         no_new_privileges: bool = false;
-        /// Numeric user to run as. Quartermaster needs the privilege to change it.
+        /// User ID to run the provider as. Quartermaster needs the privilege to switch users.
         uid: Option<u32> = None, in Some(0)..=Some(MAX_ID), example "990";
-        /// Numeric group to run as. All supplementary groups are dropped.
+        /// Group ID to run the provider as. All supplementary groups are dropped.
         gid: Option<u32> = None, in Some(0)..=Some(MAX_ID), example "990";
-        /// Open files per process.
+        /// Maximum number of open files per process.
         open_files: Option<u64> = None, in Some(16)..=Some(1_048_576), example "256";
-        /// Address space per process, in bytes or with a unit. Go programs reserve far more than they use.
+        /// Maximum virtual memory per process, in bytes or with a unit. Go programs reserve far more than they use.
         memory: Option<MemorySize> = None, in Some(MemorySize(8 << 20)).., example "2G";
-        /// Processes and threads. All those of the same user count.
+        /// Maximum number of processes and threads. The limit counts all processes of the same user.
         processes: Option<u64> = None, in Some(1)..=Some(4_194_304), example "64";
     }
 }

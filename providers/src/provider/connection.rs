@@ -253,7 +253,7 @@ impl Connection {
     /// Lets the process finish its open calls and shut down. An idle one ends before its replacement starts.
     pub fn outdate(&self) {
         let is_idle = self.status().open == 0;
-        self.leave_ready(if is_idle { Phase::Ending } else { Phase::Retired("it is reloaded".to_owned()) });
+        self.leave_ready(if is_idle { Phase::Ending } else { Phase::Retired("the provider is being reloaded".to_owned()) });
         self.change(|status| status.is_outdated = true);
     }
 
@@ -314,7 +314,7 @@ impl Connection {
     }
 
     fn unread(&self) -> String {
-        format!("did not read its input for {}", rounded(self.parts.settings.timeouts.write))
+        format!("did not read its standard input for {}", rounded(self.parts.settings.timeouts.write))
     }
 
     /// Closes the standard input, even in the middle of a frame.
@@ -387,7 +387,7 @@ impl Connection {
             while let Some(line) = lines.next_line() {
                 let result = line.map_err(|_| {
                     let limit = self.parts.settings.max_frame_bytes;
-                    let what = format!("wrote a line of more than {limit} bytes");
+                    let what = format!("wrote a line of more than {limit} bytes (`max_frame_bytes`)");
                     self.error(CallOutcome::Unknown, HostCode::FrameTooLarge, &what)
                 });
                 let result = result.and_then(|line| self.line(&line));
@@ -427,7 +427,7 @@ impl Connection {
         let decoded = match decode(line, &settings.limits()) {
             Ok(decoded) => decoded,
             Err(error) if error.is_stray() && logs_stray => {
-                let what = format!("wrote a line that is not a frame: {}", self.parts.masks.excerpt(line));
+                let what = format!("wrote a line to standard output that is not a protocol message: {}", self.parts.masks.excerpt(line));
                 self.parts.report(ProviderEvent::BadFrame(self.number));
                 self.parts.report(ProviderEvent::Warning(self.number, what));
                 return Ok(());
@@ -476,7 +476,7 @@ impl Connection {
                     && error.outcome == CallOutcome::Unknown
                 {
                     let name = open.call.name();
-                    let what = format!("sent the wrong kind of reply to `{name}`: {}", error.message());
+                    let what = format!("sent an invalid response to `{name}`: {}", error.message());
                     // This call fails together with all others.
                     if let Some(all) = self.pending.borrow_mut().as_mut() {
                         all.insert(id, PendingReply::Call(open));
@@ -489,7 +489,7 @@ impl Connection {
             }
             // We have issued this id, but no longer expect a reply to it.
             _ if (1..=self.last_id.get()).contains(&id.0) => {
-                self.warn([format!("answered call {id} twice; the second reply was ignored")]);
+                self.warn([format!("answered call {id} twice; the second response was ignored")]);
             }
             _ => return Err(self.bad_frame(&FrameError::NotIssued { id }, line)),
         }

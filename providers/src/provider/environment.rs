@@ -49,11 +49,12 @@ choices! {
 section! {
     #[derive(Debug)]
     pub struct ProviderEnv {
-        /// `clean`: a short list of variables. `inherit`: everything except Quartermaster's own secrets.
+        /// Which environment variables the provider inherits. `clean`: only common ones, such as `PATH` and proxy
+        /// settings. `inherit`: all except Quartermaster's own secrets.
         mode: Inherit = Inherit::Clean;
-        /// Names of further variables to pass on.
+        /// Names of additional environment variables to pass to the provider.
         pass: Vec<String> = Vec::new(), example "[AWS_PROFILE]";
-        /// Variables and their values.
+        /// Environment variables to set, with their values.
         set: BTreeMap<String, SecretString> = BTreeMap::new(), example "{TZ: UTC}";
     }
 }
@@ -94,8 +95,9 @@ pub fn check_variables(key: &str, names: &[String], faults: &mut Faults) {
             faults.error(&key, format!("{name:?} is not a valid variable name"), help);
         } else if is_listed(name.as_ref(), &WITHHELD_VARIABLES) {
             let what =
-                format!("{name} may contain credentials of the provisioner, which are never passed on");
-            faults.error(&key, what, "remove it, and use other credentials");
+                format!("{name} may contain the provisioner's own credentials, which are never passed to child \
+                    processes");
+            faults.error(&key, what, "remove the variable from the list, and use separate credentials");
         }
     }
 }

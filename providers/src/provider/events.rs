@@ -53,18 +53,18 @@ impl ProviderEvent {
             Self::Ready(process) => tracing::info!(provider, process, "Provider is ready"),
             Self::Warning(process, what) => tracing::warn!(provider, process, "Provider: {what}"),
             Self::LateAnswer(process) => {
-                tracing::warn!(provider, process, "Provider answered a call after its timeout");
+                tracing::warn!(provider, process, "Provider answered a call that had already timed out");
             }
             Self::Crashed(process, error, delay) => {
                 let why = error.message();
                 tracing::error!(provider, process, backoff = rounded(*delay), "Provider crashed: {why}");
             }
             Self::Replaced(process, why) => {
-                tracing::warn!(provider, process, "Provider is being replaced: {why}");
+                tracing::warn!(provider, process, "Provider process is being replaced: {why}");
             }
-            Self::Ended(process) => tracing::info!(provider, process, "Provider ended"),
+            Self::Ended(process) => tracing::info!(provider, process, "Provider process exited"),
             Self::Failed(error) => {
-                tracing::error!(provider, "Provider failed and is disabled for a while: {}", error.error);
+                tracing::error!(provider, "Provider failed and is temporarily disabled: {}", error.error);
             }
             Self::Called(call) => {
                 let (action, code) = (call.action.as_str(), call.code);
@@ -153,7 +153,7 @@ pub type TraceSink = Arc<dyn Fn(TraceLine) + Send + Sync>;
 /// Maximum number of bytes read at once.
 const CHUNK: usize = 64 * 1024;
 /// The longest line, in bytes; longer ones are split.
-// limit: a provider's line: a line of its log is split at {bytes}
+// limit: a message from a provider: log lines are split at {bytes}
 const MAX_LINE: usize = 64 * 1024;
 /// Maximum number of lines logged per second.
 const MAX_RATE: u32 = 1_000;

@@ -153,7 +153,7 @@ impl Pool {
         let queued = self.state.borrow().queue.len();
         let refusal = self.refusal().or_else(|| {
             let is_full = queued >= self.parts.settings.queue;
-            is_full.then(|| self.error(HostCode::Overloaded, &format!("already has {queued} waiting calls")))
+            is_full.then(|| self.error(HostCode::Overloaded, &format!("is overloaded: {queued} calls are already queued")))
         });
         if let Some(error) = refusal {
             return self.answer(call, Err(error));
@@ -239,7 +239,7 @@ impl Pool {
         let mut state = self.state.borrow_mut();
         state.reloads -= 1;
         if let Some(error) = &error {
-            let what = format!("it is not reloaded, and keeps its old processes: {error}");
+            let what = format!("the reload failed, so the existing processes keep running: {error}");
             self.parts.report(ProviderEvent::Warning(state.started, what));
         } else {
             for process in &state.processes {

@@ -134,7 +134,7 @@ impl ProbeRun<'_> {
             RunEnding::Ended => return Ok(()),
             RunEnding::TimedOut => {
                 let advice = self.settings.timeout_advice(self.name);
-                (HostCode::Timeout, format!("did not end within {}{advice}", rounded(self.timeout)))
+                (HostCode::Timeout, format!("did not exit within {}{advice}", rounded(self.timeout)))
             }
             RunEnding::Overflowed => {
                 (HostCode::FrameTooLarge, format!("printed more than {} bytes", LIMITS.max_bytes))

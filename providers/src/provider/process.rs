@@ -158,7 +158,7 @@ async fn handshake(process: &Connection, expected: Option<Arc<Schema>>) -> Resul
         // `probed` is what the program's subcommand `schema` has printed, if that was run.
         let differences = probed.differences(&schema).into_iter();
         process.warn(differences.map(|difference| {
-            format!("its reply to `describe` differs from the output of `schema`: {difference}")
+            format!("the response to `describe` differs from the output of `schema`: {difference}")
         }));
     }
 
@@ -180,7 +180,7 @@ pub(super) fn require_same_schema(
     if changes.is_empty() {
         return Ok(());
     }
-    let what = format!("its schema has changed: {}", changes.join("; "));
+    let what = format!("the schema has changed since the provider was first started: {}", changes.join("; "));
     Err(settings.error(CallOutcome::NotSent, HostCode::SchemaChanged, &what))
 }
 
@@ -373,7 +373,7 @@ async fn send(
     let written = process.write(&mut input, frame).await;
     drop(input);
 
-    let lost = || process.error(CallOutcome::Unknown, HostCode::Exited, "ended without a reply");
+    let lost = || process.error(CallOutcome::Unknown, HostCode::Exited, "exited without a response");
     let mut has_timed_out = false;
     // Unless this returns, the call is being given up. `grace` is how much longer its reply is awaited.
     let (why, grace) = match written {
@@ -382,7 +382,7 @@ async fn send(
             return None;
         }
         FrameWritten::Blocked => {
-            (format!("was not read within {}", rounded(timeouts.write)), timeouts.abandon)
+            (format!("was not read by the provider within {}", rounded(timeouts.write)), timeouts.abandon)
         }
         FrameWritten::Something => {
             queued.sent = Some(Instant::now());
@@ -395,7 +395,7 @@ async fn send(
                     has_timed_out = true;
                     (format!("did not finish within {}", rounded(limit)), "timeout")
                 }
-                () = queued.cancelled() => ("was cancelled and not answered".to_owned(), "cancelled"),
+                () = queued.cancelled() => ("was canceled, and the provider did not respond".to_owned(), "cancelled"),
             };
 
             if process.has(Extension::Cancel) && process.status().phase != Phase::Ending {

@@ -81,7 +81,7 @@ pub async fn start(settings: &ProviderSettings, orphans: &Orphans) -> Result<Pro
         exited: Box::pin(async move {
             match exiting.leader.exited().await {
                 Ok(_) => exiting.leader.how_it_ended(),
-                Err(error) => format!("cannot be monitored any more: {error}"),
+                Err(error) => format!("can no longer be monitored: {error}"),
             }
         }),
         signal: Box::new(move |signal| child.leader.signal(signal)),
@@ -119,7 +119,7 @@ fn start_builtin(builtin: Builtin, settings: &ProviderSettings, orphans: &Orphan
                     Ok(()) => "ended".to_owned(),
                     Err(error) => causes(&error),
                 },
-                () = killed.cancelled() => "was ended".to_owned(),
+                () = killed.cancelled() => "was stopped".to_owned(),
             }
         }),
         signal: Box::new(move |_| kill.cancel()),
@@ -214,13 +214,13 @@ pub enum TrustError {
     #[error("{} cannot be read", path.display())]
     Read { path: PathBuf, source: io::Error },
     /// The digest is not the pinned one.
-    #[error("{} has the checksum {found}, expected {expected}", path.display())]
+    #[error("{} has the SHA-256 digest {found}, but the provider's `sha256` setting is {expected}", path.display())]
     Mismatch { path: PathBuf, found: ProgramDigest, expected: ProgramDigest },
     /// The program is outside of the allowed directory.
-    #[error("{} is not in {}, the only folder from which providers may be started", path.display(), directory.display())]
+    #[error("{} is not in {}, the only directory from which providers may be started (`providers_dir`)", path.display(), directory.display())]
     Outside { path: PathBuf, directory: PathBuf },
     /// The digest is not among the allowed ones.
-    #[error("{} may not be started: add its checksum {found} to `providers_allow`", path.display())]
+    #[error("{} is not an allowed provider: add its SHA-256 digest {found} to `providers_allow`", path.display())]
     Denied { path: PathBuf, found: ProgramDigest },
 }
 

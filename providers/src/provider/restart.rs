@@ -32,13 +32,13 @@ impl Default for Restart {
 
 section! {
     Restart:
-    /// Delay before the first restart.
+    /// Initial delay of the exponential backoff between restarts.
     min;
-    /// The longest delay.
+    /// Maximum delay between restarts.
     max;
-    /// Number of crashes within `window` after which the provider counts as failed.
+    /// Number of crashes within `window` after which the provider is temporarily disabled.
     limit, in 1..=1_000;
-    /// The time in which crashes are counted.
+    /// Time window in which crashes are counted. A disabled provider is enabled again after this time.
     window;
 }
 

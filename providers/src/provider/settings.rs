@@ -36,44 +36,46 @@ pub const HELPER_WINDOW: Duration = Duration::from_mins(1);
 section! {
     /// The settings of a runner. The caller reads files and the environment.
     pub struct ProviderSettings {
-        /// `exec:` and the path of the program, relative to this file. Or a provider that is part of Quartermaster:
+        /// `exec:` followed by the path of the provider's executable, relative to this file, or a built-in provider:
         /// `builtin/file` or `builtin/exec`, see docs/providers/index.md#builtin-providers.
         source: ProviderSource = ProviderSource::default(), example "exec:/usr/lib/providers/dns";
-        /// Configuration of the provider, by its schema. It may contain secrets and is never shown. Relative paths begin at
-        /// this file.
+        /// Configuration of the provider, as defined by its schema. It may contain secrets and is never shown.
+        /// Relative paths are resolved from the directory of this file.
         config: HiddenMembers = HiddenMembers::default(), example "{endpoint: 'https://dns.example.net'}";
-        /// SHA-256 digest of the program, as printed by `quartermaster provider lock`. A program with another digest is not
-        /// started. Default: not checked.
+        /// SHA-256 digest of the executable, as printed by `quartermaster provider lock`. An executable with a
+        /// different digest is not started. Default: not checked.
         sha256: Option<ProgramDigest> = None, example "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08";
-        /// `copy`: run a private copy of the verified program. `check`: run the program itself.
+        /// What to run after verifying `sha256`. `copy`: a private copy of the executable. `check`: the original
+        /// file.
         pin: PinMode = PinMode::Check;
-        /// Limits for the responses of the provider.
+        /// Timeouts for requests to the provider.
         timeouts: Timeouts = Timeouts::default();
-        /// Concurrent calls per process, if the provider accepts as many. Default: 64.
+        /// Maximum number of concurrent calls per process. The provider may declare a lower limit. Default: 64.
         max_in_flight: Option<NonZeroUsize> = None, in NonZeroUsize::new(1)..=NonZeroUsize::new(1_000), example "8";
-        /// Number of processes.
+        /// Number of provider processes.
         instances: NonZeroUsize = NonZeroUsize::MIN, in NonZeroUsize::MIN..=MAX_INSTANCES;
-        /// Working folder of the processes. Default: that of Quartermaster.
+        /// Working directory of the provider. Default: Quartermaster's working directory.
         cwd: Option<PathBuf> = None, example "/var/lib/dns";
-        /// Environment variables of the processes.
+        /// Environment variables of the provider.
         env: ProviderEnv = ProviderEnv::default();
-        /// How the processes are restarted after a crash.
+        /// How provider processes are restarted after a crash.
         restart: Restart = Restart::default();
         /// Workarounds for providers that don't follow the protocol.
         compat: ProviderCompat = ProviderCompat::default();
-        /// Command that starts the program, such as a sandbox.
+        /// Wrapper command that starts the provider's executable, for example in a sandbox.
         wrapper: Vec<String> = Vec::new(), example "[bwrap, --ro-bind, /, /, --tmpfs, /tmp, --unshare-net, --]";
         /// Fail a call if its outputs don't match the schema.
         strict_outputs: bool = false;
-        /// `eager`: start with Quartermaster. `lazy`: start with the first call.
+        /// When to start the provider. `eager`: when Quartermaster starts. `lazy`: on the first provider call.
         start: StartMode = StartMode::Lazy;
-        /// Stop a process after this long without work.
+        /// Stop a provider process after it has been idle for this long.
         idle_stop: Option<Duration> = None;
-        /// Help text that is shown if the program is missing.
+        /// Help text that is shown if the provider's executable is missing.
         install_hint: Option<String> = None, example "apt install provider-dns";
-        /// Maximum length of a line, in both directions.
+        /// Maximum size of a protocol message to or from the provider, in bytes.
         max_frame_bytes: usize = DEFAULT_MAX_FRAME, in 4_096..=1_073_741_824;
-        /// Restrictions for the processes and everything they start, see docs/providers/index.md#restrict-a-provider.
+        /// Privilege and resource limits for the provider and its child processes, see
+        /// docs/providers/index.md#restrict-a-provider.
         confine: ProviderConfine = ProviderConfine::default();
     }
     and {
@@ -109,15 +111,17 @@ section! {
 section! {
     #[derive(Debug)]
     pub struct AllowedPrograms {
-        /// (+) The only folder from which providers may be started, after symbolic links are resolved. Default: any folder.
+        /// (+) The only directory from which providers may be started, after symbolic links are resolved. Default:
+        /// any directory.
         directory as "providers_dir": Option<PathBuf> = None, example "/usr/lib/providers";
-        /// (+) SHA-256 digests of the programs that may be started as providers. An empty list allows none. Default: any program.
+        /// (+) SHA-256 digests of the executables that may be started as providers. An empty list allows none.
+        /// Default: any executable.
         digests as "providers_allow": Option<Vec<ProgramDigest>> = None, example "[]";
     }
 }
 
 /// The largest frame in either direction, in bytes.
-// limit: a provider's line: {bytes} by default (`max_frame_bytes`)
+// limit: a message from a provider: {bytes} by default (`max_frame_bytes`)
 pub const DEFAULT_MAX_FRAME: usize = 16 * 1024 * 1024;
 /// Maximum number of open calls on one process, if the provider allows as many.
 const DEFAULT_IN_FLIGHT: usize = 64;
@@ -126,17 +130,19 @@ const MAX_INSTANCES: NonZeroUsize = NonZeroUsize::MIN.saturating_add(255);
 section! {
     #[derive(Debug, Copy)]
     pub struct ProviderCompat {
-        /// `log`: log invalid lines on standard output. `fail`: end the process.
+        /// What to do if the provider prints a line to standard output that is not a protocol message. `log`: log
+        /// the line. `fail`: stop the process.
         stray_stdout: StrayStdout = StrayStdout::Fail;
-        /// `probe`: check for signs of life although the provider doesn't declare support for it.
+        /// `probe`: send liveness pings even if the provider doesn't declare support for them.
         ping: PingMode = PingMode::Declared;
-        /// `describe`: for a program without the subcommand `schema`.
+        /// How to get the schema. Use `describe` for a provider that has no `schema` subcommand.
         schema_probe: SchemaProbe = SchemaProbe::Schema;
-        /// How an undo is requested. `auto`: with an object, or with `true` if the provider asks for a boolean. `boolean`: with
-        /// `true`. `never`: not at all.
+        /// What to send in the `undo` field of a request. `auto`: an object, or `true` if the provider asks for a
+        /// boolean. `boolean`: always `true`. `never`: omit the field.
         undo: UndoForm = UndoForm::Auto;
-        /// `legacy`: `null` gets the default, only `x_path` marks a path, a default in a string is JSON, `any` is plain JSON,
-        /// and outputs are not converted.
+        /// How values are interpreted. With `legacy`, `null` is replaced by the default, only `x_path` marks a
+        /// path, a string default is parsed as JSON, values of type `any` are sent as plain JSON, and outputs are
+        /// not converted.
         values: ValueForm = ValueForm::Standard;
         /// Which values of type `any` are sent with their type. `nested`: those inside another type. `plain`: none. `cty`: all.
         /// Default: `nested`, or `plain` with `values: legacy`.
@@ -187,15 +193,15 @@ impl SettingType for ProviderSource {
             let builtin = Builtin::from_name(name);
             if builtin.is_none() {
                 let help = format!("known: {}", Builtin::ALL.map(Builtin::name).join(", "));
-                faults.error(key, format!("unknown builtin provider {name:?}"), &help);
+                faults.error(key, format!("unknown built-in provider {name:?}"), &help);
             }
             return builtin.map(Self::Builtin);
         }
 
         let program = source.strip_prefix("exec:").filter(|path| !path.is_empty());
         if program.is_none() {
-            let help = "use `exec:` and the path of the program, absolute or relative to this file, or `builtin/` and a name";
-            faults.error(key, "it has no program", help);
+            let help = "use `exec:PATH`, where PATH is absolute or relative to this file, or `builtin/NAME`";
+            faults.error(key, "the source names neither an executable nor a built-in provider", help);
         }
         program.map(|path| Self::Program(path.into()))
     }
@@ -229,7 +235,8 @@ impl ProviderSettings {
     pub(crate) fn arguments_hint(&self) -> Option<&'static str> {
         let has_arguments =
             self.program().to_string_lossy().rsplit('/').next().is_some_and(|name| name.contains(' '));
-        has_arguments.then_some("a provider takes no arguments, so pass them in `config`")
+        has_arguments.then_some("`source` cannot contain command-line arguments, so put the provider's \
+            settings in `config`")
     }
 
     /// Settings with default limits, no configuration and an empty environment.
@@ -302,8 +309,8 @@ impl ProviderSettings {
             faults.error(&entry, "this is not a valid provider name", help);
         }
         if !faults.is_set(&key("source")) {
-            let help = "set `source: exec:<path of the program>` or `source: builtin/<name>`";
-            faults.error(&entry, "it has no source", help);
+            let help = "set `source: exec:<path of the executable>` or `source: builtin/<name>`";
+            faults.error(&entry, "the provider has no `source`", help);
         }
 
         match &mut self.source {
@@ -313,8 +320,9 @@ impl ProviderSettings {
             ProviderSource::Builtin(_) => {
                 for key in ["sha256", "pin", "wrapper", "install_hint", "confine"].map(key) {
                     if faults.is_set(&key) {
-                        let help = "remove it, or run the provider as a separate program, such as `quartermaster provider builtin file`";
-                        faults.error(&key, "a builtin provider is not a separate program", help);
+                        let help = "remove this key, or run the provider as a separate process, such as \
+                            `quartermaster provider builtin file`";
+                        faults.error(&key, "this key does not apply to a built-in provider, which runs inside Quartermaster", help);
                     }
                 }
             }
@@ -328,7 +336,7 @@ impl ProviderSettings {
         check_variables(&key("env.pass"), &self.env.pass, faults);
         for name in self.env.set.keys().filter(|name| !is_variable(name)) {
             let key = key(&format!("env.set.{name}"));
-            faults.error(&key, "it is not a valid variable name", "use a name such as TZ");
+            faults.error(&key, "this is not a valid variable name", "use a name such as TZ");
         }
     }
 }
@@ -339,7 +347,7 @@ impl SettingType for ProgramDigest {
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         let digest = Self::parse(&text(key, node, faults)?);
         let help = "use the 64 hexadecimal digits that `quartermaster provider lock PROGRAM` prints";
-        digest.or_else(|| faults.reject(key, "it is not a SHA-256 digest", help))
+        digest.or_else(|| faults.reject(key, "the value is not a SHA-256 digest", help))
     }
 
     fn show(&self) -> Json {

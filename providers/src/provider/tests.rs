@@ -491,7 +491,7 @@ async fn all_processes_must_declare_the_schema_of_the_first() {
     drop(second);
 
     sleep(Duration::from_secs(1)).await;
-    assert!(bench.notes.lock().unwrap().iter().any(|note| note.contains("its schema has changed")));
+    assert!(bench.notes.lock().unwrap().iter().any(|note| note.contains("the schema has changed")));
 }
 
 #[actix::test]

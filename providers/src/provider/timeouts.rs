@@ -49,19 +49,19 @@ impl Default for Timeouts {
 
 section! {
     Timeouts:
-    /// Limit for the subcommand `schema`.
+    /// Timeout for the provider's `schema` subcommand.
     schema, in MILLISECOND..;
-    /// Limit from the start of a process to its schema.
+    /// Timeout from the start of a process until it answers the `describe` request.
     describe, in MILLISECOND..;
-    /// Limit for the response to `configure`, and to requests that change nothing.
+    /// Timeout for the `configure` request, and for read-only requests such as lookups and validation.
     configure, in MILLISECOND..;
-    /// Limit for one call of an action, unless the action has its own. 0s: no limit.
+    /// Timeout for one call of an action, unless the action declares its own. 0s: no timeout.
     execute;
-    /// Limit for sending one message to the provider.
+    /// Timeout for sending one message to the provider.
     write, in MILLISECOND..;
-    /// Limit for the end of a process, after which it is killed.
+    /// Grace period for a process to shut down, after which it is killed.
     shutdown, in MILLISECOND..;
-    /// Limit for the response to a call that was cancelled.
+    /// How long to wait for the response to a call that was canceled.
     cancel, in MILLISECOND..;
 }
 

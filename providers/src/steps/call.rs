@@ -163,7 +163,7 @@ impl StepContext {
                     continue;
                 }
                 Err(error) if pending.is_unknown && !pending.is_settled_by(&error) => {
-                    return Some(unknown(&last_error, format!("retried, and then: {error}"), true));
+                    return Some(unknown(&last_error, format!("the retry also failed: {error}"), true));
                 }
                 // Only the provider's reply to this undo says that there is nothing to undo.
                 Err(error)
@@ -221,13 +221,13 @@ impl StepContext {
                 Ok(LookupResult::Done(done)) => return Lookup::Answer(Ok(done)),
                 Ok(LookupResult::Failed(error)) => return Lookup::Answer(Err(CallError::answered(*error))),
                 Ok(LookupResult::Absent) => {
-                    let what = "the provider did not receive it";
+                    let what = "the provider did not receive the call";
                     return Lookup::Answer(Err(CallError::refused(ErrorCode::Unavailable, what)));
                 }
                 Ok(LookupResult::Running) => {
                     running += 1;
                     if running == MAX_LOOKUPS {
-                        return unknown("it is still running".to_owned(), true);
+                        return unknown("the provider reports that the call is still running".to_owned(), true);
                     }
                     LOOKUP_DELAY
                 }
@@ -236,7 +236,7 @@ impl StepContext {
                 Err(error) => {
                     failed += 1;
                     if failed == LOOKUP_TRIES {
-                        return unknown(format!("its state could not be looked up: {error}"), true);
+                        return unknown(format!("the provider could not report the state of the call: {error}"), true);
                     }
                     LOOKUP_DELAY.saturating_mul(failed)
                 }
@@ -255,12 +255,13 @@ impl StepContext {
 
         match is_safe {
             Ok(true) if repeats == MAX_REPEATS => {
-                unknown("retries did not show the outcome".to_owned(), true)
+                unknown("the outcome is still unknown after several retries".to_owned(), true)
             }
             Ok(true) if (self.stops)() => Lookup::End(CallEnd::Stopped),
             Ok(true) => Lookup::Repeat,
             Ok(false) => {
-                let why = "the provider does not support `lookup`, and the action is not safe to retry";
+                let why = "the provider does not support `lookup`, and the action is not idempotent, so it is \
+                    not safe to retry";
                 unknown(why.to_owned(), false)
             }
             Err(error) => unknown(format!("the provider is not available: {error}"), true),
@@ -450,6 +451,6 @@ impl StepPort for Providers {
 }
 
 fn unexpected_reply(outcome: CallOutcome) -> CallError {
-    CallError::refused(ErrorCode::InternalError, "the response belongs to another request")
+    CallError::refused(ErrorCode::InternalError, "internal error: the provider's response belongs to another request")
         .with_outcome(outcome)
 }

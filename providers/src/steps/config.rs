@@ -17,9 +17,10 @@ section! {
     /// The steps of a cycle, checked as far as possible without the providers' schemas.
     #[derive(Debug)]
     pub struct StepsConfig {
-        /// Steps before the server is configured, in this order.
+        /// Steps that run before the server receives its configuration, in the listed order.
         before: Vec<StepConfig> = Vec::new();
-        /// Steps after the server is configured and before it is told to restart, with the same keys.
+        /// Steps that run after the server receives its configuration and before it restarts. They have the same
+        /// keys as the steps in `before`.
         after: Vec<StepConfig> = Vec::new();
     }
 }
@@ -27,27 +28,31 @@ section! {
 section! {
     #[derive(Debug)]
     pub struct StepConfig {
-        /// A unique name. Later steps refer to its outputs as `steps.<name>`. Required.
+        /// A unique name. Later steps refer to this step's outputs as `steps.<name>`. Required.
         name: String = String::new(), example "record";
-        /// One of `providers`. Required.
+        /// The name of an entry in `providers`. Required.
         provider: String = String::new(), example "NAME";
-        /// One of the provider's actions. Required.
+        /// The provider action to run. Required.
         action: String = String::new(), example "record_create";
         /// Attributes of the action, see docs/providers/steps.md#references.
         attrs: Members = Members::new(), example "{zone: example.net, name: '${server.identity}'}";
         /// `true`, `false` or an expression in `${…}`. The step is skipped if it is false. Default: true.
         when: Option<Value> = None, example r#"'${server.facts.os == "linux"}'"#;
-        /// Limit of one call, at most one day. 0s: the action's own limit, otherwise the provider's `timeouts.execute`.
+        /// Timeout for one provider call, at most one day. 0s: use the timeout that the action declares, or else
+        /// the provider's `timeouts.execute`.
         timeout: Duration = Duration::ZERO, in Duration::ZERO..=Duration::from_hours(24);
-        /// `auto`: undo the step if the provider returns an undo. `always`: also ask for one where the provider normally
-        /// leaves the effect in place. `never`: keep the step.
+        /// Whether the step is undone if provisioning fails. `auto`: if the provider returns an undo action.
+        /// `always`: also request an undo action where the provider would normally keep the change. `never`: keep
+        /// the change.
         undo: UndoRequest = UndoRequest::Auto;
-        /// Maximum number of attempts. Only calls that surely did nothing are retried: the provider was down, or returned
-        /// `unavailable` or `rate_limited`.
+        /// Maximum number of attempts. A provider call is retried only if it is known to have had no effect: the
+        /// provider was down, or returned `unavailable` or `rate_limited`.
         tries: u32 = 1, in 1..=100;
-        /// `fail`: the attempt fails, see docs/providers/steps.md#failures. `ignore`: log the failure and continue.
+        /// What to do if the step fails. `fail`: the provisioning attempt fails, see
+        /// docs/providers/steps.md#failures. `ignore`: log the failure and continue.
         on_failure: OnFailure = OnFailure::Fail;
-        /// `true`: skip the step for a server that has been in service, as at a renewal. `false`: run it each time.
+        /// `true`: skip the step for a server that has already been in service, for example during renewal.
+        /// `false`: run the step every time a server is provisioned.
         once: bool = false;
     }
     and {
@@ -115,7 +120,7 @@ impl StepConfig {
         if !provider.is_empty() && !faults.is_set(&format!("providers.{provider}")) {
             let known: Vec<&str> = providers.keys().map(String::as_str).collect();
             let help = if known.is_empty() {
-                "add it to `providers`".to_owned()
+                "add the provider to `providers`".to_owned()
             } else {
                 format!("known: {}", known.join(", "))
             };

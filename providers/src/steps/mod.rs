@@ -241,7 +241,7 @@ impl StepContext {
         if step.runs != Some(true) {
             return Ok(None);
         }
-        let attrs = step.known_attrs().ok_or("attrs: a value is not known")?;
+        let attrs = step.known_attrs().ok_or("attrs: the value of an attribute could not be determined")?;
 
         let call = StepCall {
             step: spec.name.clone(),

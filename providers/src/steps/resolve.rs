@@ -142,7 +142,7 @@ fn as_declared(value: PartialValue, declared: Option<&AttrSchema>) -> Checked<Pa
     }
 
     let allowed: Vec<String> = declared.choices.iter().take(MAX_CHOICES_SHOWN).map(Value::to_json).collect();
-    Err(complaint(format!("it is not one of the allowed values: {}", allowed.join(", "))))
+    Err(complaint(format!("the value is not one of the allowed values: {}", allowed.join(", "))))
 }
 
 /// Resolves all steps of a server in their order, without running any. A renewal skips those with `once`.

@@ -54,7 +54,7 @@ async fn frames_over_sixteen_mebibytes_are_rejected() {
     let error = bench.act(&(MIB16 + 1).to_string()).await.unwrap_err();
     assert_eq!(
         shown(&error),
-        "host.frame_too_large Unknown: provider `dns`: wrote a line of more than 16777216 bytes"
+        "host.frame_too_large Unknown: provider `dns`: wrote a line of more than 16777216 bytes (`max_frame_bytes`)"
     );
     assert!(bench.act("100").await.is_ok(), "the next process serves");
 
@@ -109,7 +109,7 @@ async fn a_text_line_on_stdout_ends_the_process() {
     let site = provider(later);
     let bench = site.with(|settings| settings.compat.stray_stdout = StrayStdout::Log).run();
     assert!(bench.act("1").await.is_ok(), "forgiven where it is set so");
-    assert!(bench.has_fact("wrote a line that is not a frame: Traceback: oh"), "{:?}", bench.facts());
+    assert!(bench.has_fact("wrote a line to standard output that is not a protocol message: Traceback: oh"), "{:?}", bench.facts());
     bench.close().await;
 }
 

@@ -21,7 +21,7 @@ async fn valid_and_invalid_output_of_the_schema_subcommand() {
     for (text, expected) in [
         (print, Ok(())),
         ("print(json.dumps({'schema': LOOSE}))", Ok(())),
-        ("print(json.dumps({'result': LOOSE}))", Err(("host.unsupported_protocol", "none named"))),
+        ("print(json.dumps({'result': LOOSE}))", Err(("host.unsupported_protocol", "not specified"))),
         ("assert sys.stdin.read() == ''\nprint(json.dumps(LOOSE))", Ok(())),
         ("pass", Err(("host.bad_schema", "invalid schema"))),
         ("sys.stderr.write('no licence\\n'); sys.exit(3)", Err(("host.exited", "exit status: 3"))),

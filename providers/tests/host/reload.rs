@@ -54,7 +54,7 @@ async fn old_process_stays_if_no_new_one_could_replace_it() {
 
     for (text, error, expected) in [
         ("TOKEN = (", Some("did not answer"), 1),
-        ("TOKEN = 2; SCHEMA = {'actions': {'other': {'attrs': {}}}}", Some("its schema has changed"), 1),
+        ("TOKEN = 2; SCHEMA = {'actions': {'other': {'attrs': {}}}}", Some("the schema has changed"), 1),
         ("TOKEN = 3; SCHEMA = {'version': '2'}", None, 3),
     ] {
         set(&bench, text);

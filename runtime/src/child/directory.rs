@@ -142,7 +142,7 @@ impl AccountDirectory {
         let answer = answer.map_err(failed)?;
         match code {
             Some(code) if answer.is_empty() && code != 0 && code != NOT_FOUND => {
-                Err(failed(io::Error::other(format!("it exited with {code}"))))
+                Err(failed(io::Error::other(format!("`getent` exited with status {code}"))))
             }
             _ => Ok(answer),
         }

@@ -305,7 +305,7 @@ impl StderrLines {
         let length = self.line.len() + self.cut;
         let mut text = printable(self.line.strip_suffix(b"\r").unwrap_or(&self.line));
         if self.cut > 0 {
-            text = format!("{text}… ({} bytes more)", self.cut);
+            text = format!("{text}… ({} more bytes)", self.cut);
         }
 
         self.line.clear();

@@ -136,7 +136,7 @@ pub fn missing_interpreter(script: &Path, path: &OsStr) -> Option<String> {
     let why = if missing.exists() { "is not executable" } else { "does not exist" };
     let hint = if line.ends_with(b"\r") { "; save the file with Unix line endings" } else { "" };
     Some(format!(
-        "its interpreter `{}` {why} (line 1: `{}`){hint}",
+        "the script's interpreter `{}` {why} (line 1: `{}`){hint}",
         printable(missing.as_os_str().as_bytes()),
         printable(line)
     ))
@@ -171,21 +171,21 @@ mod interpreter_tests {
     fn a_missing_interpreter_is_named_with_its_line() {
         check(
             "#!/usr/bin/python4 -u\nprint()\n",
-            Some("its interpreter `/usr/bin/python4` does not exist (line 1: `#!/usr/bin/python4 -u`)"),
+            Some("the script's interpreter `/usr/bin/python4` does not exist (line 1: `#!/usr/bin/python4 -u`)"),
         );
         check(
             "#! /usr/bin/env -S LANG=C python4 -u\n",
-            Some("its interpreter `python4` does not exist (line 1: `#! /usr/bin/env -S LANG=C python4 -u`)"),
+            Some("the script's interpreter `python4` does not exist (line 1: `#! /usr/bin/env -S LANG=C python4 -u`)"),
         );
         check(
             "#!/bin/sh\r\nexit\r\n",
             Some(
-                "its interpreter `/bin/sh\\u{d}` does not exist (line 1: `#!/bin/sh\\u{d}`); save the file with Unix line endings",
+                "the script's interpreter `/bin/sh\\u{d}` does not exist (line 1: `#!/bin/sh\\u{d}`); save the file with Unix line endings",
             ),
         );
         check(
             "#!/etc/passwd\n",
-            Some("its interpreter `/etc/passwd` is not executable (line 1: `#!/etc/passwd`)"),
+            Some("the script's interpreter `/etc/passwd` is not executable (line 1: `#!/etc/passwd`)"),
         );
         for fine in ["#!/bin/sh\n", "#!/bin/sh -e\n", "#!/usr/bin/env sh\n", "\x7fELF", "", "#!"] {
             check(fine, None);

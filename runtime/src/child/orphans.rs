@@ -281,7 +281,7 @@ impl OrphanRegistry {
         match choose_action(&seen, self.process, &child, &state.active, now) {
             OrphanAction::Leave => false,
             OrphanAction::Kill => {
-                tracing::debug!(pid, "killing a process that a helper left behind");
+                tracing::debug!(pid, "killing an orphaned process that a helper left behind");
                 kill_process(id, Signal::KILL).is_ok()
             }
             OrphanAction::Reap => {

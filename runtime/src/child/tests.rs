@@ -45,7 +45,7 @@ fn long_lines_are_truncated_with_the_number_of_dropped_bytes() {
     let chunks: Vec<&[u8]> = (0..300).map(|_| chunk.as_slice()).collect();
     let (logged, tail) = lines(&chunks);
     let rest = 300 * 1024 - MAX_LINE;
-    assert_eq!(logged, [format!("{}… ({rest} bytes more)", "x".repeat(MAX_LINE))]);
+    assert_eq!(logged, [format!("{}… ({rest} more bytes)", "x".repeat(MAX_LINE))]);
     assert!(tail[0].len() < MAX_LINE);
 }
 

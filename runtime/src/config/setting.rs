@@ -324,7 +324,7 @@ impl<'f> Map<'f> {
                 Some(Self { path: path.to_owned(), entries, known: Vec::new(), faults })
             }
             other => {
-                let what = format!("it must be a map but is {}", other.kind());
+                let what = format!("the value must be a mapping but is {}", other.kind());
                 faults.reject(path, what, "write its keys on the following lines, indented with spaces")
             }
         }
@@ -372,7 +372,7 @@ impl<'f> Map<'f> {
         self.faults.locate(&path, written.place);
 
         if written.text != key {
-            let what = format!("it is written `{}`", written.text);
+            let what = format!("the key is written `{}`", written.text);
             self.faults.error_if_strict(
                 &path,
                 what,
@@ -383,8 +383,8 @@ impl<'f> Map<'f> {
         if count > 1 {
             let lines: Vec<String> = found.iter().map(|(other, _)| other.place.line.to_string()).collect();
             let what =
-                format!("it is set more than once; this line is used, line {} is ignored", lines.join(", "));
-            self.faults.error_if_strict(&path, what, "remove all but one");
+                format!("the key is set more than once; this line is used, and line {} is ignored", lines.join(", "));
+            self.faults.error_if_strict(&path, what, "remove the duplicates");
         }
 
         // The problems above point at the key. Later ones are about its value.
@@ -403,9 +403,9 @@ impl<'f> Map<'f> {
         let is_within = range.contains(value);
 
         if !is_within {
-            let what = format!("it must be {} but is {}", range_text(value, range), shown(&value.show()));
+            let what = format!("the value must be {} but is {}", range_text(value, range), shown(&value.show()));
             let help = match default.show() {
-                Json::Null => "remove it for the default".to_owned(),
+                Json::Null => "remove the key to use the default".to_owned(),
                 default => format!("the default is {}", shown(&default)),
             };
             self.faults.error(&join(&self.path, key), what, &help);
@@ -466,5 +466,5 @@ pub fn wrong<T>(key: &str, value: &YamlValue, wanted: &str, help: &str, faults: 
         YamlValue::Null | YamlValue::List(_) | YamlValue::Map(_) => String::new(),
     };
 
-    faults.reject(key, format!("it must be {wanted} but is {}{found}", value.kind()), help)
+    faults.reject(key, format!("the value must be {wanted} but is {}{found}", value.kind()), help)
 }

@@ -54,7 +54,7 @@ macro_rules! numbers {
                 let read = number.to_string().parse().ok();
                 if read.is_none() {
                     let what = format!("{number} is not between {} and {}", <$name>::MIN, <$name>::MAX);
-                    faults.error(key, what, "remove it for the default");
+                    faults.error(key, what, "remove the key to use the default");
                 }
                 read
             }
@@ -123,7 +123,7 @@ impl SettingType for SecretString {
             YamlValue::Integer(number) if key.contains(".env.set.") => Some(number.to_string().into()),
             // Not `wrong`, whose message would show the secret.
             other => {
-                let what = format!("it must be text but is {}", other.kind());
+                let what = format!("the value must be text but is {}", other.kind());
                 faults.reject(key, what, "put the value in quotes")
             }
         }
@@ -162,8 +162,8 @@ impl SettingType for Duration {
         match parse_duration(&text(key, node, faults)?) {
             Ok(duration) => Some(duration),
             Err(error) => {
-                let what = format!("it is not a valid duration: {error}");
-                faults.reject(key, what, "for example 90s, 10m, 1h30m, 2w or 1y")
+                let what = format!("not a valid duration: {error}");
+                faults.reject(key, what, "use a duration such as 90s, 10m, 1h30m, 2w or 1y")
             }
         }
     }
@@ -231,8 +231,8 @@ impl<T: SettingType> SettingType for BTreeMap<String, T> {
 
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         let YamlValue::Map(entries) = node.value else {
-            let help = "write a name on each line, and its value after a colon";
-            return wrong(key, &node.value, "a map", help, faults);
+            let help = "write one `name: value` pair per line";
+            return wrong(key, &node.value, "a mapping", help, faults);
         };
 
         let mut found = Self::new();
@@ -257,7 +257,8 @@ impl<T: SettingType> SettingType for BTreeMap<String, T> {
         if T::KIND.is_empty() {
             let entry = KeyDefinition {
                 path: join(path, "NAME"),
-                description: "An entry. Other keys refer to it by this name, which you choose.".to_owned(),
+                description: "An entry with a name of your choice. Other keys refer to the entry by this \
+                    name.".to_owned(),
                 kind: "",
                 range: String::new(),
                 default: Json::Null,
@@ -349,7 +350,7 @@ impl SettingType for HiddenMembers {
         hide_all(&node, faults);
         if !matches!(node.value, YamlValue::Map(_)) {
             // Not `wrong`, whose message would show the value.
-            let what = format!("it must be a map but is {}", node.value.kind());
+            let what = format!("the value must be a mapping but is {}", node.value.kind());
             return faults.reject(key, what, "write its keys on the following lines, indented with spaces");
         }
         Members::read(key, node, faults).map(Self)
@@ -402,7 +403,7 @@ impl SettingType for LogLevel {
             "warn" => Self::Warn,
             "error" | "fatal" => Self::Error,
             _ => {
-                let what = format!("unknown level {text:?}; warn is used, as in Choria");
+                let what = format!("unknown log level {text:?}; warn is used, as in Choria");
                 faults.warning(key, what, "use debug, info, warn, error or fatal");
                 Self::Warn
             }

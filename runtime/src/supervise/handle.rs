@@ -12,7 +12,7 @@ use super::{ChildId, ExitCause, Heartbeat, Overseer, StopAll};
 
 /// The process can't continue without its overseer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the internal supervisor has ended")]
+#[error("the internal supervisor has stopped")]
 pub struct OverseerEnded;
 
 #[derive(Debug, Clone)]

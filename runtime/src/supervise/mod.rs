@@ -146,7 +146,7 @@ impl MonitoredChild {
 
         let detail = detail.map(|detail| format!(" ({detail})")).unwrap_or_default();
         self.status.last_decision = if delay.is_zero() {
-            format!("{cause} after a stable run: restarting at once{detail}")
+            format!("{cause} after a stable run: restarting immediately{detail}")
         } else {
             format!("{cause}, {} in a row: restarting in {} ms{detail}", self.streak, delay.as_millis())
         };
@@ -247,7 +247,7 @@ impl Overseer {
             // The exit notice usually arrives soon and contains the cause. Decide without it only if the next
             // ping fails too.
             PingOutcome::Gone if !was_closed => return,
-            PingOutcome::Gone => (ExitCause::Stopped, "its mailbox was closed unexpectedly".to_owned()),
+            PingOutcome::Gone => (ExitCause::Stopped, "the component's message queue was closed unexpectedly".to_owned()),
             PingOutcome::Silent => (ExitCause::Stuck, format!("no response within {}", rounded(limit))),
             PingOutcome::Stalled(why) => (ExitCause::Stuck, why),
         };

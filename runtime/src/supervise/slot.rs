@@ -13,10 +13,10 @@ use tokio::sync::{Semaphore, oneshot, watch};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SendRefused {
     /// The mailbox is full.
-    #[error("the queue of {slot} is full")]
+    #[error("the queue of the internal component {slot} is full")]
     Full { slot: &'static str },
     /// The actor isn't running.
-    #[error("{slot} is not running")]
+    #[error("the internal component {slot} is not running")]
     Down { slot: &'static str },
 }
 
@@ -24,16 +24,16 @@ pub enum SendRefused {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum AskError {
     /// Too many requests are waiting. This one was not sent.
-    #[error("too many requests are waiting for {slot}")]
+    #[error("too many requests are waiting for the internal component {slot}")]
     Full { slot: &'static str },
     /// The actor isn't running. The request was not sent.
-    #[error("{slot} is not running")]
+    #[error("the internal component {slot} is not running")]
     Down { slot: &'static str },
     /// No response in time. It is unknown whether the request was carried out.
-    #[error("no response from {slot} within {}", rounded(*.after))]
+    #[error("no response from the internal component {slot} within {}", rounded(*.after))]
     TimedOut { slot: &'static str, after: Duration },
     /// The actor ended before it responded. It is unknown whether the request was carried out.
-    #[error("{slot} ended before it responded")]
+    #[error("the internal component {slot} stopped before it responded")]
     Dropped { slot: &'static str },
 }
 

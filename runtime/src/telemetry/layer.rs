@@ -381,7 +381,7 @@ fn escaped(text: &str, quote: bool, escape: fn(char) -> String) -> String {
     }
 
     if hidden > 0 {
-        let _ = write!(out, "… ({hidden} bytes more)");
+        let _ = write!(out, "… ({hidden} more bytes)");
     }
     if quote {
         out.push('"');

@@ -30,9 +30,9 @@ use crate::notify;
 /// How a line looks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
-    /// For people: time, level, component, message, `key=value`.
+    /// Human-readable: time, level, component, message, `key=value`.
     Text,
-    /// For machines: one JSON object in a line, keys `time level msg component host` first.
+    /// One JSON object per line, starting with the fields `time level msg component host`.
     Json,
 }
 
@@ -45,7 +45,7 @@ pub enum TelemetryError {
         source: io::Error,
     },
     #[cfg(feature = "otel")]
-    #[error("failed to set up the export of traces")]
+    #[error("failed to set up the OpenTelemetry trace exporter")]
     Traces(#[source] opentelemetry_otlp::ExporterBuildError),
 }
 
@@ -106,7 +106,7 @@ pub fn init(
         tracing::warn!(
             component = "log",
             mode = format!("{mode:04o}"),
-            "Other users can read the log file, which contains server names and errors: chmod 0640"
+            "Other users can read the log file, which contains server names and errors. Restrict it with chmod 0640"
         );
     }
 

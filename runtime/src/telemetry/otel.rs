@@ -26,7 +26,7 @@ impl Traces {
     /// Sends the remaining spans. Waits for a few seconds at most.
     pub fn close(&self) {
         if let Err(error) = self.0.shutdown() {
-            tracing::warn!(component = "log", %error, "The last traces could not be sent");
+            tracing::warn!(component = "log", %error, "The remaining traces could not be exported at shutdown");
         }
     }
 }

@@ -199,7 +199,7 @@ fn long_values_are_cut_and_counted() {
     let long = "é".repeat(10_000);
     let line = json(|| tracing::info!(long, "x"));
     let shown = line["long"].as_str().unwrap();
-    assert!(shown.len() < 9000 && shown.ends_with("(11808 bytes more)"), "{}", &shown[shown.len() - 40..]);
+    assert!(shown.len() < 9000 && shown.ends_with("(11808 more bytes)"), "{}", &shown[shown.len() - 40..]);
 }
 
 #[test]

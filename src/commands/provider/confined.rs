@@ -17,25 +17,25 @@ use super::CommandResult;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ConfinedArgs {
-    /// Prevent started programs from gaining privileges
+    /// Prevent the command and its child processes from gaining privileges
     #[arg(long)]
     pub no_new_privileges: bool,
-    /// The user
+    /// User ID to run as
     #[arg(long)]
     pub uid: Option<u32>,
-    /// The group
+    /// Group ID to run as
     #[arg(long)]
     pub gid: Option<u32>,
-    /// Open files
+    /// Maximum number of open files
     #[arg(long)]
     pub open_files: Option<u64>,
-    /// Bytes of address space
+    /// Maximum virtual memory, in bytes
     #[arg(long)]
     pub memory: Option<u64>,
-    /// Processes of the user
+    /// Maximum number of processes of the user
     #[arg(long)]
     pub processes: Option<u64>,
-    /// The program and its arguments
+    /// The command and its arguments
     #[arg(last = true, required = true)]
     pub command: Vec<OsString>,
 }

@@ -25,19 +25,19 @@ use tokio::task::LocalSet;
 
 #[derive(Debug, Subcommand)]
 pub enum ProviderCommand {
-    /// Test whether a program is a correct provider
+    /// Test whether a provider conforms to the protocol
     Check(check::ProviderCheckArgs),
-    /// Show what a provider declares
+    /// Show a provider's configuration and actions
     Schema(schema::SchemaArgs),
-    /// Run a helper that is a process for each server as a provider
+    /// Run a one-process-per-server helper as a provider
     Wrap(serve::WrapArgs),
-    /// Run a builtin provider as a separate process, for other hosts and tests
+    /// Run a built-in provider as a separate process
     Builtin(serve::BuiltinArgs),
-    /// Replay the responses of a recorded provider
+    /// Act as a provider that replays recorded responses
     Replay(replay::ReplayArgs),
-    /// Save the digests of providers, or compare them with the saved ones
+    /// Save provider digests in a lock file, or verify them
     Lock(schema::LockArgs),
-    /// Drop privileges, then run another program
+    /// Drop privileges, then run another command
     #[command(hide = true)]
     Confined(confined::ConfinedArgs),
 }
@@ -65,7 +65,7 @@ type CommandResult = Result<Exit, String>;
 
 fn block_on(command: impl Future<Output = CommandResult>) -> CommandResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("could not start: {error}"))?;
+    let runtime = runtime.map_err(|error| format!("could not start the async runtime: {error}"))?;
     let result = LocalSet::new().block_on(&runtime, command);
 
     // Don't wait for a thread that reads standard input: nothing can wake it.
@@ -95,7 +95,7 @@ fn settings(program: &Path) -> ProviderSettings {
 pub(crate) fn json_object(text: &str) -> Result<Members, String> {
     match Value::from_json(text, &Limits::PROVIDER) {
         Ok(Value::Object(members)) => Ok(members),
-        Ok(other) => Err(format!("it is {}", other.kind())),
+        Ok(other) => Err(format!("found {}", other.kind())),
         Err(error) => Err(error.to_string()),
     }
 }

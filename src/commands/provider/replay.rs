@@ -19,7 +19,7 @@ use crate::redact::REDACTED;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "Answers each call with the recorded response to the same call. Repeated calls get the \
+    after_help = "Answers each provider call with the recorded response to the same call. Repeated calls get the \
 next recorded response, then the last one again. Masked attributes match any value. A call that was not \
 recorded gets the response to the most similar call of the same action, or fails with `execute_failed` if \
 there is none."
@@ -88,7 +88,7 @@ pub fn replay(args: &ReplayArgs) -> CommandResult {
     let calls = read_calls(&args.file, args.provider.as_deref());
     let mut calls = calls.map_err(|error| format!("cannot read {file}: {error}"))?;
     if calls.is_empty() {
-        return Err(format!("{file} has no frames of this provider"));
+        return Err(format!("{file} contains no recorded calls to this provider"));
     }
 
     let mut out = stdout().lock();
@@ -145,7 +145,7 @@ fn play(calls: &mut [RecordedCall], method: &str, params: &Value) -> RecordedAns
         }
         None if method == "shutdown" => RecordedAnswer::Result(json!({})),
         None => {
-            RecordedAnswer::Error(json!({"code": "execute_failed", "message": "this call was not recorded"}))
+            RecordedAnswer::Error(json!({"code": "execute_failed", "message": "this call was not recorded in the replayed file"}))
         }
     }
 }

@@ -25,9 +25,9 @@ use super::{CommandResult, explained, settings};
 use crate::machine::user_folder;
 
 #[derive(Debug, Clone, clap::Args)]
-#[command(after_help = "Only runs the program with the argument `schema`.")]
+#[command(after_help = "Runs the provider only with the argument `schema`; nothing is configured or executed.")]
 pub struct SchemaArgs {
-    /// The provider's program
+    /// The provider's executable
     #[arg(value_name = "PROGRAM")]
     pub program: PathBuf,
     /// Print the normalized schema as JSON
@@ -106,17 +106,17 @@ const FORM: u32 = 1;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "Runs each program with the argument `schema`; nothing is configured or executed. With --check it \
-fails if something is not as written."
+    after_help = "Runs each provider with the argument `schema`; nothing is configured or executed. With \
+        --check, the command fails if a provider does not match the lock file."
 )]
 pub struct LockArgs {
-    /// The providers' programs
+    /// The providers' executables
     #[arg(value_name = "PROGRAM", required = true)]
     pub programs: Vec<PathBuf>,
-    /// The file with the digests
+    /// The lock file
     #[arg(long, value_name = "FILE", default_value = "providers.lock.json")]
     pub file: PathBuf,
-    /// Compare with the file instead of writing it
+    /// Verify the providers against the lock file instead of writing it
     #[arg(long)]
     pub check: bool,
 }
@@ -191,7 +191,7 @@ async fn inspect(program: &Path) -> Result<(LockedProvider, Arc<Schema>), String
 
 /// Describes the difference. Returns `None` if there is none.
 fn compare(locked: Option<&LockedProvider>, seen: &LockedProvider, schema: &Schema) -> Option<String> {
-    let Some(locked) = locked else { return Some("is not in the file".to_owned()) };
+    let Some(locked) = locked else { return Some("is not in the lock file".to_owned()) };
     // Not compared with `seen`, because an earlier release may have computed another digest for the same
     // schema.
     let is_same_schema = has_schema_digest(schema, &locked.schema_sha256);
@@ -200,7 +200,7 @@ fn compare(locked: Option<&LockedProvider>, seen: &LockedProvider, schema: &Sche
     }
 
     let what =
-        if is_same_schema { "is a different program with the same schema" } else { "has a different schema" };
+        if is_same_schema { "is a different executable with the same schema" } else { "has a different schema" };
     Some(format!("{what}: {} {}, expected {} {}", seen.name, seen.version, locked.name, locked.version))
 }
 
@@ -219,9 +219,10 @@ fn read(file: &Path) -> Result<LockFile, String> {
     match serde_json::from_str::<LockFormat>(&text).map_err(invalid)?.form {
         FORM => serde_json::from_str(&text).map_err(invalid),
         form if form > FORM => Err(format!(
-            "its format is {form}, but this version only reads format {FORM}; use the newer Quartermaster that wrote it"
+            "the lock file has format {form}, but this version only reads format {FORM}; use the \
+             newer Quartermaster that wrote it"
         )),
-        form => Err(format!("its format is {form}, expected {FORM}")),
+        form => Err(format!("the lock file has format {form}, expected {FORM}")),
     }
 }
 

@@ -21,9 +21,10 @@ use zeroize::Zeroizing;
 use super::{CommandResult, inherited_environment, json_object};
 
 #[derive(Debug, Clone, clap::Args)]
-#[command(after_help = "In a configuration, use `source: builtin/NAME` instead of this command.")]
+#[command(after_help = "For tests, and for other applications that run providers. In Quartermaster's \
+    configuration, use `source: builtin/NAME` instead of this command.")]
 pub struct BuiltinArgs {
-    /// The builtin provider
+    /// The built-in provider
     #[arg(value_name = "NAME", value_parser = ["exec", "file"])]
     pub name: String,
     /// Print the schema and exit
@@ -40,7 +41,8 @@ pub async fn builtin(args: &BuiltinArgs, out: &mut Out) -> CommandResult {
     }
     if std::io::stdin().is_terminal() {
         say(
-            "a provider is started by its host; to see its schema, run `quartermaster provider schema PROGRAM`\n",
+            "a provider cannot be run from a terminal, because Quartermaster or another host application \
+                starts it; to see its schema, run `quartermaster provider schema PROGRAM`\n",
         );
         return Ok(Exit::Usage);
     }
@@ -58,10 +60,10 @@ pub async fn builtin(args: &BuiltinArgs, out: &mut Out) -> CommandResult {
 For a helper that requires `schema` as its last argument, write a wrapper script."
 )]
 pub struct WrapArgs {
-    /// Maximum number of helpers at a time; also limited by the host's `workers`
+    /// Maximum number of concurrent helper processes; the provisioner's `workers` also applies
     #[arg(long, value_name = "N", default_value = "64")]
     pub at_once: NonZeroU32,
-    /// Maximum run time of a helper; also limited by the host's `helper_timeout`
+    /// Timeout for each helper process; the provisioner's `helper_timeout` also applies
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
     pub timeout: std::time::Duration,
     /// The helper and its arguments
@@ -80,8 +82,9 @@ pub async fn wrap(args: &WrapArgs, out: &mut Out) -> CommandResult {
 
     let Some((program, arguments)) = args.command.split_first() else { return Ok(Exit::Usage) };
     if std::io::stdin().is_terminal() {
-        let hint = "set `helper_protocol: provider`, and `helper` to this command.";
-        return Err(format!("a provider is started by its host: {hint}"));
+        let hint = "in the provisioner's configuration, set `helper` to this command and add `helper_protocol: \
+            provider`";
+        return Err(format!("a provider cannot be run from a terminal: {hint}"));
     }
 
     let orphans = Orphans::adopt().unwrap_or_else(|error| {
@@ -133,7 +136,7 @@ impl AsyncProvider for WrappedHelper {
             result = provision(&self.helper, &self.orphans, &call.attrs) => result,
             // Dropping the other future kills the helper.
             () = stop.cancelled() => {
-                let error = ProviderError::new(ErrorCode::Cancelled, "the helper was cancelled");
+                let error = ProviderError::new(ErrorCode::Cancelled, "the helper was canceled");
                 // The helper may have changed something before it was killed.
                 Err(error.with_state(DoneState::Partial))
             }
@@ -157,7 +160,7 @@ async fn provision(
     helper.reply_of(&execution).map_err(|error| failed(&error))?;
     let text = String::from_utf8_lossy(&execution.stdout);
     let invalid =
-        |_| ProviderError::new(ErrorCode::ExecuteFailed, "the reply of the helper is not a JSON object");
+        |_| ProviderError::new(ErrorCode::ExecuteFailed, "the helper's response is not a JSON object");
     Ok(Executed { outputs: json_object(&text).map_err(invalid)?, undo: None })
 }
 

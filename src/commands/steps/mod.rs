@@ -53,36 +53,36 @@ use crate::machine::system_context;
 pub enum StepsCommand {
     /// Show what the steps would do, without executing anything
     Plan(PlanArgs),
-    /// Execute the steps, and record them
+    /// Execute the steps, and write a run record for undo
     Apply(ApplyArgs),
-    /// Undo a run, using its record
+    /// Undo the steps in a run record
     Undo(UndoArgs),
 }
 
 /// The steps and the values that they refer to.
 #[derive(Debug, Clone, clap::Args)]
 pub struct InputArgs {
-    /// YAML file with `providers` and `steps`: the configuration of a provisioner, or one with only these
-    /// keys
+    /// YAML file with `providers` and `steps`: a provisioner configuration, or a file with only these two keys
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
-    /// A real server: its facts come from the running instance, and its row and reply from the rules
+    /// Use a real server: the running provisioner supplies its facts, and the rules supply its inventory row and
+    /// configuration
     #[arg(long, value_name = "NAME", conflicts_with = "server")]
     pub identity: Option<String>,
-    /// The choria.cfg with which that instance is asked, unless the YAML file names it
+    /// The choria.cfg for connecting to the running provisioner, unless the YAML file specifies one
     #[arg(long, value_name = "FILE", requires = "identity")]
     pub choria_config: Option<PathBuf>,
-    /// A sample server, to which the steps refer as `server`: JSON like the input of a helper
+    /// JSON file with a sample server, in the format of a helper's input; steps refer to it as `server`
     #[arg(long, value_name = "FILE")]
     pub server: Option<PathBuf>,
-    /// The helper's reply for this server, to which the steps refer as `helper`
+    /// JSON file with the helper's response for this server; steps refer to it as `helper`
     #[arg(long, value_name = "FILE")]
     pub helper: Option<PathBuf>,
 }
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "Runs each provider's program with the argument `schema`; nothing is configured or executed."
+    after_help = "Runs each provider with the argument `schema`; nothing is configured or executed."
 )]
 pub struct PlanArgs {
     #[command(flatten)]
@@ -94,16 +94,16 @@ pub struct PlanArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "If a step fails, or after SIGINT or SIGTERM, the finished steps are undone, like when a server is \
-provisioned. A second signal stops the undo; `quartermaster steps undo RECORD` continues it."
+    after_help = "If a step fails, or after SIGINT or SIGTERM, the completed steps are undone, as they \
+    are during provisioning. A second signal stops the undo; `quartermaster steps undo RECORD` continues it."
 )]
 pub struct ApplyArgs {
     #[command(flatten)]
     pub input: InputArgs,
-    /// Keep the finished steps if a later one fails or a signal arrives
+    /// Do not undo completed steps if a later step fails or the run is interrupted
     #[arg(long)]
     pub keep: bool,
-    /// Folder for the record of the run, which `undo` needs
+    /// Directory for the run record, which `undo` needs
     #[arg(long, value_name = "DIR", default_value = ".")]
     pub record_dir: PathBuf,
     #[command(flatten)]
@@ -112,18 +112,18 @@ pub struct ApplyArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "Each undone step is recorded at once, so another `undo` continues with the rest. It succeeds if \
-nothing is left to undo."
+    after_help = "Each undone step is recorded immediately, so running `undo` again continues with the \
+        remaining steps. Exits with status 0 if nothing is left to undo."
 )]
 pub struct UndoArgs {
-    /// The record of a run
+    /// The run record that `apply` wrote
     #[arg(value_name = "RECORD")]
     pub record: PathBuf,
-    /// The file with the providers, if it was moved
+    /// The file that defines the providers, if it has moved since the run
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// You have checked every step and undo whose outcome is unknown: such steps count as not done, such
-    /// undos are repeated
+    /// Confirm that you have checked every step and undo action with an unknown outcome. These steps are then
+    /// treated as not done, and these undo actions are repeated
     #[arg(long)]
     pub decided: bool,
     /// Continue even if the schema of a provider has changed
@@ -135,7 +135,7 @@ pub struct UndoArgs {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct OutputArgs {
-    /// Print one JSON object per line for what happens, with secrets masked
+    /// Print each event as one line of JSON, with secrets masked
     #[arg(long)]
     pub json: bool,
     /// Write all messages to and from providers to this file, with secrets masked
@@ -161,7 +161,7 @@ pub(crate) enum StepsError {
     #[error("{0}")]
     Input(String),
     /// The errors in the file were printed.
-    #[error("the steps cannot run")]
+    #[error("the steps cannot run until the reported errors are fixed")]
     Faults,
     /// A value on the command line, or in a file that it names, can't be used.
     #[error("{0}")]
@@ -262,7 +262,7 @@ async fn finish_run(
             ("failed", Some(format!("step {step}: {error}")))
         }
         StepsOutcome::Failed { .. } | StepsOutcome::Stopped => {
-            ("interrupted", Some("a signal stopped the run".to_owned()))
+            ("interrupted", Some("the run was interrupted by a signal".to_owned()))
         }
     };
 
@@ -320,7 +320,7 @@ fn load(file: &Path) -> Result<(Config, Faults), StepsError> {
         faults.error(
             "steps",
             "there are no steps",
-            "add `steps:` with `before:` and a list, see docs/providers/index.md",
+            "add a list of steps under `steps.before`, see docs/providers/index.md",
         );
     }
     Ok((config, faults))
@@ -360,7 +360,7 @@ async fn validate(
         };
 
         for diagnostic in diagnostics {
-            let message = format!("{} (says the provider `{provider}`)", diagnostic.message);
+            let message = format!("{} (reported by the provider `{provider}`)", diagnostic.message);
             if diagnostic.severity == DiagnosticSeverity::Error {
                 let complaint = ValidationError { path: diagnostic.path, message };
                 complain(step.config, "attrs", vec![complaint], faults);

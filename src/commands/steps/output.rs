@@ -42,9 +42,9 @@ pub fn to_text(steps: &[PlannedStep<'_>]) -> String {
 
         let undo = match (config.undo, step.action.returns_undo) {
             (UndoRequest::Never, _) => "never undone",
-            (_, Some(true)) => "undone as the provider specifies",
+            (_, Some(true)) => "can be undone by the provider",
             (_, Some(false)) => "cannot be undone",
-            (_, None) => "undone if the provider specifies how",
+            (_, None) => "can be undone only if the provider returns an undo action",
         };
         let _ = writeln!(out, "   {undo}");
     }
@@ -127,7 +127,7 @@ impl RunView for StepsView {
             RunEvent::CallFailed(error) => say(&format!("{}\n", output.secrets.mask(&explained(error)))),
             RunEvent::Permanent(StepEntry { step, provider, .. }) => {
                 let members = vec![("step", step.as_str().into()), ("provider", provider.as_str().into())];
-                let text = format!("cannot be undone: {step} (the provider `{provider}` returned no undo)");
+                let text = format!("cannot be undone: {step} (the provider `{provider}` returned no undo action)");
                 output.note("permanent", members, &text);
             }
             RunEvent::Left(left) => {

@@ -51,29 +51,31 @@ const LIMITS: Limits = Limits { max_bytes: 256 * 1024 * 1024, max_depth: MAX_DEP
 /// Why a record can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
-    #[error("the record {} cannot be {what}", path.display())]
+    #[error("the run record {} cannot be {what}", path.display())]
     File {
         path: PathBuf,
         /// The failed operation, as a past participle.
         what: &'static str,
         source: io::Error,
     },
-    #[error("the record {} is in use by another `apply` or `undo`", .0.display())]
+    #[error("the run record {} is in use by another `apply` or `undo`", .0.display())]
     Busy(PathBuf),
-    #[error("{} is not the record of a run", .0.display())]
+    #[error("{} is not a run record; use the file that `apply` wrote", .0.display())]
     Invalid(PathBuf),
     #[error(
-        "the record {} has format {format}, but this version reads formats up to {FORMAT}: undo it with the version that wrote it",
+        "the run record {} has format {format}, but this version reads formats up to {FORMAT}: run `undo` with \
+            the Quartermaster version that wrote the record",
         path.display()
     )]
     Newer { path: PathBuf, format: u64 },
     #[error(
-        "the record {} is damaged in {}, so no step is undone: restore it from a copy or repair it (docs/providers/steps.md)",
+        "the run record {} is damaged in {}, so no step is undone: restore the file from a backup or repair \
+            it (docs/providers/steps.md)",
         path.display(),
         listed(lines)
     )]
     Unreadable { path: PathBuf, lines: Vec<usize> },
-    #[error("the key {} cannot be used", path.display())]
+    #[error("the encryption key {} for run records cannot be used", path.display())]
     Key { path: PathBuf, source: io::Error },
 }
 
@@ -320,7 +322,7 @@ impl RunRecord {
         let mut file = OpenOptions::new().read(true).write(true).open(path).map_err(fail("opened"))?;
         lock(&file, path)?;
         if file.metadata().map_err(fail("read"))?.len() > MAX_BYTES {
-            return Err(fail("read")(io::Error::other(format!("it is larger than {} GiB", MAX_BYTES >> 30))));
+            return Err(fail("read")(io::Error::other(format!("the file is larger than {} GiB", MAX_BYTES >> 30))));
         }
 
         let mut text = Vec::new();

@@ -44,7 +44,7 @@ pub(super) fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsErr
 /// What the server last reported to a running instance, and what the rules make of that now.
 fn of_real_server(args: &InputArgs, name: &str) -> Result<Members, StepsError> {
     let name = Identity::parse(name).map_err(|error| StepsError::Usage(format!("--identity: {error}")))?;
-    let failed = |why: String| StepsError::Input(format!("cannot get the values of {name}: {why}"));
+    let failed = |why: String| StepsError::Input(format!("cannot get the step inputs for the server {name}: {why}"));
 
     let loaded = load_files(&args.file, args.choria_config.as_deref(), &system_context());
     let Some(config) = loaded.config else {
@@ -73,7 +73,8 @@ async fn of_rules(rules: &Rules, input: &HelperInput) -> Result<Members, String>
     let reply = reply_of_rules(rules, input).await.map_err(|error| chain(&error))?;
     if reply.defer || reply.shutdown {
         return Err(
-            "the rules don't configure it, so it gets no steps; see `quartermaster helper test --identity NAME`".to_owned()
+            "the rules defer or shut down this server, so no steps would run; for details, run `quartermaster \
+                helper test --identity NAME`".to_owned()
         );
     }
 
@@ -117,11 +118,11 @@ pub(super) fn refuse_unknown_values(specs: &[StepSpec], sample: &Members) -> Res
                 "server" => "add --server FILE, or --identity NAME",
                 "helper" => "add --helper FILE",
                 "machine" => {
-                    "use --server FILE with a file that has the member `machine`, or --identity NAME"
+                    "use --server FILE with a file that has the field `machine`, or --identity NAME"
                 }
-                _ => "use --server FILE with a file that has the member `row`, or --identity NAME",
+                _ => "use --server FILE with a file that has the field `row`, or --identity NAME",
             };
-            return Err(StepsError::Input(format!("the steps refer to `{reference}`: {remedy}")));
+            return Err(StepsError::Input(format!("the steps refer to `{reference}`, but no value was provided: {remedy}")));
         }
     }
     Ok(())

@@ -294,7 +294,7 @@ impl StepPort for CancellablePort {
 
     fn execute(&self, call: StepCall) -> Boxed<Result<Executed, CallError>> {
         if call.is_undo && call.action.ends_with(INCOMPLETE) {
-            let why = "its attributes could not be evaluated; undo the step by hand";
+            let why = "the attributes of the undo action could not be evaluated; undo the step manually";
             return Box::pin(std::future::ready(Err(CallError::refused(ErrorCode::InvalidRequest, why))));
         }
 

@@ -189,11 +189,11 @@ fn format_1_is_read_and_continued() {
     let left = |ledger: &Ledger| ledger.left().iter().map(ToString::to_string).collect::<Vec<_>>();
     let OpenedRecord { record, header, ledger, .. } = opened(folder.path(), FORMAT_1, 7).unwrap().unwrap();
     let expected = [
-        "step m.open: the outcome of p m is unknown",
-        "step m.half: the undo p clean has not run yet",
-        "step m.torn: the outcome of the undo p teardown is unknown",
-        "step m.list: the undo p second failed: no",
-        "step m.list: the undo p third has not run yet",
+        "step m.open: the outcome of the call to p m is unknown",
+        "step m.half: the undo action p clean has not run yet",
+        "step m.torn: the outcome of the undo action p teardown is unknown",
+        "step m.list: the undo action p second failed: no",
+        "step m.list: the undo action p third has not run yet",
     ];
     assert_eq!(left(&ledger), expected);
     assert_eq!(ledger.permanent().map(|entry| entry.step.as_str()).collect::<Vec<_>>(), ["m.stays"]);

@@ -114,11 +114,11 @@ pub async fn undo(args: &UndoArgs, options: UndoOptions) -> Result<Exit, StepsEr
 /// What the operator can do about the steps that are left.
 fn advice(left: &[UnresolvedStep]) -> Option<&'static str> {
     if left.iter().any(|left| left.why == UnresolvedReason::Lost) {
-        return Some("restore the record.key of the run, or undo the steps that are left by hand");
+        return Some("restore the record.key file that encrypted the run record, or undo the remaining steps manually");
     }
 
     let needs_decision = left.iter().any(UnresolvedStep::asks_operator);
-    needs_decision.then_some("check the steps that are left, then use --decided")
+    needs_decision.then_some("check the outcome of the remaining steps manually, then run `undo` again with --decided")
 }
 
 /// Loads a YAML file that must have these providers.
@@ -143,8 +143,8 @@ fn refuse_changes(header: &RunHeader, schemas: &Schemas) -> Result<(), StepsErro
             )
         {
             return Err(StepsError::Input(format!(
-                "the schema of the provider `{name}` has changed (version {}, then {version}): check the changes, then use \
-                 --accept-changes",
+                "the schema of the provider `{name}` has changed (now version {}, recorded version {version}): \
+                    review the changes, then run `undo` again with --accept-changes",
                 schema.version
             )));
         }

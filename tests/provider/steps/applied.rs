@@ -129,7 +129,7 @@ fn validation_precedes_first_step() {
     site.says("diagnostics", r#"[{"severity":"error","path":["size"],"message":"too small"}]"#);
     site.run(&["steps", "apply", "steps.yaml"]).ended(1).says(&[
         "steps.yaml:6:",
-        "error: `steps.before[1].attrs.size`: too small (says the provider `things`)",
+        "error: `steps.before[1].attrs.size`: too small (reported by the provider `things`)",
         // The first step has no `size`, so the error is about all its attributes.
         "`steps.before[0].attrs`: size: too small",
     ]);

@@ -60,9 +60,9 @@ fn invalid_attributes_fail_early() {
     let (site, steps) = site();
     for (from, to, said) in [
         ("content: \"${steps.greeting.stdout}\"", "", &["requires the attribute `content`"][..]),
-        ("builtin/exec", "builtin/http", &["unknown builtin provider", "exec, file"]),
-        ("builtin/exec}", "builtin/exec, pin: copy}", &["a builtin provider is not a separate program"]),
-        ("config: {root: \"", "config: {root: \"/not/there", &["is not the absolute path of a folder"]),
+        ("builtin/exec", "builtin/http", &["unknown built-in provider", "exec, file"]),
+        ("builtin/exec}", "builtin/exec, pin: copy}", &["does not apply to a built-in provider"]),
+        ("config: {root: \"", "config: {root: \"/not/there", &["is not the absolute path of an existing directory"]),
     ] {
         site.write("steps.yaml", &steps.replace(from, to));
         site.run(&["steps", "apply", "steps.yaml"]).ended(1).says(said);

@@ -17,7 +17,7 @@ fn plan_shows_steps_without_running() {
         "size = 12345678901234567.50",
         "2. second: things make\n",
         "name = \"b-${steps.first.id}\"",
-        "undone as the provider specifies",
+        "can be undone by the provider",
     ]);
     assert_eq!((site.asked("schema"), site.asked("start"), site.asked("configure")), (1, 0, 0));
     assert!(site.records().is_empty());
@@ -59,7 +59,7 @@ fn pinned_schema_is_cached() {
     assert_eq!(site.asked("schema"), 1);
     // Another program with the same name is rejected without running it.
     std::fs::write(site.path("bin/things"), "#!/bin/sh\necho '{}'\n").unwrap();
-    site.run(&["steps", "plan", "steps.yaml"]).ended(1).says(&["has the checksum"]);
+    site.run(&["steps", "plan", "steps.yaml"]).ended(1).says(&["has the SHA-256 digest"]);
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn errors_name_their_line() {
         "steps.yaml:5:7: error: `steps.before[0]`: action \"make\" requires the attribute `name`, string",
         "steps.yaml:5:",
         "`steps.before[0].attrs.nam`: action \"make\" has no such attribute",
-        "`steps.before[0].attrs.kind`: it is not one of the allowed values: \"a\", \"b\"",
+        "`steps.before[0].attrs.kind`: the value is not one of the allowed values: \"a\", \"b\"",
         "`steps.before[0].attrs.size`: expected a number, found a string that is not a number",
         "steps.yaml:6:",
         "`steps.before[1].attrs.name`: `steps.a.idd`: there is no `idd`; known: id, size",
@@ -128,9 +128,9 @@ fn sample_server_decides_conditions() {
     ]);
     site.run(&["steps", "apply", "steps.yaml"])
         .ended(1)
-        .says(&["the steps refer to `server.identity`: add --server FILE"]);
+        .says(&["the steps refer to `server.identity`, but no value was provided: add --server FILE"]);
     let apply = [&["steps", "apply", "steps.yaml"], &server[..]].concat();
-    site.run(&apply).ended(1).says(&["the steps refer to `helper.msg`: add --helper FILE"]);
+    site.run(&apply).ended(1).says(&["the steps refer to `helper.msg`, but no value was provided: add --helper FILE"]);
     site.write("reply.json", r#"{"msg":"m"}"#);
     site.run(&[&apply[..], &["--helper", "reply.json"]].concat()).ended(0).says(&["skipped other"]);
     assert_eq!(site.things(), ["id-m", "id-web1.example.net"]);
@@ -138,7 +138,7 @@ fn sample_server_decides_conditions() {
     site.write("server.json", r#"{"identity":"web2","facts":{"os":"bsd"}}"#);
     site.run(&[&["steps", "plan", "steps.yaml"], &server[..]].concat())
         .ended(1)
-        .says(&["`steps.before[1].attrs.name`: `server.facts.domain`: it does not exist"]);
+        .says(&["`steps.before[1].attrs.name`: `server.facts.domain`: this value does not exist"]);
     site.write("server.json", "[1]");
-    site.run(&apply).ended(1).says(&["server.json must contain a JSON object: it is a list"]);
+    site.run(&apply).ended(1).says(&["server.json must contain a JSON object: found a list"]);
 }

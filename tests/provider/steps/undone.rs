@@ -37,7 +37,7 @@ fn undo_accepts_missing_retries_failed() {
     undone.says(&[
         "not undone b: execute_failed: cannot yet",
         "undone a",
-        "left: step b: the undo things unmake failed: execute_failed: cannot yet",
+        "left: step b: the undo action things unmake failed: execute_failed: cannot yet",
         "not everything was undone",
     ]);
     assert_eq!(site.things(), ["id-b-id-a"]);
@@ -49,7 +49,7 @@ fn undo_accepts_missing_retries_failed() {
 fn irreversible_steps_are_listed() {
     let site = StepsFolder::with_steps(&[make("a", ""), step("s", "silent", "", "")]);
     site.run(&["steps", "apply", "steps.yaml"]).ended(0);
-    let told = "cannot be undone: s (the provider `things` returned no undo)";
+    let told = "cannot be undone: s (the provider `things` returned no undo action)";
     site.undo().ended(0).says(&["undone a", told, "undone"]);
     site.undo().ended(0).says(&[told, "nothing left to undo"]);
 }
@@ -68,7 +68,7 @@ fn a_changed_schema_must_be_accepted() {
     let site = two();
     site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     site.says("more", r#"{"version":"2.0.0","x_extensions":{"max_in_flight":7}}"#);
-    site.undo().ended(1).says(&["has changed (version 2.0.0, then 1.0.0)"]);
+    site.undo().ended(1).says(&["has changed (now version 2.0.0, recorded version 1.0.0)"]);
     assert_eq!(site.things().len(), 2);
     site.run(&["steps", "undo", site.record().to_str().unwrap(), "--accept-changes"]).ended(0);
     assert!(site.things().is_empty());
@@ -104,7 +104,7 @@ fn undo_tells_truncated_from_foreign() {
     site.write("empty.jsonl", "{\"t\":\"ru");
     site.run(&["steps", "undo", "empty.jsonl"]).ended(0).says(&["no step has run"]);
     site.write("other.jsonl", "{\"a\":1}\n");
-    site.run(&["steps", "undo", "other.jsonl"]).ended(1).says(&["other.jsonl is not the record of a run"]);
+    site.run(&["steps", "undo", "other.jsonl"]).ended(1).says(&["other.jsonl is not a run record"]);
     std::fs::remove_file(site.path("empty.jsonl")).unwrap();
     std::fs::remove_file(site.path("other.jsonl")).unwrap();
     site.run(&["steps", "apply", "steps.yaml"]).ended(0);

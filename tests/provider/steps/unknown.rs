@@ -12,10 +12,10 @@ fn dies() -> StepsFolder {
 fn unknown_outcome_needs_decision() {
     let site = dies();
     let applied = site.run(&["steps", "apply", "steps.yaml"]).ended(1);
-    applied.says(&["failed: step a: ", "left: step a: the outcome of things make is unknown"]);
+    applied.says(&["failed: step a: ", "left: step a: the outcome of the call to things make is unknown"]);
     assert_eq!((site.asked("execute"), site.things().len()), (1, 1), "it is not repeated by itself");
     let undone = site.undo().ended(1);
-    undone.says(&["left: step a: the outcome of things make is unknown", "--decided"]);
+    undone.says(&["left: step a: the outcome of the call to things make is unknown", "--decided"]);
     assert_eq!(site.asked("execute"), 1);
     let record = site.record();
     site.run(&["steps", "undo", record.to_str().unwrap(), "--decided"]).ended(0);
@@ -48,6 +48,6 @@ fn ignored_unknown_outcome_is_reported() {
     let site =
         StepsFolder::with_steps(&[step("a", "make", "name: a, how: die-after", ", on_failure: ignore")]);
     let applied = site.run(&["steps", "apply", "steps.yaml"]).ended(0);
-    applied.says(&["left: step a: the outcome of things make is unknown", "succeeded"]);
+    applied.says(&["left: step a: the outcome of the call to things make is unknown", "succeeded"]);
     assert!(!applied.err.contains("will be restarted"), "{applied:?}");
 }

@@ -19,7 +19,7 @@ pub enum OldForm {
     #[error("the output of `schema` should not begin with a byte order mark")]
     ByteOrderMark,
     /// The result of `describe` is the schema itself.
-    #[error("the response to `describe` should have the schema in a member `schema`")]
+    #[error("the response to `describe` should have the schema in the field `schema`")]
     BareSchema,
     /// The schema has `"protocol":1`.
     #[error("`protocol` should be the string \"1\", not a number")]
@@ -37,17 +37,18 @@ pub enum OldForm {
     #[error("a `default` should be plain JSON, not JSON in a string")]
     DefaultInString,
     /// The result of `execute` consists of the outputs themselves.
-    #[error("the outputs should be in a member `outputs`")]
+    #[error("the outputs should be in the field `outputs`")]
     BareOutputs,
     /// The result of `execute` has its undo in `inverse`.
-    #[error("the member `inverse` should be named `undo`")]
+    #[error("the field `inverse` should be named `undo`")]
     Inverse,
     /// The undo is a list of calls, which are made in that order.
-    #[error("`undo` should be one call, not a list")]
+    #[error("`undo` should be a single action, not a list")]
     UndoList,
     /// The provider refuses requests whose `undo` is an object.
     #[error(
-        "it only accepts `\"undo\":true`, and should accept an object; rebuild it if it uses the Rust kit"
+        "the provider only accepts `\"undo\":true`, but should also accept an object; if it uses the Rust kit, \
+            rebuild it with the current version"
     )]
     BooleanUndo,
 }

@@ -158,7 +158,7 @@ impl Schema {
         undo.attrs = declared.attrs.read(std::mem::take(&mut undo.attrs));
         let complaints = declared.attrs.check(&undo.attrs).err()?;
         let first = complaints.first().map(ToString::to_string).unwrap_or_default();
-        Some(wrong(undo, format!("but {first}")))
+        Some(wrong(undo, format!("but its attributes are invalid: {first}")))
     }
 
     /// Prepares an undo for sending. For providers.
@@ -261,7 +261,7 @@ fn map_values(attrs: &Attrs, values: Members, change: fn(AnyEncoding, &Type, Val
 
 fn unknown_attribute(attrs: &Attrs) -> String {
     if attrs.is_empty() {
-        return "unknown attribute; none is declared".to_owned();
+        return "unknown attribute; the schema declares no attributes".to_owned();
     }
     let known: Vec<String> = attrs.keys().take(20).map(|name| shown(name)).collect();
     format!("unknown attribute; known: {}", escape_bounded(&known.join(", "), 120))

@@ -42,7 +42,7 @@ pub enum SchemaError {
     #[error("invalid schema: {0}")]
     Missing(String),
     /// The provider uses another version of the protocol.
-    #[error("the provider uses protocol {found}, this host uses \"{PROTOCOL}\"")]
+    #[error("the provider uses protocol {found}, but the host application uses \"{PROTOCOL}\"")]
     Protocol {
         /// The provider's version, escaped and shortened.
         found: String,
@@ -131,7 +131,7 @@ fn protocol(found: Option<&Value>) -> Result<(), SchemaError> {
         Some(Value::String(text)) => format!("\"{}\"", shown(text)),
         Some(Value::Number(number)) => format!("{} (a number)", shown(number.as_str())),
         Some(other) => format!("({})", other.kind()),
-        None => "(none named)".to_owned(),
+        None => "(not specified)".to_owned(),
     };
     Err(SchemaError::Protocol { found })
 }
@@ -334,7 +334,7 @@ impl SchemaReader {
         }
 
         if attr.required && attr.default.is_some() {
-            self.warn(at.place.clone(), "a required attribute has no use for a default");
+            self.warn(at.place.clone(), "a required attribute should not have a default");
         }
 
         let default =

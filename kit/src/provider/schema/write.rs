@@ -103,7 +103,7 @@ impl Schema {
         if let Some(extensions) = &self.extensions {
             let mut names = extensions.offered.iter().map(|name| safe(name)).collect::<Vec<_>>();
             if extensions.max_in_flight > 0 {
-                names.push(format!("{} calls at a time", extensions.max_in_flight));
+                names.push(format!("{} concurrent calls", extensions.max_in_flight));
             }
             let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
             lines.push(format!("extensions: {names}"));
@@ -130,11 +130,11 @@ fn action_lines(action: &ActionSchema) -> Vec<String> {
     });
 
     let limit = action.timeout.map(|limit| match limit.as_millis() {
-        0 => "no time limit".to_owned(),
-        millis => format!("limit {millis} ms"),
+        0 => "no timeout".to_owned(),
+        millis => format!("timeout {millis} ms"),
     });
     let mut notes = Vec::new();
-    notes.extend(action.idempotent.then_some("safe to repeat"));
+    notes.extend(action.idempotent.then_some("idempotent"));
     notes.extend(action.exclusive.then_some("runs exclusively"));
     notes.extend(limit.as_deref());
     notes.extend(action.returns_undo.map(|undo| if undo { "can be undone" } else { "cannot be undone" }));
@@ -201,7 +201,7 @@ fn compare(path: &mut Path, before: &Value, after: &Value, found: &mut Vec<Strin
         return;
     }
     let (Value::Object(old), Value::Object(new)) = (before, after) else {
-        found.push(format!("`{path}` was {}, is {}", json(before), json(after)));
+        found.push(format!("`{path}` changed from {} to {}", json(before), json(after)));
         return;
     };
 

@@ -42,7 +42,7 @@ pub type EncodedFrame = Zeroizing<Vec<u8>>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
     /// The line would exceed [`Limits::max_bytes`].
-    #[error("the frame has {size} bytes, more than the limit of {limit}; it was not sent")]
+    #[error("the protocol message was not sent, because it has {size} bytes, more than the limit of {limit}")]
     TooLarge {
         /// Bytes, without the line feed.
         size: usize,
@@ -50,7 +50,8 @@ pub enum EncodeError {
         limit: usize,
     },
     /// The message would exceed [`Limits::max_depth`].
-    #[error("the frame is nested {depth} levels deep, more than the limit of {limit}; it was not sent")]
+    #[error("the protocol message was not sent, because it is nested {depth} levels deep, more than the limit \
+        of {limit}")]
     TooDeep {
         /// Its nesting, including the objects around the values.
         depth: usize,
@@ -100,13 +101,13 @@ pub enum Frame {
 #[non_exhaustive]
 pub enum FrameError {
     /// The line exceeds the maximum length.
-    #[error("a line of more than {limit} bytes")]
+    #[error("received a line of more than {limit} bytes")]
     TooLarge {
         /// Bytes.
         limit: usize,
     },
     /// The line exceeds [`Limits::max_items`].
-    #[error("a line with more than {limit} values")]
+    #[error("received a line with more than {limit} values")]
     TooMany {
         /// Maximum number of values.
         limit: usize,
@@ -127,22 +128,22 @@ pub enum FrameError {
         found: &'static str,
     },
     /// The id is not a 64-bit integer.
-    #[error("the id is {found}, not a 64-bit integer")]
+    #[error("the message id is {found}, not a 64-bit integer")]
     BadId {
         /// What it is instead, as [`Value::kind`] names it.
         found: &'static str,
     },
     /// A reply without an id.
-    #[error("a response without an id")]
+    #[error("received a response without an id")]
     NoId,
     /// The provider sent a request, but only the host can do that.
-    #[error("a request with id {id}, but only the host can send requests")]
+    #[error("received a request with id {id}, but providers cannot send requests")]
     UnexpectedRequest {
         /// The id that the provider gave its request.
         id: CallId,
     },
     /// The error in a reply has the wrong format.
-    #[error("in the error of call {id}, `{member}` has the wrong type")]
+    #[error("the field `{member}` has the wrong type in the error response to call {id}")]
     BadError {
         /// The id of the call.
         id: CallId,
@@ -150,7 +151,7 @@ pub enum FrameError {
         member: &'static str,
     },
     /// A reply to a call that was never sent.
-    #[error("a response to call {id}, which was never sent")]
+    #[error("received a response to call {id}, which was never sent")]
     NotIssued {
         /// The id in the reply.
         id: CallId,
@@ -275,13 +276,13 @@ fn notification(members: &Members, warnings: &mut Vec<Warning>) -> Frame {
 #[non_exhaustive]
 pub enum Warning {
     /// A name is repeated in an object. The last value counts.
-    #[error("`{name}` is set twice in one object, the last value is used")]
+    #[error("`{name}` is set twice in one object; the last value is used")]
     Repeated {
         /// Escaped and shortened.
         name: String,
     },
     /// An incomplete surrogate pair was replaced with U+FFFD.
-    #[error("an incomplete surrogate pair in a string was replaced")]
+    #[error("an incomplete Unicode surrogate pair in a string was replaced with U+FFFD")]
     Replaced,
     /// An extension member (`x_…`) has an unknown format and was ignored.
     #[error("`{member}` has an unknown format and was ignored")]
@@ -290,13 +291,13 @@ pub enum Warning {
         member: &'static str,
     },
     /// A result has this member instead of `outputs`.
-    #[error("the response has no `outputs`; its member `{name}` is ignored")]
+    #[error("the response has no `outputs`; its field `{name}` is ignored")]
     MissingOutputs {
         /// Escaped and shortened.
         name: String,
     },
     /// A message without id and with an unknown method was ignored.
-    #[error("a frame without an id was ignored (method: {method})")]
+    #[error("a protocol message without an id was ignored (method: {method})")]
     Dropped {
         /// Escaped and shortened; `absent` if there is none.
         method: String,
@@ -310,7 +311,7 @@ pub enum Warning {
         message: String,
     },
     /// An undo doesn't match the schema.
-    #[error("the undo calls `{action}`, {what}")]
+    #[error("the returned undo action is `{action}`, {what}")]
     BadUndo {
         /// Escaped and shortened.
         action: String,

@@ -6,7 +6,7 @@
 use quartermaster_kit::provider::{Number, Value};
 
 const AMBIGUOUS_NUMBER: &str =
-    "the number is ambiguous; write it with a decimal point and without separators of thousands";
+    "the number is ambiguous; write it with a decimal point and without thousands separators";
 
 /// The value as a spreadsheet has it. `None` for lists and maps.
 pub(super) fn text(value: &Value) -> Option<&str> {
@@ -46,7 +46,8 @@ pub(super) fn equals(cell: &Value, other: &Value) -> Result<bool, &'static str> 
         (None, None) => return Ok(cell == other),
         _ => {
             return Err(
-                "a list or map is compared with a single value; name a member of the map, or use `contains` for a list",
+                "a list or mapping cannot be compared with a single value; select a field of the mapping, or \
+                    use `contains` for a list",
             );
         }
     };

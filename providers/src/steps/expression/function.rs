@@ -8,7 +8,8 @@ use quartermaster_kit::provider::{Type, Value};
 
 use super::{Checked, PartialValue, Scope, StepTemplate, cell, complain};
 
-const NEEDS_LIST: &str = "`contains` needs a list first; `split(\",\", TEXT)` makes one from text";
+const NEEDS_LIST: &str = "the first argument of `contains` must be a list; use `split(\",\", TEXT)` to turn \
+    text into a list";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -57,8 +58,8 @@ impl StepFunction {
             Self::Slug => "write `slug(TEXT)`",
             Self::Split => "write `split(SEPARATOR, TEXT)`",
             Self::Contains => "write `contains(LIST, VALUE)`",
-            Self::Item(_) => "only a list has numbered items",
-            Self::CellEquals | Self::CellFlag => "the number of arguments is wrong",
+            Self::Item(_) => "only a list can be indexed with a number",
+            Self::CellEquals | Self::CellFlag => "wrong number of arguments",
         }
     }
 
@@ -115,7 +116,7 @@ impl StepFunction {
             }
             (Self::Contains, [list, value]) => contains(list, |item| equals(item, value)).map(Value::from),
             (Self::Item(index), [Value::List(items)]) => {
-                items.get(index).cloned().ok_or("the list has too few items")
+                items.get(index).cloned().ok_or("the index is out of range: the list has too few items")
             }
             (Self::CellEquals, [value, other]) => equals(value, other).map(Value::from),
             (Self::CellFlag, [value]) if cell::is_empty(value) => Ok(Value::Null),
@@ -141,13 +142,13 @@ fn lower(value: &Value) -> Result<Value, &'static str> {
     if let Value::List(items) = value {
         return items.iter().map(lower).collect();
     }
-    Ok(cell::text(value).ok_or("`lower` needs text or a list, but this is a map")?.to_lowercase().into())
+    Ok(cell::text(value).ok_or("`lower` needs text or a list, but the value is a mapping")?.to_lowercase().into())
 }
 
 /// A list stays as it is, so that one rule fits inventories with and without lists.
 fn split(separator: &Value, value: &Value) -> Result<Value, &'static str> {
     let separator = separator.as_str().filter(|text| !text.is_empty());
-    let separator = separator.ok_or("the separator of `split` must be text that is not empty")?;
+    let separator = separator.ok_or("the separator of `split` must be non-empty text")?;
 
     if let Value::List(_) = value {
         return Ok(value.clone());
@@ -156,7 +157,7 @@ fn split(separator: &Value, value: &Value) -> Result<Value, &'static str> {
         return Ok(Value::List(Vec::new()));
     }
 
-    let text = cell::text(value).ok_or("`split` needs text, but this is a map")?;
+    let text = cell::text(value).ok_or("`split` needs text, but the value is a mapping")?;
     Ok(text.split(separator).map(|item| Value::from(item.trim())).collect())
 }
 

@@ -23,7 +23,7 @@ use quartermaster_kit::provider::{
     Members, Number, Path, Segment, Type, ValidationError, Value, is_name, validate,
 };
 
-const REPEATED_NAME: &str = "two members of an object have the same name";
+const REPEATED_NAME: &str = "two fields of an object have the same name";
 
 /// A value that may contain expressions.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -220,7 +220,7 @@ impl Scope {
                 outputs.at(path, true)
             }
             [Segment::Key(root), path @ ..] if root != "steps" => {
-                self.roots.get(root).ok_or("it does not exist")?.at(path, false)
+                self.roots.get(root).ok_or("this value does not exist")?.at(path, false)
             }
             _ => Err("`steps` must be followed by the name of a step".to_owned()),
         }
@@ -317,7 +317,7 @@ fn computed_object(members: &[[StepTemplate; 2]], scope: &Scope) -> Checked<Part
     let (mut object, mut has_unknown_name) = (BTreeMap::new(), false);
 
     for [name, value] in members {
-        let expected = "only a string, a number or a bool can be the name of a member";
+        let expected = "only a string, a number or a bool can be a field name";
         let value = value.evaluate(scope)?;
         let Some(name) = name.converted(scope, &Type::String, expected)? else {
             has_unknown_name = true;

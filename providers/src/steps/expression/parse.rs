@@ -84,7 +84,7 @@ impl<'t> Parser<'t> {
             } else {
                 let character = match (self.next_char(), end) {
                     (None, TextEnd::Input) | (Some('"'), TextEnd::Quote) => return Ok(pieces),
-                    (None, TextEnd::Quote) => return Err("a quote is missing".to_owned()),
+                    (None, TextEnd::Quote) => return Err("a closing quote is missing".to_owned()),
                     (None, TextEnd::Heredoc(name)) => {
                         let name = escape_bounded(name, SHOWN);
                         return Err(format!("the heredoc must end with a line `{name}`"));
@@ -329,7 +329,7 @@ impl<'t> Parser<'t> {
         }
 
         let Segment::Index(index) = self.index()? else {
-            return Err("the index after a call must be a number".to_owned());
+            return Err("the index after a function call must be a number".to_owned());
         };
         self.expect("]")?;
         Ok(StepTemplate::Call(StepFunction::Item(index), vec![call]))
@@ -462,7 +462,7 @@ fn literal_number(text: &str) -> Result<StepTemplate, String> {
 
     let number = text.parse::<Number>().map_err(|error| error.to_string())?;
     if number.as_str().len() > text.len() + MAX_ADDED_DIGITS {
-        return Err(format!("an exponent of more than {MAX_ADDED_DIGITS} zeros"));
+        return Err(format!("the exponent is too large: it adds more than {MAX_ADDED_DIGITS} zeros"));
     }
 
     Ok(StepTemplate::Literal(number.into()))
@@ -473,5 +473,5 @@ fn depth(template: &StepTemplate) -> usize {
 }
 
 fn too_deep() -> String {
-    format!("it is nested more than {MAX_DEPTH} levels deep")
+    format!("the expression is nested more than {MAX_DEPTH} levels deep")
 }

@@ -77,7 +77,7 @@ impl PartialValue {
                 (Value::List(items), Segment::Index(index)) => items.get(*index),
                 _ => None,
             }
-            .ok_or("it does not exist")?;
+            .ok_or("this value does not exist")?;
         }
 
         Ok(Self::Known(at.clone()))
@@ -170,8 +170,8 @@ fn part_of(ty: Type, segment: &Segment) -> Result<Type, String> {
         (Type::Tuple(mut items), Segment::Index(index)) if *index < items.len() => {
             Ok(items.swap_remove(*index))
         }
-        (ty, Segment::Key(name)) => Err(format!("`{name}` of {}", named(&ty))),
-        (ty, Segment::Index(index)) => Err(format!("[{index}] of {}", named(&ty))),
+        (ty, Segment::Key(name)) => Err(format!("cannot read the field `{name}` of {}", named(&ty))),
+        (ty, Segment::Index(index)) => Err(format!("cannot read the item [{index}] of {}", named(&ty))),
     }
 }
 

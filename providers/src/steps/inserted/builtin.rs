@@ -148,7 +148,7 @@ fn check_argument(argument: Insertion<'_>, kind: ReadAs) -> InsertionResult {
         return Ok(());
     }
     if kind == ReadAs::OptionOrData && argument.before.is_empty() && argument.text().starts_with('-') {
-        return Err(InsertionProblem::Effect("be read as an option"));
+        return Err(InsertionProblem::Effect("be read as a command-line option"));
     }
 
     let word = argument.between(&[' ', '\t', '\n', '"', '\'']);
@@ -165,12 +165,12 @@ fn check_content(content: Insertion<'_>) -> InsertionResult {
     if content.is_from_site() || content.is_whole() {
         return Ok(());
     }
-    content.without_final_break().refuse("a text of lines", |c| c.is_control() && c != '\t')?;
+    content.without_final_break().refuse("line-based text", |c| c.is_control() && c != '\t')?;
 
     let line = content.between(&['\n']);
     match open_quote(line.before) {
         Some(quote) if line.after.contains(quote) => {
-            line.refuse("a quoted text", |c| c == quote || c == '\\')
+            line.refuse("a quoted string", |c| c == quote || c == '\\')
         }
         _ => Ok(()),
     }
@@ -183,7 +183,7 @@ fn check_code(code: Insertion<'_>, kind: ReadAs) -> InsertionResult {
         return Ok(());
     }
     if code.before.ends_with(['\\', '$']) {
-        return Err(InsertionProblem::Effect("continue the `\\` or `$` before it"));
+        return Err(InsertionProblem::Effect("combine with the preceding `\\` or `$` in the script"));
     }
 
     let quote = open_quote(code.before);
@@ -200,7 +200,7 @@ fn check_code(code: Insertion<'_>, kind: ReadAs) -> InsertionResult {
 
     let word = code.between(&[' ', '\t', '\n', ';', '|', '&', '<', '>']);
     if quote.is_none() && !word.is_from_site() && word.text().is_empty() {
-        return Err(InsertionProblem::Effect("leave out a word of the script"));
+        return Err(InsertionProblem::Effect("remove an argument from the script, because it is empty and unquoted"));
     }
 
     // Without its quotes, the word is an argument of a command in the script.

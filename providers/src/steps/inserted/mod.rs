@@ -28,14 +28,14 @@ pub(super) enum ValueOrigin {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum InsertionProblem {
-    #[error("contains {character:?}, which is syntax in {destination}")]
+    #[error("contains {character:?}, which has a special meaning in {destination}")]
     Character { character: char, destination: &'static str },
     #[error("would {0}")]
     Effect(&'static str),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{place}`: the value of `{reference}` {problem}; correct it, or see docs/rules.md#inserted-values")]
+#[error("`{place}`: the value of `{reference}` {problem}; correct the value, or see docs/rules.md#inserted-values")]
 pub struct InsertionError {
     place: String,
     reference: String,
@@ -118,14 +118,14 @@ impl Insertion<'_> {
         const SEPARATORS: [char; 2] = ['/', '\\'];
         let name = self.between(&SEPARATORS).text();
         if name.trim().split(SEPARATORS).any(|part| part == "..") {
-            return Err(InsertionProblem::Effect("lead out of its folder"));
+            return Err(InsertionProblem::Effect("escape from its directory with `..`"));
         }
         if self.is_from_site() {
             return Ok(());
         }
 
         if matches!(name.trim(), "" | ".") {
-            return Err(InsertionProblem::Effect("leave out a part of the path"));
+            return Err(InsertionProblem::Effect("leave a path component empty"));
         }
         self.refuse("a path", |c| c.is_control() || SEPARATORS.contains(&c))
     }
@@ -142,10 +142,10 @@ impl Insertion<'_> {
 
         let behind_scheme = self.before.split_once("://").map_or(self.before, |(_, rest)| rest);
         if behind_scheme.contains('?') {
-            return self.check_word("the query of an address", "&;#%");
+            return self.check_word("the query string of a URL", "&;#%");
         }
         if behind_scheme.contains('/') {
-            self.check_word("an address", "?#%")?;
+            self.check_word("a URL", "?#%")?;
             return self.between(&['?', '#']).check_path_part();
         }
 

@@ -186,7 +186,7 @@ async fn unknown_outcomes_are_looked_up_or_retried_if_idempotent() {
             Settle,
             true,
             vec![found(LookupResult::Absent)],
-            "lookup, clean unavailable: the provider did not receive it",
+            "lookup, clean unavailable: the provider did not receive the call",
         ),
         (Settle, true, vec![no_lookup(), safe(true), done()], "lookup, repeatable?, send 1, done"),
         (Settle, true, vec![no_lookup(), safe(false)], "lookup, repeatable?, unknown, later false"),

@@ -134,16 +134,16 @@ fn unknown_values_have_a_type() {
 #[test]
 fn an_invalid_expression_is_explained_without_a_value() {
     let cases = [
-        ("${server.facts.gone}", "`server.facts.gone`: it does not exist"),
-        ("${server.facts.tags[7]}", "`server.facts.tags[7]`: it does not exist"),
-        ("${server.identity.x}", "`server.identity.x`: it does not exist"),
+        ("${server.facts.gone}", "`server.facts.gone`: this value does not exist"),
+        ("${server.facts.tags[7]}", "`server.facts.tags[7]`: this value does not exist"),
+        ("${server.identity.x}", "`server.identity.x`: this value does not exist"),
         (
             "${steps.unknown.id}",
             "`steps.unknown.id`: no earlier step has this name; known: later, record, skipped",
         ),
         ("${steps}", "`steps`: `steps` must be followed by the name of a step"),
         ("${steps.later.di}", "`steps.later.di`: there is no `di`; known: any, id, size, tags"),
-        ("${steps.later.id.x}", "`steps.later.id.x`: `x` of a string"),
+        ("${steps.later.id.x}", "`steps.later.id.x`: cannot read the field `x` of a string"),
         ("x ${server.facts.tags}", "only a string, a number or a bool can be part of a string"),
         ("x ${server.facts.none}", "only a string, a number or a bool can be part of a string"),
         ("x ${steps.later.tags}", "only a string, a number or a bool can be part of a string"),
@@ -167,13 +167,13 @@ fn an_invalid_expression_is_explained_without_a_value() {
         ("${server.identity", "invalid expression: expected `}` before the end"),
         ("${server.", "invalid expression: expected a value or a name before the end"),
         ("${}", "invalid expression: expected a value or a name, found `}`"),
-        ("${\"x}", "a quote is missing"),
+        ("${\"x}", "a closing quote is missing"),
         ("${\"\\x\"}", "a backslash must be followed by one of n, r, t, b, f, u, U, \", / and \\"),
         (r#"${"\ud800"}"#, "\\u must be followed by the 4 hexadecimal digits of a character, and \\U by 8"),
         (r#"${"\u+0e9"}"#, "\\u must be followed by the 4 hexadecimal digits of a character, and \\U by 8"),
-        ("${{a = 1, a = 2}}", "two members of an object have the same name"),
-        ("${{linux = 1, (server.facts.os) = 2}}", "two members of an object have the same name"),
-        ("${{(server.facts.tags) = 2}}", "only a string, a number or a bool can be the name of a member"),
+        ("${{a = 1, a = 2}}", "two fields of an object have the same name"),
+        ("${{linux = 1, (server.facts.os) = 2}}", "two fields of an object have the same name"),
+        ("${{(server.facts.tags) = 2}}", "only a string, a number or a bool can be a field name"),
         ("${{a = 1 b = 2}}", "invalid expression: expected `}`, found `b`"),
         ("${<<END\nx\n}", "the heredoc must end with a line `END`"),
         ("${<<END x}", "`<<` must be followed by a name and a line break"),
@@ -201,7 +201,7 @@ fn the_nesting_is_limited() {
         let text = |count: usize| format!("${{{}true{}}}", start.repeat(count), end.repeat(count));
         assert!(StepTemplate::read(&text(20).as_str().into()).is_ok(), "{start}");
         let error = StepTemplate::read(&text(100_000).as_str().into()).unwrap_err();
-        assert_eq!(error[0].to_string(), "it is nested more than 100 levels deep", "{start}");
+        assert_eq!(error[0].to_string(), "the expression is nested more than 100 levels deep", "{start}");
     }
 }
 
@@ -227,7 +227,7 @@ fn every_invalid_text_is_reported_with_its_path() {
     assert_eq!(told(found), expected);
 
     let template = StepTemplate::read(&json(r#"{"a":["${server.x}"],"b":{"c":"${helper.x}"}}"#)).unwrap();
-    let expected = ["`a[0]`: `server.x`: it does not exist", "`b.c`: `helper.x`: it does not exist"];
+    let expected = ["`a[0]`: `server.x`: this value does not exist", "`b.c`: `helper.x`: this value does not exist"];
     assert_eq!(told(template.evaluate(&scope()).unwrap_err()), expected);
 }
 

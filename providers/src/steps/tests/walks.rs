@@ -165,7 +165,7 @@ async fn a_failed_undo_is_retried_and_then_left_for_the_next_one() {
 
     assert!(!undone.asks_operator);
     assert_eq!(undone.left.len(), 1);
-    assert_eq!(undone.left[0].to_string(), "step b: the undo p drop failed: unavailable: later");
+    assert_eq!(undone.left[0].to_string(), "step b: the undo action p drop failed: unavailable: later");
     assert_eq!(world.state().log.last().unwrap(), "-r/a", "older steps are undone all the same");
     assert_eq!(world.recover().await, UndoResult { undone: 1, ..UndoResult::default() });
 }
@@ -209,7 +209,7 @@ async fn conditions_and_references_decide_what_is_sent() {
     else {
         panic!()
     };
-    assert_eq!((step.as_str(), error.as_str()), ("wrong", "attrs: `x`: `steps.a.none`: it does not exist"));
+    assert_eq!((step.as_str(), error.as_str()), ("wrong", "attrs: `x`: `steps.a.none`: this value does not exist"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -97,7 +97,7 @@ impl YamlValue {
             Self::Integer(_) | Self::Float(_) => "a number",
             Self::Text(_) => "text",
             Self::List(_) => "a list",
-            Self::Map(_) => "a map",
+            Self::Map(_) => "a mapping",
         }
     }
 }

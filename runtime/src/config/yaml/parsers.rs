@@ -26,9 +26,9 @@ pub(super) fn check_tag_prefixes(text: &str) -> Result<(), YamlError> {
     for (line, content) in (1..).zip(text.split_inclusive(['\n', '\r'])) {
         if content.len() > MAX_DIRECTIVE && content.trim_start_matches('\u{feff}').starts_with("%TAG") {
             return Err(YamlError {
-                what: format!("the directive is longer than {MAX_DIRECTIVE} bytes"),
+                what: format!("the `%TAG` directive is longer than {MAX_DIRECTIVE} bytes"),
                 place: TextPosition { line, column: 1, offset, length: 1 },
-                help: Some("remove it"),
+                help: Some("remove the directive"),
             });
         }
         offset += content.len();

@@ -168,7 +168,7 @@ impl<'t> TreeBuilder<'t> {
         {
             let what =
                 format!("the tag `{}` is not supported here", tag.replace(CORE_TAGS, "!!").escape_debug());
-            return Err(refusal(what, place, "remove it, or put text that begins with `!` in quotes"));
+            return Err(refusal(what, place, "remove the tag, or put text that begins with `!` in quotes"));
         }
 
         match event {
@@ -262,14 +262,14 @@ impl<'t> TreeBuilder<'t> {
     /// Checks the limits, for a value of this depth at the current position.
     fn check(&self, depth: usize, place: TextPosition) -> Result<(), YamlError> {
         if self.open.len() + depth > MAX_DEPTH {
-            let what = format!("it is nested more than {MAX_DEPTH} levels deep");
+            let what = format!("the YAML document is nested more than {MAX_DEPTH} levels deep");
             Err(refusal(what, place, "use fewer levels"))
         } else if self.nodes > self.max_nodes {
-            let what = format!("it has more than {} values", self.max_nodes);
-            Err(refusal(what, place, "shorten it; an alias counts as a copy of its value"))
+            let what = format!("the YAML document has more than {} values", self.max_nodes);
+            Err(refusal(what, place, "shorten the document; an alias counts as a copy of its value"))
         } else if self.copied_bytes > self.max_copied || self.handled_nodes / 8 > self.max_nodes {
-            let what = "its anchors, aliases and merge keys copy too much".to_owned();
-            Err(refusal(what, place, "use fewer of them, or for smaller values"))
+            let what = "the anchors, aliases and merge keys of the YAML document expand to too much data".to_owned();
+            Err(refusal(what, place, "use fewer aliases, or use them for smaller values"))
         } else {
             Ok(())
         }
@@ -289,11 +289,12 @@ impl<'t> TreeBuilder<'t> {
     /// The value of an alias (`*name`). Its `place` becomes that of the alias; `source` stays the anchor's.
     fn copy(&mut self, anchor: &str, place: TextPosition) -> Result<YamlNode, YamlError> {
         let Some((node, size)) = self.anchors.get(anchor) else {
-            let what = "this alias refers to no complete value before it".to_owned();
+            let what = "this alias refers to an anchor that is not defined earlier, or to a value that \
+                contains the alias".to_owned();
             return Err(refusal(
                 what,
                 place,
-                "mark the value with `&name`, or put text that begins with `*` in quotes",
+                "define the anchor with `&name` first, or put text that begins with `*` in quotes",
             ));
         };
 
@@ -333,7 +334,7 @@ impl<'t> TreeBuilder<'t> {
                 }
                 Some((key, false)) => entries.push((key, node)),
                 None => {
-                    let what = "a list or map cannot be a key".to_owned();
+                    let what = "a list or mapping cannot be a key".to_owned();
                     return Err(refusal(what, place, "put text that begins with `{` or `[` in quotes"));
                 }
             },
@@ -354,8 +355,8 @@ fn merged_maps(node: YamlNode) -> Result<Vec<Entries>, YamlError> {
         YamlValue::Map(found) => Ok(found),
         YamlValue::Null => Ok(Vec::new()),
         other => {
-            let what = format!("`<<` needs a map, but this is {}", other.kind());
-            Err(refusal(what, map.place, "write `<<: *name` for a map that is marked with `&name`"))
+            let what = format!("the merge key `<<` needs a mapping, but the value is {}", other.kind());
+            Err(refusal(what, map.place, "write `<<: *name`, where `&name` is the anchor of a mapping"))
         }
     };
     maps.into_iter().map(entries).collect()

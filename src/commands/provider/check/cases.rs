@@ -102,8 +102,8 @@ pub async fn run(setup: &CheckSetup, report: &mut CheckReport) {
     report.add("pieces", expected, pieces(setup).await);
     report.add("large request", "reads a request of 1 MiB", text(setup, &"a".repeat(1024 * 1024)).await);
     report.add("large id", "returns the id of the request unchanged", large_id(setup).await);
-    report.add("more members", "ignores unknown members", more_members(setup).await);
-    report.add("undo request", "accepts a request for an undo", undo_request(setup).await);
+    report.add("more members", "ignores unknown fields", more_members(setup).await);
+    report.add("undo request", "accepts the field `undo` in a request", undo_request(setup).await);
     let separators = "a\u{2028}b\u{2029}c\u{85}d\u{c}e\u{1f600}\"\\\n";
     report.add("text", "accepts Unicode line separators in strings", text(setup, separators).await);
 
@@ -113,7 +113,7 @@ pub async fn run(setup: &CheckSetup, report: &mut CheckReport) {
     }
 
     report.add("shutdown", "responds, and exits with status 0 within 5 seconds", shutdown(setup).await);
-    report.add("end of input", "exits within 5 seconds when its input ends", end_of_input(setup).await);
+    report.add("end of input", "exits within 5 seconds when its standard input is closed", end_of_input(setup).await);
     run_extensions(setup, report).await;
 }
 
@@ -129,17 +129,17 @@ fn execute(action: &str, attrs: Members) -> Call {
 /// Checks that the provider still responds, then returns `verdict`.
 async fn still_answers(setup: &CheckSetup, process: &mut TestedProcess, verdict: Verdict) -> CaseResult {
     let answer = process.ask(harmless_call(), setup.timeout).await;
-    let answer = answer.map_err(|error| format!("afterwards: {error}"))?;
+    let answer = answer.map_err(|error| format!("the next request failed: {error}"))?;
 
     if let Some(id) = process.surplus().first() {
-        return Err(Verdict::StopsOrchard(format!("it answered {id}, which was not requested")));
+        return Err(Verdict::StopsOrchard(format!("the provider answered request {id}, which was never sent")));
     }
     // Orchard takes the next line for the response, so a stray line would confuse it.
     process.check_lines()?;
 
     match answer {
         Body::Error(_) => Ok(verdict),
-        Body::Result(_) => Err(Verdict::Bad(format!("it reported success for `{NO_SUCH_ACTION}`"))),
+        Body::Result(_) => Err(Verdict::Bad(format!("the provider reported success for the nonexistent action `{NO_SUCH_ACTION}`"))),
     }
 }
 
@@ -148,9 +148,9 @@ fn judge_error_code(body: Body, expected: &ErrorCode) -> CaseResult {
     match body {
         Body::Error(error) if error.code == *expected => Ok(Verdict::Good),
         Body::Error(error) => {
-            Ok(Verdict::Odd(format!("the code is `{}`, but should be `{}`", error.code, expected.as_str())))
+            Ok(Verdict::Odd(format!("the error code is `{}`, but should be `{}`", error.code, expected.as_str())))
         }
-        Body::Result(_) => Err(Verdict::Bad("it answered with a result".to_owned())),
+        Body::Result(_) => Err(Verdict::Bad("the provider returned a result instead of an error".to_owned())),
     }
 }
 
@@ -170,7 +170,7 @@ async fn without_config(setup: &CheckSetup) -> CaseResult {
     let (id, frame) = raw_request(&mut process, "configure", "{}");
     let body = process.exchange(&[&frame], id, setup.timeout).await;
     let result = body.and_then(|body| body.configure().map_err(|error| error.to_string()));
-    result.map_err(|error| Verdict::StopsOrchard(format!("without the empty member `config`: {error}")))?;
+    result.map_err(|error| Verdict::StopsOrchard(format!("`configure` fails if the empty field `config` is omitted: {error}")))?;
     Ok(Verdict::Good)
 }
 
@@ -193,7 +193,7 @@ async fn unconfigured(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.described().await?;
     match process.ask(harmless_call(), setup.timeout).await? {
         Body::Error(_) => Ok(Verdict::Good),
-        Body::Result(_) => Err(Verdict::Bad("it reported success".to_owned())),
+        Body::Result(_) => Err(Verdict::Bad("the provider reported success before it was configured".to_owned())),
     }
 }
 
@@ -216,7 +216,7 @@ async fn pieces(setup: &CheckSetup) -> CaseResult {
     process
         .exchange(&[], second, setup.timeout)
         .await
-        .map_err(|error| format!("the second of two in one write: {error}"))?;
+        .map_err(|error| format!("the second of two requests in a single write failed: {error}"))?;
     still_answers(setup, &mut process, Verdict::Good).await
 }
 
@@ -237,7 +237,7 @@ async fn large_id(setup: &CheckSetup) -> CaseResult {
     match process.exchange(&[&frame], id, setup.timeout).await {
         Ok(_) => still_answers(setup, &mut process, Verdict::Good).await,
         Err(error) => match process.surplus().first() {
-            Some(other) => Err(Verdict::Bad(format!("it answered the request {id} with the id {other}"))),
+            Some(other) => Err(Verdict::Bad(format!("the provider answered request {id} with the id {other}"))),
             None => Err(Verdict::Bad(error)),
         },
     }
@@ -249,7 +249,7 @@ async fn more_members(setup: &CheckSetup) -> CaseResult {
     let (id, frame) = raw_request(&mut process, "execute", &params);
     match process.exchange(&[&frame], id, setup.timeout).await? {
         Body::Error(error) if error.code == ErrorCode::InvalidRequest => {
-            Err(Verdict::Bad(format!("it refuses them: {}", error.message)))
+            Err(Verdict::Bad(format!("the provider rejects unknown fields: {}", error.message)))
         }
         _ => still_answers(setup, &mut process, Verdict::Good).await,
     }
@@ -276,7 +276,7 @@ async fn ask_with_undo(
 }
 
 async fn undo_request(setup: &CheckSetup) -> CaseResult {
-    const HINT: &str = "it needs `compat.undo: boolean` or `compat.undo: never`";
+    const HINT: &str = "set `compat.undo: boolean` or `compat.undo: never` for this provider";
     let is_refusal =
         |body: &Body| matches!(body, Body::Error(error) if error.code == ErrorCode::InvalidRequest);
 
@@ -290,7 +290,7 @@ async fn undo_request(setup: &CheckSetup) -> CaseResult {
     let body = body.map_err(|error| Verdict::StopsOrchard(format!("{error}; {HINT}")))?;
 
     if is_refusal(&body) && !is_always_refused {
-        return Err(Verdict::StopsOrchard(format!("it refuses the member `undo`; {HINT}")));
+        return Err(Verdict::StopsOrchard(format!("the provider rejects the field `undo`; {HINT}")));
     }
     still_answers(setup, &mut process, tolerated(&warnings, Vec::new())).await
 }
@@ -298,7 +298,7 @@ async fn undo_request(setup: &CheckSetup) -> CaseResult {
 /// Executes an action that the user has named with `--try`, and its undo. `Always` goes first, because with
 /// `Auto` a provider may leave the effect in place.
 async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResult {
-    let declared = setup.schema.actions.get(action).ok_or_else(|| format!("`{action}` is not declared"))?;
+    let declared = setup.schema.actions.get(action).ok_or_else(|| format!("the action `{action}` is not declared in the schema"))?;
     let attrs = declared.attrs.check(attrs).map_err(|errors| {
         format!("the attributes of `{action}` do not match the schema: {}", ValidationError::join(&errors))
     })?;
@@ -328,7 +328,8 @@ async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResul
 
         let Some(undo) = done.value.undo else {
             if declared.returns_undo == Some(true) {
-                odd.push("it declares that it returns an undo, but returned none".to_owned());
+                odd.push("the schema declares that the action can be undone, but the provider returned no undo \
+                    action".to_owned());
             }
             // Don't execute it again, because it couldn't be undone.
             break;
@@ -357,7 +358,7 @@ async fn execute_undo(
     if let Err(error) = answer.execute()
         && !error.code.is_undone()
     {
-        return Err(Verdict::Bad(format!("the undo `{back}`: {error}")));
+        return Err(Verdict::Bad(format!("the undo action `{back}` failed: {error}")));
     }
     Ok(())
 }
@@ -368,7 +369,7 @@ async fn shutdown(setup: &CheckSetup) -> CaseResult {
 
     match process.end(EXIT_TIMEOUT).await? {
         TestedExit::Success => Ok(Verdict::Good),
-        TestedExit::Other(other) => Ok(Verdict::Odd(format!("it {other}"))),
+        TestedExit::Other(other) => Ok(Verdict::Odd(format!("the provider {other}"))),
     }
 }
 
@@ -383,7 +384,7 @@ async fn run_extensions(setup: &CheckSetup, report: &mut CheckReport) {
     let skipped = || -> CaseResult { Ok(Verdict::Skipped("not declared".to_owned())) };
 
     let result = if has(Extension::MaxInFlight) { in_flight(setup).await } else { skipped() };
-    report.add("in flight", "handles as many calls at a time as it declares", result);
+    report.add("in flight", "handles as many concurrent calls as it declares", result);
 
     let result = if has(Extension::Ping) { ping(setup).await } else { skipped() };
     report.add("ping", "answers pings", result);
@@ -413,7 +414,7 @@ async fn in_flight(setup: &CheckSetup) -> CaseResult {
 
     let deadline = Instant::now() + setup.timeout;
     for id in ids {
-        process.answer(id, deadline).await.map_err(|error| format!("with {many} open: {error}"))?;
+        process.answer(id, deadline).await.map_err(|error| format!("with {many} concurrent calls: {error}"))?;
     }
     still_answers(setup, &mut process, Verdict::Good).await
 }
@@ -441,7 +442,7 @@ async fn lookup(setup: &CheckSetup) -> CaseResult {
     let reply = process.ask(Call::Lookup { key }, setup.timeout).await?;
     match reply.lookup().map_err(|error| error.to_string())?.value {
         LookupResult::Absent => still_answers(setup, &mut process, Verdict::Good).await,
-        _ => Err(Verdict::Bad("it reported a known key".to_owned())),
+        _ => Err(Verdict::Bad("the provider did not return `absent` for a key that was never used".to_owned())),
     }
 }
 

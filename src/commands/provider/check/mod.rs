@@ -32,23 +32,23 @@ const MAX_IN_FLIGHT: u32 = 64;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "Starts the program several times, configures it and sends invalid requests; actions are \
-only executed with --try. It succeeds if no problem is found."
+    after_help = "Starts the provider several times, configures it and sends invalid requests. Actions are \
+        only executed with --try. Exits with status 0 if no problem is found."
 )]
 pub struct ProviderCheckArgs {
-    /// The provider's program
+    /// The provider's executable
     #[arg(value_name = "PROGRAM")]
     pub program: PathBuf,
-    /// Its configuration: a JSON object, or @ and the name of a file with one
+    /// The provider's configuration: a JSON object, or @FILE to read it from a file
     #[arg(long, value_name = "JSON", default_value = "{}")]
     pub config: String,
-    /// Execute this action with these attributes, then undo it: ACTION=JSON; may be given several times
+    /// Execute this action with these attributes, then undo it; may be repeated
     #[arg(long = "try", value_name = "ACTION=JSON")]
     pub tries: Vec<String>,
-    /// Maximum time for a response
+    /// Timeout for each response
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = parse_cfg_duration)]
     pub timeout: Duration,
-    /// One JSON object instead of a table
+    /// Print one JSON object instead of a table
     #[arg(long)]
     pub json: bool,
 }
@@ -115,7 +115,7 @@ type Tries = Vec<(String, Members)>;
 enum JsonArgumentError {
     #[error("cannot read {file}: {error}")]
     Read { file: String, error: std::io::Error },
-    #[error("{option} must be a JSON object, or @ and the name of a file with one: {why}")]
+    #[error("{option} must be a JSON object, or @FILE for a file that contains one: {why}")]
     NotAnObject { option: &'static str, why: String },
 }
 
@@ -183,7 +183,7 @@ async fn check(settings: ProviderSettings, config: Members, tries: Tries, timeou
     let hello = match schema.extensions.as_ref().map(|declared| offer.agree(declared)).transpose() {
         Ok(hello) => hello,
         Err(error) => {
-            let expected = "requires only extensions that this host supports";
+            let expected = "requires only protocol extensions that Quartermaster supports";
             report.add("require", expected, Err(Verdict::Bad(error.message)));
             return report;
         }

@@ -70,7 +70,7 @@ impl TestedProcess {
         let deadline = Instant::now() + START_TIMEOUT;
         let (leader, Pipes { stdin, stdout, stderr }) = GroupLeader::start(launch, &mark, deadline)
             .await
-            .map_err(|error| format!("it could not be started: {error}"))?;
+            .map_err(|error| format!("the provider could not be started: {error}"))?;
 
         Ok(Self {
             leader,
@@ -122,7 +122,7 @@ impl TestedProcess {
                 if let Some(pipe) = &mut stdin
                     && let Err(error) = pipe.write_all(piece).await
                 {
-                    return Err(format!("it stopped reading its input: {error}"));
+                    return Err(format!("the provider stopped reading its standard input: {error}"));
                 }
                 tokio::task::yield_now().await;
             }
@@ -159,9 +159,9 @@ impl TestedProcess {
 
             match timeout_at(deadline, self.output.read()).await {
                 Ok(Ok(true)) => {}
-                Ok(Ok(false)) => return Err(Unanswered::Silent("it ended without a response")),
+                Ok(Ok(false)) => return Err(Unanswered::Silent("the provider exited without a response")),
                 Ok(Err(error)) => return Err(Unanswered::Wrong(error)),
-                Err(_) => return Err(Unanswered::Silent("no response in time")),
+                Err(_) => return Err(Unanswered::Silent("no response in time (--timeout)")),
             }
         }
     }
@@ -175,9 +175,9 @@ impl TestedProcess {
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), String> {
         match &mut self.stdin {
             Some(pipe) => {
-                pipe.write_all(bytes).await.map_err(|error| format!("it stopped reading its input: {error}"))
+                pipe.write_all(bytes).await.map_err(|error| format!("the provider stopped reading its standard input: {error}"))
             }
-            None => Err("its input is closed".to_owned()),
+            None => Err("the provider's standard input is closed".to_owned()),
         }
     }
 
@@ -185,7 +185,7 @@ impl TestedProcess {
     /// response.
     pub fn check_lines(&self) -> Result<(), Verdict> {
         match self.output.wrong_line {
-            Some(what) => Err(Verdict::StopsOrchard(format!("it wrote {what}"))),
+            Some(what) => Err(Verdict::StopsOrchard(format!("the provider wrote {what} to standard output"))),
             None => Ok(()),
         }
     }
@@ -205,13 +205,13 @@ impl TestedProcess {
                     return match succeeded {
                         Ok(true) => Ok(TestedExit::Success),
                         Ok(false) => Ok(TestedExit::Other(self.leader.how_it_ended())),
-                        Err(error) => Err(format!("could not wait for its end: {error}")),
+                        Err(error) => Err(format!("could not wait for the provider to exit: {error}")),
                     };
                 }
                 // Keep reading, so that a full pipe doesn't block its exit.
                 read = self.output.read(), if self.output.is_open() => { read?; }
                 () = sleep_until(deadline) => {
-                    return Err(self.with_stderr(&format!("it did not end within {}", rounded(timeout))));
+                    return Err(self.with_stderr(&format!("the provider did not exit within {}", rounded(timeout))));
                 }
             }
         }
@@ -271,7 +271,7 @@ impl ProcessOutput {
             let wrong = match decoded.value {
                 _ if line.starts_with("\u{feff}".as_bytes()) => Some("a byte-order mark"),
                 Frame::Blank => Some("a blank line"),
-                Frame::Dropped => Some("a frame without an id"),
+                Frame::Dropped => Some("a message without an id"),
                 Frame::Reply(_) | Frame::Progress(_) => None,
             };
             self.wrong_line = self.wrong_line.or(wrong);

@@ -161,7 +161,7 @@ impl ScenarioRun<'_> {
                 &self.session.output,
                 INTERRUPTED,
                 &[("signal", signal.into())],
-                &format!("{signal}: the run is cancelled"),
+                &format!("{signal}: the run is canceled"),
             );
         }
         for step in skipped {
@@ -242,7 +242,7 @@ impl ScenarioRun<'_> {
                 };
                 emit_step(output, "unknown", step, &[("why", why.as_str().into())], &format!(": {why}"));
             }
-            None => self.view.failed(output, step, "it was cancelled before it was sent"),
+            None => self.view.failed(output, step, "the action was canceled before it was sent to the provider"),
         }
         Ok(false)
     }
@@ -309,7 +309,7 @@ async fn validate(
         for diagnostic in diagnostics {
             let line = line_of(&diagnostic.path.0, &action.attrs).unwrap_or(action.line);
             let complaint = ValidationError { path: diagnostic.path, message: diagnostic.message };
-            let what = format!("action.{}: {complaint} (says the provider `{provider}`)", action.step);
+            let what = format!("action.{}: {complaint} (reported by the provider `{provider}`)", action.step);
             if diagnostic.severity == DiagnosticSeverity::Error {
                 faults.error(line, what);
             } else {

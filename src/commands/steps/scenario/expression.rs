@@ -133,7 +133,7 @@ struct Translator<'a> {
 impl Translator<'_> {
     fn unsupported<T>(&mut self, what: &str) -> Option<T> {
         self.faults
-            .reject(self.line, format!("{what} is not supported; docs/reference/scenarios.md lists what is"))
+            .reject(self.line, format!("{what} is not supported; docs/reference/scenarios.md lists the supported syntax"))
     }
 
     /// Translates a nested expression, and keeps track of its line and depth.
@@ -144,7 +144,7 @@ impl Translator<'_> {
 
         let template = if self.depth > MAX_DEPTH {
             self.faults
-                .reject(self.line, format!("the expression has more than {MAX_DEPTH} levels: simplify it"))
+                .reject(self.line, format!("the expression is nested more than {MAX_DEPTH} levels deep: simplify it"))
         } else {
             self.translate(hcl)
         };
@@ -250,7 +250,7 @@ impl Translator<'_> {
     /// Translates a path such as `var.hosts[0].name`.
     fn traversal(&mut self, traversal: &Traversal) -> Option<StepTemplate> {
         let Hcl::Variable(root) = &traversal.expr else {
-            return self.unsupported("access to a part of a value that is not a reference");
+            return self.unsupported("attribute or index access on anything other than a reference");
         };
 
         let index = |index: u64| Segment::Index(usize::try_from(index).unwrap_or(usize::MAX));
@@ -261,7 +261,7 @@ impl Translator<'_> {
                 TraversalOperator::Index(Hcl::String(name)) => Segment::Key(name.value().clone()),
                 TraversalOperator::Index(Hcl::Number(number)) => match number.value().as_u64() {
                     Some(number) => index(number),
-                    None => return self.faults.reject(self.line, "an index must be a whole number from 0"),
+                    None => return self.faults.reject(self.line, "an index must be a non-negative integer"),
                 },
                 TraversalOperator::LegacyIndex(number) => index(*number.value()),
                 TraversalOperator::Index(_) => return self.unsupported("a computed index"),

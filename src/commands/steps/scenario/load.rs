@@ -184,7 +184,7 @@ async fn schemas(scenario: &Scenario, config: &Config, faults: &mut LineFaults) 
                 let help = provider
                     .install_hint
                     .as_deref()
-                    .unwrap_or("test it with `quartermaster provider check PROGRAM`");
+                    .unwrap_or("test the provider with `quartermaster provider check PROGRAM`");
                 faults.error(
                     line,
                     format!("the provider `{name}` cannot be used: {}\n  {help}", explained(&error)),

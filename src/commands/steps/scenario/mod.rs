@@ -43,10 +43,10 @@ pub enum ScenarioCommand {
     /// Show what an HCL scenario would do, without executing anything
     #[command(hide = true)]
     Plan(PlanArgs),
-    /// Execute an HCL scenario, and record it
+    /// Execute an HCL scenario, and write a run record
     #[command(hide = true)]
     Apply(ApplyArgs),
-    /// Undo a run, using its record
+    /// Undo the actions in a run record
     #[command(hide = true)]
     Undo(ScenarioUndoArgs),
 }
@@ -62,7 +62,7 @@ pub struct ScenarioArgs {
     scenario: Option<String>,
     #[command(flatten)]
     variables: VariableArgs,
-    /// Has no effect, because nothing is colored
+    /// Has no effect, because the output is never colored
     #[arg(long)]
     no_color: bool,
 }
@@ -80,20 +80,20 @@ pub struct PlanArgs {
 pub struct ApplyArgs {
     #[command(flatten)]
     input: ScenarioArgs,
-    /// If an action fails: start no other, continue with those that do not depend on it, or undo the finished
-    /// ones
+    /// What to do if an action fails: start no further actions, continue with those that do not depend on it, or
+    /// undo the completed actions
     #[arg(long, value_enum, default_value_t = OnFailure::Stop)]
     on_failure: OnFailure,
-    /// What happens to the finished actions after SIGINT or SIGTERM
+    /// What happens to the completed actions after SIGINT or SIGTERM
     #[arg(long, value_enum, default_value_t = OnInterrupt::Undo)]
     on_interrupt: OnInterrupt,
-    /// Folder for the record of the run, which `undo` needs
+    /// Directory for the run record, which `undo` needs
     #[arg(long, value_name = "DIR", default_value = ".")]
     record_dir: PathBuf,
-    /// Write no record, so that the run cannot be undone later
+    /// Do not write a run record; the run then cannot be undone later
     #[arg(long)]
     no_record: bool,
-    /// The key that encrypts secrets in the record [default: quartermaster/record.key in XDG_STATE_HOME]
+    /// The key that encrypts secrets in the run record [default: quartermaster/record.key in XDG_STATE_HOME]
     #[arg(long, value_name = "FILE")]
     record_key: Option<PathBuf>,
     #[command(flatten)]
@@ -101,16 +101,16 @@ pub struct ApplyArgs {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-#[command(after_help = "Variables are taken from the record. Sensitive ones must be given again.")]
+#[command(after_help = "Variables are read from the run record. Sensitive variables must be provided again.")]
 pub struct ScenarioUndoArgs {
     #[command(flatten)]
     undo: UndoArgs,
     #[command(flatten)]
     variables: VariableArgs,
-    /// The key that encrypted the secrets in the record [default: quartermaster/record.key in XDG_STATE_HOME]
+    /// The key that encrypted the secrets in the run record [default: quartermaster/record.key in XDG_STATE_HOME]
     #[arg(long, value_name = "FILE")]
     record_key: Option<PathBuf>,
-    /// Has no effect, because nothing is colored
+    /// Has no effect, because the output is never colored
     #[arg(long)]
     no_color: bool,
 }
@@ -131,7 +131,7 @@ enum OnInterrupt {
 pub fn run(command: &ScenarioCommand) -> Exit {
     let note = |name| {
         say(&format!(
-            "note: `quartermaster {name}` is an old form; for YAML steps, use `quartermaster steps {name}`\n"
+            "note: `quartermaster {name}` is a legacy command; for YAML steps, use `quartermaster steps {name}`\n"
         ));
     };
 

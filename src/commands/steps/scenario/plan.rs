@@ -52,9 +52,9 @@ fn to_text(name: &str, plan: &Plan) -> String {
 
         let _ = match (&action.teardown, schema.returns_undo) {
             (Some(teardown), _) => writeln!(out, "   undone by {}", teardown.kind),
-            (None, Some(true)) => writeln!(out, "   undone as the provider specifies"),
+            (None, Some(true)) => writeln!(out, "   can be undone by the provider"),
             (None, Some(false)) => writeln!(out, "   cannot be undone"),
-            (None, None) => writeln!(out, "   undone if the provider specifies how"),
+            (None, None) => writeln!(out, "   can be undone only if the provider returns an undo action"),
         };
     }
 

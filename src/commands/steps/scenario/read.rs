@@ -57,7 +57,7 @@ impl Reader<'_> {
     }
 
     fn scenario(&mut self, block: &Block) -> Option<Scenario> {
-        let [name] = self.labels(block, "one name")?;
+        let [name] = self.labels(block, "exactly one label, its name")?;
         let mut scenario = Scenario { name, ..Scenario::default() };
 
         let body = &block.body;
@@ -101,7 +101,7 @@ impl Reader<'_> {
     }
 
     fn required_providers(&mut self, block: &Block, scenario: &mut Scenario) {
-        self.labels::<0>(block, "no name");
+        self.labels::<0>(block, "no label");
         for attribute in self.attributes(&block.body, &[]) {
             let line = self.source.line(attribute);
             let name = attribute.key.as_str();
@@ -127,7 +127,7 @@ impl Reader<'_> {
 
     /// Reads a `provider` block, which has the configuration of a required provider.
     fn provider(&mut self, block: &Block, scenario: &mut Scenario) {
-        let Some([name]) = self.labels(block, "one name") else { return };
+        let Some([name]) = self.labels(block, "exactly one label, its name") else { return };
         let line = self.source.line(block);
         let config = self.expressions(&block.body);
 
@@ -147,7 +147,7 @@ impl Reader<'_> {
     }
 
     fn variable(&mut self, block: &Block) -> Option<(String, Variable)> {
-        let [name] = self.labels(block, "one name")?;
+        let [name] = self.labels(block, "exactly one label, its name")?;
         let mut variable =
             Variable { line: self.source.line(block), ty: Type::Any, default: None, sensitive: false };
 
@@ -169,7 +169,7 @@ impl Reader<'_> {
     }
 
     fn output(&mut self, block: &Block) -> Option<Output> {
-        let [name] = self.labels(block, "one name")?;
+        let [name] = self.labels(block, "exactly one label, its name")?;
 
         let mut value = None;
         let mut sensitive = false;
@@ -280,7 +280,7 @@ fn known(names: &str) -> String {
 }
 
 fn repeated(kind: &str, name: &str) -> String {
-    format!("a second {kind} is called `{name}`: rename one of them")
+    format!("a second {kind} is named `{name}`: rename one of them")
 }
 
 pub(crate) fn not_required(name: &str) -> String {

@@ -19,7 +19,7 @@ const MAX_ATTEMPTS: u32 = 100;
 
 impl Reader<'_> {
     pub fn action(&mut self, block: &Block) -> Option<Action> {
-        let [kind, name] = self.labels(block, "a type and a name")?;
+        let [kind, name] = self.labels(block, "two labels, a type and a name")?;
         let mut action = Action {
             line: self.source.line(block),
             step: format!("{kind}.{name}"),
@@ -102,7 +102,7 @@ impl Reader<'_> {
         if let Some(block) = self.single(body, "teardown") {
             // Without a label, the teardown is an action of the same type.
             let label = if block.is_labeled() {
-                self.labels::<1>(block, "at most one name, that of an action")
+                self.labels::<1>(block, "at most one label, the action to run")
             } else {
                 None
             };

@@ -46,7 +46,7 @@ pub fn constant(expression: &Expression, faults: &mut LineFaults) -> Option<Valu
     if let Some((line, reference)) = expression.references.first() {
         return faults.reject(
             *line,
-            format!("`{reference}`: references cannot be used here; write the value, a string in quotes"),
+            format!("`{reference}`: references cannot be used here; write a literal value, and put strings in quotes"),
         );
     }
     Values::default().evaluate(expression, faults)?.value.known().cloned()
@@ -129,15 +129,15 @@ impl Values {
                 );
             }
             _ if self.without_outputs.contains(name) => return "the action declares no outputs".to_owned(),
-            ("var", "") => return "name a variable: var.NAME".to_owned(),
-            ("action", "") => return "name an action: action.TYPE.NAME".to_owned(),
+            ("var", "") => return "incomplete reference: write var.NAME".to_owned(),
+            ("action", "") => return "incomplete reference: write action.TYPE.NAME".to_owned(),
             ("var", _) => "variable",
             ("action", _) => "action",
             ("self", _) => return "`self` can only be used in a `teardown`".to_owned(),
             ("component", _) => return "components are not supported".to_owned(),
             _ => {
                 return format!(
-                    "there is no `{root}`: a reference begins with var or action, and a string is in quotes"
+                    "there is no `{root}`: start a reference with `var` or `action`, or put a string in quotes"
                 );
             }
         };
@@ -145,7 +145,7 @@ impl Values {
         let known = self.scope.roots.keys().filter_map(|known| known.strip_prefix(root)?.strip_prefix('.'));
         match near(rest, known) {
             Some(nearest) => format!("there is no {kind} `{rest}`; did you mean `{nearest}`?"),
-            None => format!("there is no {kind} `{rest}`: add its block"),
+            None => format!("there is no {kind} `{rest}`: add a block that declares it"),
         }
     }
 

@@ -28,7 +28,7 @@ const LIMITS: Limits = Limits { max_bytes: MAX_BYTES, max_depth: MAX_DEPTH, max_
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub struct VariableArgs {
-    /// The value of a variable. Other users can see command lines, so put secrets in a file or in QM_VAR_NAME
+    /// Set a variable. Other users can see command lines, so put secrets in a file or in QM_VAR_NAME
     #[arg(long, value_name = "NAME=VALUE")]
     var: Vec<SecretString>,
     /// A file with `name = value` lines, or a JSON object if its name ends in .json. Later files take
@@ -68,7 +68,7 @@ impl VariableArgs {
         if let Some(resumed) = resumed {
             for (name, value) in &resumed.recorded.values {
                 given
-                    .insert(name.clone(), GivenValue { from: "the record".to_owned(), value: value.clone() });
+                    .insert(name.clone(), GivenValue { from: "the run record".to_owned(), value: value.clone() });
             }
         }
         given.extend(self.given(scenario)?);
@@ -89,11 +89,11 @@ impl VariableArgs {
                     Err(found) => {
                         let why = ValidationError::join(&found);
                         errors
-                            .push(format!("{from}: the variable `{name}` is of type {}: {why}", variable.ty));
+                            .push(format!("{from}: the variable `{name}` must be of type {}: {why}", variable.ty));
                         None
                     }
                 },
-                (None, _) if is_lost => missing(name, variable, "cannot be read from the record", faults),
+                (None, _) if is_lost => missing(name, variable, "cannot be read from the run record", faults),
                 (None, None) => missing(name, variable, "has no value and no default", faults),
                 (None, Some(default)) => default_value(name, &variable.ty, default, faults),
             };
@@ -153,7 +153,7 @@ fn default_value(name: &str, ty: &Type, default: &Expression, faults: &mut LineF
     match validate(ty, &value) {
         Ok(value) => Some(value),
         Err(errors) => faults
-            .reject(default.line, format!("the default of `{name}`: {}", ValidationError::join(&errors))),
+            .reject(default.line, format!("the default of `{name}` is invalid: {}", ValidationError::join(&errors))),
     }
 }
 
@@ -197,7 +197,7 @@ fn from_json(text: &str, file: &Path) -> Result<Vec<(String, GivenValue)>, Steps
     let invalid = |why: String| StepsError::Usage(format!("{shown} must contain a JSON object: {why}"));
     let members = match Value::from_json(text, &LIMITS) {
         Ok(Value::Object(members)) => members,
-        Ok(other) => return Err(invalid(format!("it is {}", other.kind()))),
+        Ok(other) => return Err(invalid(format!("found {}", other.kind()))),
         Err(error) => return Err(invalid(error.to_string())),
     };
 

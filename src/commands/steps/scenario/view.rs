@@ -134,7 +134,7 @@ impl RunView for ScenarioView {
             RunEvent::Permanent(StepEntry { step, provider, .. }) => {
                 warn(
                     output,
-                    &format!("action.{step} cannot be undone: the provider `{provider}` returned no undo"),
+                    &format!("action.{step} cannot be undone: the provider `{provider}` returned no undo action"),
                 );
             }
             RunEvent::Warning(what) => warn(output, what),
