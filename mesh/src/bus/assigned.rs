@@ -111,7 +111,8 @@ impl AssignmentWatcher {
     pub fn new(bus: Bus, node: Option<&str>, pins: Vec<PublicNkey>, seen: Seen) -> Self {
         if pins.is_empty() {
             tracing::warn!(
-                "no controller key is configured: assignments in the bucket are trusted without a signature; set `--pin`"
+                "no controller key is pinned, so assignments on the broker are trusted without a signature; \
+                 set `--pin` to the controller's public key"
             );
         }
 
@@ -197,7 +198,7 @@ impl AssignmentWatcher {
                         tracing::warn!(
                             key,
                             why,
-                            "ignoring an invalid assignment; the earlier one stays in use"
+                            "ignoring an invalid module assignment; the previous assignment stays in use"
                         );
                         Some(Assigned::Refused { key, version: refusal.version() })
                     }
@@ -207,7 +208,8 @@ impl AssignmentWatcher {
             BucketEvent::Deleted(key) if is_pinned => {
                 tracing::warn!(
                     key,
-                    "an assignment disappeared without a signed removal; the earlier one stays in use"
+                    "a module assignment disappeared from the broker without a signed removal; the previous \
+                     assignment stays in use"
                 );
                 None
             }
@@ -219,8 +221,8 @@ impl AssignmentWatcher {
                 tracing::warn!(
                     keys,
                     seconds = wait.as_secs(),
-                    "the bucket of assignments was lost or restored from a backup: nothing will be removed \
-                     for a while. Repeat the assignments made since the backup"
+                    "the broker's bucket of assignments was lost or restored from a backup, so module \
+                     removals are paused for a while. Repeat the assignments made since the backup"
                 );
 
                 // With pins, the delayed removals will be ignored anyway, so callers needn't wait for them.
@@ -264,7 +266,7 @@ impl AssignmentWatcher {
             return Ok(Assigned::Gone(key.to_owned()));
         };
         for place in unknown {
-            tracing::warn!(key, place, "ignoring an unknown member of a plan");
+            tracing::warn!(key, place, "ignoring an unknown field in a module's plan");
         }
         Ok(Assigned::Put { key: key.to_owned(), assignment: Box::new(assignment), value, revision })
     }

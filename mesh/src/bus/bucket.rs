@@ -229,9 +229,9 @@ impl Entries {
         }
 
         let entry = if is_misdirected {
-            Err("it is a broker response that was written into the bucket")
+            Err("the entry is a broker response that was written into the bucket")
         } else if has_newer_format {
-            Err("its format needs a newer version of quartermaster-mesh")
+            Err("the entry's format needs a newer version of quartermaster-mesh")
         } else {
             Ok(entry)
         };

@@ -442,9 +442,9 @@ enum Delivered {
 pub enum ConsumerError {
     #[error("the bucket does not exist")]
     NoStream,
-    #[error("the consumer exists already")]
+    #[error("the consumer already exists")]
     Taken,
-    #[error("the broker refused the consumer with code {code}")]
+    #[error("the broker refused to create the consumer (error code {code})")]
     Refused {
         /// JetStream error code.
         code: u64,

@@ -24,7 +24,7 @@ const VAULT_KEY: &str = "vault-key: ";
 pub enum CredentialsError {
     #[error("failed to read the credentials file {}", path.display())]
     Read { path: PathBuf, source: std::io::Error },
-    #[error("the credentials file {} does not contain a user seed", path.display())]
+    #[error("the credentials file {} does not contain a user NKey seed", path.display())]
     NoSeed { path: PathBuf },
 }
 
@@ -107,7 +107,7 @@ impl Credentials {
 
     /// Returns the login data, with the broker's nonce signed.
     pub(super) fn login(&self, nonce: &[u8]) -> Result<Auth, AuthError> {
-        let pair = KeyPair::from_seed(&self.seed).map_err(|_| AuthError::new("the seed is not valid"))?;
+        let pair = KeyPair::from_seed(&self.seed).map_err(|_| AuthError::new("the NKey seed is not valid"))?;
         let signature = pair.sign(nonce).map_err(|_| AuthError::new("could not sign the nonce"))?;
 
         let mut auth = Auth::new();

@@ -60,7 +60,8 @@ pub(crate) async fn read_current(
             Err(error) => return Err(error),
         }
 
-        tracing::debug!(component = "mesh", stream = target.stream, "a broker is behind, will read again");
+        tracing::debug!(component = "mesh", stream = target.stream, "a broker's replica of the stream is out \
+            of date, will read again");
         sleep(RETRY_DELAY).await;
     }
     Err(ConsumerError::Unreadable)
@@ -80,7 +81,7 @@ async fn newest_revision(bus: &Bus, target: &StreamFilter) -> Result<Option<u64>
     while Instant::now() < deadline {
         let reply = bus.jetstream().request(subject.clone(), &request).await;
 
-        match reply.or_log("ask the leader of a stream") {
+        match reply.or_log("query the leader of a stream") {
             Some(Response::Ok(NewestReply { message })) => return Ok(Some(message.seq)),
             Some(Response::Err { error }) => match error.error_code() {
                 ErrorCode::NO_MESSAGE_FOUND => return Ok(None),

@@ -105,7 +105,7 @@ async fn read_matching(bus: &Bus, bucket: &str, keys: &str) -> Result<Vec<Bucket
     if WRITTEN_BY_CLIENTS.contains(&bucket) {
         found.retain(|entry| {
             let Err(error) = entry.check_format(bucket) else { return true };
-            tracing::warn!(component = "mesh", %error, "skipping an entry");
+            tracing::warn!(component = "mesh", %error, "skipping a bucket entry that cannot be read");
             false
         });
     } else {
@@ -212,7 +212,8 @@ pub(crate) async fn load_readable<T: DeserializeOwned>(
 
         match read() {
             Ok(record) => records.push(record),
-            Err(error) => tracing::warn!(component = "mesh", key = entry.key, %error, "skipping an entry"),
+            Err(error) => tracing::warn!(component = "mesh", key = entry.key, %error, "skipping a bucket \
+                entry that cannot be read"),
         }
     }
     Ok(records)

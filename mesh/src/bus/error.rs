@@ -13,7 +13,7 @@ use crate::wire::accounts::Account;
 pub(crate) enum BrokerError {
     #[error("could not connect to the broker at {servers}")]
     Away { servers: String, source: ConnectError },
-    #[error("the broker refused the login of {account}")]
+    #[error("the broker rejected the credentials of {account}")]
     Login { account: String },
     /// The broker's version of nats-server is too old for this mesh.
     #[error("{0}")]
@@ -25,7 +25,7 @@ pub(crate) enum BrokerError {
     #[error("the broker refused {what}: {why}")]
     Refused { what: String, why: String },
     /// A compare-and-swap was lost.
-    #[error("{0} was changed by somebody else at the same time")]
+    #[error("{0} was changed by another client at the same time")]
     Changed(String),
     #[error("{what} is damaged")]
     Damaged { what: String, source: std::io::Error },
@@ -47,7 +47,7 @@ impl BrokerError {
     /// Logs what the NATS client says, which operators only need for debugging.
     pub(crate) fn no_answer(what: impl Into<String>, cause: &dyn std::fmt::Display) -> Self {
         let what = what.into();
-        tracing::debug!(component = "mesh", what, %cause, "a request got no answer");
+        tracing::debug!(component = "mesh", what, %cause, "a request to the broker got no response");
         Self::NoAnswer(what)
     }
 }

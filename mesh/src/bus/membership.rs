@@ -100,7 +100,7 @@ fn saved_jwt(file: &Path, credentials: &Credentials) -> Option<String> {
 impl Membership {
     /// Checks the keys that a machine has learned. Without them, it would trust a retired key again.
     pub(crate) fn check_pins(state: &Path) -> std::io::Result<()> {
-        let remedy = "restore it from a backup, or delete it and let this machine join again";
+        let remedy = "restore the file from a backup, or delete it and join this machine to the mesh again";
         format::check_readable::<LearnedPins>(format::CURRENT, &state.join(PINS), remedy)
     }
 
@@ -196,9 +196,10 @@ impl Membership {
                 Err(error) if attempts.is_multiple_of(WARN_EVERY) => tracing::warn!(
                     component = "join",
                     error = causes(&error),
-                    "could not renew the login for the broker, will retry"
+                    "could not renew this machine's broker credentials, will retry"
                 ),
-                Err(error) => tracing::debug!(component = "join", error = causes(&error), "not renewed yet"),
+                Err(error) => tracing::debug!(component = "join", error = causes(&error), "the broker \
+                    credentials are not renewed yet"),
             }
 
             sleep(RetryDelays::NO_ANSWER.delay(attempts)).await;
@@ -223,7 +224,8 @@ impl Membership {
         let text = encode(&format::Versioned { format: format::CURRENT, content: &learned });
         durable::replace(&file, &text).map_err(|source| RenewError::Write { file, source })?;
 
-        tracing::info!(component = "join", pin = %succession.pin, "the controller has a new key");
+        tracing::info!(component = "join", pin = %succession.pin, "the controller key was replaced; pinned \
+            the new public key");
         *bus.pins.lock() = Some(learned.pins);
         login.join_login = Some(learned.login);
         Ok(())
@@ -254,13 +256,14 @@ impl Membership {
         let jwt = jwt.ok_or(RenewError::Removed)?;
 
         if let Err(error) = durable::replace(&self.file, jwt.as_bytes()) {
-            tracing::warn!(component = "join", file = %self.file.display(), %error, "could not save the renewed login");
+            tracing::warn!(component = "join", file = %self.file.display(), %error, "could not save the \
+                renewed broker credentials");
         }
 
         let renewed = LoginClaims::read(&jwt);
         login.jwt = Some(jwt);
         self.login.send_replace(login);
-        tracing::info!(component = "join", "renewed the login for the broker");
+        tracing::info!(component = "join", "renewed this machine's broker credentials");
 
         if bus.is_connected() {
             // Fails only if the connection is being closed.

@@ -146,7 +146,9 @@ impl ConnectionState {
             if !was_refused {
                 tracing::info!(
                     component = "client",
-                    "reading with consumers, which cost the broker more: run `quartermaster-mesh init` to add the permissions"
+                    "this account lacks the permissions to read through `serve`, so it uses JetStream \
+                     consumers, which put more load on the broker: run `quartermaster-mesh init` to add the \
+                     permissions"
                 );
             }
             return;
@@ -215,7 +217,8 @@ impl Bus {
             tracing::warn!(
                 component = "client",
                 servers,
-                "the connection to the broker has no TLS, so another server could intercept this login: use --server tls://HOST:PORT"
+                "the connection to the broker does not use TLS, so the credentials could be intercepted: use \
+                 --server tls://HOST:PORT"
             );
         }
 
@@ -282,7 +285,8 @@ impl Bus {
 
         let last_logged = std::mem::replace(&mut *self.old_broker.lock(), error.clone());
         if last_logged != error {
-            tracing::error!(component = "client", error, "upgrade the broker");
+            tracing::error!(component = "client", error, "the broker's version of nats-server is too old: \
+                upgrade the broker");
         }
     }
 
@@ -306,7 +310,8 @@ impl Bus {
         if !was_unpaced {
             tracing::warn!(
                 component = "client",
-                "reading without flow control: run `quartermaster-mesh init` to add the permission"
+                "reading from the broker without flow control, because this account lacks the permission: run \
+                 `quartermaster-mesh init` to add it"
             );
         }
         true

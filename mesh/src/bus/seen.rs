@@ -31,7 +31,8 @@ pub enum EntryError {
     #[error(transparent)]
     Signature(#[from] SignatureError),
     #[error(
-        "its serial {serial} is older than {last}: the bucket was restored from a backup, or somebody replayed an old entry"
+        "the entry's serial number {serial} is lower than the last one seen, {last}: the bucket was restored \
+         from a backup, or an old entry was replayed"
     )]
     Replayed { serial: u64, last: u64 },
 }
@@ -182,7 +183,8 @@ fn set_aside(file: &Path, unreadable: usize, read_error: Option<io::Error>) {
     let error = read_error.map(|error| error.to_string());
     tracing::error!(component = "client",
         file = %file.display(), unreadable, error, kept,
-        "some entries about the last seen versions cannot be read: older assignments and values might be accepted as new"
+        "part of the file that records the last seen versions cannot be read, so outdated assignments and \
+         values might be accepted as new"
     );
 }
 
@@ -251,7 +253,8 @@ impl Seen {
 
         if let Err(error) = durable::replace(&self.file, &text) {
             self.state.lock().note_change(true);
-            tracing::warn!(component = "client", file = %self.file.display(), %error, "failed to save the last seen versions");
+            tracing::warn!(component = "client", file = %self.file.display(), %error, "could not save the \
+                file that records the last seen versions of assignments and values");
         }
     }
 
@@ -506,7 +509,7 @@ mod tests {
         seen.save();
         for seen in [seen, Seen::open(file)] {
             let refused = verify_entry(&seen, &signed(5, "{}")).unwrap_err().to_string();
-            assert!(refused.contains("older than 7"), "{refused}");
+            assert!(refused.contains("lower than the last one seen, 7"), "{refused}");
         }
     }
 }

@@ -307,7 +307,7 @@ mod tests {
             check_plan(FORGE.as_bytes(), None, Some(&templates("${config:a}\n${foo:b}\n${secret:c}")));
         let expected = [
             "template `sub/a`, line 2: foo b: unknown kind of placeholder",
-            "template `sub/a`, line 3: secret c: the plan has no such secret",
+            "template `sub/a`, line 3: secret c: the module's plan does not list this secret",
         ];
         assert_eq!(findings.faults, expected);
         assert_eq!(findings.unknown, ["odd"]);
@@ -383,7 +383,7 @@ mod tests {
         let found = faults(bad.path());
         assert_eq!(found.len(), 3, "{found:?}");
         assert!(found[0].contains("`db.x` is not a valid provider name"), "{found:?}");
-        assert_eq!(found[2], "provisions[0].provider: the catalogue has no module `db`");
+        assert_eq!(found[2], "provisions[0].provider: the module catalog has no module `db`");
         // A single module is checked in the same way, by its folder or its file.
         let alone = bad.path().join("db.x");
         for path in [alone.join(MODULE), alone] {

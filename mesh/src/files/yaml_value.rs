@@ -91,7 +91,7 @@ impl Writer<'_> {
                 self.json.push(',');
             }
             if !seen.insert(text) {
-                return Err("has a key twice");
+                return Err("has a duplicate key");
             }
 
             // A key has no style, so only the source shows whether it was written without quotes.

@@ -71,11 +71,11 @@ pub(crate) async fn serve<F: Future<Output = ()>>(
     let begin = |stream: UnixStream| match stream.peer_cred() {
         Ok(peer) if is_allowed(peer.uid()) => Some(handle(stream)),
         Ok(peer) => {
-            tracing::warn!(uid = peer.uid(), "closed a connection of a user who may not connect");
+            tracing::warn!(uid = peer.uid(), "closed a socket connection from a user who is not allowed to connect");
             None
         }
         Err(error) => {
-            tracing::warn!(%error, "closed a connection of an unknown user");
+            tracing::warn!(%error, "closed a socket connection, because its user could not be identified");
             None
         }
     };

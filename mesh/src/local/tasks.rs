@@ -36,7 +36,8 @@ impl Tasks {
             Box::new(task(name, RestartPolicy::standard(), run))
         };
         let observer = Arc::new(move |ending: &ActorEnding| {
-            tracing::warn!(child = %ending.child, cause = %ending.cause, decision = ending.decision, "a part of the {program} ended");
+            tracing::warn!(child = %ending.child, cause = %ending.cause, decision = ending.decision, "an \
+                internal task of the {program} stopped");
         });
 
         Overseer::launch(OverseerSettings::default(), self.0.into_iter().map(child).collect(), observer)
@@ -47,7 +48,7 @@ impl Tasks {
         let mut running: FuturesUnordered<_> = self.0.iter().map(|(_, run)| run()).collect();
         match running.next().await {
             Some(Err(reason)) => reason,
-            Some(Ok(())) | None => "a task ended".to_owned(),
+            Some(Ok(())) | None => "an internal task stopped".to_owned(),
         }
     }
 }

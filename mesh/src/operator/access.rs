@@ -91,7 +91,7 @@ impl OwnBroker {
             return match intent {
                 Intent::Change => send_accounts(&system, &self.access()).await,
                 Intent::Read => Err(MeshError::refused(
-                    "the broker has older keys for the service than this folder: run `quartermaster-mesh init`",
+                    "the broker has older keys for `serve` than this site directory: run `quartermaster-mesh init`",
                 )),
             };
         };
@@ -187,7 +187,8 @@ impl OwnBroker {
                 stored.as_ref().is_some_and(|stored| stored.list.retired == Some(self.controller.public()));
             if is_retired && !has_next_key {
                 return Err(MeshError::refused(
-                    "the controller's key in this folder was retired: get the new one, and its site.json",
+                    "the controller key in this site directory was retired: copy the new key and its \
+                     site.json from the operator who replaced it",
                 ));
             }
 

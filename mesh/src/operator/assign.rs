@@ -278,7 +278,7 @@ async fn checked_plan(
 pub(crate) fn check_names(node: &str, module: &str) -> Result<(), FieldError> {
     for (what, name) in [("the machine's name", node), ("the module's name", module)] {
         if !is_name(name) {
-            return Err(FieldError::new(what, "must be 1 to 255 bytes without `/` and control characters"));
+            return Err(FieldError::new(what, "must be 1 to 255 bytes long, without `/` or control characters"));
         }
     }
     Ok(())
@@ -437,7 +437,7 @@ mod tests {
         };
         assert_eq!(uses("db", "sql"), []);
         let fault = |what: &str| vec![("forge".to_owned(), format!("provisions[0].{what}"))];
-        assert_eq!(uses("pg", "sql"), fault("provider: the catalogue has no module `pg`"));
+        assert_eq!(uses("pg", "sql"), fault("provider: the module catalog has no module `pg`"));
         assert_eq!(uses("db", "kv"), fault("provision: `db` does not provide `kv`"));
     }
 

@@ -132,7 +132,7 @@ impl Operator {
         }
         tracing::warn!(
             component = "mesh",
-            "the state of the mesh was converted: upgrade `serve` and the programs of all operators"
+            "the mesh's state was migrated to a newer format: upgrade `serve` and every operator's quartermaster-mesh"
         );
 
         for name in &names {
@@ -196,7 +196,7 @@ impl Operator {
     /// Fails if the operator's folder has seen a later version of an entry than the broker has.
     fn check_old_serials(&self, serials: &BTreeMap<String, u64>) -> Result<(), MeshError> {
         let file = self.broker.site.dir.join(VERSIONS);
-        let remedy = "restore it, or delete it if the broker was not restored from a backup";
+        let remedy = "restore the file, or delete it if the broker was not restored from a backup";
         // The file has no format version, but one of its keys could be taken for one. `u64::MAX` accepts any.
         check_readable::<BTreeMap<String, u64>>(u64::MAX, &file, remedy)
             .map_err(MeshError::read(&self.broker.site.dir))?;
@@ -207,7 +207,8 @@ impl Operator {
             known.iter().find(|(key, serial)| serials.get(*key).is_none_or(|stored| stored < *serial));
         if let Some((key, _)) = outdated {
             return Err(MeshError::refused(format!(
-                "the broker has an old version of {}: if it was restored from a backup, delete {} and repeat the later changes",
+                "the broker has an outdated version of {}: if the broker was restored from a backup, delete \
+                 {} and repeat the changes made since the backup",
                 key.replace("=40", "@"),
                 file.display()
             )));

@@ -147,7 +147,7 @@ impl Operator {
     async fn notify_vault(&self) {
         let activation = activate_batches(&self.connections, &self.store);
         let result = tokio::time::timeout(NOTICE_TIMEOUT, activation).await.or_log("wait for the vault");
-        result.and_then(|result| result.or_log("tell the vault of the change"));
+        result.and_then(|result| result.or_log("notify the vault of the change"));
     }
 
     /// Adds the modules that the change leaves as they are, with new signatures for all their machines.
@@ -191,7 +191,7 @@ impl Operator {
             if !module.unstaged.is_empty() {
                 let names = machine_names(&Vec::from_iter(module.unstaged));
                 done.warnings
-                    .push(format!("{name} is added or removed at once, without a rollout, on {names}"));
+                    .push(format!("the module {name} is added or removed immediately, without a rollout, on {names}"));
             }
 
             if module.is_started
@@ -202,7 +202,7 @@ impl Operator {
                     module.revisions.target.machines.iter().filter(|(_, inputs)| inputs.contains_key(PLAN));
                 let online = online(&self.connections.mesh, running.map(|(node, _)| node))
                     .await
-                    .or_log("ask the machines")
+                    .or_log("check which machines are online")
                     .unwrap_or_default();
                 let machines = module.staged.len();
                 done.rollouts.push(StartedRollout {
@@ -225,7 +225,7 @@ impl Operator {
         let vault = activate_batches(&self.connections, &self.store).await.inspect_err(|_| {
             tracing::warn!(
                 component = "mesh",
-                "the change is declared, and machines get it when the vault has stored its secrets"
+                "the change is saved, but machines receive it only after the vault has stored its secrets"
             );
         })?;
 
@@ -233,7 +233,8 @@ impl Operator {
             let is_applied = vault.get(module).is_some_and(|stored| stored.batches.applied.contains(batch));
             if !is_applied {
                 return Err(MeshError::refused(format!(
-                    "the vault has lost the new secrets of {module}, but the rest is declared: run the command again"
+                    "the vault has lost the new secrets of {module}, but the rest of the change is saved: run \
+                     the command again"
                 )));
             }
         }
@@ -311,7 +312,7 @@ fn check_limits(change: &Change, modules: &BTreeMap<String, ModuleChange>) -> Re
     if let Some(ModuleSetting { module, .. }) = change.after.values.keys().find(|one| one.name() == MANIFEST)
     {
         return Err(MeshError::refused(format!(
-            "the key {MANIFEST} of {module} is reserved: choose another"
+            "the config key {MANIFEST} of {module} is reserved: choose another name"
         )));
     }
 
@@ -331,6 +332,6 @@ fn check_limits(change: &Change, modules: &BTreeMap<String, ModuleChange>) -> Re
 
     let what = config.as_ref().map_or_else(|| "the plan".to_owned(), |name| format!("the value {name}"));
     Err(MeshError::refused(format!(
-        "{what} of {module} has more than {MAX_TEXT} bytes: put it into a template"
+        "{what} of {module} is larger than {MAX_TEXT} bytes: move the content into a template"
     )))
 }

@@ -64,8 +64,9 @@ impl<'a> StoredPlans<'a> {
             let mut found = rules_in(replaced.iter().copied(), file);
             if found.len() > 1 {
                 return Err(MeshError::refused(format!(
-                    "{} follows the Jinja rules of version 0.2.0 on only some machines of {target}: name its \
-                     template with \"jinja\" for those rules, or with \"jinja2\" for Ansible's",
+                    "{} is rendered with the Jinja rules of version 0.2.0 on only some machines of {target}: \
+                     name its template with \"jinja\" to use those rules everywhere, or with \"jinja2\" to \
+                     use Ansible's",
                     file.path
                 )));
             }
@@ -92,8 +93,8 @@ impl<'a> StoredPlans<'a> {
 
             if self.uses(former) && rules_in(self.replaced(target, machines), file).contains(&former) {
                 warnings.push(format!(
-                    "{} switches to the Jinja rules of {name}. No preview shows what that does to secrets and \
-                     providers' values, so check the filters that they pass through",
+                    "{} switches to the Jinja rules of {name}. The preview cannot show the effect on secrets \
+                     and on values from providers, so check the filters that the template applies to them",
                     file.path
                 ));
             }
@@ -168,6 +169,6 @@ impl fmt::Display for EarlierJinjaFile {
         if !others.is_empty() {
             write!(out, " and {} more", others.len())?;
         }
-        write!(out, " fills {} with the earlier Jinja engine, that of version 0.2.0", self.path)
+        write!(out, " renders {} with the earlier Jinja engine of version 0.2.0", self.path)
     }
 }

@@ -72,7 +72,8 @@ impl Operator {
         });
         let request = request.ok_or_else(|| {
             MeshError::refused(format!(
-                "there is no such request of {node}: see `quartermaster-mesh machine list`"
+                "there is no matching join request from {node}: list the requests with `quartermaster-mesh \
+                 machine list`"
             ))
         })?;
 
@@ -153,7 +154,8 @@ impl Operator {
             if connections.ask_vault(ServiceRequest::Member(Box::new(member.clone()))).await.is_err() {
                 tracing::warn!(
                     component = "mesh",
-                    "the vault does not respond; the machine's key will be removed from it when it runs again"
+                    "the vault does not respond; the machine's key will be removed from the vault when the \
+                     vault is running again"
                 );
                 break;
             }
@@ -161,7 +163,8 @@ impl Operator {
 
         if let Some(error) = unreadable_list {
             return Err(MeshError::refused(format!(
-                "the brokers refuse the keys now, but that could not be stored, so repeat this command later: {error}"
+                "the brokers now reject the keys, but the revocation could not be saved, so repeat this \
+                 command later: {error}"
             )));
         }
         Ok(members.into_iter().map(|member| member.request.keys.node).collect())
@@ -235,7 +238,8 @@ impl Operator {
             tracing::warn!(
                 component = "mesh",
                 members = lost.len(),
-                "the broker has lost members, which stay in the file: `quartermaster-mesh apply DIR` writes them back"
+                "the broker has lost the records of some joined machines, which are kept in the members file: \
+                 run `quartermaster-mesh apply DIR` to restore them"
             );
         }
         // Ephemeral machines come and go, and are forgotten when they stay away.
@@ -268,7 +272,7 @@ async fn member_to_remove(state: &Bus, node: &str) -> Result<Option<(MeshMember,
 /// the keys of somebody else.
 fn check_record(node: &str, member: &MeshMember) -> Result<(), MeshError> {
     if member.node() != node || !member.request.has_its_keys() {
-        return Err(MeshError::refused(format!("the record of {node} was modified on the broker")));
+        return Err(MeshError::refused(format!("the membership record of {node} was modified on the broker")));
     }
     Ok(())
 }

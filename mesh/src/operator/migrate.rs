@@ -93,14 +93,14 @@ fn serial_to_sign(entry: &BucketEntry, value: &[u8], public: &PublicNkey) -> Res
     }
 
     read_assignment(&entry.key, value).map_err(|fault| fault.to_string())?;
-    let serial = serial_in_assignment(value).ok_or("it has no serial number")?;
+    let serial = serial_in_assignment(value).ok_or("the entry has no serial number")?;
 
     // An old serial number is the time of signing, in milliseconds.
     let delay = Duration::from_nanos(entry.time).saturating_sub(Duration::from_millis(serial));
     if delay > MAX_DELAY {
         let minutes = delay.as_secs() / 60;
         return Err(format!(
-            "the broker stored it {minutes} minutes after it was signed, so it may be a replay"
+            "the broker stored the entry {minutes} minutes after it was signed, so it may be a replay"
         ));
     }
     Ok(Some(serial))

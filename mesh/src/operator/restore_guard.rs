@@ -79,7 +79,8 @@ impl<'a> ModuleInputs<'a> {
         let machines = Vec::from_iter(loss.machines.clone());
         let reporter = if machines.is_empty() { "the vault".to_owned() } else { machine_names(&machines) };
         Some(format!(
-            "a restore has lost the newer {what} of {module} (reported by {reporter}), so machines would get this change with the {what} of the backup: run `{command}`"
+            "a restore from a backup has lost the newer {what} of {module} (reported by {reporter}), so \
+             machines would receive this change with the outdated {what} from the backup: run `{command}`"
         ))
     }
 }
@@ -233,7 +234,7 @@ mod tests {
             assert_eq!(refusal.is_some(), lacking.is_some(), "{why}");
 
             if let Some((text, what)) = refusal.zip(lacking) {
-                assert!(text.contains(&format!("{what} of the backup: run `{APPLY_NOW}")), "{why}: {text}");
+                assert!(text.contains(&format!("{what} from the backup: run `{APPLY_NOW}")), "{why}: {text}");
                 assert!(loss.secrets.iter().all(|name| text.contains(name)), "{why}: {text}");
             }
         }

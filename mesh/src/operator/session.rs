@@ -69,7 +69,8 @@ impl Operator {
             unreadable => unreadable,
         };
         if let Err(error) = opened {
-            tracing::warn!(component = "mesh", error = causes(&error), "continuing without the declaration");
+            tracing::warn!(component = "mesh", error = causes(&error), "the mesh's declared state cannot be \
+                read; continuing, because a revocation does not need it");
         }
         Ok(operator)
     }
@@ -116,7 +117,7 @@ impl Operator {
         let is_replaced = self.broker.settings.former.is_some();
         if is_replaced && matches!(self.store.load().await, Err(MeshError::Refused(_))) {
             return Err(MeshError::refused(
-                "the mesh is not yet signed with the controller's new key: run `quartermaster-mesh init`",
+                "the mesh's state is not yet signed with the new controller key: run `quartermaster-mesh init`",
             ));
         }
         Ok(())
@@ -195,7 +196,8 @@ impl Operator {
         if !has_warned {
             tracing::warn!(
                 component = "mesh",
-                "`serve` does not respond; if the brokers were restored from a backup, start it before you change anything"
+                "`serve` does not respond; if the brokers were restored from a backup, start `serve` before \
+                 you change anything"
             );
         }
         Ok(())
@@ -207,7 +209,8 @@ impl Operator {
         if self.has_met_serve.get() && !self.connections.has_service().await {
             tracing::warn!(
                 component = "mesh",
-                "`serve` does not respond, so it may have no copy of this change; check that it runs"
+                "`serve` does not respond, so it may not have saved a backup copy of this change; check that \
+                 `serve` is running"
             );
         }
     }

@@ -21,10 +21,10 @@ use crate::wire::{Kind, esc, is_name, key};
 /// Selects modules. The comments of the fields are help texts of the command line.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
 pub struct Selection {
-    /// Only of this machine
+    /// Show only this machine
     #[arg(value_name = "NODE")]
     pub node: Option<String>,
-    /// Only this module
+    /// Show only this module
     #[arg(value_name = "MODULE")]
     pub module: Option<String>,
 }
@@ -117,7 +117,8 @@ pub async fn reports(bus: &Bus, selection: &Selection) -> Result<Vec<Report>, Me
 pub async fn needs(bus: &Bus, selection: &Selection) -> Result<Vec<Need>, MeshError> {
     let found = read_entries(bus, key::NEEDS, &selection.keys()).await?;
     let mut found: Vec<Need> =
-        found.into_iter().filter_map(|row| Need::read(&row.value?).or_log("read a need")).collect();
+        found.into_iter().filter_map(|row| Need::read(&row.value?).or_log("read a value that a module \
+            needs")).collect();
 
     found.retain(|need| selection.takes(&need.node, &need.module));
     found.sort_by_cached_key(|need| [&need.node, &need.module, &need.kind, &need.name].map(Clone::clone));

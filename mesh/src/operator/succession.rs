@@ -77,7 +77,8 @@ impl Operator {
 
         let not_announced = || {
             MeshError::refused(
-                "this folder has no new key: run `quartermaster-mesh init --replace-controller-key` first",
+                "this site directory has no new controller key: run `quartermaster-mesh init \
+                 --replace-controller-key` first",
             )
         };
         let mut next = self.broker.successor().map_err(|_| not_announced())?;
@@ -96,7 +97,9 @@ impl Operator {
         if !lacking.is_empty() && !is_forced {
             let names = lacking.get(..MAX_NAMED).unwrap_or(&lacking).join(" ");
             return Err(MeshError::refused(format!(
-                "machines that are offline, too old, not ready or from `machine add` do not have the new key ({} in all: {names}); try again, or use --force and let them join or add them again",
+                "some machines have not received the new controller key, because they are offline, not ready, \
+                 run an old version or were added with `machine add` ({} in total: {names}); try again, or \
+                 use --force and then join or add those machines again",
                 lacking.len()
             )));
         }
@@ -223,7 +226,8 @@ impl Operator {
                 {
                     tracing::warn!(
                         component = "mesh",
-                        "the proof of a member is not valid; if you know it, run `quartermaster-mesh accept {} --key {}`",
+                        "a joined machine's proof of identity is not valid; if you trust the machine, run \
+                         `quartermaster-mesh accept {} --key {}`",
                         known.node().escape_debug(),
                         known.request.keys.client
                     );

@@ -115,7 +115,8 @@ impl AuditLog {
 
         let mode = file.metadata()?.permissions().mode() & 0o777;
         if mode & !MODE != 0 {
-            tracing::warn!(path = %path.display(), mode = format!("{mode:04o}"), "other users can read or change the audit file");
+            tracing::warn!(path = %path.display(), mode = format!("{mode:04o}"), "other users can read or \
+                change the audit log");
         }
 
         Ok(Self { path: path.to_owned(), file, rejections: Rejections::default() })
@@ -181,7 +182,8 @@ impl Rejections {
         if *count == REJECTED_PER_MINUTE {
             tracing::warn!(
                 account,
-                "the vault is rejecting many requests; further ones in this minute are not audited"
+                "the vault is rejecting many requests from this account; further rejections in this minute \
+                 are not written to the audit log"
             );
         }
         *count <= REJECTED_PER_MINUTE

@@ -81,7 +81,7 @@ pub enum RequesterError {
     KeyNotStored { account: String, cause: String },
     /// The request is not signed with the registered key.
     #[error(
-        "the vault has another key for {account}, or the request was modified ({why}): if the machine was \
+        "the vault has a different key for {account}, or the request was modified ({why}): if the machine was \
          reinstalled, register the key that `quartermaster-mesh node key` prints there"
     )]
     Signature { account: String, why: SignatureError },
@@ -274,11 +274,11 @@ impl Vault {
         }
 
         let verified = if self.store.has(&retired_row(keys.vault)) {
-            Err("this key was replaced or removed".to_owned())
+            Err("the machine's key was replaced or removed".to_owned())
         } else if is_accepted {
             Ok(())
         } else if self.had_permanent_key(&account) {
-            Err("the machine had another key before".to_owned())
+            Err("the machine was previously registered with a different key".to_owned())
         } else {
             self.verify_proof(member, trust, pins, now)
         };

@@ -116,7 +116,8 @@ pub fn box_key(store: &mut SecretStore) -> Result<BoxKey, StorageError> {
     let key = BoxKey::generate();
     if store.has(BOX_KEY) {
         tracing::error!(
-            "cannot read the key for deposits, because a newer version wrote it: deposits are rejected"
+            "cannot read the key that decrypts credentials deposited by providers, because a newer version \
+             wrote it: deposits are rejected"
         );
     } else {
         let value = SecretValue::new(key.to_bytes().to_vec());
@@ -140,10 +141,10 @@ pub enum SealError {
     #[error("it is encrypted in an unknown format")]
     Format,
     /// The row was encrypted with another key.
-    #[error("it is encrypted with another key")]
+    #[error("it is encrypted with a different key")]
     OtherKey,
     /// The row is damaged, or was encrypted for another name or version.
-    #[error("it belongs to another name or version")]
+    #[error("it is corrupted, or was encrypted for a different name or version")]
     Mismatch,
 }
 

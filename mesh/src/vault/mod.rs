@@ -74,17 +74,17 @@ pub enum SecretError {
     #[error(transparent)]
     External(#[from] ExternalError),
     /// The audit entry couldn't be written. No value may be sent without one.
-    #[error("could not write the audit file")]
+    #[error("could not write the audit log")]
     Audit(#[source] io::Error),
     /// The same key has signed a newer deposit of this value.
-    #[error("a newer value has been deposited since")]
+    #[error("the provider has already deposited a newer value")]
     NewerDeposit,
     /// The processing panicked or was cancelled.
-    #[error("the request handler panicked or was cancelled: {0}")]
+    #[error("the request handler panicked or was canceled: {0}")]
     Lost(String),
     #[error("`{0}` is not a valid name in the vault: it must begin with own/, provision/ or pair/")]
     Name(String),
-    #[error("the value {0} does not exist")]
+    #[error("the secret {0} does not exist")]
     Absent(String),
     /// The account can't request values.
     #[error(
@@ -93,16 +93,17 @@ pub enum SecretError {
     Account(String),
     #[error("not a public key: copy the 56 letters and digits that `quartermaster-mesh node key` prints")]
     Key,
-    #[error("this vault is a standby: send the request to the one that answers")]
+    #[error("this vault is a standby: send the request to the active vault")]
     Standby,
     #[error(
-        "the vault has not loaded the assignments and cannot tell whether this needs a rollout: try again, or use --now"
+        "the vault has not loaded the module assignments yet, so it cannot tell whether this change needs a \
+         rollout: try again, or use --now"
     )]
     NotLoaded,
     #[error("no key is registered for {0}")]
     NoKey(String),
     /// The value is too long, or the requested number of random bytes is out of range.
-    #[error("a value can have at most {MAX_VALUE} bytes, a generated one at most {MAX_RANDOM_BYTES}")]
+    #[error("a secret can have at most {MAX_VALUE} bytes, and a generated secret at most {MAX_RANDOM_BYTES}")]
     TooLong,
 }
 
@@ -262,7 +263,7 @@ impl Vault {
 
         let version = *version;
         let Ok(sealed) = seal(&request.key, &request.answer(version, value.expose())) else {
-            let reason = "the key is not one that a value can be encrypted with".to_owned();
+            let reason = "the public key in the request cannot be used for encryption".to_owned();
             let reason = self.refuse(requester, Operation::Get, &request.name, reason, now)?;
             return Ok(GetReply::Refused { reason });
         };

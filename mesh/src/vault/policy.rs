@@ -145,7 +145,7 @@ pub(crate) fn may_get(
     let who = account.name();
     let what = name.to_string();
     if rules.denies(&who, &what) {
-        return Err(format!("a rule denies {what} to {who}"));
+        return Err(format!("a vault access rule denies {who} access to {what}"));
     }
 
     match assigned(assignments, account, name) {
@@ -179,7 +179,7 @@ fn assigned(
         }
         // This name includes a machine or a group, which is refused whatever the plan says. Machines must
         // request the shared name, and the vault chooses the machine's or group's value.
-        SecretName::Own { .. } => Err(format!("{name} must be requested without its machine")),
+        SecretName::Own { .. } => Err(format!("{name} must be requested without a machine or group in its name")),
         SecretName::Provision(binding) => consumer_access(assignments, node, name, binding),
         SecretName::Pair(binding) => provider_access(assignments, node, name, binding),
     }
@@ -220,7 +220,8 @@ fn provider_access(
 
     let Some(entry) = assignments.binding(binding).filter(|entry| uses_provider_on(entry, node)) else {
         let Binding { node: consumer, module, provider, .. } = binding;
-        return Err(format!("{consumer}.{module} does not use {provider} on {node} in this way"));
+        return Err(format!("the plan of {consumer}.{module} does not request this credential from {provider} \
+            on {node}"));
     };
     if entry.credential == Credential::None {
         return Err(format!("{name} has no credential"));
@@ -251,7 +252,7 @@ pub(crate) fn may_put(
     let who = account.name();
     let what = name.to_string();
     if rules.denies(&who, &what) {
-        return Err(format!("a rule denies {what} to {who}"));
+        return Err(format!("a vault access rule denies {who} access to {what}"));
     }
 
     let (Account::Provider { node, module }, SecretName::Provision(binding)) = (account, name) else {
@@ -261,10 +262,10 @@ pub(crate) fn may_put(
     let entry = if binding.provider == *module { assignments.binding(binding) } else { None };
     match entry {
         Some(entry) if !uses_provider_on(entry, node) => {
-            Err(format!("{}.{} uses {module} on another machine", binding.node, binding.module))
+            Err(format!("{}.{} uses the provider {module} on another machine", binding.node, binding.module))
         }
         Some(entry) if entry.credential == Credential::Issued => Ok(what),
-        _ => Err(format!("{}.{} does not request it from {module}", binding.node, binding.module)),
+        _ => Err(format!("{}.{} does not request an issued credential from {module}", binding.node, binding.module)),
     }
 }
 
@@ -327,7 +328,7 @@ fn assigned_requests(assignments: &AssignmentIndex, stored: &SecretName) -> Vec<
 
 /// An invalid line in the rules.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("line {line} of the rules must have `deny` or `allow`, an account and a name")]
+#[error("line {line} of the vault's access rules must consist of `deny` or `allow`, an account and a secret name")]
 pub struct RulesError {
     /// Starts at 1.
     pub line: usize,

@@ -76,7 +76,7 @@ fn an_own_secret_goes_to_the_machines_whose_plan_names_it() {
     check_may(&provisioner("web1"), "own/forge/pw", Ok(&["own/forge/pw/web1", "own/forge/pw"]));
     check_may(&provisioner("web1"), "own/forge/other", Err("is not in the plan of web1.forge"));
     check_may(&provisioner("db1"), "own/forge/pw", Err("is not in the plan of db1.forge"));
-    check_may(&provisioner("web1"), "own/forge/pw/web2", Err("without its machine"));
+    check_may(&provisioner("web1"), "own/forge/pw/web2", Err("without a machine or group in its name"));
     check_may(
         &Account::Engine { node: "web1".to_owned() },
         "own/forge/pw",
@@ -103,11 +103,11 @@ fn the_other_half_goes_to_every_machine_of_the_provider_that_is_bound() {
     check_may(&provisioner("db1"), one, Ok(&[one]));
     check_may(&provisioner("db2"), one, Ok(&[one]));
     check_may(&provisioner("db1"), two, Ok(&[two]));
-    check_may(&provisioner("db2"), two, Err("web2.forge does not use postgres on db2 in this way"));
+    check_may(&provisioner("db2"), two, Err("the plan of web2.forge does not request this credential from postgres on db2"));
     check_may(&provisioner("web1"), one, Err("postgres is not assigned to web1"));
     check_may(&provisioner("db1"), "pair/hub/read/web1/forge", Ok(&["pair/hub/read/web1/forge"]));
     check_may(&provisioner("db1"), "pair/dns/dns/web1/forge", Err("has no credential"));
-    check_may(&provisioner("db1"), "pair/postgres/db/web3/forge", Err("does not use"));
+    check_may(&provisioner("db1"), "pair/postgres/db/web3/forge", Err("does not request this credential"));
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn a_site_denies_first_and_allows_last() {
     let rules = Rules::parse("deny provisioner.web1 own/*\nallow provisioner.* own/extra/*").unwrap();
     let may =
         |node: &str, name: &str| may_get(&rules, &assignments(), &provisioner(node), &name.parse().unwrap());
-    assert!(may("web1", "own/forge/pw").unwrap_err().contains("a rule denies"));
+    assert!(may("web1", "own/forge/pw").unwrap_err().contains("a vault access rule denies"));
     assert!(may("web2", "own/forge/pw").is_ok());
     assert_eq!(may("web2", "own/extra/x").unwrap().names, ["own/extra/x"]);
     assert!(may("web1", "own/extra/x").is_err());

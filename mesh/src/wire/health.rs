@@ -121,7 +121,8 @@ impl Observation {
                 .with(HealthCause::Job);
         }
         if self.is_busy {
-            return Verdict::Pending("the engine is notifying its programs".to_owned()).into();
+            return Verdict::Pending("the engine is restarting or reloading the module's services, or running \
+                its commands".to_owned()).into();
         }
 
         let check = self.check_error.clone().map(|error| Verdict::CheckFailed(error).into());
@@ -236,7 +237,7 @@ impl Verdict {
 }
 
 pub(crate) fn check_failure(error: &str) -> String {
-    format!("the check failed: {error}")
+    format!("the health check failed: {error}")
 }
 
 /// The health of a change at one moment, with what reveals a restart between two of them.
@@ -271,7 +272,7 @@ impl ChangeHealth {
         for (module, relation, facts) in affected {
             let found = match relation {
                 Relation::Collector => {
-                    facts.as_collector().blaming(&format!("{module}, which collects its item"))
+                    facts.as_collector().blaming(&format!("{module}, which collects an item from this module"))
                 }
                 Relation::SharedProgram => facts.as_neighbour().blaming(module),
             };

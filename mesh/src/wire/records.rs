@@ -148,7 +148,7 @@ impl CollectionItem {
         if item.key()? == key {
             Ok(item)
         } else {
-            Err(FieldError::new("", "the key belongs to another item"))
+            Err(FieldError::new("", "the entry's key belongs to a different collection item"))
         }
     }
 }

@@ -151,10 +151,11 @@ impl RegistryEntry {
     /// kind. Entries with another key pattern are refused, because the patterns are fixed and such an entry
     /// would be misinterpreted.
     pub fn read(key: &str, value: &[u8]) -> Result<Self, FieldError> {
-        let kind = Kind::from_name(key).ok_or_else(|| FieldError::new("", "the key has an unknown kind"))?;
+        let kind = Kind::from_name(key).ok_or_else(|| FieldError::new("", "the entry's key is not a known \
+            kind of value"))?;
         let mut fields = Fields::read(value, &Limits::EVENT)?;
         if fields.needed("kind")? != kind.name() {
-            return Err(fields.fault("kind", "does not match the key"));
+            return Err(fields.fault("kind", "does not match the entry's key"));
         }
 
         let owner = fields.needed("owner")?;
@@ -174,7 +175,7 @@ impl RegistryEntry {
                 if let Some(pattern) = inner.text("key")?
                     && Some(pattern.as_str()) != key_pattern(kind)
                 {
-                    return Err(inner.fault("key", "is not the pattern for this kind"));
+                    return Err(inner.fault("key", "is not the key pattern for this kind of value"));
                 }
                 ValueSource::Bucket(bucket)
             }
@@ -304,10 +305,10 @@ mod tests {
         let other = r#"{"kind":"config","owner":"x","source":{"bucket":"other","key":"<node>.<module>.<key>","new":1}}"#;
         let entry = RegistryEntry::read("config", other.as_bytes()).unwrap();
         assert_eq!(entry.bucket("").as_deref(), Some("other"));
-        check("config", &other.replace("<key>", "<name>"), "source.key: is not the pattern for this kind");
+        check("config", &other.replace("<key>", "<name>"), "source.key: is not the key pattern for this kind of value");
         check("config", &other.replace("other", "a.b"), "source.bucket: is not a valid bucket name");
-        check("dir", other, "kind: does not match the key");
-        check("foo", other, "the key has an unknown kind");
+        check("dir", other, "kind: does not match the entry's key");
+        check("foo", other, "the entry's key is not a known kind of value");
         check("config", r#"{"kind":"config","owner":"x"}"#, "source: is missing");
         check(
             "dir",

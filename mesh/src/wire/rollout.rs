@@ -129,7 +129,7 @@ impl FromStr for PolicyDuration {
             }
         }
 
-        Err("must be a time such as 500ms, 30s, 5m or 1h")
+        Err("must be a duration such as 500ms, 30s, 5m or 1h")
     }
 }
 

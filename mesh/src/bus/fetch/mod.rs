@@ -104,7 +104,7 @@ impl TemplateStore {
         let verified = spawn_blocking(move || verify_and_cache(&bytes, digest, cache.as_ref()));
         // A panic while reading the archive is a bug in this program. The archive is tried again later.
         verified.await.unwrap_or_else(|_| {
-            Err(failed("the archive cannot be read".to_owned(), Some(RetryDelays::WRONG_ARCHIVE)))
+            Err(failed("the template archive cannot be read".to_owned(), Some(RetryDelays::WRONG_ARCHIVE)))
         })
     }
 
@@ -126,14 +126,14 @@ impl TemplateStore {
 fn verify_and_cache(bytes: &[u8], digest: Digest, cache: Option<&Cache>) -> LoadResult {
     let found = Digest::of(bytes);
     if found != digest {
-        let what = format!("the archive has the digest {found}, but the plan requires {digest}");
+        let what = format!("the template archive has the digest {found}, but the module's plan requires {digest}");
         return Err(failed(what, Some(RetryDelays::WRONG_ARCHIVE)));
     }
 
     if let Some(cache) = cache
         && let Err(error) = cache.store(&digest, bytes)
     {
-        tracing::warn!(component = "client", %error, "could not cache an archive of templates");
+        tracing::warn!(component = "client", %error, "could not cache a template archive");
     }
     read(bytes)
 }
@@ -230,7 +230,7 @@ impl Fetcher {
 
 /// Reports only say that there was no answer, so the cause is logged.
 fn no_answer(error: &dyn std::fmt::Display) -> FetchError {
-    tracing::debug!(component = "client", %error, "could not fetch an archive");
+    tracing::debug!(component = "client", %error, "could not fetch a template archive");
     NO_ANSWER
 }
 
@@ -279,7 +279,7 @@ async fn fetch_object(bus: &Bus, bucket: &str, name: &str) -> Result<Vec<u8>, Fe
     let found = read_all(bus, &about, DeliverPolicy::LastPerSubject, 1, MAX_INFO).await.map_err(waiting)?;
     let info = found.into_iter().next().and_then(|entry| entry.body).ok_or(ABSENT)?;
     let info: StoredObject =
-        serde_json::from_slice(&info).or_log("read the entry of an archive").ok_or(NO_ANSWER)?;
+        serde_json::from_slice(&info).or_log("read the metadata of a template archive").ok_or(NO_ANSWER)?;
 
     if info.deleted {
         return Err(ABSENT);
@@ -287,7 +287,7 @@ async fn fetch_object(bus: &Bus, bucket: &str, name: &str) -> Result<Vec<u8>, Fe
 
     // The ID becomes part of a subject filter, so it must have no dots or wildcards.
     if info.options.link.is_some() || !info.nuid.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
-        return Err(FetchError::Failed("the object is a link or cannot be read".to_owned()));
+        return Err(FetchError::Failed("the archive in the object store is a link or cannot be read".to_owned()));
     }
     if info.size > MAX_FETCHED {
         return Err(FetchError::TooLong);
@@ -322,7 +322,7 @@ pub struct Cache(PathBuf);
 impl Cache {
     /// Opens the cache in this folder. It is created if it doesn't exist, and only its owner can access it.
     pub fn open(folder: PathBuf) -> Result<Self, CacheError> {
-        let fault = |source| CacheError { doing: "create the folder", source };
+        let fault = |source| CacheError { doing: "create the directory", source };
         durable::create_private_folder(&folder).map_err(fault)?;
         fs::set_permissions(&folder, Permissions::from_mode(0o700)).map_err(fault)?;
         Ok(Self(folder))
@@ -345,7 +345,8 @@ impl Cache {
             return Some(bytes);
         }
 
-        tracing::warn!(component = "client", %digest, "a cached archive of templates is corrupted and will be fetched again");
+        tracing::warn!(component = "client", %digest, "a cached template archive is corrupted and will be \
+            fetched again");
         fs::remove_file(&path).or_log("remove a cached archive");
         None
     }

@@ -68,7 +68,7 @@ async fn an_archive_is_used_only_when_it_hashes_to_the_plans_digest() {
     fs::write(world.archive(), &other).unwrap();
     let attempt = world.keeper().get(&plan).await;
     let reason =
-        format!("the archive has the digest {}, but the plan requires {}", Digest::of(&other), plan.digest);
+        format!("the template archive has the digest {}, but the module's plan requires {}", Digest::of(&other), plan.digest);
     assert_eq!(shown(attempt), (reason, Some(RetryDelays::WRONG_ARCHIVE)));
     assert!(world.cached().is_empty());
     fs::write(world.archive(), &good).unwrap();
@@ -115,12 +115,12 @@ async fn an_archive_that_is_refused_waits_for_another_plan() {
     let world = ArchiveFolder::new();
     fs::write(world.archive(), b"no archive").unwrap();
     let (why, retry) = shown(world.keeper().get(&world.plan(b"no archive")).await);
-    assert!(why.starts_with("the archive cannot be read"), "{why}");
+    assert!(why.starts_with("the template archive cannot be read"), "{why}");
     assert_eq!(retry, None);
     let sparse = fs::File::create(world.archive()).unwrap();
     sparse.set_len(MAX_FETCHED as u64 + 1).unwrap();
     let attempt = world.keeper().get(&world.plan(b"x")).await;
-    assert_eq!(shown(attempt).0, format!("it has more than {MAX_FETCHED} bytes"));
+    assert_eq!(shown(attempt).0, format!("the archive is larger than {MAX_FETCHED} bytes"));
 }
 
 #[tokio::test]

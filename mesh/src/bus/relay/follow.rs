@@ -112,7 +112,8 @@ impl Follower<'_> {
             return sleep(RetryDelays::RELAY.delay(0)).await;
         }
 
-        tracing::debug!(component = "client", stream = self.target.stream, %error, "following with a consumer");
+        tracing::debug!(component = "client", stream = self.target.stream, %error, "could not read through \
+            `serve`; watching the stream with a JetStream consumer instead");
         tokio::select! {
             () = Box::pin(watch_with_consumer(self.bus.clone(), self.target.clone(), self.out.clone())) => {}
             () = self.wait_for_relay(error) => {}

@@ -50,11 +50,11 @@ const SILENCE_MEMORY: Duration = Duration::from_secs(20);
 pub(super) enum RelayError {
     #[error("the connection to the broker was interrupted")]
     Interrupted,
-    #[error("no `serve` answers")]
+    #[error("`quartermaster-mesh serve` does not respond")]
     NoService,
-    #[error("the broker or this login is too old for reads through `serve`")]
+    #[error("the broker or this account's credentials are too old for reading through `serve`")]
     Unsupported,
-    #[error("the entries don't fit into one answer")]
+    #[error("the entries do not fit into one response")]
     TooLarge,
     #[error("the broker could not load the entries")]
     Failed,
@@ -119,7 +119,7 @@ async fn send(bus: &Bus, request: &ReadRequest) -> Option<BoxStream<'static, Ans
     let inbox = bus.client().new_inbox();
     let replies = bus.client().subscribe(inbox.clone()).await.or_log("subscribe")?;
     let sent = bus.client().publish_with_reply(read_subject(bus.account()), inbox, encode(request).into());
-    sent.await.or_log("ask for entries")?;
+    sent.await.or_log("request entries")?;
 
     let mut answer = PartialAnswer::default();
     Some(replies.map(move |reply| answer.add(reply)).boxed())

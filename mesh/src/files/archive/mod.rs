@@ -20,7 +20,7 @@ pub(crate) const MAX_FETCHED: usize = 32 * 1024 * 1024;
 // limit: a module's archive: {bytes} unpacked
 pub(crate) const MAX_UNPACKED: u64 = 128 * 1024 * 1024;
 /// Most entries in an archive, directories included.
-// limit: a module's archive: {} files and folders
+// limit: a module's archive: {} files and directories
 pub(crate) const MAX_ENTRIES: usize = 4_096;
 /// Largest template, in bytes.
 // limit: a module's archive: {bytes} for a template
@@ -44,7 +44,7 @@ pub enum ArchiveError {
     Name(String),
     #[error("`{}` is listed twice", escape_bounded(.0, 120))]
     Twice(String),
-    #[error("`{}` has more than {MAX_TEMPLATE} bytes", escape_bounded(.0, 120))]
+    #[error("`{}` is larger than {MAX_TEMPLATE} bytes", escape_bounded(.0, 120))]
     Template(String),
     #[error("the archive cannot be read: {}", escape_bounded(.0, 120))]
     Damaged(String),
@@ -125,9 +125,9 @@ fn plain_name(raw: &[u8]) -> Option<String> {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FetchError {
     /// The archive isn't available yet.
-    #[error("it does not exist ({})", .0.name())]
+    #[error("the archive is not available ({})", .0.name())]
     Waiting(MissingReason),
-    #[error("it has more than {MAX_FETCHED} bytes")]
+    #[error("the archive is larger than {MAX_FETCHED} bytes")]
     TooLong,
     /// The content can't be an archive.
     #[error("{0}")]

@@ -86,7 +86,7 @@ fn a_name_stands_once() {
 fn limits_hold() {
     let long = vec![b'x'; 1024 * 1024 + 1];
     assert!(read(&tar_of(&[("x", FILE, &long[1..])])).is_ok());
-    check(&[("x", FILE, &long)], "`x` has more than 1048576 bytes");
+    check(&[("x", FILE, &long)], "`x` is larger than 1048576 bytes");
     let many: Vec<(String, EntryType)> =
         (0..=MAX_ENTRIES).map(|at| (format!("d{at}"), EntryType::Directory)).collect();
     let many: Vec<(&str, EntryType, &[u8])> =

@@ -72,10 +72,10 @@ impl Filling<'_> {
     /// Finds the first value that can't be written safely. `path` is that of the file.
     pub fn first_refusal(&self, path: &str) -> Result<Option<Refusal>, ManagedError> {
         if let Some(at) = self.first_spreading()? {
-            return Ok(Some((at, "its value would change other settings or make the text invalid")));
+            return Ok(Some((at, "the value would change other settings or make the file invalid")));
         }
         // A secret that stays in its setting must also be read back exactly as it was meant.
-        Ok(first_changed(self, path).map(|at| (at, "the program would not read the same text")))
+        Ok(first_changed(self, path).map(|at| (at, "the application would read a different value from the file")))
     }
 
     /// The index of the first value that changes more than its own setting.
@@ -181,7 +181,8 @@ impl ParsedTemplate {
         // The usual advice is to add a filter, which is of no use if the value has the right one already.
         let has_line_break = chomped(value.meant.as_bytes()).is_some();
         let help = if value.filter == Some(ValueFilter::Quote(format)) && !has_line_break {
-            "its filter cannot write this value at this place; remove any quotes around it, or use the filter `base64`".to_owned()
+            "the filter cannot escape this value at this position; remove any quotes around it, or use the \
+             filter `base64`".to_owned()
         } else {
             remedy(
                 format,
@@ -190,7 +191,7 @@ impl ParsedTemplate {
             )
         };
         let trim = if *kind == Kind::Secret && is_padded(value.meant.as_bytes()) {
-            ". If the white space around the secret is not meant, store it again with `vault set --trim`"
+            ". If the whitespace around the secret is unintended, store the secret again with `vault set --trim`"
         } else {
             ""
         };
@@ -245,8 +246,8 @@ impl ParsedTemplate {
             .iter()
             .map(|found| {
                 format!(
-                    "line {}: secret {}: some values cannot be written without a filter: {help}. If the secret may \
-                     end with a newline, write `chomp|` before the filter, which would keep it",
+                    "line {}: secret {}: some values cannot be written safely without a filter: {help}. If \
+                     the secret may end with a newline, put `chomp|` before the filter to remove the newline",
                     found.line, found.name
                 )
             })

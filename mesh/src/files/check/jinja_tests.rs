@@ -110,9 +110,9 @@ fn mistakes_are_named_without_values() {
         ("", "\n{% if %}", "line 2: syntax error"),
         ("", "\n{{ title }}", "line 2: `title` is undefined"),
         ("", "{{ config.title | jsno }}", "unknown filter `jsno`"),
-        ("", "{% for n in ['a'] %}{{ config[n] }}{% endfor %}", "must be written out"),
+        ("", "{% for n in ['a'] %}{{ config[n] }}{% endfor %}", "must be a literal"),
         ("", "{{ secret.admin-password }}", "needs brackets"),
-        ("", "{{ secret.pww }}", "no such secret"),
+        ("", "{{ secret.pww }}", "does not list this secret"),
         ("", "\n\n{{ config.servers[0].nmae }}", "line 3: undefined value"),
         ("", "{{ secret.pw | int }}", "invalid operation"),
         ("", "{% include '/etc/passwd' %}", "syntax error"),
@@ -132,18 +132,18 @@ fn mistakes_are_named_without_values() {
         (
             "ini",
             "[a]\n{% if true %}\nx = {{ config.lines }}\n{% endif %}",
-            "line 3: config lines: its value would change",
+            "line 3: config lines: the value would change",
         ),
         (
             "yaml",
             "a: 1\nb: {{ secret.pw }}\n",
-            "line 2: secret pw: the program would not read the same text: use the filter `json`",
+            "line 2: secret pw: the application would read a different value from the file: use the filter `json`",
         ),
-        ("yaml", "b: {{ 'u:' ~ secret.pw }}\n", "would not read the same text"),
+        ("yaml", "b: {{ 'u:' ~ secret.pw }}\n", "would read a different value from the file"),
         (
             "yaml",
             "{% macro m() %}b: {{ secret.pw }}{% endmacro %}{{ m() }}\n",
-            "would not read the same text",
+            "would read a different value from the file",
         ),
     ] {
         let error = rendered(format, template).unwrap_err();

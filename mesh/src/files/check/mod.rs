@@ -104,9 +104,11 @@ pub fn prepare(
         let meanings = meanings(node, module, plan, &source, &mut prepared)?;
         for (placeholder, meaning) in source.template.placeholders().zip(&meanings) {
             let what = match meaning.kind() {
-                Kind::Secret => "items are stored in a bucket and cannot contain secrets",
-                Kind::Consumers => "items are stored in a bucket and cannot contain credentials of consumers",
-                Kind::Collected => "an item cannot contain a collection",
+                Kind::Secret => "a collection item cannot contain secrets, because it is stored in a bucket \
+                    on the broker",
+                Kind::Consumers => "a collection item cannot contain the credentials of consumers, because it \
+                    is stored in a bucket on the broker",
+                Kind::Collected => "a collection item cannot contain another collection",
                 _ => continue,
             };
             return Err(source.fault(placeholder, what, similar_name(plan, placeholder)));
@@ -124,15 +126,15 @@ pub fn prepare(
 fn check_sensitive_file(file: &FilePlan, meanings: &[Meaning]) -> Result<(), CheckError> {
     let fault = |what| CheckError::File { path: file.path.clone(), what };
     if file.attributes.mode.is_some_and(Mode::is_open_to_others) {
-        return Err(fault("it contains a secret, but its mode allows others to read it"));
+        return Err(fault("the file contains a secret, but its `mode` allows other users to read it"));
     }
 
     let has_consumers = meanings.iter().any(|meaning| meaning.kind() == Kind::Consumers);
     if has_consumers && file.write != WriteMode::Owned {
-        return Err(fault("a file with consumers must be `owned`"));
+        return Err(fault("a file that lists a provider's consumers must be `owned`"));
     }
     if has_consumers && file.attributes.mode.is_some_and(|mode| mode != Mode::PRIVATE) {
-        return Err(fault("a file with consumers must have the mode 0600"));
+        return Err(fault("a file that lists a provider's consumers must have the mode 0600"));
     }
     Ok(())
 }

@@ -43,9 +43,9 @@ pub(crate) fn merge_warnings(contents: &Contents) -> Vec<String> {
     });
     let warning = |path: &str| {
         format!(
-            "{path}: `merge` is not stated, so the file keeps its other keys below those of the template. Add \
-             \"merge\":\"path\" beside `format` to confirm that, or \"merge\":\"replace\" to replace each top-level \
-             key as a whole, as version 0.1.0 did"
+            "{path}: `merge` is not set, so keys that the file already has under the template's top-level \
+             keys are kept. Add \"merge\":\"path\" next to `format` to confirm that, or \"merge\":\"replace\" \
+             to replace each top-level key as a whole, as version 0.1.0 did"
         )
     };
     unstated.map(|file| warning(&file.path)).collect()
@@ -95,7 +95,7 @@ pub(crate) fn provision_faults(modules: &[(String, ModuleFile)]) -> Vec<(String,
         for (at, entry) in file.contents.provisions.iter().enumerate() {
             let provider = modules.iter().find(|(other, _)| *other == entry.provider);
             let what = match provider {
-                None => format!("provider: the catalogue has no module `{}`", entry.provider),
+                None => format!("provider: the module catalog has no module `{}`", entry.provider),
                 Some((_, provider)) if !provider.contents.provides.contains(&entry.provision) => {
                     format!("provision: `{}` does not provide `{}`", entry.provider, entry.provision)
                 }

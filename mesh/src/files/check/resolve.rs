@@ -64,7 +64,7 @@ pub enum ValueFault {
     Value(#[from] ValueError),
     #[error(transparent)]
     Filter(#[from] FilterError),
-    #[error("the value is not UTF-8, but items are text")]
+    #[error("the value is not UTF-8, but a collection item must be text")]
     NotText,
 }
 
@@ -149,18 +149,18 @@ pub(super) fn meaning(
         Kind::Dir | Kind::Access | Kind::Port | Kind::Seat | Kind::Machine => Meaning::Placement(kind, name),
         Kind::Config => Meaning::Want(Want::Config(name)),
         Kind::Secret => Meaning::Want(Want::Vault(
-            secret_of(module, node, plan, &name).ok_or("the plan has no such secret")?,
+            secret_of(module, node, plan, &name).ok_or("the module's plan does not list this secret")?,
         )),
         // The last three are older spellings for collections.
         Kind::Collected | Kind::Shell | Kind::Environment | Kind::Contribution => {
             let collection = kind.collection(&name).unwrap_or_default();
             if !plan.contents.collections.iter().any(|entry| entry.collection == collection) {
-                return Err("the plan does not list this collection");
+                return Err("the module's plan does not list this collection");
             }
             Meaning::Want(Want::Collection(collection))
         }
         Kind::Consumers if plan.contents.provides.contains(&name) => Meaning::Want(Want::Consumers(name)),
-        Kind::Consumers => return Err("the module does not provide this"),
+        Kind::Consumers => return Err("the module's plan does not list this service in `provides`"),
         Kind::Bound => {
             let (entry, key) = provision_of(plan, &name)?;
             let want = Want::Bound {
@@ -232,7 +232,7 @@ pub(crate) fn provision_of<'p, 'n>(
     plan: &'p Plan,
     name: &'n str,
 ) -> Result<(&'p ProvisionPlan, &'n str), &'static str> {
-    let (provision, key) = name.rsplit_once(':').ok_or("write <provision>:<key>")?;
+    let (provision, key) = name.rsplit_once(':').ok_or("the name must have the form <provision>:<key>")?;
     let entries = &plan.contents.provisions;
 
     let mut named = entries.iter().filter(|entry| entry.provision == provision);
@@ -244,7 +244,7 @@ pub(crate) fn provision_of<'p, 'n>(
         let bare = entries.iter().find(|entry| entry.provision == provision && entry.local.is_none());
         return bare
             .map(|entry| (entry, key))
-            .ok_or("the plan has this provision more than once: add its `local` name");
+            .ok_or("the module's plan lists this provision more than once: add its `local` name");
     }
 
     let with_local = entries.iter().find(|entry| {
@@ -252,5 +252,5 @@ pub(crate) fn provision_of<'p, 'n>(
             provision.strip_prefix(&entry.provision).and_then(|rest| rest.strip_prefix('.')) == Some(local)
         })
     });
-    with_local.map(|entry| (entry, key)).ok_or("the plan has no such provision")
+    with_local.map(|entry| (entry, key)).ok_or("the module's plan does not list this provision")
 }

@@ -27,8 +27,9 @@ pub(super) fn remedy(format: Format, is_jinja: bool, has_line_break: bool) -> St
         Format::Ini => {
             let after = if has_line_break { " after `chomp`" } else { "" };
             return format!(
-                "name the dialect as the format, and use its filter{after}{enable}: `systemd`, `mysql`, `php`, `git`, `python`, \
-                 `properties`, or `env` for a shell. In plain `ini`, `NAME=value` before any section counts as shell"
+                "set the format to the file's INI dialect, and use that dialect's filter{after}{enable}: \
+                 `systemd`, `mysql`, `php`, `git`, `python`, `properties`, or `env` for a shell. In plain \
+                 `ini`, `NAME=value` before any section is treated as shell syntax"
             );
         }
         Format::Yaml => "json",
@@ -36,7 +37,7 @@ pub(super) fn remedy(format: Format, is_jinja: bool, has_line_break: bool) -> St
         _ => format.name(),
     };
     format!(
-        "use the filter `{chomp}{filter}`{enable}, without quotes around it; inside of a URL, `{chomp}urlencode`"
+        "use the filter `{chomp}{filter}`{enable}, without quotes around it; inside a URL, use `{chomp}urlencode`"
     )
 }
 

@@ -105,8 +105,8 @@ fn check_fault(file: &str, item: &str, fault: &str) {
 fn what_can_never_be_filled_names_template_line_and_placeholder() {
     check_fault("\n${foo:bar}", "", "template `a`, line 2: foo bar: unknown kind of placeholder");
     check_fault("${v:1:2}", "", "template `a`, line 1: v 1:2: unknown kind of placeholder");
-    check_fault("${secret:x}", "", "template `a`, line 1: secret x: the plan has no such secret");
-    let several = "the plan has this provision more than once: add its `local` name";
+    check_fault("${secret:x}", "", "template `a`, line 1: secret x: the module's plan does not list this secret");
+    let several = "the module's plan lists this provision more than once: add its `local` name";
     check_fault(
         "${bound:postgres:host}",
         "",
@@ -115,13 +115,13 @@ fn what_can_never_be_filled_names_template_line_and_placeholder() {
     check_fault(
         "${bound:mysql:host}",
         "",
-        "template `a`, line 1: bound mysql:host: the plan has no such provision",
+        "template `a`, line 1: bound mysql:host: the module's plan does not list this provision",
     );
-    check_fault("${bound:x}", "", "template `a`, line 1: bound x: write <provision>:<key>");
-    let collects = "the plan does not list this collection";
+    check_fault("${bound:x}", "", "template `a`, line 1: bound x: the name must have the form <provision>:<key>");
+    let collects = "the module's plan does not list this collection";
     check_fault("${collected:x}", "", &format!("template `a`, line 1: collected x: {collects}"));
     check_fault("${shell:zsh}", "", &format!("template `a`, line 1: shell zsh: {collects}"));
-    check_fault("${consumers:x}", "", "template `a`, line 1: consumers x: the module does not provide this");
+    check_fault("${consumers:x}", "", "template `a`, line 1: consumers x: the module's plan does not list this service in `provides`");
 }
 
 #[test]
@@ -129,15 +129,15 @@ fn an_item_holds_no_secret_no_consumers_and_no_collection() {
     check_fault(
         "",
         "${secret:pw}",
-        "template `i`, line 1: secret pw: items are stored in a bucket and cannot contain secrets",
+        "template `i`, line 1: secret pw: a collection item cannot contain secrets, because it is stored in a bucket on the broker",
     );
-    let consumers = "items are stored in a bucket and cannot contain credentials of consumers";
+    let consumers = "a collection item cannot contain the credentials of consumers, because it is stored in a bucket on the broker";
     check_fault(
         "",
         "${consumers:forge-read}",
         &format!("template `i`, line 1: consumers forge-read: {consumers}"),
     );
-    let collection = "an item cannot contain a collection";
+    let collection = "a collection item cannot contain another collection";
     check_fault(
         "",
         "${environment:posix}",
@@ -155,19 +155,19 @@ fn files_with_secrets_are_closed_and_those_with_consumers_owned() {
     check(
         &format!(r#"{owned}"0644""#),
         "${secret:pw}",
-        "/a: it contains a secret, but its mode allows others to read it",
+        "/a: the file contains a secret, but its `mode` allows other users to read it",
     );
     assert!(checked(&with(&format!(r#"{owned}"0640""#)), "${secret:pw}", "").is_ok());
     assert!(checked(&with(&format!(r#"{owned}"0644""#)), "${config:a}", "").is_ok());
     check(
         &format!(r#"{owned}"0640""#),
         "${consumers:forge-read}",
-        "/a: a file with consumers must have the mode 0600",
+        "/a: a file that lists a provider's consumers must have the mode 0600",
     );
     check(
         r#""owner-at-runtime":"seed""#,
         "${consumers:forge-read}",
-        "/a: a file with consumers must be `owned`",
+        "/a: a file that lists a provider's consumers must be `owned`",
     );
     assert!(checked(MEMBERS, "${consumers:forge-read}", "").unwrap().files[2].sensitive);
 }
@@ -272,7 +272,7 @@ fn a_value_cannot_change_other_settings_of_its_file() {
         ("yaml", "port: &p 80\nname: ${config:a}\nlisten: *p\n", r#""&p 8080""#),
         ("toml", "password = \"${config:a}\"\n", r#""p\\x41""#),
     ] {
-        let what = "its value would change other settings or make the text invalid";
+        let what = "the value would change other settings or make the file invalid";
         let template_line = template.lines().position(|line| line.contains("${")).unwrap() + 1;
         let expected = format!("template `a`, line {template_line}: config a: {what}");
         let error = filled(format, template, &[("a", value)]).unwrap_err();
@@ -287,12 +287,12 @@ fn the_value_that_changes_them_is_named_among_others() {
     for bad in ["a", "b", "c", "d", "e"] {
         let values = ["a", "b", "c", "d", "e"].map(|name| (name, if name == bad { "x\ny = 1" } else { "1" }));
         let error = filled("ini", &template, &values).unwrap_err();
-        assert!(error.contains(&format!("config {bad}: its value would change")), "{error}");
+        assert!(error.contains(&format!("config {bad}: the value would change")), "{error}");
     }
     // Together, the values turn `b` into a part of another value.
     let split = [("a", "1\"\nx = \"\"\""), ("c", "\"\"\"\nb = \"2")];
     let error = filled("toml", "a = \"${config:a}\"\nb = \"1\"\nc = \"${config:c}\"\n", &split).unwrap_err();
-    assert!(error.contains("config a: its value would change"), "{error}");
+    assert!(error.contains("config a: the value would change"), "{error}");
     // Together, the values change `b`, which has no placeholder.
     for (format, template, values) in [
         ("json", r#"{"a": ${config:a}, "b": 1, "c": ${config:c}}"#, ["\"", r#"", "b": 2, "c": 3"#]),
@@ -300,7 +300,7 @@ fn the_value_that_changes_them_is_named_among_others() {
         ("toml", "a = ${config:a}\nb = 1\nc = ${config:c}\n", ["\"\"\"", "\"\"\"\nb = 2\nc = 1"]),
     ] {
         let error = filled(format, template, &[("a", values[0]), ("c", values[1])]).unwrap_err();
-        assert!(error.contains("its value would change"), "{error}");
+        assert!(error.contains("the value would change"), "{error}");
     }
 }
 
@@ -398,7 +398,7 @@ fn check_refuses_what_no_machine_could_write() {
         assert_eq!(check("ini", template), "");
     }
     for (format, template, words) in [
-        ("python", "[a]\nx = 1\nX = 2\n", "twice (line 3)"),
+        ("python", "[a]\nx = 1\nX = 2\n", "duplicate of a key that the module manages (line 3)"),
         ("env", "A=1\nreboot\n", "neither a section"),
         ("json", "[${config:a}]", "its root is not a mapping"),
         ("yaml", "a: 1\n---\nb: 2\n", "several documents"),
@@ -417,7 +417,7 @@ fn probable_mistakes_are_warned_about() {
     };
     let (yaml, jinja) = (r#","format":"yaml","filters":true"#, r#","format":"toml","engine":"jinja""#);
     for (members, template, words) in [
-        ("", "\n${config:v|json}", "line 2: all of `v|json` is the name of the value: filters need"),
+        ("", "\n${config:v|json}", "line 2: the whole of `v|json` is treated as the name of the value: filters need"),
         ("", "${config:v:-5}", "for a default"),
         ("", "{{ config.v }}", "Jinja needs"),
         (yaml, "a: ${secret:v}", "use the filter `json`"),

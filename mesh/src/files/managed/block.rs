@@ -44,7 +44,7 @@ impl Markers {
             ([], []) => Ok(None),
             ([begin], [end]) if begin < end => {
                 if let Some(at) = all.iter().take(*end).skip(begin + 1).position(|line| self.is_any(line)) {
-                    return Err(damaged("it contains the marker of another module", begin + 1 + at));
+                    return Err(damaged("the block contains the marker of another module", begin + 1 + at));
                 }
                 let offset = |at| all.iter().take(at).map(|line| line.len()).sum();
                 Ok(Some(offset(*begin)..offset(end + 1)))

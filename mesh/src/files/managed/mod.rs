@@ -239,26 +239,30 @@ pub enum ManagedError {
     #[error("{text} is not {format}: {detail} (line {line})")]
     Unreadable { text: MergeInput, format: &'static str, detail: &'static str, line: usize },
     /// A key occurs twice, so it is unclear which one applies. Contains the line of the second occurrence.
-    #[error("{text} has a managed key twice (line {line})")]
+    #[error("{text} has a duplicate of a key that the module manages (line {line})")]
     Doubled { text: MergeInput, line: usize },
     #[error(
-        "{text} has a managed section twice, and each may stand for something else (line {line}): use an `owned` file or a `block`"
+        "{text} repeats a section that the module manages, and the two may have different meanings (line \
+         {line}): use an `owned` file or a `block`"
     )]
     DoubledSection { text: MergeInput, line: usize },
     #[error(
-        "a managed key is in another section (line {line}), but PHP reads php.ini without them: put it in that section of the template"
+        "a key that the module manages is in a different section of the file (line {line}), and PHP ignores \
+         sections in php.ini: move the key to that section in the template"
     )]
     OtherSection { line: usize },
     #[error(
-        "a managed key is a table in only one of the file and the new content (line {line}): change one of them; in YAML, \"merge\":\"replace\" replaces the table"
+        "a key that the module manages is a table in the file but not in the new content, or the reverse \
+         (line {line}): change one of them; in YAML, \"merge\":\"replace\" replaces the table"
     )]
     OtherKind { line: usize },
     #[error(
-        "it is unclear where the value of a managed key ends (line {line}): name the file's dialect as its format, or quote the value"
+        "cannot tell where the value of a managed key ends (line {line}): set the format to the file's INI \
+         dialect, or quote the value"
     )]
     Unclear { line: usize },
     #[error(
-        "the dialects of INI disagree about line {line}: instead of `ini`, name one of {} as the format",
+        "INI dialects parse line {line} differently: set the format to one of {} instead of `ini`",
         listed(dialects)
     )]
     Dialects { line: usize, dialects: Vec<Format> },
@@ -266,11 +270,11 @@ pub enum ManagedError {
     #[error("the markers of the managed block are damaged: {detail} (line {line})")]
     Markers { detail: &'static str, line: usize },
     /// A YAML anchor is defined in one key and used in another, and the engine manages only one of them.
-    #[error("an anchor links a managed key to another key (line {line})")]
+    #[error("a YAML anchor links a key that the module manages to a key that it does not manage (line {line})")]
     Anchor { line: usize },
     /// With the engine's keys, the file would be invalid or its other keys would change.
     #[error(
-        "with the managed keys, the file would no longer be valid {format}, or its other keys would change"
+        "after merging the module's keys, the file would no longer be valid {format}, or its other keys would change"
     )]
     Broken {
         /// The name used in plans, for example `toml`.

@@ -206,9 +206,9 @@ fn a_merge_that_would_break_the_file_is_refused() {
     check_damaged(Format::Yaml, "a: [1,\nb: 2\n", "b: 3\n", "the file is not yaml");
     // A further line would add a line break to the value.
     check_damaged(Format::Yaml, "a: |\n  x", "b: 3\n", "its other keys would change");
-    check_damaged(Format::Ini, "[a]\nx = 1\ry = 2\n", "[a]\nx = 3\n", "carriage return alone (line 2)");
+    check_damaged(Format::Ini, "[a]\nx = 1\ry = 2\n", "[a]\nx = 3\n", "carriage return but no line feed (line 2)");
     check_damaged(Format::Systemd, "[a]\nx = 1 \\", "[a]\ny = 3\n", "its other keys would change");
-    check_damaged(Format::Ini, "[a]\n[b\nx = 1\n", "[a]\nx = 3\n", "not the header of a section (line 2)");
+    check_damaged(Format::Ini, "[a]\n[b\nx = 1\n", "[a]\nx = 3\n", "not a section header (line 2)");
 }
 
 #[test]
@@ -279,7 +279,7 @@ fn yaml_merges_by_path_unless_it_replaces() {
         "net:\n    version: 2\n    links:\n      a: 1\n    mode: x\n",
     );
     check_steps(Format::Yaml, target, &[fragment], fragment);
-    check_damaged(by_path(), target, "net: off\n", "a table in only one");
+    check_damaged(by_path(), target, "net: off\n", "a table in the file but not in the new content");
     check_damaged(by_path(), "a: &x\n  k: 1\nb: *x\n", "a:\n  k: 2\n", "anchor");
     check_damaged(by_path(), "a: &x\n  k: 1\nb: *x\n", "b:\n  k: 2\n", "anchor");
     check_damaged(by_path(), "a: &x\n  d: {k: 1}\nb:\n  <<: *x\n", "b:\n  d:\n    j: 2\n", "anchor");
@@ -355,7 +355,7 @@ fn toml_keys_that_left_go() {
 fn toml_that_does_not_parse_is_refused_without_its_text() {
     check_damaged(Format::Toml, "a = 1\nsecret = = 2\n", "b = 1", "it is not valid TOML (line 2)");
     check_damaged(Format::Toml, "", "b = ", "the new content is not toml");
-    check_damaged(Format::Toml, "b = 1\n", "[b]\nc = 1", "a table in only one");
+    check_damaged(Format::Toml, "b = 1\n", "[b]\nc = 1", "a table in the file but not in the new content");
 }
 
 #[test]
@@ -386,7 +386,7 @@ fn json_doubts_are_refused() {
     check_damaged(Format::Json, "{\"a\":1,\"a\":2}", "{\"a\":3}", "twice");
     check_damaged(Format::Json, "[1]", "{}", "the file is not json: its root");
     check_damaged(Format::Json, "{}", "{", "the new content is not json");
-    check_damaged(Format::Json, "{\"a\":1}", "{\"a\":{\"b\":1}}", "a table in only one");
+    check_damaged(Format::Json, "{\"a\":1}", "{\"a\":{\"b\":1}}", "a table in the file but not in the new content");
 }
 
 #[test]

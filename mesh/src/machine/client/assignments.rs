@@ -50,7 +50,7 @@ pub(super) async fn follow_assignments(
     loop {
         let changes = tokio::select! {
             changes = watcher.next() => changes,
-            () = &mut saving => return Err("the last seen versions are no longer saved".to_owned()),
+            () = &mut saving => return Err("the task that saves the last seen versions has stopped".to_owned()),
         };
 
         for change in changes {
@@ -155,7 +155,7 @@ fn update_modules(node: &Node, loading: &mut Option<BTreeSet<String>>, is_pinned
         // reason of its own, because assigning the module again wouldn't help.
         Assigned::Refused { key, version: Some(error) } if node.seen.has_serial(&key) => {
             let Some(module) = own_module(node, &key) else { return };
-            fail_if_unassigned(node, &module, &format!("its assignment is refused, because {error}"));
+            fail_if_unassigned(node, &module, &format!("the module's assignment was rejected, because {error}"));
         }
         Assigned::Refused { .. } => {}
         Assigned::Gone(key) => {
@@ -174,7 +174,7 @@ fn update_modules(node: &Node, loading: &mut Option<BTreeSet<String>>, is_pinned
             }
 
             report_missing(node);
-            tracing::info!(modules = received.len(), "all assignments are loaded");
+            tracing::info!(modules = received.len(), "loaded all module assignments");
             node.has_assignments.send_replace(true);
         }
         // The bucket was lost or restored from a backup, so it may lack entries.
@@ -197,8 +197,8 @@ fn own_module(node: &Node, key: &str) -> Option<String> {
 fn report_missing(node: &Node) {
     let prefix = format!("{}.", esc(&node.name));
     for module in node.seen.signed_keys(&prefix).iter().filter_map(|key| own_module(node, key)) {
-        let what = "its assignment disappeared from the bucket, which was restored from a backup or \
-                    changed by another client: assign the module again, or unassign it";
+        let what = "its assignment disappeared from the broker, because the bucket was restored from a backup \
+            or changed by another client: assign the module again, or unassign it";
         fail_if_unassigned(node, &module, what);
     }
 }
@@ -246,7 +246,7 @@ pub(super) async fn run_modules(node: Arc<Node>) -> Result<(), String> {
         changed = tokio::select! {
             () = node.wake.modules.notified() => node.changed_modules(),
             Some(ended) = tasks.join_next() => {
-                let module = ended.map_err(|_| "the task of a module ended unexpectedly".to_owned())?;
+                let module = ended.map_err(|_| "the task that processes a module stopped unexpectedly".to_owned())?;
                 running.remove(&module);
                 node.forget(&module);
                 // It may have been assigned again in the meantime.
@@ -285,7 +285,7 @@ async fn run_module(node: Arc<Node>, name: String, phase: Duration) -> String {
         }
 
         panics = if began.elapsed() > PANIC_WINDOW { 1 } else { panics + 1 };
-        tracing::warn!(module = name, "a module failed unexpectedly and starts again");
+        tracing::warn!(module = name, "the task that processes a module failed unexpectedly; restarting it");
 
         // The first restart is immediate; only repeated panics are delayed.
         if panics > 1 {

@@ -111,7 +111,7 @@ impl EngineClient {
             timeout(REPLY_TIMEOUT, session.receive()).await.map_err(|_| SessionError::Silent)?
         };
 
-        match exchange.await.or_log("ask the engine").map(|reply| reply.body) {
+        match exchange.await.or_log("send a request to the engine").map(|reply| reply.body) {
             Some(Body::Written(written)) => EngineReply::Written(written),
             Some(Body::Failed(failure)) => EngineReply::Failed(failure),
             _ => EngineReply::Unavailable,
@@ -140,7 +140,7 @@ impl EngineClient {
             {
                 is_logged = true;
                 let why = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
-                tracing::warn!(%error, why, "the engine is not available");
+                tracing::warn!(%error, why, "cannot reach the engine, the service that writes this machine's files");
             }
         }
     }
@@ -150,7 +150,7 @@ impl EngineClient {
 /// delay files.
 pub(super) async fn observe_programs(socket: &Path, node: &str, module: String) -> Option<Observation> {
     let mut session = EngineSession::open(socket, node).await.or_log("connect to the engine")?;
-    session.send(Op::Check { module }).await.or_log("ask the engine")?;
+    session.send(Op::Check { module }).await.or_log("send a request to the engine")?;
 
     let line = timeout(REPLY_TIMEOUT, session.lines.next())
         .await
@@ -163,7 +163,7 @@ pub(super) async fn observe_programs(socket: &Path, node: &str, module: String) 
 pub(super) async fn removals(socket: &Path, node: &str) -> Option<RemainingModules> {
     let mut session = EngineSession::open(socket, node).await.or_log("connect to the engine")?;
     let request = RemainingRequest { id: session.next_id };
-    session.write.write_all(&request.encode()).await.or_log("ask the engine")?;
+    session.write.write_all(&request.encode()).await.or_log("send a request to the engine")?;
 
     let line = timeout(HELLO_TIMEOUT, session.lines.next())
         .await
@@ -181,7 +181,8 @@ enum SessionError {
     Silent,
     #[error("the engine sent an invalid response: {0}")]
     Invalid(String),
-    #[error("the engine belongs to the machine `{node}` and uses protocol {protocol}")]
+    #[error("the engine is configured for the machine `{node}` and protocol version {protocol}, which does \
+        not match this client")]
     Other { node: String, protocol: u64 },
 }
 
@@ -209,7 +210,7 @@ impl EngineSession {
             match session.receive().await?.body {
                 Body::Hello(hello) if hello.protocol == PROTOCOL && hello.node == node => Ok(session),
                 Body::Hello(hello) => Err(SessionError::Other { node: hello.node, protocol: hello.protocol }),
-                _ => Err(SessionError::Invalid("the greeting is missing".to_owned())),
+                _ => Err(SessionError::Invalid("the handshake is missing".to_owned())),
             }
         };
         timeout(HELLO_TIMEOUT, open).await.map_err(|_| SessionError::Silent)?
@@ -287,8 +288,8 @@ fn hand_over(in_flight: &mut VecDeque<InFlightWrite>, reply: Reply) -> Result<()
     let reply = match reply.body {
         Body::Written(written) => EngineReply::Written(written),
         Body::Failed(failure) => EngineReply::Failed(failure),
-        Body::Checked(_) => return Err(SessionError::Invalid("the result of a check".to_owned())),
-        Body::Hello(_) => return Err(SessionError::Invalid("a second greeting".to_owned())),
+        Body::Checked(_) => return Err(SessionError::Invalid("an unexpected health check result".to_owned())),
+        Body::Hello(_) => return Err(SessionError::Invalid("a second handshake".to_owned())),
     };
 
     // The caller may no longer wait.

@@ -206,7 +206,7 @@ impl Node {
         match &event {
             BucketEvent::Put { key, entry, .. } => {
                 if let Err(why) = check(*kind, key, entry) {
-                    tracing::warn!(bucket = name, key, why, "ignoring an invalid entry of a bucket");
+                    tracing::warn!(bucket = name, key, why, "ignoring an invalid bucket entry");
                     return;
                 }
             }
@@ -214,13 +214,15 @@ impl Node {
                 bucket = name,
                 keys,
                 seconds = wait.as_secs(),
-                "a bucket was lost or restored from a backup: no values will be removed for a while"
+                "a bucket on the broker was lost or restored from a backup, so removals of values are paused \
+                 for a while"
             ),
             // Outdated items need no warning, because this node writes its own items again.
             BucketEvent::Outdated(key) if *kind != Kind::Collected => tracing::warn!(
                 bucket = name,
                 key,
-                "ignoring a value that is older than the one in use, because the bucket was restored from a backup: set it again"
+                "ignoring a value that is older than the one in use, because the bucket was restored from a \
+                 backup: set the value again"
             ),
             _ => {}
         }
@@ -258,7 +260,7 @@ impl Node {
 fn check(kind: Kind, key: &str, entry: &Result<StreamEntry, &'static str>) -> Result<(), String> {
     let entry = entry.as_ref().map_err(|why| (*why).to_owned())?;
     match kind {
-        Kind::Config if ConfigKey::read(key).is_none() => Err("its key is invalid".to_owned()),
+        Kind::Config if ConfigKey::read(key).is_none() => Err("the entry's key is invalid".to_owned()),
         Kind::Collected => {
             let item = CollectionItem::read(key, entry.body.as_deref().unwrap_or_default());
             item.map(drop).map_err(|fault| fault.to_string())
@@ -330,7 +332,7 @@ pub(super) async fn mirror_registry(node: Arc<Node>, bus: Bus, pins: Vec<PublicN
                         Err(why) => tracing::warn!(
                             key,
                             why,
-                            "ignoring an invalid entry of the registry; the earlier one stays in use"
+                            "ignoring an invalid entry in the registry bucket; the previous entry stays in use"
                         ),
                     }
                 }

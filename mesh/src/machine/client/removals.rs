@@ -155,7 +155,7 @@ impl Node {
                     continue;
                 }
                 RemovalProgress::Failed(reason) => {
-                    Outcome::failed(&format!("its removal failed: {reason}"), None)
+                    Outcome::failed(&format!("the module could not be removed: {reason}"), None)
                 }
                 _ if !is_slow => continue,
                 RemovalProgress::Running => waiting(MissingReason::NotLoaded, last.as_deref(), at),

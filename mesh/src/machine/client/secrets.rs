@@ -34,8 +34,8 @@ use crate::wire::vault::SecretName;
 
 /// Capacity of the channel for the vault's change notifications.
 const QUEUE: usize = 64;
-const OUTDATED: &str = "ignoring a value from the vault that is older than the one in use, or that it withholds, \
-     because the mesh was restored from a backup: set the value again";
+const OUTDATED: &str = "the vault withholds a secret, or sent a version older than the one in use, because \
+    the mesh was restored from a backup: set the secret again";
 
 /// The known secrets. What a module reads and what it wants change together, so a module never gets a value
 /// that was requested before it last started to want it.
@@ -359,7 +359,8 @@ pub(super) async fn ask_vault(node: Arc<Node>, bus: Bus, key: SigningNkey) -> Re
 
         tokio::select! {
             () = node.wake.vault.notified() => {}
-            () = &mut watching => return Err("the watcher of the vault's changes ended".to_owned()),
+            () = &mut watching => return Err("the task that watches the vault for changed secrets has \
+                stopped".to_owned()),
             Some((name, answer, context)) = open.next() => node.vault_answered(name, answer, context),
             Some(event) = changes.recv() => handle_notification(&node, &event),
             _ = connects.changed() => node.vault_event(SecretEvent::Reconnected),

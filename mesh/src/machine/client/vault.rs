@@ -88,7 +88,7 @@ impl VaultClient {
 
         let asked = self.bus.client().request_with_headers(subject, headers, request.into());
         let answer = timeout(TIMEOUT, asked).await.or_log("wait for the vault");
-        let Some(answer) = answer.and_then(|answer| answer.or_log("ask the vault")) else {
+        let Some(answer) = answer.and_then(|answer| answer.or_log("send a request to the vault")) else {
             return (VaultReply::NoReply, None);
         };
 
@@ -102,7 +102,8 @@ impl VaultClient {
             Ok(GetReply::Sealed { sealed, version }) => {
                 let opened = self.key.open(&sealed).unwrap_or_default();
                 let Some(value) = question.value_in(version, &opened) else {
-                    tracing::warn!(%name, "the vault's response was rejected: it is not sealed for this request");
+                    tracing::warn!(%name, "rejected the vault's response, because it was not encrypted for \
+                        this request");
                     return VaultReply::NoReply;
                 };
 
@@ -119,8 +120,8 @@ impl VaultClient {
                 let key = self.machine.public();
                 tracing::warn!(
                     reason,
-                    "the vault does not respond to this machine. If its key is not registered, run on the \
-                     vault's machine: quartermaster-mesh vault register {account} {key}"
+                    "the vault could not authenticate this machine. If the machine's key is not registered, \
+                     run this on the vault's machine: quartermaster-mesh vault register {account} {key}"
                 );
                 VaultReply::Unproven(reason)
             }

@@ -247,7 +247,8 @@ impl FileWriter {
                 return Ok(job);
             }
             let reason =
-                "another program has changed it since, so it stays: apply a revision that can be written";
+                "the file was not rolled back, because another process has changed it in the meantime: apply \
+                 a working revision of the module";
             return Err(FileFailure::new(FileCode::Io, reason));
         }
 

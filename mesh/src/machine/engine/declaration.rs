@@ -208,19 +208,19 @@ impl Declarations {
     /// arrive, because client and engine receive assignments independently.
     pub fn find(&self, request: &Write) -> Result<&Arc<Declaration>, Failure<RequestCode>> {
         let Some(known) = self.get(&request.module) else {
-            let reason = "the module is not declared on this machine";
+            let reason = "the module is not assigned to this machine";
             return Err(Failure::new(RequestCode::UnknownModule, reason));
         };
 
         // Without a revision, only the digest can be compared.
         match known.revision {
             0 if known.plan == request.plan => Ok(known),
-            0 => Err(Failure::new(RequestCode::Behind, "has another plan")),
+            0 => Err(Failure::new(RequestCode::Behind, "has a different plan for the module")),
             revision if revision == request.revision && known.plan == request.plan => Ok(known),
             revision => {
                 let is_behind = revision < request.revision;
                 let code = if is_behind { RequestCode::Behind } else { RequestCode::Stale };
-                Err(Failure::new(code, format!("has revision {revision}")))
+                Err(Failure::new(code, format!("has revision {revision} of the module")))
             }
         }
     }
@@ -243,7 +243,7 @@ impl DeclaredAttributes {
 
         let mode = file.attributes.mode.map(|mode| u32::from(mode.bits()));
         if is_private && mode.is_some_and(|mode| mode & OTHERS != 0) {
-            let reason = "it contains a secret, but its declared mode gives other users access";
+            let reason = "the file contains a secret, but its declared mode gives other users access";
             return Err(FileFailure::new(FileCode::NotDeclared, reason));
         }
 

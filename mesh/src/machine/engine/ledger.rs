@@ -260,14 +260,14 @@ const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new
 
 #[derive(Debug, thiserror::Error)]
 pub enum LedgerError {
-    #[error("the engine's state file cannot be used")]
+    #[error("the engine's database cannot be used")]
     Store(#[source] Box<redb::Error>),
-    #[error("the engine's state file is corrupted: {detail}")]
+    #[error("the engine's database is corrupted: {detail}")]
     Corrupt {
         /// What is invalid, or the message of the JSON parser.
         detail: String,
     },
-    #[error("could not create the engine's state file at {path}")]
+    #[error("could not create the engine's database at {path}")]
     File { path: String, source: std::io::Error },
     #[error(transparent)]
     Newer(#[from] NewerFormat),
@@ -301,7 +301,7 @@ impl LedgerStore {
 
         // The database library may panic if the file is damaged.
         let damaged =
-            || LedgerError::Corrupt { detail: "the database could not interpret the file".to_owned() };
+            || LedgerError::Corrupt { detail: "the file is not a valid database".to_owned() };
         opened.unwrap_or_else(|_| Err(damaged()))
     }
 
@@ -330,7 +330,8 @@ impl LedgerStore {
         let Some(first) = rows.first() else { return Ok(()) };
         tracing::warn!(
             rows = rows.len(), %first,
-            "some rows of the engine's state cannot be read; their files and programs stay unchanged until a plan lists them"
+            "some rows of the engine's database cannot be read; the files and services that they describe \
+             stay unchanged until a module's plan lists them"
         );
 
         let transaction = database.begin_write()?;

@@ -65,9 +65,9 @@ impl Declarations {
             |by| FileFailure::new(FileCode::PathTaken, format!("the path belongs to the module {by}"));
 
         let (owner, file) =
-            self.owner(path, holder).ok_or_else(|| not_declared("no module has this path"))?;
+            self.owner(path, holder).ok_or_else(|| not_declared("no module's plan lists this path"))?;
         if !self.lists(&declaration.module, path) {
-            return Err(not_declared("the module's plan does not have this path"));
+            return Err(not_declared("the module's plan does not list this path"));
         }
 
         // A plan that can't be read may still list the path.

@@ -73,7 +73,7 @@ impl FileWriter {
         for job in files.iter().filter_map(|file| file.job.as_ref().ok()) {
             for folder in self.folders_in_the_way(job) {
                 // If it stays, staging says that the path is a folder.
-                remove_folder(folder).or_log("remove a folder that is in the way");
+                remove_folder(folder).or_log("remove a directory at the path of a file");
                 folders.forget(folder);
             }
         }
@@ -171,17 +171,17 @@ impl FileWriter {
         for path in touched.iter().filter(|path| seen.insert(path.folder())) {
             // The folder may have gone with the change.
             if let Ok(Some(folder)) = folders.open(path) {
-                folder.sync().or_log("sync a folder");
+                folder.sync().or_log("sync a directory");
             }
         }
 
         if let Err(error) = result {
-            tracing::error!(module, %error, "could not undo an unfinished change; will retry");
-            let reason = format!("the module's unfinished change could not be undone: {error}");
+            tracing::error!(module, %error, "could not roll back an unfinished change to a module's files; will retry");
+            let reason = format!("an unfinished change to the module's files could not be rolled back: {error}");
             return Err(FileFailure::new(error.code, reason));
         }
         if !steps.is_empty() {
-            tracing::info!(module, "undid an unfinished change");
+            tracing::info!(module, "rolled back an unfinished change to a module's files");
         }
 
         let forgotten = self.store.edit_change(module, |record| {
@@ -288,7 +288,7 @@ fn undo(step: &UndoStep, folders: &mut FolderCache) -> Result<(), FileFailure> {
             folders.unlink(path)?;
         }
         for folder in new_folders {
-            remove_folder(folder).or_log("remove the folder of an unfinished change");
+            remove_folder(folder).or_log("remove the directory of an unfinished change");
             folders.forget(folder);
         }
         return Ok(());

@@ -263,7 +263,7 @@ const BUSY_WAIT: Duration = Duration::from_millis(20);
 /// Returns the reason if a command is not allowed. Without the folder of allowed commands, none is.
 fn refusal(allowed: Option<&Path>, program: &str) -> Option<&'static str> {
     let Some(allowed) = allowed else {
-        return Some("the engine may not run commands: start it with --commands");
+        return Some("the engine is not allowed to run commands: start it with --commands");
     };
 
     let is_plain = !program.split('/').skip(1).any(|part| matches!(part, "" | "." | ".."));
@@ -272,7 +272,7 @@ fn refusal(allowed: Option<&Path>, program: &str) -> Option<&'static str> {
     }
 
     if Path::new(program).parent() != Some(allowed) {
-        return Some("it is not in the folder of allowed commands (--commands)");
+        return Some("the command is not in the directory of allowed commands (--commands)");
     }
     None
 }
@@ -303,7 +303,7 @@ async fn run(mut command: Command, input: Stdio, kind: CommandKind) -> Result<()
     command.process_group(0).kill_on_drop(true);
     let child = spawn(&mut command).await;
     let mut child =
-        child.map_err(|error| CommandFailure::new(format!("it could not be started: {error}")))?;
+        child.map_err(|error| CommandFailure::new(format!("the command could not be started: {error}")))?;
     let group = ProcessGroup::of(&child);
 
     let output = Arc::default();
@@ -331,30 +331,31 @@ async fn wait_for_end(
     let status = match timeout(limit, child.wait()).await {
         Ok(Ok(status)) => status,
         Ok(Err(error)) => {
-            return Some(format!("could not wait for its end, so the engine killed it: {error}"));
+            return Some(format!("could not wait for the command to exit, so the engine killed it: {error}"));
         }
         Err(_) => {
             let seconds = limit.as_secs();
             return Some(format!(
-                "it was still running after {seconds} s, so the engine killed it with its child processes"
+                "the command was still running after {seconds} s, so the engine killed it and its child processes"
             ));
         }
     };
 
     let killed = group.end(kind.grace_period()).await.map(|programs| {
         format!(
-            "it left {programs} running in the background, which the engine killed. Run a service as a \
-             systemd unit, and let the command wait for anything else that it starts"
+            "the command left {programs} running in the background, which the engine killed. Run a service as \
+             a systemd unit, and make the command wait for any other process that it starts"
         )
     });
     match killed {
         Some(reason) if status.success() && kind != CommandKind::OnChange => {
-            tracing::warn!(command = %program.display(), reason, "a command has succeeded, but left a process behind");
+            tracing::warn!(command = %program.display(), reason, "a command succeeded, but left a background \
+                process running");
             None
         }
         _ if status.success() => killed,
-        Some(killed) => Some(format!("it ended with {status}, and {killed}")),
-        None => Some(format!("it ended with {status}")),
+        Some(killed) => Some(format!("the command ended with {status}, and {killed}")),
+        None => Some(format!("the command ended with {status}")),
     }
 }
 

@@ -137,7 +137,7 @@ impl FileWriter {
             && let Ok(path) = FilePath::parse(&file.path)
         {
             self.failed_removals.insert(path, failure.clone());
-            failure.reason = format!("it is no longer declared, but could not be removed: {failure}");
+            failure.reason = format!("the file is no longer in the module's plan, but could not be removed: {failure}");
         }
     }
 
@@ -262,7 +262,7 @@ impl FileWriter {
                 }
                 Ok(RemoveEffect::NotEmpty) => {}
                 Err(error) => {
-                    tracing::warn!(%folder, %error, "could not remove a folder that the engine created");
+                    tracing::warn!(%folder, %error, "could not remove a directory that the engine created");
                 }
             }
         }

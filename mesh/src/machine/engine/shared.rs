@@ -34,7 +34,8 @@ struct MergeBase {
 /// The note for a file whose mode was changed because of a secret.
 pub(super) fn tightened(old: u32, new: u32) -> String {
     format!(
-        "its mode is {new:04o} instead of {old:04o}, because it has a secret; declare `group` and `mode` if its program needs access"
+        "the file's mode is {new:04o} instead of {old:04o}, because it contains a secret; set `group` and \
+         `mode` in the plan if an application needs to read it"
     )
 }
 

@@ -84,7 +84,7 @@ impl FileWriter {
         let file = match request.declarations.access(&request.declaration, &path, holder)? {
             PathAccess::Write(file) => file,
             PathAccess::MovedTo(module) => {
-                job.note = Some(format!("it has moved to the module {module}"));
+                job.note = Some(format!("the file now belongs to the module {module}"));
                 return Ok(job);
             }
         };
@@ -404,7 +404,7 @@ impl Draft<'_> {
 
         if self.links > 1 {
             return refuse(format!(
-                "{name} has several hard links, so its content may belong to somebody else"
+                "{name} has several hard links, so its content may belong to another user"
             ));
         }
 
@@ -413,7 +413,8 @@ impl Draft<'_> {
         let written = self.record().filter(|record| !record.sha256.is_empty());
         if user != wanted.user && written.is_none_or(|record| record.attributes.user != user) {
             return refuse(format!(
-                "{name} belongs to the user {user}, but the plan requires the user {}: change one of the two",
+                "{name} is owned by the user {user}, but the module's plan requires the user {}: change the \
+                 file's owner or the plan",
                 wanted.user
             ));
         }

@@ -157,7 +157,7 @@ impl UnitManager {
 
         if wait > MAX_WAIT {
             return Err(ActionError::Failed(format!(
-                "the unit's start limit allows the next start in {} s",
+                "the unit has reached its systemd start limit, which allows the next start in {} s",
                 wait.as_secs()
             )));
         }
@@ -204,7 +204,7 @@ impl UnitManager {
             family.named.state.get("NeedDaemonReload") == "yes" && !self.systemctl.may_reload_all();
         if is_outdated && matches!(named, UnitCondition::Running(_)) {
             named =
-                UnitCondition::Unknown("its file has changed, and only root may reload systemd".to_owned());
+                UnitCondition::Unknown("the unit file has changed, and only root may reload systemd".to_owned());
         }
 
         let mut related = BTreeMap::new();
@@ -240,7 +240,7 @@ impl UnitManager {
                 _ if member.fault(&record).is_some() => continue,
                 UnitCondition::Died(reason) if is_rollback => reason,
                 _ if family.was_stopped_by_crash(member, &record) => {
-                    problem(&member.name, "was stopped, because a unit that it is bound to has died")
+                    problem(&member.name, "was stopped, because a unit that it is bound to has failed")
                 }
                 _ => continue,
             };

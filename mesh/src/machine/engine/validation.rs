@@ -104,7 +104,7 @@ impl ModuleRequest {
             Some(Err(failure)) => Err(failure.clone()),
             _ => Err(FileFailure::new(
                 FileCode::Io,
-                "it was changed during validation, and will be tried again",
+                "the file changed during validation; the engine will retry",
             )),
         });
     }
@@ -134,7 +134,7 @@ impl FileWriter {
         };
 
         Ok(prepared.unwrap_or_else(|failure| {
-            let failure = FileFailure::new(failure.code, format!("it could not be validated: {failure}"));
+            let failure = FileFailure::new(failure.code, format!("the file could not be validated: {failure}"));
             request.verdicts.extend(jobs.iter().map(|job| (job.path.clone(), Err(failure.clone()))));
             CandidateSet::default()
         }))

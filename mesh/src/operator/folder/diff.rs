@@ -84,7 +84,7 @@ pub(crate) fn differences(
             key: None,
             old: None,
             new: None,
-            what: "restore the originals that its removal has deleted".to_owned(),
+            what: "restore the original files that were deleted when the module was removed".to_owned(),
             machines: module.restored.len(),
             staged: false,
             at_once: false,

@@ -248,7 +248,7 @@ impl SiteFolder {
 
         let (file, unknown) = read_module_file(&read_document(&dir.join(MODULE))?)?;
         desired.warnings.extend(
-            unknown.iter().map(|place| format!("{MODULES}/{name}: {place}: unknown member, ignored")),
+            unknown.iter().map(|place| format!("{MODULES}/{name}: {place}: unknown field, ignored")),
         );
 
         let (bytes, reference, is_local) = match &file.reference {

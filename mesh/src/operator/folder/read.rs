@@ -61,7 +61,7 @@ impl SiteFolder {
         match parse_data(&text, MAX_NODES) {
             Ok(document) => {
                 if let Some(place) = document.second {
-                    reader.fault(place, "a second document begins here: remove the line `---`");
+                    reader.fault(place, "a second YAML document starts here: remove the line `---`");
                 }
 
                 // With --prune, an empty file would remove everything.
@@ -109,7 +109,7 @@ impl Reader<'_> {
             YamlValue::Map(entries) => entries,
             YamlValue::Null => Vec::new(),
             other => {
-                self.fault(node.place, &format!("{what} must be a map, not {}", other.kind()));
+                self.fault(node.place, &format!("{what} must be a mapping, not {}", other.kind()));
                 Vec::new()
             }
         };
@@ -121,7 +121,7 @@ impl Reader<'_> {
             let is_unknown = !known.is_empty() && !known.contains(&text.as_str());
             if is_unknown {
                 let fault = format!(
-                    "`{text}` is not a key of {what}, which has {}{}",
+                    "`{text}` is not a valid key in {what}; the valid keys are {}{}",
                     known.join(", "),
                     hint(near(text, known.iter().copied()))
                 );
@@ -199,7 +199,7 @@ impl Reader<'_> {
             if name.parse::<SecretName>().is_err() {
                 self.fault(
                     place,
-                    "this is not the name of a secret, such as own/MODULE/NAME; its value belongs into the vault",
+                    "expected the name of a secret, such as own/MODULE/NAME; the secret's value belongs in the vault",
                 );
             }
             self.folder.secrets.insert(name, place.line);
@@ -221,7 +221,7 @@ impl Reader<'_> {
                 {
                     group.priority = priority;
                 } else {
-                    self.fault(key.place, "`priority` must be a whole number");
+                    self.fault(key.place, "`priority` must be an integer");
                 }
             }
         } else {
@@ -267,7 +267,7 @@ impl Reader<'_> {
         let fault = if is_unknown_group {
             format!("`groups` has no group {text}{}", hint(near(text, groups.keys().map(String::as_str))))
         } else if lacks_at_sign {
-            format!("`{text}` would be a machine: write \"@{text}\" for the group")
+            format!("`{text}` would be treated as a machine name: write \"@{text}\" for the group")
         } else if !is_name(text) || text.contains(['[', '*']) {
             format!("`{text}` is not the name of a machine; for several machines, use a group")
         } else {
@@ -318,8 +318,8 @@ impl Reader<'_> {
         // Marks record the YAML type of a scalar such as `no`. Jinja needs it, but a plan doesn't keep it.
         let marked = placement.values().flatten().find(|(_, value)| !value.marks().is_empty());
         let placement_fault = marked.map(|(name, _)| {
-            let help = "write it as JSON would, such as false, 0.5 or \"no\", or move it to `values`";
-            self.with_place(place, &format!("the placement value `{name}` would lose its type: {help}"))
+            let help = "write it in JSON syntax, such as false, 0.5 or \"no\", or move it to `values`";
+            self.with_place(place, &format!("the placement value `{name}` would lose its YAML type: {help}"))
         });
 
         if self.check_module_name(&module, place) {
@@ -441,7 +441,7 @@ impl Reader<'_> {
                 Json::from_file(&self.folder.dir.join(path), is_json)
                     .map_err(|error| quartermaster_runtime::text::causes(&error))
             }
-            _ => Err("needs the path of a file inside of the folder".to_owned()),
+            _ => Err("must be the path of a file inside the directory of mesh.yaml".to_owned()),
         };
 
         match value {

@@ -50,7 +50,7 @@ impl SiteFolder {
             self.assignments.iter().find(|one| one.module == module && one.target == target)
         });
         let Some(from) = assignment.and_then(|one| one.from.as_ref()) else {
-            return format!("{module} (not in the folder, but stays without --prune)");
+            return format!("{module} (not in the directory, but stays assigned without --prune)");
         };
         let Some(path) = path else { return format!("{MODULES}/{from}") };
 
@@ -109,11 +109,11 @@ impl SiteFolder {
         {
             found
                 .warnings
-                .push(format!("the vault has no {name}: run `quartermaster-mesh vault set {name}`"));
+                .push(format!("the vault has no secret {name}: run `quartermaster-mesh vault set {name}`"));
         }
         for (name, machines) in lacking {
             found.warnings.push(format!(
-                "the vault has no {name} for {machines}: run `quartermaster-mesh vault set {name}`"
+                "the vault has no secret {name} for {machines}: run `quartermaster-mesh vault set {name}`"
             ));
         }
         // Machines that change groups may get another group's value of a secret.

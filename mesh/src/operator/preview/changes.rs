@@ -292,7 +292,7 @@ fn changed_attributes(old: Option<&PreviewFile<'_>>, new: &PreviewFile<'_>) -> V
         found.push(format!("{} → {}", old.write.as_str(), new.write.as_str()));
     }
     if matches!((old.write, new.write), (WriteMode::Owned, WriteMode::Managed(_))) {
-        found.push("if it was managed before, the rest of that file returns".to_owned());
+        found.push("if the file was `managed` earlier, its unmanaged content is restored".to_owned());
     }
     found
 }

@@ -57,7 +57,7 @@ pub(crate) fn doubtful_machines(
         if let Some(module) = unassigned_module(declared, node) {
             let similar =
                 if joined.contains(node) || grouped.contains(node) { String::new() } else { others() };
-            return Some(format!("{node} has values for {module}, but not that module{similar}"));
+            return Some(format!("{node} has values for {module}, but that module is not assigned to it{similar}"));
         }
         if joined.contains(node) {
             return None;
@@ -66,21 +66,21 @@ pub(crate) fn doubtful_machines(
         if grouped.contains(node) {
             let candidates = if listed.contains(node) { &like_joined } else { &like_undeclared };
             let meant = candidates.meant_by(node)?;
-            return Some(format!("no machine {node} has joined{}", hint(Some(meant))));
+            return Some(format!("no machine named {node} has joined{}", hint(Some(meant))));
         }
         // A name outside of all groups was typed singly, so it gets a warning even without a similar one.
         if !joined.is_empty() {
-            return Some(format!("no machine {node} has joined{}", hint(like_joined.meant_by(node))));
+            return Some(format!("no machine named {node} has joined{}", hint(like_joined.meant_by(node))));
         }
 
         let meant = like_grouped.meant_by(node)?;
-        Some(format!("{node} is in no group{}", hint(Some(meant))))
+        Some(format!("{node} is not in any group{}", hint(Some(meant))))
     };
 
     let mut doubts = all.iter().filter(|node| is_named(node)).filter_map(doubt);
     let mut warnings: Vec<_> = doubts.by_ref().take(MAX_WARNINGS).collect();
     if doubts.next().is_some() {
-        warnings.push(format!("only the first {MAX_WARNINGS} doubtful names of machines are shown"));
+        warnings.push(format!("only the first {MAX_WARNINGS} warnings about machine names are shown"));
     }
     warnings
 }

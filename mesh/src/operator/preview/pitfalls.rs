@@ -39,8 +39,8 @@ pub(super) fn of_template(source: &ContentSource, placed: Placed<'_>, plan: &Pla
         let mut texts = strings(placed, &found.name).into_iter().map(|(text, _)| text);
         if let Some(text) = texts.find(|text| Scalar::of(text) == Scalar::Bool(false)) {
             warnings.insert(format!(
-                "{} follows the rules of version 0.2.0, so `{text}` in config {} counts as true: \
-                 write false, or apply mesh.yaml with \"jinja2\" in place of \"template\" or \"jinja\"",
+                "{} uses the Jinja rules of version 0.2.0, so `{text}` in config {} counts as true: write \
+                 false, or apply mesh.yaml with \"jinja2\" in place of \"template\" or \"jinja\"",
                 parsed.name, found.name
             ));
         }
@@ -60,8 +60,8 @@ pub(super) fn of_kept_values(placed: Placed<'_>, is_kept: impl Fn(&str) -> bool)
             strings(placed, name).into_iter().find(|(text, is_typed)| !is_typed && looks_typed(text));
         if let Some((text, _)) = untyped {
             warnings.push(format!(
-                "`{text}` in config {name} is stored as text, which counts as true and is not a number: \
-                 unless that is meant, apply a mesh.yaml that has it without quotes"
+                "`{text}` in config {name} is stored as a string, so Jinja treats it as true and not as a \
+                 number: if that is unintended, remove its quotes in mesh.yaml and apply again"
             ));
         }
     }

@@ -153,7 +153,7 @@ impl Archives<'_> {
         let reply = tokio::time::timeout(FETCH_TIMEOUT, Box::pin(fetcher.fetch(&plan.reference))).await;
         let bytes = reply.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
         if Digest::of(&bytes) != plan.digest {
-            return Err("the archive does not have the plan's digest".to_owned());
+            return Err("the template archive does not match the digest in the module's plan".to_owned());
         }
         archive::read(&bytes).map_err(|error| error.to_string())
     }

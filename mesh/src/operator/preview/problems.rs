@@ -116,31 +116,31 @@ impl<'a> ProblemList<'a> {
                         format!("{own}: {path} also belongs to {other} on {names}: keep it in one module")
                     } else {
                         format!(
-                            "{own}: {path} needs the folder {taken}, which is a file of {other} on {names}"
+                            "{own}: {path} needs the directory {taken}, which is a file of {other} on {names}"
                         )
                     }
                 }
                 Problem::Missing { kind, name } => {
-                    let text = format!("{kind} {name} is missing, so {module} waits on {names}");
+                    let text = format!("{kind} {name} is not set, so the module {module} is not applied on {names}");
                     found.missing.push(UnsetValue { machines, module: module.to_owned(), kind, name });
                     text
                 }
                 Problem::MayFail { place, error } => {
                     format!(
-                        "{source}: {place} cannot be filled with stand-ins, and may fail on {names}: {error}"
+                        "{source}: {place} cannot be rendered with dummy values, and may fail on {names}: {error}"
                     )
                 }
                 Problem::Pitfall(what) => format!("{source}: {what} (on {names})"),
                 Problem::NoTemplates(why) => {
                     format!(
-                        "{source}: its files were not checked, because the templates cannot be read: {why}"
+                        "{source}: the module's files were not checked, because the templates cannot be read: {why}"
                     )
                 }
             };
 
             match (is_certain, is_live) {
                 (true, false) => found.faults.push(text),
-                (true, true) => found.warnings.push(format!("this fails already: {text}")),
+                (true, true) => found.warnings.push(format!("already failing before this change: {text}")),
                 (false, _) => found.warnings.push(text),
             }
         }
@@ -152,7 +152,7 @@ impl<'a> ProblemList<'a> {
 pub(crate) fn machine_names(machines: &[String]) -> String {
     let patterns = NamePattern::covering(machines);
     match patterns.split_at_checked(MAX_NAMED) {
-        Some((named, [_, ..])) => format!("{} and others, {} in all", named.join(" "), machines.len()),
+        Some((named, [_, ..])) => format!("{} and others, {} in total", named.join(" "), machines.len()),
         _ => patterns.join(" "),
     }
 }

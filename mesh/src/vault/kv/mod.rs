@@ -70,10 +70,10 @@ impl KvClient {
         let has_fixed_token = matches!(self.settings.auth, KvAuth::Token { .. });
 
         match self.client.keep_alive().await {
-            Err(error) => Some(format!("could not renew the login to the key-value store: {error}")),
+            Err(error) => Some(format!("could not renew the token for the key-value store: {error}")),
             // Other methods can log in again when their token ends.
             Ok(TokenLife::EndsIn(_)) if has_fixed_token => Some(
-                "the token for the key-value store will expire in spite of renewals: use a periodic one"
+                "the token for the key-value store will expire despite renewals: use a periodic token"
                     .to_owned(),
             ),
             Ok(_) => None,

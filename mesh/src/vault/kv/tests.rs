@@ -43,8 +43,8 @@ fn a_value_is_text_or_bytes() {
     check_read(200, &with(r#"{"value":"AP8=","encoding":"base64"}"#), found(b"\0\xff"));
     check_read(200, &with(r#"{"value":"?","encoding":"base64"}"#), Err("Refused"));
     check_read(200, &with(r#"{"value":"x","encoding":"rot13"}"#), Err("Refused"));
-    check_read(200, &with(r#"{"password":"x"}"#), Err("no string `value`"));
-    check_read(200, &with(r#"{"value":7}"#), Err("no string `value`"));
+    check_read(200, &with(r#"{"password":"x"}"#), Err("no string field `value`"));
+    check_read(200, &with(r#"{"value":7}"#), Err("no string field `value`"));
 }
 
 #[test]

@@ -203,7 +203,7 @@ impl AdminClient {
         let mut reply = String::new();
         let length = BufReader::new(self.0.take(MAX_LINE as u64)).read_line(&mut reply)?;
         if length == 0 {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "it closed the connection"));
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the vault closed the connection"));
         }
         Ok(serde_json::from_str(&reply)?)
     }

@@ -94,7 +94,8 @@ async fn finish_loading(service: &Arc<VaultService>, revision: u64) {
     let now = service.now();
     match service.on_vault(move |vault| Ok(vault.know_assignments(now)?)).await {
         Ok(()) => service.changed.notify_one(),
-        Err(error) => tracing::error!(error = causes(&error), "could not determine who uses a changed value"),
+        Err(error) => tracing::error!(error = causes(&error), "could not determine which machines use a \
+            changed secret"),
     }
 
     service.assigned.send_replace(Some(revision));
@@ -105,7 +106,8 @@ async fn announce_groups(service: &Arc<VaultService>, moved: Vec<(String, String
 
     match service.on_vault(move |vault| Ok(vault.announce_groups(&moved, now)?)).await {
         Ok(()) => service.changed.notify_one(),
-        Err(error) => tracing::error!(error = causes(&error), "could not announce the secrets of groups"),
+        Err(error) => tracing::error!(error = causes(&error), "could not notify machines of changes to their \
+            groups' secrets"),
     }
 }
 
@@ -115,7 +117,7 @@ pub(super) async fn announce_changes(service: &Arc<VaultService>, bus: &Bus) {
 
     loop {
         let unsent = read_unsent(service).await.unwrap_or_else(|error| {
-            tracing::error!(error = causes(&error), "could not read the changes");
+            tracing::error!(error = causes(&error), "could not read the unsent notifications of changed secrets");
             Vec::new()
         });
         if unsent.is_empty() {
@@ -128,14 +130,15 @@ pub(super) async fn announce_changes(service: &Arc<VaultService>, bus: &Bus) {
         service.lease_is_old.notify_one();
         for (change, Announcement { subject, payload }) in unsent {
             if let Err(error) = publish_confirmed(&jetstream, subject.clone(), payload).await {
-                tracing::debug!(error, "could not publish a change, will retry");
+                tracing::debug!(error, "could not publish the notification of a changed secret, will retry");
                 tokio::time::sleep(RETRY_DELAY).await;
                 break;
             }
 
             let removed = service.on_vault(move |vault| Ok(vault.store.sent(&subject, change)?));
             if let Err(error) = removed.await {
-                tracing::warn!(error = causes(&error), "a change will be published again");
+                tracing::warn!(error = causes(&error), "could not mark the notification of a changed secret \
+                    as sent, so it will be published again");
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }
@@ -156,7 +159,7 @@ pub(super) async fn publish_confirmed(
     match tokio::time::timeout(CONFIRM_TIMEOUT, stored).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err("no answer".to_owned()),
+        Err(_) => Err("the broker did not respond".to_owned()),
     }
 }
 

@@ -45,10 +45,10 @@ impl VaultService {
         let reason = match group {
             "all" => format!("to set a secret for all machines, use {}", split_target(name).0),
             _ if !self.has_rollouts => {
-                "a mesh with a fixed list of users has no groups: name a machine".to_owned()
+                "a mesh with a fixed list of broker users has no groups: specify a machine".to_owned()
             }
             group if is_bucket_name(group) => return None,
-            _ => "the name of a group has only letters, digits, `_` and `-`".to_owned(),
+            _ => "the name of a group may only contain letters, digits, `_` and `-`".to_owned(),
         };
         Some(AdminReply::Error(format!("no machine can get {name}: {reason}")))
     }
@@ -181,7 +181,8 @@ impl ModuleEditor<'_> {
             tracing::error!(
                 name,
                 lost = withheld.len(),
-                "the store or the declaration was restored from a backup, so no machine gets this secret: set or delete it again"
+                "the vault's store or the declared state was restored from a backup, so this secret is \
+                 withheld from all machines: set or delete it again"
             );
         }
 

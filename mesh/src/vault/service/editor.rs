@@ -175,7 +175,7 @@ impl ModuleEditor<'_> {
                     tracing::warn!(
                         name,
                         error = causes(&error),
-                        "could not delete a staged value in the store"
+                        "could not delete the copy of a secret that was staged for a rollout from the key-value store"
                     );
                 }
                 result => result?,
@@ -253,10 +253,10 @@ impl ModuleEditor<'_> {
         // The record still has the earlier staged values. The store may refuse these names again, which only
         // a vault that takes over would notice.
         for new in intent.values.iter().filter(|new| new.staged_in.is_some()) {
-            values.unshare(&new.name, new.value.is_none()).await.or_log("take a staged value back");
+            values.unshare(&new.name, new.value.is_none()).await.or_log("remove a staged secret");
             if self.record.staged.contains_key(&new.name) {
                 let earlier = self.latest(&new.name).await?;
-                values.share(&new.name, earlier.as_ref()).await.or_log("put a staged value back");
+                values.share(&new.name, earlier.as_ref()).await.or_log("restore a staged secret");
             }
         }
         Ok(())

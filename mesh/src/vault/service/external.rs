@@ -336,7 +336,7 @@ impl ExternalValues<'_> {
             Ok(metadata) => metadata,
             // Requests for this value report the error. Continue with the others.
             Err(ExternalError::Refused(reason)) => {
-                tracing::warn!(name, reason, "the key-value store has no information about a name");
+                tracing::warn!(name, reason, "could not read the metadata of a secret from the key-value store");
                 return Ok(());
             }
             Err(error) => return Err(error.into()),
@@ -372,7 +372,7 @@ impl ExternalValues<'_> {
             if names.len() + folders.len() > MAX_NAMES {
                 tracing::warn!(
                     MAX_NAMES,
-                    "the key-value store has too many names: changes of the others are not noticed"
+                    "the key-value store has too many secrets: changes to those beyond the limit are not detected"
                 );
                 break;
             }
@@ -394,7 +394,7 @@ pub(super) async fn poll_external(service: &Arc<VaultService>) {
         service.changed.notify_one();
 
         match &checked {
-            Ok(()) if was_unavailable => tracing::info!("the key-value store responds again"),
+            Ok(()) if was_unavailable => tracing::info!("the key-value store is available again"),
             Err(error) if !was_unavailable => {
                 tracing::warn!(%error, "could not check the key-value store for changes");
             }
@@ -425,11 +425,12 @@ pub(super) fn check_location(store: &mut SecretStore, is_external: bool) -> Resu
     match (was_external, is_external) {
         (true, true) | (false, false) => Ok(()),
         (true, false) => {
-            Err(StorageError::Elsewhere("its values are in a key-value store: add --kv with its address"))
+            Err(StorageError::Elsewhere("its secrets are in an external key-value store: add --kv with that \
+                store's address"))
         }
         (false, true) if store.list().iter().any(|(name, _)| secret_name(name).is_ok()) => {
             Err(StorageError::Elsewhere(
-                "it already contains values: delete them, or use a new store file together with --kv",
+                "it already contains secrets, so it cannot be combined with --kv: delete them, or use a new store file",
             ))
         }
         (false, true) => {

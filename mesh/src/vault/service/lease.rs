@@ -88,7 +88,7 @@ impl Rival {
 
         if has_renewed && !self.was_alive {
             self.was_alive = true;
-            tracing::warn!("another vault answers for this mesh, so this one waits as a standby");
+            tracing::warn!("another vault is active for this mesh, so this vault is a standby");
         }
     }
 
@@ -122,7 +122,7 @@ pub(super) async fn keep_lease(service: Arc<VaultService>, bus: Bus, mut own: Le
                 Ok(revision) => held = Some(revision),
                 Err(BrokerError::Changed(_)) => held = None,
                 Err(error) => {
-                    tracing::debug!(error = causes(&error), "could not renew the lease, will retry");
+                    tracing::debug!(error = causes(&error), "could not renew the active vault's lease, will retry");
                 }
             }
         }
@@ -131,7 +131,7 @@ pub(super) async fn keep_lease(service: Arc<VaultService>, bus: Bus, mut own: Le
             rival = Rival::default();
             let previous_role = service.role.send_replace(VaultRole::Active);
             if previous_role == VaultRole::Standby {
-                tracing::info!("this vault has taken over");
+                tracing::info!("this standby vault has become the active vault");
             }
         }
 
@@ -240,7 +240,9 @@ async fn try_take_over(
         if !rival.has_logged_mismatch {
             rival.has_logged_mismatch = true;
             tracing::error!(
-                "the other vault has stopped, but this one's store has other secrets: restore its store here, or restart this vault to use these"
+                "the active vault has stopped, but this standby does not take over, because its store has \
+                 different secrets: restore the active vault's store here, or restart this vault to serve its \
+                 own secrets"
             );
         }
         return false;
@@ -248,13 +250,14 @@ async fn try_take_over(
 
     if secrets_differ {
         tracing::warn!(
-            "the last vault had other secrets; if it returns before these are changed, it answers again"
+            "the previously active vault had different secrets; if that vault returns before a secret is \
+             changed here, it becomes active again"
         );
         own.displaced = other.displaced.or(Some(other.secrets));
     }
 
     if let Err(error) = service.take_over().await {
-        tracing::warn!(error = causes(&error), "could not take over, will retry");
+        tracing::warn!(error = causes(&error), "could not take over as the active vault, will retry");
         return false;
     }
     true

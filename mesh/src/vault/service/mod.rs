@@ -90,17 +90,17 @@ pub struct VaultConfig {
 /// Options of the vault. The comments are the help of `quartermaster-mesh vault`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct VaultOptions {
-    /// Public key of the controller; entries that are not signed with it are rejected. May be given more than
-    /// once
+    /// Public controller key to pin; assignments that are not signed with it are rejected. May be given more
+    /// than once
     #[arg(long = "pin", value_name = "NKEY")]
     pub pins: Vec<PublicNkey>,
-    /// Audit file: one JSON line for every request
+    /// Audit log file: one JSON line for every request
     #[arg(long, value_name = "FILE", default_value = "/var/lib/quartermaster-vault/audit.jsonl")]
     pub audit: PathBuf,
-    /// File with additional rules: lines of `deny` or `allow`, an account, a name
+    /// File with additional access rules. Each line has `deny` or `allow`, an account and a secret name
     #[arg(long, value_name = "FILE")]
     pub rules: Option<PathBuf>,
-    /// Socket for operators
+    /// Unix socket on which the vault accepts operators' commands
     #[arg(long, value_name = "PATH", default_value = SOCKET)]
     pub socket: PathBuf,
 }
@@ -120,7 +120,7 @@ pub enum ServiceError {
     Bus(#[from] BusError),
     #[error("cannot use {path}")]
     File { path: String, source: std::io::Error },
-    #[error("there is no store at {0}: name the vault's store with --store")]
+    #[error("there is no vault store at {0}: specify its path with --store")]
     NoStore(PathBuf),
     #[error("the vault cannot continue: {0}")]
     Fatal(String),
@@ -254,7 +254,7 @@ pub async fn run(
             ended = overseer.ended() => break Err(ServiceError::Fatal(ended.to_string())),
             _ = hangups.recv() => {
                 if let Err(error) = service.vault().audit.reopen() {
-                    tracing::warn!(%error, "could not reopen the audit file");
+                    tracing::warn!(%error, "could not reopen the audit log");
                 }
             }
         }
@@ -361,7 +361,7 @@ impl VaultMetrics {
             Ok::<_, prometheus::Error>(gauge)
         };
 
-        let help = "Requests by outcome: sealed is a value that was sent, none means no answer";
+        let help = "Requests by outcome: sealed means that a secret was sent, none that no response was sent";
         let requests =
             IntCounterVec::new(Opts::new("quartermaster_vault_requests_total", help), &["outcome"])?;
         for outcome in OUTCOMES {
@@ -369,7 +369,7 @@ impl VaultMetrics {
         }
         registry.register(Box::new(requests.clone()))?;
 
-        let help = "Seconds from a request to its answer, including the wait for the assignments";
+        let help = "Seconds from a request to its response, including the wait for the module assignments to load";
         let seconds =
             HistogramOpts::new("quartermaster_vault_request_seconds", help).buckets(BUCKETS.to_vec());
         let seconds = Histogram::with_opts(seconds)?;
@@ -377,25 +377,27 @@ impl VaultMetrics {
 
         let reachable = gauge(
             "quartermaster_vault_values_reachable",
-            "0 while the key-value store that keeps the values doesn't answer",
+            "0 while the external key-value store that holds the secrets does not respond",
         )?;
         reachable.set(1);
 
         Ok(Self {
             requests,
             seconds,
-            values: gauge("quartermaster_vault_values", "Names that have a value")?,
+            values: gauge("quartermaster_vault_values", "Secrets that have a value")?,
             unreadable: gauge(
                 "quartermaster_vault_unreadable_values",
-                "Values that only a newer version can read",
+                "Secrets that only a newer version can read",
             )?,
             unsent: gauge(
                 "quartermaster_vault_changes_unsaid",
-                "Change messages that the broker has not stored yet. Stays above 0 while the stream is missing",
+                "Notifications of changed secrets that the broker has not stored yet. Stays above 0 while the \
+                 stream is missing",
             )?,
             reachable,
             connected: gauge("quartermaster_vault_connected", "1 while the vault is connected to a broker")?,
-            standby: gauge("quartermaster_vault_standby", "1 while another vault answers for the mesh")?,
+            standby: gauge("quartermaster_vault_standby", "1 while this vault is a standby, because another \
+                vault is active")?,
         })
     }
 

@@ -109,16 +109,17 @@ impl VaultService {
 
     pub(super) fn problem(&self) -> Option<&'static str> {
         if *self.role.borrow() == VaultRole::Standby {
-            Some("standby: another vault answers")
+            Some("standby: another vault is active")
         } else if self.assigned.borrow().is_none() {
-            Some("waiting for the assignments")
+            Some("waiting for the module assignments")
         } else if self.is_unavailable.load(Ordering::Relaxed) {
             Some("the key-value store is not available")
         } else if self.vault().withheld_secrets().next().is_some() {
-            Some("running, but the mesh was restored from a backup: set the secrets again that the log names")
+            Some("running, but the mesh was restored from a backup: set the secrets listed in the vault's log again")
         } else if self.is_restored.load(Ordering::Relaxed) && !self.vault().has_replaced_losses() {
             Some(
-                "running, but its store was restored from a backup: repeat the later changes, and restart it",
+                "running, but the vault's store was restored from a backup: repeat the changes made since the \
+                 backup, and restart the vault",
             )
         } else {
             None
@@ -279,7 +280,7 @@ impl VaultService {
 
         self.changed.notify_one();
         done.unwrap_or_else(|error| {
-            tracing::warn!(error = causes(&error), "could not carry out an operator's request");
+            tracing::warn!(error = causes(&error), "could not process an operator's request");
             AdminReply::Error(causes(&error))
         })
     }

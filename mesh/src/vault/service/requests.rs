@@ -75,7 +75,7 @@ async fn serve(service: &Arc<VaultService>, bus: &Bus, mut gets: Subscriber, mut
         let subject = message.subject.to_string();
         let count = by_account.entry(subject.clone()).or_default();
         if *count == MAX_OF_ACCOUNT {
-            tracing::debug!(subject, "an account has too many open requests: a request was dropped");
+            tracing::debug!(subject, "dropped a request, because the account has too many requests in progress");
             service.count("dropped", Instant::now());
             continue;
         }
@@ -109,17 +109,17 @@ async fn answer(service: Arc<VaultService>, bus: Bus, operation: Operation, mess
     // Otherwise, a sender could make the vault publish on another subject, with the vault's permissions.
     let reply_to = message.reply.as_ref().filter(|reply| is_inbox(reply)).cloned();
     let (Ok(account), Some(reply_to)) = (Account::parse(who), reply_to) else {
-        let reason = "it has no valid account, or its reply subject is not an inbox";
+        let reason = "the request has no valid account, or its reply subject is not an inbox";
         tracing::warn!(account = who, reason, "a request was dropped");
         if let Err(error) = service.drop_request(operation, who.to_owned(), reason, now).await {
-            tracing::error!(error = causes(&error), "could not audit a dropped request");
+            tracing::error!(error = causes(&error), "could not write a dropped request to the audit log");
         }
         service.count("dropped", started);
         return;
     };
 
     let reply = service.process(account, operation, message, now).await.unwrap_or_else(|error| {
-        tracing::error!(error = causes(&error), "a request was not answered");
+        tracing::error!(error = causes(&error), "could not process a request, so no response was sent");
         None
     });
 
@@ -193,7 +193,7 @@ impl VaultService {
             return self.process_put(requester, request, now).await;
         }
 
-        self.drop_request(operation, who, "it is not a valid request", now).await?;
+        self.drop_request(operation, who, "the request is not valid", now).await?;
         Ok(None)
     }
 

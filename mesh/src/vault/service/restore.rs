@@ -96,7 +96,8 @@ impl VaultService {
 
         let command = set_again_command(&names);
         Some(format!(
-            "it withholds secrets, because its store or the declaration was restored from a backup: run `{command}`"
+            "the vault withholds secrets, because its store or the declared state was restored from a backup: \
+             run `{command}`"
         ))
     }
 
@@ -136,7 +137,8 @@ impl VaultService {
             tracing::error!(
                 name,
                 lost = lost.len(),
-                "the store is older than the last change of a secret, so no machine gets it: set or delete it again"
+                "the vault's store is older than the last change of this secret, so the secret is withheld \
+                 from all machines: set or delete it again"
             );
         }
 
@@ -177,7 +179,8 @@ pub(super) async fn compare_with_broker(service: &Arc<VaultService>, bus: &Bus) 
                         service.is_comparing.send_replace(false);
                         return unmarked;
                     }
-                    Err(error) => tracing::debug!(error = causes(&error), "could not compare the store"),
+                    Err(error) => tracing::debug!(error = causes(&error), "could not compare the vault's \
+                        store with the changes recorded on the broker"),
                 }
                 failures += 1;
             }
@@ -208,7 +211,8 @@ pub(super) async fn keep_marks(service: &Arc<VaultService>, bus: &Bus, mut unmar
         while let Some(row) = unmarked.last() {
             let mark = service.vault().current_mark(row);
             if let Some(Announcement { subject, payload }) = mark
-                && publish_confirmed(&jetstream, subject, payload).await.or_log("publish a mark").is_none()
+                && publish_confirmed(&jetstream, subject, payload).await.or_log("publish a secret's version \
+                    marker").is_none()
             {
                 sleep(RETRY_DELAY).await;
                 continue;
@@ -241,7 +245,8 @@ fn report_restore(service: &VaultService, entries: &[StreamEntry]) {
         tracing::error!(
             from = time_of(last),
             to = time_of(announced.version),
-            "the vault's store was restored from a backup: set every value again that was changed between these times, and then restart the vault"
+            "the vault's store was restored from a backup: set every secret that was changed between these \
+             times again, and then restart the vault"
         );
         service.is_restored.store(true, Ordering::Relaxed);
     }

@@ -91,7 +91,7 @@ impl VaultService {
         let mut editor = self.edit(module_of(&secret.name)).await?.on_behalf_of(Account::Service.name());
         let names = affected_by(editor.record(), &secret, &action);
         if !names.contains(&secret.name) {
-            let reason = "the new value was replaced or deleted in the vault";
+            let reason = "the secret that was being rolled out has been replaced or deleted in the vault";
             return Ok(ServiceReply::Refused(reason.to_owned()));
         }
 

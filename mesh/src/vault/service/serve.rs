@@ -92,12 +92,13 @@ pub(super) async fn answer_service(
             Ok(reply) => {
                 bus.client().publish(reply_to, reply.into()).await.or_log("send a reply");
             }
-            Err(error) => tracing::warn!(error = causes(&error), "a request was not answered"),
+            Err(error) => tracing::warn!(error = causes(&error), "could not process a request, so no response \
+                was sent"),
         }
     };
 
     requests.for_each_concurrent(MAX_REQUESTS, answer).await;
-    Err("the subscription ended".to_owned())
+    Err("the subscription to requests ended".to_owned())
 }
 
 impl Responder<'_> {
@@ -285,13 +286,14 @@ pub(crate) async fn ask_sealed(
 ) -> Result<AdminReply, MeshError> {
     let status = connections.vault_status().await.ok_or(MeshError::NoVault)?;
     let key = verified_key(&status, login).ok_or_else(|| {
-        MeshError::refused("the vault that responds does not have this folder's accounts/mesh-vault")
+        MeshError::refused("the vault that responds does not use the credentials in accounts/mesh-vault of \
+            this site directory")
     })?;
 
     let text = request.encode();
     if text.len() > MAX_SEALED {
         return Err(MeshError::refused(
-            "the values are too large for one change: together they may have 1.5 MiB",
+            "the secrets are too large for one change: the limit is 1.5 MiB in total",
         ));
     }
 

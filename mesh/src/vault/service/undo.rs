@@ -67,9 +67,10 @@ impl VaultService {
             let refusal = if editor.record().staged.contains_key(&name) {
                 format!("is being rolled out: run `quartermaster-mesh rollout undo {}`", module_of(&name))
             } else if latest.is_blank() {
-                "has no earlier value in the vault: set one, or delete it".to_owned()
+                "has no previous value in the vault: set a value, or delete the secret".to_owned()
             } else {
-                "is not empty, so the vault has kept no earlier value: set that again".to_owned()
+                "is not empty, and the vault keeps a previous value only when a secret is emptied: set the \
+                 previous value again".to_owned()
             };
             return Ok(AdminReply::Error(format!("{name} {refusal}")));
         }

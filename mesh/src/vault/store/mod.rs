@@ -84,7 +84,7 @@ fn write_head(
     sum: RowSum,
 ) -> Result<(), StorageError> {
     let sealed = key::seal(key, HEAD_NAME, changes, &sum.head(changes))
-        .map_err(|error| StorageError::sealing("the head row", error))?;
+        .map_err(|error| StorageError::sealing("the integrity record", error))?;
     transaction.open_table(HEAD)?.insert((), (changes, sealed.as_slice()))?;
     Ok(())
 }
@@ -139,7 +139,7 @@ impl SecretStore {
         });
         // redb may panic if the file is damaged.
         opened.unwrap_or_else(|_| {
-            Err(StorageError::Corrupt("the database could not interpret the file".to_owned()))
+            Err(StorageError::Corrupt("the file is not a valid database".to_owned()))
         })
     }
 
@@ -177,8 +177,8 @@ impl SecretStore {
             tracing::error!(
                 values = store.unreadable.len(),
                 first,
-                "some values cannot be read, because a newer version wrote them; they are kept, but \
-                 requests for them are not answered"
+                "some secrets cannot be read, because a newer version wrote them; they are kept, but requests \
+                 for them get no response"
             );
         }
         Ok(store)
@@ -188,10 +188,10 @@ impl SecretStore {
     fn load(&mut self) -> Result<(), StorageError> {
         let transaction = self.database()?.begin_read()?;
         let head = transaction.open_table(HEAD)?;
-        let row = head.get(())?.ok_or_else(|| StorageError::tampered("the head row is missing"))?;
+        let row = head.get(())?.ok_or_else(|| StorageError::tampered("the integrity record is missing"))?;
         let (changes, sealed) = row.value();
         let expected = key::open(&self.key, HEAD_NAME, changes, sealed)
-            .map_err(|error| StorageError::sealing("the head row", error))?;
+            .map_err(|error| StorageError::sealing("the integrity record", error))?;
         self.changes = changes;
 
         for row in transaction.open_table(VALUES)?.iter()? {
@@ -521,13 +521,13 @@ pub enum StorageError {
     Unwritable(String),
     #[error("could not create the vault's store at {path}")]
     File { path: String, source: std::io::Error },
-    #[error("the vault's store is encrypted with another key")]
+    #[error("the vault's store is encrypted with a different key")]
     OtherKey,
     /// A row was modified, moved, removed or replaced by an older one.
-    #[error("the vault's store was changed by somebody else: {0}")]
+    #[error("the vault's store was modified outside the vault: {0}")]
     Tampered(String),
     /// The row's format is newer than this version.
-    #[error("{0} was written by a newer version, which is needed to read it")]
+    #[error("{0} was written by a newer version of quartermaster-mesh: upgrade to read it")]
     Newer(String),
     #[error(transparent)]
     Format(#[from] NewerFormat),
@@ -535,7 +535,7 @@ pub enum StorageError {
     #[error("the vault's store is corrupted: {0}")]
     Corrupt(String),
     /// The values are in another location than the configured one.
-    #[error("the vault's store cannot be used like this: {0}")]
+    #[error("the vault's store does not match the vault's options: {0}")]
     Elsewhere(&'static str),
 }
 

@@ -53,7 +53,7 @@ impl RemainingReply {
             return Self { id, ok: modules, err: None };
         }
 
-        let failure = Failure::new(RequestCode::Behind, "has not loaded the declarations yet");
+        let failure = Failure::new(RequestCode::Behind, "has not loaded the module assignments yet");
         Self { id, ok: None, err: Some(failure) }
     }
 

@@ -34,12 +34,12 @@ type Unknown = Vec<String>;
 /// The entry is not valid JSON, or doesn't match the machine and module in its key.
 pub fn read_assignment(key: &str, value: &[u8]) -> Result<(Assignment, Vec<String>), FieldError> {
     let [node, module] = key::parts(key)
-        .ok_or_else(|| FieldError::new("", "the key does not consist of a machine and a module"))?;
+        .ok_or_else(|| FieldError::new("", "the entry's key does not consist of a machine and a module"))?;
     let mut fields = Fields::read(value, &Limits::FRAME)?;
 
     for (member, expected) in [("node", &node), ("module", &module)] {
         if fields.text(member)?.as_ref() != Some(expected) {
-            return Err(fields.fault(member, "does not match the key"));
+            return Err(fields.fault(member, "does not match the entry's key"));
         }
         check_name(expected).map_err(|what| fields.fault(member, what))?;
     }
@@ -383,12 +383,12 @@ fn private_attributes(fields: &mut Fields<'_>, has_path: bool) -> Result<Attribu
     fields.ensure(
         has_path || !is_validated,
         "validate",
-        "needs a `path`; or validate the file that has the secret",
+        "requires a `path`; alternatively, validate the file that contains the secret",
     )?;
     let attributes = attributes(fields)?;
 
     let is_private = !attributes.mode.is_some_and(Mode::is_open_to_others);
-    fields.ensure(is_private, "mode", "allows others to read a file with a secret")?;
+    fields.ensure(is_private, "mode", "allows other users to read a file that contains a secret")?;
     Ok(attributes)
 }
 
@@ -493,12 +493,12 @@ pub(super) fn check_path(text: &str) -> Checked {
     ensure(text.starts_with('/'), "is not an absolute path")?;
     ensure(text.len() <= MAX_PATH, "is longer than the maximum length of a path")?;
     ensure(!text.contains(char::is_control), "contains control characters")?;
-    ensure(!parts().any(|part| matches!(part, "" | "." | "..")), "must not have empty parts, `.` or `..`")?;
-    ensure(parts().all(|part| part.len() <= 255), "has a part of more than 255 bytes")
+    ensure(!parts().any(|part| matches!(part, "" | "." | "..")), "must not have empty components, `.` or `..`")?;
+    ensure(parts().all(|part| part.len() <= 255), "has a component longer than 255 bytes")
 }
 
 fn check_name(text: &str) -> Checked {
-    ensure(is_name(text), "must be 1 to 255 bytes without `/` and control characters")
+    ensure(is_name(text), "must be 1 to 255 bytes long, without `/` or control characters")
 }
 
 fn check_provider(text: &str) -> Checked {

@@ -115,7 +115,7 @@ fn check_fault(from: &str, to: &str, fault: &str) {
 fn a_fault_has_its_place() {
     let file = r#"{"path":"/etc/forge/app.ini""#;
     let path = |path: &str| format!(r#"{{"path":"{path}""#);
-    let plain = "provisioning.files[0].path: must not have empty parts, `.` or `..`";
+    let plain = "provisioning.files[0].path: must not have empty components, `.` or `..`";
     check_fault(file, &path("etc/forge"), "provisioning.files[0].path: is not an absolute path");
     check_fault(file, &path("/etc/../forge"), plain);
     check_fault(file, &path("/etc//forge"), plain);
@@ -182,11 +182,11 @@ fn how_a_file_is_written_is_complete() {
 
 #[test]
 fn secrets_and_provisions_are_complete_and_told_apart() {
-    let open = "provisioning.secrets[1].mode: allows others to read a file with a secret";
+    let open = "provisioning.secrets[1].mode: allows other users to read a file that contains a secret";
     check_fault(r#""mode":"0400""#, r#""mode":"0404""#, open);
     let taken = "provisioning.provisions[0].name: is already used by another secret of this plan";
     check_fault(r#""name":"db-password""#, r#""name":"tls-key""#, taken);
-    let name = "provisioning.secrets[0].name: must be 1 to 255 bytes without `/` and control characters";
+    let name = "provisioning.secrets[0].name: must be 1 to 255 bytes long, without `/` or control characters";
     check_fault(r#"{"name":"admin-password"}"#, r#"{"name":"a/b"}"#, name);
     check_fault(r#""provider":"postgres","#, "", "provisioning.provisions[0].provider: is missing");
     check_fault(r#""credential":"pair","#, "", "provisioning.provisions[0].credential: is missing");

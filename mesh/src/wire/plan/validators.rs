@@ -66,7 +66,7 @@ pub(super) fn of_file(file: &mut Fields<'_>) -> Result<Option<Vec<String>>, Fiel
     file.ensure(
         is_name || check_path(program).is_ok(),
         "validate[0]",
-        "must be the name of a command in the engine's --commands folder, without arguments",
+        "must be the name of a command in the engine's --commands directory, without arguments",
     )?;
 
     let has_nul = words.iter().any(|word| word.contains('\0'));

@@ -64,7 +64,7 @@ pub(super) fn read(
         .find(|(at, _)| !text.after(at + 1).trim_start_matches('\r').starts_with('\n'))
         && !matches!(dialect.format, Format::Env | Format::Php)
     {
-        return Err(source.refuse("a line ends with a carriage return alone", at));
+        return Err(source.refuse("a line ends with a carriage return but no line feed", at));
     }
 
     let mut reader = IniReader {
@@ -161,7 +161,7 @@ impl IniReader<'_> {
         }
         let is_shell_test = line.starts_with("[ ") || line.starts_with("[[ ");
         if line.starts_with('[') && !is_shell_test && (self.is_guess || format == Format::Env) {
-            return Err(self.source.refuse("it has a section", at));
+            return Err(self.source.refuse("it has a section header", at));
         }
 
         if format == Format::Mysql && line.starts_with("!include") {
@@ -203,7 +203,7 @@ impl IniReader<'_> {
             name => name,
         };
         let name = name.ok_or_else(|| {
-            self.source.refuse("a line begins with `[`, but is not the header of a section", at)
+            self.source.refuse("a line starts with `[`, but is not a section header", at)
         })?;
         self.end_section(self.source.text.line_start(at));
         self.begin_section(name, at..at + line.len());
@@ -389,7 +389,7 @@ impl IniReader<'_> {
                 _ => false,
             };
             if is_other_dialect && start == text.line_start(start) + text.indentation(start).len() {
-                return Err(self.source.refuse("a line is not an assignment of a shell", at));
+                return Err(self.source.refuse("a line is not a shell variable assignment", at));
             }
 
             match written {

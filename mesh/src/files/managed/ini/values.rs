@@ -264,7 +264,7 @@ pub(super) fn git(start: &ValueStart<'_>) -> Result<ReadValue, &'static str> {
                 Some('t') => meaning.push('\t'),
                 Some('b') => meaning.push('\u{8}'),
                 Some(c @ ('"' | '\\')) => meaning.push(c),
-                Some(_) => return Err("an escape is unknown"),
+                Some(_) => return Err("an escape sequence is unknown"),
             },
             _ => meaning.push(c),
         }
@@ -453,7 +453,7 @@ pub(super) fn properties(start: &ValueStart<'_>) -> Result<ReadValue, &'static s
         joined.pop();
     }
 
-    Ok(ReadValue { length, meaning: unescape_property(&joined).ok_or("an escape is invalid")? })
+    Ok(ReadValue { length, meaning: unescape_property(&joined).ok_or("an escape sequence is invalid")? })
 }
 
 pub(super) fn unescape_property(text: &str) -> Option<String> {

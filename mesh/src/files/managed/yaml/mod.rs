@@ -199,7 +199,7 @@ impl Syntax for YamlSyntax {
         };
         if old.node.any(&is_unended) {
             return Err(TextReader::new(MergeInput::Target, self.name(), old.text)
-                .refuse("its last line has no ending", old.text.len()));
+                .refuse("its last line does not end with a newline", old.text.len()));
         }
 
         if old.inline_parent().is_some() {

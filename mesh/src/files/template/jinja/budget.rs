@@ -11,12 +11,12 @@ use super::refuse;
 /// The bytes that an item of a list or map counts for.
 pub(super) const ITEM_SIZE: usize = 24;
 // limit: a Jinja value: {bytes}, where a part that it contains twice counts twice
-// limit: a Jinja template: {bytes} for the fields of a format
+// limit: a Jinja template: {bytes} for the fields of a format string
 const MAX_SIZE: usize = 64 << 20;
 /// A stored value may have 128 levels.
 // limit: a Jinja value: {} levels
 const MAX_DEPTH: usize = 150;
-// limit: a Jinja template: may go through {} items to measure, compare and print its values
+// limit: a Jinja template: may process {} items to measure, compare and print its values
 const MAX_VISITS: usize = 200_000_000;
 // limit: a Jinja template with Ansible's rules: {bytes} for the output of all blocks and the inner lists that filters create, together
 const MAX_CREATED: usize = 128 << 20;
@@ -50,7 +50,7 @@ pub(super) fn count_visits(count: usize) -> Result<(), Error> {
     let visits = VISITS.get().saturating_add(count);
     VISITS.set(visits);
     if visits > MAX_VISITS {
-        return Err(refuse("the template goes through more than 200,000,000 items of lists and maps"));
+        return Err(refuse("the template processes more than 200,000,000 items of lists and mappings"));
     }
     Ok(())
 }
@@ -70,7 +70,7 @@ pub(super) fn check_depth(levels: usize) -> Result<(), Error> {
 /// Refuses the size of a value with all that it contains, before it is allocated.
 pub(super) fn check_size(bytes: usize) -> Result<(), Error> {
     if bytes > MAX_SIZE {
-        return Err(refuse("a value with all that it contains is larger than 64 MiB"));
+        return Err(refuse("a value, including its nested values, is larger than 64 MiB"));
     }
     Ok(())
 }

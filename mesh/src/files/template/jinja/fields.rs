@@ -20,7 +20,7 @@ pub(super) fn check_fields(style: FormatStyle, pattern: &str, args: &[Value]) ->
     static PRINTF: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(PRINTF_FIELD).ok());
     static STR_FORMAT: LazyLock<Option<Regex>> = LazyLock::new(|| Regex::new(STR_FORMAT_FIELD).ok());
 
-    let unreadable = || refuse("the fields of the format cannot be read");
+    let unreadable = || refuse("the fields of the format string cannot be parsed");
     let field = if style == FormatStyle::Printf { &PRINTF } else { &STR_FORMAT };
     let field = field.as_ref().ok_or_else(unreadable)?;
 
@@ -32,7 +32,7 @@ pub(super) fn check_fields(style: FormatStyle, pattern: &str, args: &[Value]) ->
     for found in field.captures_iter(pattern) {
         let Some(layout) = found.map_err(|_| unreadable())?.get(1) else { continue };
         size = size.saturating_add(largest).saturating_add(sum_of_numbers(layout.as_str()));
-        check_size(size).map_err(|_| refuse("the fields of a format are larger than 64 MiB"))?;
+        check_size(size).map_err(|_| refuse("the fields of a format string are larger than 64 MiB"))?;
     }
     Ok(())
 }

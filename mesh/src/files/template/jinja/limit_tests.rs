@@ -62,17 +62,17 @@ fn long_chains_are_refused() {
     for link in
         ["+1", "~1", "**1", " or 1", "|abs", " is odd", ".a", "[0]", "[:]", "()", " if 1", " if 1 else 1"]
     {
-        assert_refused(BOTH, &format!("{{{{ 1 {} }}}}", link.repeat(100_000)), "10,000 words");
+        assert_refused(BOTH, &format!("{{{{ 1 {} }}}}", link.repeat(100_000)), "10,000 tokens");
     }
     for prefix in ["-", "not ", "(", "[", "{1:"] {
-        assert_refused(BOTH, &format!("{{{{ {}1 }}}}", prefix.repeat(100_000)), "10,000 words");
+        assert_refused(BOTH, &format!("{{{{ {}1 }}}}", prefix.repeat(100_000)), "10,000 tokens");
     }
 
     let sum = "+1".repeat(4_000);
     for (template, words) in [
-        (format!("{{{{ [[[1{sum}, 1]{sum}, 1]{sum}, 1] }}}}"), "10,000 words"),
-        (format!("{{% set {}a = 1 %}}", "(".repeat(100_000)), "10,000 words"),
-        (format!("{{% set a{} = 1 %}}", ".a".repeat(100_000)), "10,000 words"),
+        (format!("{{{{ [[[1{sum}, 1]{sum}, 1]{sum}, 1] }}}}"), "10,000 tokens"),
+        (format!("{{% set {}a = 1 %}}", "(".repeat(100_000)), "10,000 tokens"),
+        (format!("{{% set a{} = 1 %}}", ".a".repeat(100_000)), "10,000 tokens"),
         (branches(20_000, ""), "10,000 `elif`"),
         (branches(6_000, &branches(6_000, "")), "10,000 `elif`"),
         ("{% if 1 %}".repeat(20_000), "recursion limit"),
@@ -355,7 +355,7 @@ fn constant_products_can_be_names() {
         "{{ config[(['a'] * 99999999) ~ ''] }}",
         "{% include ['a'] * 99999999 %}",
     ] {
-        assert_refused(ANSIBLE, tag, "must be written out");
+        assert_refused(ANSIBLE, tag, "must be a literal");
     }
 }
 
@@ -374,7 +374,7 @@ fn included_templates_share_one_size() {
 
     let error = JinjaTemplate::parse("t", main.as_bytes(), &templates).unwrap_err();
 
-    assert!(error.what.contains("4 MiB together"), "{error}");
+    assert!(error.what.contains("4 MiB in total"), "{error}");
 }
 
 #[test]

@@ -34,8 +34,8 @@ use super::{Inserted, Placeholder, Template, TemplatePart, Value, ValueFilter, j
 use crate::wire::Kind;
 
 // limit: a Jinja template: {bytes} of output
-// limit: a Jinja template with Ansible's rules: {bytes} for a text or a captured block
-// limit: a Jinja template with the rules of 0.2.0: filters that split, quote or encode a text take {bytes}
+// limit: a Jinja template with Ansible's rules: {bytes} for a string or a captured block
+// limit: a Jinja template with the rules of 0.2.0: filters that split, quote or encode a string accept {bytes}
 const MAX_OUTPUT: usize = 8 << 20;
 // limit: a Jinja template with the rules of 0.2.0: {} levels of recursion
 // limit: a Jinja value: only {} levels in some operations, such as conversion to JSON
@@ -114,7 +114,7 @@ fn refuse(what: impl Into<std::borrow::Cow<'static, str>>) -> Error {
 /// Refuses a text that a filter could turn into a result of many times the limit.
 fn check_text(text: &[u8]) -> Result<(), Error> {
     if text.len() > MAX_OUTPUT {
-        return Err(refuse("a text is larger than 8 MiB"));
+        return Err(refuse("a string is larger than 8 MiB"));
     }
     Ok(())
 }
@@ -128,7 +128,7 @@ impl JinjaError {
 fn utf8(bytes: &[u8]) -> Result<&str, JinjaError> {
     std::str::from_utf8(bytes).map_err(|error| {
         let line = bytes.iter().take(error.valid_up_to()).filter(|byte| **byte == b'\n').count() + 1;
-        JinjaError::new(line, "it is not UTF-8")
+        JinjaError::new(line, "the template is not UTF-8")
     })
 }
 
@@ -274,7 +274,7 @@ impl JinjaRun {
 
         let index = self.outputs.len();
         if self.stop_at == Some(index) {
-            return Err(refuse("it was stopped"));
+            return Err(refuse("rendering was canceled"));
         }
 
         self.budget.count_created(text.len())?;
@@ -344,8 +344,8 @@ impl JinjaRun {
     }
 }
 
-const CHANGED_BLOCK: &str = "a filter changes the text of a macro or block with values in it, so they cannot \
-    be checked: filter the values themselves";
+const CHANGED_BLOCK: &str = "a filter changes the output of a macro or block that contains values, so their \
+    escaping cannot be checked: apply the filter to the values instead";
 const NOT_TEXT: &str = "a value is not UTF-8: use the filter `base64`";
 
 fn to_json(value: &JinjaValue, depth: usize, out: &mut String) -> Result<(), Error> {

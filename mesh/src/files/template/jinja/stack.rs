@@ -11,7 +11,7 @@ use minijinja::syntax::SyntaxConfig;
 
 use super::JinjaError;
 
-// limit: a Jinja template: {} words and signs in an expression, where only the longest item of a list, map or call counts
+// limit: a Jinja template: {} tokens in an expression, where only the longest item of a list, mapping or call counts
 const MAX_EXPRESSION_TOKENS: usize = 10_000;
 // limit: a Jinja template: {} `elif` branches in nested `if` statements together
 const MAX_BRANCHES: usize = 10_000;
@@ -50,11 +50,11 @@ pub(super) fn check_chains(source: &str, syntax: &SyntaxConfig) -> Result<(), Ji
         if expression.tokens > MAX_EXPRESSION_TOKENS {
             return Err(JinjaError::new(
                 line,
-                "an expression has more than 10,000 words and signs: split it",
+                "an expression has more than 10,000 tokens: split it",
             ));
         }
         if branches.count > MAX_BRANCHES {
-            return Err(JinjaError::new(line, "an `if` has more than 10,000 `elif` branches: use a map"));
+            return Err(JinjaError::new(line, "an `if` has more than 10,000 `elif` branches: use a mapping"));
         }
     }
     Ok(())

@@ -250,7 +250,7 @@ impl Module {
             Planned::Plan(plan) => plan,
             Planned::Nothing => return Err(Blocked::Unplanned),
             Planned::Unreadable(fault) => {
-                return Err(Blocked::failed(format!("the plan cannot be read: {fault}")));
+                return Err(Blocked::failed(format!("the module's plan cannot be read: {fault}")));
             }
         };
 
@@ -398,7 +398,7 @@ impl Module {
         }
 
         for (credential, why) in skipped.difference(&self.skipped) {
-            tracing::warn!(module = self.name, credential, why, "a consumer was skipped");
+            tracing::warn!(module = self.name, credential, why, "skipped a consumer of this provider module");
         }
         self.skipped = skipped;
         Ok(files)

@@ -98,7 +98,7 @@ impl Module {
         match self.node.engine.announce(&self.node.name, notice.clone()).await {
             EngineReply::Written(written) => {
                 if let Some(failure) = first_failure(&written) {
-                    return Err(Blocked::failed(format!("its rollback is incomplete: {failure}")));
+                    return Err(Blocked::failed(format!("the module's rollback is incomplete: {failure}")));
                 }
             }
             // An engine of an earlier release doesn't know the request.

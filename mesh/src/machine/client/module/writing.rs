@@ -165,7 +165,8 @@ impl Writing {
                 self.accepted.insert(path, hash);
             } else {
                 self.accepted.remove(&path);
-                failure.get_or_insert_with(|| format!("{}: the engine did not mention it", shown(&path)));
+                failure.get_or_insert_with(|| format!("{}: the file is missing from the engine's \
+                    response", shown(&path)));
             }
         }
 

@@ -66,7 +66,8 @@ pub(in crate::machine::client) async fn write_records(node: Arc<Node>, bus: Bus)
                 }
 
                 if let Err(RecordFault::Refused(why) | RecordFault::Unavailable(why)) = result {
-                    tracing::debug!(bucket = task.bucket.name(), key = task.key, why, "not recorded yet");
+                    tracing::debug!(bucket = task.bucket.name(), key = task.key, why, "could not write an \
+                        entry to the broker yet");
                     if retry.is_none() {
                         retry = Some(Instant::now() + RetryDelays::NO_ANSWER.delay(failed));
                         failed = failed.saturating_add(1);
@@ -219,11 +220,12 @@ async fn write(bus: &Bus, subject: String, headers: HeaderMap, body: Bytes) -> R
         Ok(Err(error)) if error.kind() == RequestErrorKind::MaxPayloadExceeded => {
             let limit = bus.client().max_payload();
             return Err(Refused(format!(
-                "it has {size} bytes, but the broker takes at most {limit}: make it smaller, or raise max_payload"
+                "the entry has {size} bytes, but the broker accepts at most {limit}: make it smaller, or \
+                 raise the broker's max_payload"
             )));
         }
         Ok(Err(error)) => return Err(Unavailable(error.to_string())),
-        Err(_) => return Err(Unavailable("no acknowledgement".to_owned())),
+        Err(_) => return Err(Unavailable("the broker sent no acknowledgement".to_owned())),
     };
 
     let no_room = [
@@ -234,9 +236,9 @@ async fn write(bus: &Bus, subject: String, headers: HeaderMap, body: Bytes) -> R
     match serde_json::from_slice(&answer.payload) {
         Ok(Response::Ok(PublishAck { .. })) => Ok(()),
         Ok(Response::Err { error }) if no_room.contains(&error.error_code()) => {
-            Err(Refused(format!("the broker refused it: {error}")))
+            Err(Refused(format!("the broker refused the entry: {error}")))
         }
         Ok(Response::Err { error }) => Err(Unavailable(error.to_string())),
-        Err(error) => Err(Unavailable(format!("the acknowledgement is invalid: {error}"))),
+        Err(error) => Err(Unavailable(format!("the broker's acknowledgement is invalid: {error}"))),
     }
 }

@@ -302,7 +302,7 @@ pub(super) fn judge(
             (ModuleHealth::Applied(ProgramHealth::default()), None)
         }
         Some(Outcome::Applied { .. }) if is_reconciled => {
-            (pending("it waits for the broker to store its items"), Some(Cause::Missing))
+            (pending("it waits for the broker to store the module's collection items"), Some(Cause::Missing))
         }
         _ => (pending(NOT_PROCESSED), None),
     }
@@ -310,7 +310,8 @@ pub(super) fn judge(
 
 fn judge_waiting(waiting: &[MissingValue]) -> (ModuleHealth, Option<Cause>) {
     if waiting.iter().any(|one| one.kind == "engine" && one.why == MissingReason::NotLoaded) {
-        return (pending("its engine has another version of the plan"), Some(Cause::EngineDiffers));
+        return (pending("its engine has a different version of the module's plan than its \
+            client"), Some(Cause::EngineDiffers));
     }
 
     let names: Vec<_> = waiting.iter().map(|one| format!("{} {}", one.kind, one.name)).collect();

@@ -55,7 +55,7 @@ impl HintContext<'_> {
 
         let kind = Kind::from_name(&missing.kind)?;
         if kind.is_placement() {
-            return Some(format!("placement.{}.{name} of its plan", kind.name()));
+            return Some(format!("placement.{}.{name} in the module's plan", kind.name()));
         }
 
         let source = &self.registry.entries.get(&kind)?.source;
@@ -155,8 +155,8 @@ mod tests {
             "http.port",
         );
         check("config", "colour", "web1.forge.colour in the bucket mesh-config_resolved", "-");
-        check("port", "htpp", "placement.port.htpp of its plan", "http");
-        check("dir", "data", "placement.dir.data of its plan", "-");
+        check("port", "htpp", "placement.port.htpp in the module's plan", "http");
+        check("dir", "data", "placement.dir.data in the module's plan", "-");
         check("secret", "pw", "own/forge/pw at mesh-vault.get", "-");
         check("bound", "sql.main", "web1.forge.sql.main in the bucket db_bound", "-");
         check("bound", "sql.main:host", "web1.forge.sql.main in the bucket db_bound", "-");

@@ -56,7 +56,10 @@ pub(super) fn digest_key(state: &Path) -> Result<DigestKey, NodeError> {
     let path = state.join(DIGEST_KEY);
     if let Err(error @ NodeError::Key { .. }) = read(&path) {
         let kept = path.with_extension("unreadable");
-        tracing::warn!(%error, kept = %kept.display(), "created a new key: the digests in reports will change once");
+        tracing::warn!(
+            %error, kept = %kept.display(),
+            "the digest key was unreadable, so a new one was generated: the file digests in reports will change once"
+        );
         fs::rename(&path, kept).map_err(NodeError::file(&path))?;
     }
 

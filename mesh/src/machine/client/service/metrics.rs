@@ -33,7 +33,7 @@ impl NodeMetrics {
         )?;
         let restored = IntCounter::new(
             "quartermaster_node_restored_total",
-            "Files restored after somebody changed them",
+            "Files restored after they were changed outside the mesh (configuration drift)",
         )?;
         let asks = IntCounterVec::new(
             Opts::new("quartermaster_node_vault_asks_total", "Requests to the vault by outcome"),
@@ -42,7 +42,7 @@ impl NodeMetrics {
         let fill = Histogram::with_opts(
             HistogramOpts::new(
                 "quartermaster_node_fill_seconds",
-                "Seconds from the complete contents of a module's files to the engine's answer",
+                "Seconds from rendering a module's files until the engine responds",
             )
             .buckets(FILL_BUCKETS.to_vec()),
         )?;

@@ -75,11 +75,11 @@ pub enum NodeError {
     Newer(#[from] NewerFormat),
     #[error("cannot use {path}")]
     File { path: String, source: std::io::Error },
-    #[error("{path} does not contain a key of 32 bytes")]
+    #[error("{path} does not contain a 32-byte key")]
     Key { path: String },
     #[error("{path} does not exist: the client creates it when it starts for the first time")]
     NoKey { path: String },
-    #[error("no client responds on {path}")]
+    #[error("no mesh client (`quartermaster-mesh node`) responds on {path}")]
     NoInstance { path: String, source: std::io::Error },
     /// The client started but could not continue.
     #[error("the client cannot continue: {why}")]

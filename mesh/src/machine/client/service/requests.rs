@@ -52,7 +52,7 @@ pub(super) async fn answer_all<S: Stream<Item = Message>, A: Future<Output = ()>
 
 async fn answer(node: &Node, bus: &Bus, request: Message) {
     let Some(reply) = request.reply.filter(|reply| is_inbox(reply)) else {
-        tracing::warn!("ignoring a request whose reply subject is not an inbox");
+        tracing::warn!("ignoring a request whose reply subject is not a NATS inbox");
         return;
     };
 
@@ -74,7 +74,7 @@ async fn find(node: &Node, request: &[u8]) -> Result<Json, ConfigRequestError> {
         let _ = node.has_config.subscribe().wait_for(|is_loaded| *is_loaded).await;
     };
     if timeout(READY_TIMEOUT, ready).await.is_err() {
-        return Err(refused(ConfigErrorCode::NotReady, "the values have not been loaded yet"));
+        return Err(refused(ConfigErrorCode::NotReady, "the config values have not been loaded yet"));
     }
 
     let state = node.state();
@@ -115,7 +115,7 @@ async fn announce_changes(node: &Node, bus: &Bus) {
             let body = ConfigChanged::config(key.as_deref()).encode();
             let subject = key::changed_subject(&node.name, &module);
             if let Err(error) = bus.client().publish(subject, body.into()).await {
-                tracing::debug!(%error, "could not notify the tool runner of changed values");
+                tracing::debug!(%error, "could not publish a notification of changed config values");
             }
         }
 

@@ -68,7 +68,7 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Surv
     for (module, report) in node.statuses.leftovers() {
         let health = match report.as_ref().map(|report| &report.outcome) {
             Some(Outcome::Failed { reason, .. }) => ModuleHealth::Failed(reason.clone()),
-            _ => ModuleHealth::Pending("it waits for its engine to remove the files".to_owned()),
+            _ => ModuleHealth::Pending("it waits for the engine to remove the module's files".to_owned()),
         };
         modules.insert(module.clone(), describe(node, state, &module, health));
         causes.insert(module, Cause::Removing);
@@ -93,7 +93,7 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Surv
 /// The latest verdict on a module whose files are applied, unless it is healthy.
 fn problem_of_programs(node: &Node, module: &str) -> Option<(ModuleHealth, HealthCause)> {
     let Some(kept) = node.statuses.verdict(module) else {
-        let health = ModuleHealth::Pending("its programs have not been checked yet".to_owned());
+        let health = ModuleHealth::Pending("the module's services have not had a health check yet".to_owned());
         return Some((health, HealthCause::Other));
     };
 

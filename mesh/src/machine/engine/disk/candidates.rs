@@ -80,7 +80,7 @@ impl CandidateFolder {
     pub fn prepare(&self, target: &str) -> Result<(FilePath, Arc<OpenFolder>), FileFailure> {
         let rest = target.strip_prefix(&self.real).unwrap_or(target);
         let path = FilePath::parse(&format!("{}{rest}", self.path))
-            .map_err(|error| FileFailure::new(FileCode::PathRefused, format!("validating it: {error}")))?;
+            .map_err(|error| FileFailure::new(FileCode::PathRefused, format!("validating the file: {error}")))?;
 
         // A command may give up its privileges before it reads the file, which has its own mode.
         let attributes = FileAttributes { user: geteuid().as_raw(), group: getegid().as_raw(), mode: 0o755 };
@@ -124,6 +124,6 @@ impl CandidateFolder {
 impl Drop for CandidateFolder {
     fn drop(&mut self) {
         // If this fails, the next start of the engine removes the folder.
-        std::fs::remove_dir_all(&self.path).or_log("remove the candidates of a validation");
+        std::fs::remove_dir_all(&self.path).or_log("remove the temporary files of a validation");
     }
 }

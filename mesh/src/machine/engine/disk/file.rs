@@ -80,7 +80,7 @@ impl ExistingFile {
     /// [`FileCode::Io`] if it is larger than `MAX_FILE_BYTES` or can't be read.
     pub fn read(self, name: &str) -> Result<Zeroizing<Vec<u8>>, FileFailure> {
         let too_large =
-            || FileFailure::new(FileCode::Io, format!("{name} has more than {MAX_FILE_BYTES} bytes"));
+            || FileFailure::new(FileCode::Io, format!("{name} is larger than {MAX_FILE_BYTES} bytes"));
         if self.is_too_large() {
             return Err(too_large());
         }
@@ -124,7 +124,7 @@ fn require_regular(name: &str, stat: &fs::Stat) -> Result<(), FileFailure> {
 fn not_regular(name: &str, kind: FileType) -> FileFailure {
     let what = match kind {
         FileType::Symlink => "a symbolic link",
-        FileType::Directory => "a folder",
+        FileType::Directory => "a directory",
         FileType::Fifo => "a FIFO",
         FileType::Socket => "a socket",
         _ => "not a regular file",
@@ -149,7 +149,7 @@ pub(crate) fn remove_folder(path: &FilePath) -> Result<RemoveEffect, FileFailure
         Ok(()) => Ok(RemoveEffect::Removed),
         Err(Errno::NOENT) => Ok(RemoveEffect::Absent),
         Err(Errno::NOTEMPTY | Errno::EXIST | Errno::BUSY | Errno::NOTDIR) => Ok(RemoveEffect::NotEmpty),
-        Err(error) => Err(system_error(&format!("removing the folder {path}"), error)),
+        Err(error) => Err(system_error(&format!("removing the directory {path}"), error)),
     }
 }
 
@@ -166,7 +166,7 @@ pub(super) fn is_temporary(name: &[u8]) -> bool {
 
 /// Removes leftover temporary files and candidates from the folder that contains `path`. Returns their number.
 pub fn sweep(path: &FilePath) -> Result<usize, FileFailure> {
-    let fault = |error| system_error(&format!("cleaning up the folder of {path}"), error);
+    let fault = |error| system_error(&format!("cleaning up the directory of {path}"), error);
     let Some(folder) = OpenFolder::open(path)? else { return Ok(0) };
 
     let mut names = Vec::new();
@@ -361,13 +361,13 @@ impl StagedFile {
             }
             Err(Errno::BUSY) => {
                 let reason = format!(
-                    "{} is a mount point, so it cannot be replaced; mount its folder instead",
+                    "{} is a mount point, so it cannot be replaced; mount its directory instead",
                     self.target
                 );
                 Err(FileFailure::new(FileCode::Io, reason))
             }
             Err(Errno::ISDIR) => {
-                Err(FileFailure::new(FileCode::PathRefused, format!("{} is a folder", self.target)))
+                Err(FileFailure::new(FileCode::PathRefused, format!("{} is a directory", self.target)))
             }
             Err(error) => Err(self.fault(error)),
         }

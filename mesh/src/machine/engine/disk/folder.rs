@@ -45,7 +45,7 @@ impl OpenFolder {
             // Walk the path to find out which part to name in the error, or because `openat2` is not
             // available.
             Err(Errno::LOOP | Errno::NOTDIR | Errno::NOSYS | Errno::PERM) => walk(&parts, None),
-            Err(error) => Err(system_error(&format!("opening the folder of {path}"), error)),
+            Err(error) => Err(system_error(&format!("opening the directory of {path}"), error)),
         }
     }
 
@@ -59,17 +59,17 @@ impl OpenFolder {
         }
 
         let made = walk(&path.folder_parts(), Some(new))?;
-        made.ok_or_else(|| system_error(&format!("opening the folder of {path}"), Errno::NOENT))
+        made.ok_or_else(|| system_error(&format!("opening the directory of {path}"), Errno::NOENT))
     }
 
     pub(crate) fn attributes(&self) -> Result<FileAttributes, FileFailure> {
-        let stat = fs::fstat(&self.fd).map_err(|error| system_error("checking a folder", error))?;
+        let stat = fs::fstat(&self.fd).map_err(|error| system_error("checking a directory", error))?;
         Ok(FileAttributes { user: stat.st_uid, group: stat.st_gid, mode: stat.st_mode & 0o7777 })
     }
 
     /// Makes completed renames and links in the folder durable.
     pub fn sync(&self) -> Result<(), FileFailure> {
-        fs::fsync(&self.fd).map_err(|error| system_error("syncing a folder", error))
+        fs::fsync(&self.fd).map_err(|error| system_error("syncing a directory", error))
     }
 }
 
@@ -84,7 +84,7 @@ fn open_directly(parts: &[&str]) -> Result<OwnedFd, Errno> {
 fn walk(parts: &[&str], new: Option<FileAttributes>) -> Result<Option<OpenFolder>, FileFailure> {
     let fault = |error| system_error(&format!("opening /{}", parts.join("/")), error);
     let mut fd = fs::openat(CWD, "/", TRAVERSE, Mode::empty())
-        .map_err(|error| system_error("opening the root folder", error))?;
+        .map_err(|error| system_error("opening the root directory", error))?;
 
     let mut path = String::new();
     let mut made = Vec::new();
@@ -102,7 +102,7 @@ fn walk(parts: &[&str], new: Option<FileAttributes>) -> Result<Option<OpenFolder
                 next
             }
             Err(_) if kind(&fd, part) == Some(FileType::Symlink) => return Err(refuse("is a symbolic link")),
-            Err(Errno::NOTDIR | Errno::LOOP) => return Err(refuse("is not a folder")),
+            Err(Errno::NOTDIR | Errno::LOOP) => return Err(refuse("is not a directory")),
             Err(error) => return Err(fault(error)),
         };
     }
@@ -119,7 +119,7 @@ fn kind(folder: &OwnedFd, name: &str) -> Option<FileType> {
 
 /// Creates a folder and opens it. Returns false if another process created it first.
 fn make(parent: &OwnedFd, name: &str, new: FileAttributes) -> Result<(OwnedFd, bool), FileFailure> {
-    let fault = |error| system_error(&format!("creating the folder {name}"), error);
+    let fault = |error| system_error(&format!("creating the directory {name}"), error);
     let is_new = match fs::mkdirat(parent, name, Mode::RWXU) {
         Ok(()) => true,
         Err(Errno::EXIST) => false,
@@ -138,7 +138,7 @@ fn make(parent: &OwnedFd, name: &str, new: FileAttributes) -> Result<(OwnedFd, b
 /// A process with write access to the parent could have replaced the folder before it was opened. A folder
 /// that isn't empty, or doesn't have the owner and mode of a new one, is therefore rejected.
 pub(super) fn set_attributes(folder: &OwnedFd, name: &str, new: FileAttributes) -> Result<(), FileFailure> {
-    let fault = |error| system_error(&format!("creating the folder {name}"), error);
+    let fault = |error| system_error(&format!("creating the directory {name}"), error);
     let stat = fs::fstat(folder).map_err(fault)?;
 
     let is_ours = stat.st_uid == rustix::process::geteuid().as_raw();
@@ -148,7 +148,7 @@ pub(super) fn set_attributes(folder: &OwnedFd, name: &str, new: FileAttributes) 
     let is_empty =
         entries.all(|entry| entry.is_ok_and(|entry| matches!(entry.file_name().to_bytes(), b"." | b"..")));
     if !is_ours || !is_private || !is_empty {
-        let reason = format!("the folder {name} was replaced by another process while it was being created");
+        let reason = format!("the directory {name} was replaced by another process while it was being created");
         return Err(FileFailure::new(FileCode::PathRefused, reason));
     }
 

@@ -30,7 +30,7 @@ const MAX_NAME: usize = 255;
 pub enum PathError {
     #[error("the path is not absolute")]
     Relative,
-    #[error("the path has an empty part, `.` or `..`")]
+    #[error("the path has an empty component, `.` or `..`")]
     Part,
     #[error("the path contains a control character")]
     Control,
@@ -125,9 +125,9 @@ impl Roots {
         }
 
         let reason = if self.0.is_empty() {
-            "the engine may not write any files: start it with --root".to_owned()
+            "the engine is not allowed to write any files: start it with --root".to_owned()
         } else {
-            format!("{path} is outside of the folders that the engine may write (--root)")
+            format!("{path} is outside the directories that the engine may write to (--root)")
         };
         Err(FileFailure::new(FileCode::PathRefused, reason))
     }

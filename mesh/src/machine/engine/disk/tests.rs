@@ -159,7 +159,7 @@ fn links_and_files_on_the_way_are_refused_by_name() {
     for (rest, says) in [
         ("link/x", "link is a symbolic link"),
         ("link/deeper/x", "link is a symbolic link"),
-        ("file/x", "file is not a folder"),
+        ("file/x", "file is not a directory"),
     ] {
         let path = place.path(rest);
         for fault in

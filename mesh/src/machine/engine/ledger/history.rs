@@ -97,7 +97,7 @@ impl FileState {
     /// The content of a managed file.
     pub fn editable(&self) -> Result<&[u8], FileFailure> {
         if self.large.is_some() {
-            return Err(FileFailure::new(FileCode::Io, "it is too large to be a managed file"));
+            return Err(FileFailure::new(FileCode::Io, "the file is too large to be edited as a `managed` file"));
         }
         Ok(&self.content)
     }
@@ -299,7 +299,7 @@ impl LedgerStore {
 
     fn seal(&self, bytes: &[u8]) -> Result<SealedBytes, FileFailure> {
         let sealed = TakenKey::beside(&self.path).seal_bytes(bytes).map_err(|error| {
-            FileFailure::new(FileCode::Io, format!("saving its old content: {}", causes(&error)))
+            FileFailure::new(FileCode::Io, format!("saving the file's previous content: {}", causes(&error)))
         })?;
         Ok(STANDARD.encode(sealed).into())
     }
@@ -307,12 +307,14 @@ impl LedgerStore {
     fn unseal(&self, sealed: &SealedBytes) -> Result<Zeroizing<Vec<u8>>, FileFailure> {
         let sealed = STANDARD.decode(sealed.0.as_bytes()).map_err(|_| damaged())?;
         TakenKey::beside(&self.path).open_bytes(&sealed).map_err(|error| {
-            let reason = format!("its old content cannot be read: {error}; restore the engine's ledger.key");
+            let reason = format!("the file's previous content cannot be decrypted: {error}; restore the \
+                engine's ledger.key from a backup");
             FileFailure::new(FileCode::Io, reason)
         })
     }
 }
 
 fn damaged() -> FileFailure {
-    FileFailure::new(FileCode::Io, "its old content is damaged: restore the engine's ledger from a backup")
+    FileFailure::new(FileCode::Io, "the saved copy of the file's previous content is corrupted: restore the \
+        engine's database (the file `ledger`) from a backup")
 }

@@ -44,7 +44,7 @@ impl LedgerStore {
         let code = if error.kind() == io::ErrorKind::StorageFull { FileCode::NoSpace } else { FileCode::Io };
         let folder = self.large_folder();
         let reason = format!(
-            "saving its old content in {}: {error}; make room there, or move the file away",
+            "saving the file's previous content in {}: {error}; free up space there, or move the file elsewhere",
             folder.display()
         );
         FileFailure::new(code, reason)
@@ -64,7 +64,8 @@ impl LedgerStore {
         let copy = self.large_folder().join(sha256);
         let unreadable = |error: io::Error| {
             let reason = format!(
-                "its old content in {} cannot be read: {error}; restore that file and ledger.key from a backup",
+                "the file's previous content in {} cannot be read: {error}; restore that copy and ledger.key \
+                 from a backup",
                 copy.display()
             );
             FileFailure::new(FileCode::Io, reason)

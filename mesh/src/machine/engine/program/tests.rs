@@ -94,11 +94,11 @@ async fn only_commands_of_the_folder_are_run() {
     ] {
         let why = said(run_allowed(Some(folder.path()), &[bad.to_owned()]).await);
         assert!(
-            why.contains("folder of allowed") || why.contains("must be an absolute path"),
+            why.contains("directory of allowed") || why.contains("must be an absolute path"),
             "{bad}: {why}"
         );
     }
-    assert!(said(run_allowed(None, &[path]).await).contains("may not run commands"));
+    assert!(said(run_allowed(None, &[path]).await).contains("is not allowed to run commands"));
     assert!(said(run_allowed(Some(folder.path()), &[]).await).contains("empty"));
 }
 
@@ -125,7 +125,7 @@ async fn a_command_that_does_not_end_is_killed_with_what_it_started() {
 
     assert_eq!(
         running.await.unwrap_err().reason,
-        "it was still running after 60 s, so the engine killed it with its child processes"
+        "the command was still running after 60 s, so the engine killed it and its child processes"
     );
     ended(&pid).await;
 }
@@ -140,7 +140,7 @@ async fn ended(pid: &str) {
 
 #[tokio::test]
 async fn killed_background_process_fails_only_on_change() {
-    const KILLED: &str = "it left `sleep` running in the background, which the engine killed. Run a service";
+    const KILLED: &str = "the command left `sleep` running in the background, which the engine killed. Run a service";
 
     let folder = tempfile::tempdir().unwrap();
     let runner = SystemRunner::new(Some(folder.path().to_owned()), false);
@@ -157,7 +157,7 @@ async fn killed_background_process_fails_only_on_change() {
 
     assert!(matches!(&reloaded, Err(ActionError::Failed(why)) if why.starts_with(KILLED)), "{reloaded:?}");
     assert_eq!(checked.check_error, None);
-    let both = format!("it ended with exit status: 3, and {KILLED}");
+    let both = format!("the command ended with exit status: 3, and {KILLED}");
     assert!(failed.unwrap_err().to_string().starts_with(&both));
     for name in ["reload", "check", "failing"] {
         ended(fs::read_to_string(folder.path().join(format!("{name}.pid"))).unwrap().trim()).await;

@@ -51,9 +51,10 @@ impl Engine {
             // One failure holds back all files, so the other commands needn't run.
             if request.is_forced {
                 let module = &request.declaration.module;
-                tracing::warn!(module, path = %subject, error = %failure, "a rollback or removal is not valid, but goes ahead");
+                tracing::warn!(module, path = %subject, error = %failure, "validation failed for a rollback \
+                    or removal, which is applied anyway");
             } else {
-                let reason = format!("not changed, because {subject} of the same module is not valid");
+                let reason = format!("not changed, because {subject} of the same module failed validation");
                 let held_back = FileFailure::new(FileCode::Io, reason);
                 request.verdicts.extend(remaining.map(|next| (next.subject.clone(), Err(held_back.clone()))));
             }
@@ -82,7 +83,7 @@ impl Engine {
         changes: &[Candidate],
     ) -> Result<Option<CommandFailure>, FileFailure> {
         let input = self.list_changes(changes).map_err(|error| {
-            FileFailure::new(FileCode::Io, format!("listing the changes for its validation: {error}"))
+            FileFailure::new(FileCode::Io, format!("listing the changed files for the validation command: {error}"))
         })?;
         Ok(self.runner.command(&validation.command(), input, CommandKind::Validate).await.err())
     }
@@ -183,7 +184,8 @@ impl Engine {
 
         match shown.await.and_then(|shown| shown) {
             Ok(output) => format!("{reason}: {output}"),
-            Err(error) => format!("{reason}; its output could not be checked for secrets: {error}"),
+            Err(error) => format!("{reason}; the command's output is hidden, because it could not be checked \
+                for secrets: {error}"),
         }
     }
 }

@@ -15,7 +15,7 @@ impl Engine {
     /// The units and the command come from the engine's own copy of the plan.
     pub(super) async fn observe(self: &Arc<Self>, module: &str) -> Result<Observation, Failure<RequestCode>> {
         let unknown =
-            || Failure::new(RequestCode::UnknownModule, "the module is not declared on this machine");
+            || Failure::new(RequestCode::UnknownModule, "the module is not assigned to this machine");
         let internal = |error| Failure::new(RequestCode::Internal, error);
         let declaration = self.declaration(module).ok_or_else(unknown)?;
         let actions = in_order(&declaration.actions().cloned().collect::<Vec<_>>());

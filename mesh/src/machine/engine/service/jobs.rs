@@ -40,7 +40,10 @@ impl Engine {
                 Ok(Ok(())) => Attempt::Ended(Ok(())),
                 Ok(Err(NotifyError::Action(error))) => Attempt::Ended(Err(error)),
                 Ok(Err(NotifyError::Postponed(error))) => Attempt::Postponed(error.to_string()),
-                Err(error) => Attempt::Ended(Err(ActionError::Failed(format!("it failed unexpectedly: {error}")))),
+                Err(error) => {
+                    let reason = format!("the restart or reload failed unexpectedly: {error}");
+                    Attempt::Ended(Err(ActionError::Failed(reason)))
+                }
             },
             () = slow.notified() => {}
         }

@@ -204,7 +204,7 @@ impl AssignmentMirror {
 
         let saved = serde_json::to_vec(&rows).unwrap_or_default();
         if let Err(error) = durable::replace(&self.source.state.join(SAVED), &saved) {
-            tracing::warn!(%error, "could not save the copy of the declarations");
+            tracing::warn!(%error, "could not save the local copy of this machine's module assignments");
         }
     }
 }
@@ -218,7 +218,7 @@ fn module_of(key: &str) -> Option<String> {
 /// Parses the saved assignments. Invalid entries are skipped and loaded from NATS later.
 fn parse_saved(text: &[u8]) -> BTreeMap<String, SavedAssignment> {
     let rows: BTreeMap<String, serde_json::Value> = serde_json::from_slice(text).unwrap_or_else(|error| {
-        tracing::warn!(%error, "could not read the saved copy of the declarations");
+        tracing::warn!(%error, "could not read the local copy of this machine's module assignments");
         BTreeMap::new()
     });
 
@@ -228,7 +228,7 @@ fn parse_saved(text: &[u8]) -> BTreeMap<String, SavedAssignment> {
             Ok(assignment) => {
                 saved.insert(module, assignment);
             }
-            Err(error) => tracing::warn!(module, %error, "could not read the saved copy of a declaration"),
+            Err(error) => tracing::warn!(module, %error, "could not read the local copy of a module assignment"),
         }
     }
     saved

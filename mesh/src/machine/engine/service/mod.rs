@@ -118,7 +118,7 @@ impl Engine {
 
         match tokio::task::spawn_blocking(act).await {
             Ok(result) => result.map_err(|error| causes(&error)),
-            Err(error) if error.is_panic() => Err("it failed unexpectedly".to_owned()),
+            Err(error) if error.is_panic() => Err("the operation failed unexpectedly".to_owned()),
             Err(error) => Err(error.to_string()),
         }
     }
@@ -126,7 +126,7 @@ impl Engine {
     /// Processes a request. If the engine is busy or not up to date, the code tells the client to try again.
     async fn write(self: Arc<Self>, mut request: Write) -> Body {
         let Ok(_permit) = self.writes.try_acquire() else {
-            return Body::Failed(Failure::new(RequestCode::Behind, "has too many open requests"));
+            return Body::Failed(Failure::new(RequestCode::Behind, "has too many requests in progress"));
         };
 
         for file in &mut request.files {
@@ -187,7 +187,7 @@ impl Engine {
         loop {
             let current = receiver.borrow_and_update().clone();
             let failure = match &current {
-                None => Failure::new(RequestCode::Behind, "has not loaded the declarations yet"),
+                None => Failure::new(RequestCode::Behind, "has not loaded the module assignments yet"),
                 Some(declarations) => match declarations.find(request) {
                     Ok(found) => return Ok((Arc::clone(declarations), Arc::clone(found))),
                     // The engine's declaration is newer than the request, so waiting can't help.
@@ -247,7 +247,7 @@ impl Engine {
 /// Logs an error and returns the default. It is for reads of the ledger that are repeated later anyway.
 fn or_logged<T: Default>(result: Result<T, String>) -> T {
     result
-        .inspect_err(|error| tracing::error!(error, "could not read the engine's state"))
+        .inspect_err(|error| tracing::error!(error, "could not read the engine's database"))
         .unwrap_or_default()
 }
 
@@ -257,5 +257,5 @@ fn modules_with_pending(writer: &FileWriter) -> Vec<String> {
 
 /// The reply to a request whose declaration was replaced while it waited.
 fn outdated() -> Failure<RequestCode> {
-    Failure::new(RequestCode::Behind, "the declaration has just changed")
+    Failure::new(RequestCode::Behind, "the module's assignment has just changed")
 }

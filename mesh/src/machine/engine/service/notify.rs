@@ -69,14 +69,14 @@ impl Engine {
                 Attempt::Waiting => break,
                 Attempt::Postponed(reason) => {
                     self.postponed.lock().insert(module.to_owned());
-                    Err(ActionError::Skipped(format!("it will be retried, because {reason}")))
+                    Err(ActionError::Skipped(format!("will be retried, because {reason}")))
                 }
                 Attempt::Ended(Err(ActionError::Failed(reason))) => {
                     tracing::warn!(
                         module,
                         ?action,
                         reason,
-                        "could not restart or reload a program after a change"
+                        "could not restart or reload a service, or run a command, after a file changed"
                     );
                     Err(ActionError::Failed(reason))
                 }
@@ -99,7 +99,7 @@ impl Engine {
             Ok(())
         });
         if let Err(error) = recorded.await {
-            tracing::error!(module, error, "a program will be restarted or reloaded again");
+            tracing::error!(module, error, "could not record a completed restart or reload, so it will be repeated");
         }
         reports
     }
@@ -175,7 +175,7 @@ impl Engine {
                 failed_at = Some(at);
                 Err(ActionError::Failed(reason))
             } else if !is_planned && self.runner.lacks_command(words) {
-                Err(ActionError::Skipped("this machine does not have the command".to_owned()))
+                Err(ActionError::Skipped("the command does not exist on this machine".to_owned()))
             } else {
                 let _running = self.runner.units.activity.begin(action);
                 self.run_command(module, words, CommandKind::OnChange).await.map_err(ActionError::Failed)
@@ -214,7 +214,7 @@ impl Engine {
                     OnChange::Restart { unit, .. } | OnChange::Reload { unit, .. } => unit.clone(),
                     OnChange::Command(words) => command_line(words),
                 };
-                return Some(format!("{program} failed after the removal: {}", failure.reason));
+                return Some(format!("{program} failed after the module's files were removed: {}", failure.reason));
             }
         }
         None

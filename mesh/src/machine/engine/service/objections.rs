@@ -59,7 +59,7 @@ async fn follow(engine: Weak<Engine>, module: String, objection: Objection, sinc
                 objections.remove(&module);
                 return;
             }
-            open.reason = Some(format!("its files were removed, although {}", objection.reason));
+            open.reason = Some(format!("the module's files were removed, although {}", objection.reason));
         }
 
         drop(engine);

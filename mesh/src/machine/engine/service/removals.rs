@@ -47,7 +47,7 @@ impl Engine {
         let RemovalPass { modules, is_settled } = match self.on_disk(Self::find_removals).await {
             Ok(pass) => pass,
             Err(error) => {
-                tracing::error!(error, "failed to remove files that are no longer declared");
+                tracing::error!(error, "could not remove files that are no longer in any module's plan");
                 *self.removal_error.lock() = Some(error);
                 return false;
             }
@@ -96,7 +96,7 @@ impl Engine {
         let engine = Arc::clone(self);
         tokio::spawn(async move {
             if let Err(error) = engine.remove_and_notify(&module).await {
-                tracing::error!(module, error, "failed to remove files that are no longer declared");
+                tracing::error!(module, error, "could not remove files that are no longer in any module's plan");
                 *engine.removal_error.lock() = Some(error);
             }
             engine.status_changed.notify_one();
@@ -135,12 +135,12 @@ impl Engine {
                         module,
                         path,
                         error = UNKNOWN_ORIGINAL,
-                        "no longer declared, but it could not be removed"
+                        "a file is no longer declared, but could not be removed"
                     );
                 }
-                Ok(outcome) => tracing::info!(module, path, ?outcome, "no longer declared"),
+                Ok(outcome) => tracing::info!(module, path, ?outcome, "a file is no longer declared"),
                 Err(error) => {
-                    tracing::warn!(module, path, %error, "no longer declared, but it could not be removed");
+                    tracing::warn!(module, path, %error, "a file is no longer declared, but could not be removed");
                 }
             }
 

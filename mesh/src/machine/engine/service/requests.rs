@@ -81,7 +81,7 @@ async fn read_requests(
             Ok(Some(line)) => line,
             Ok(None) => return,
             Err(LineError::Io(error)) => {
-                tracing::debug!(%error, "lost a connection");
+                tracing::debug!(%error, "lost a client connection");
                 return;
             }
             Err(error @ LineError::TooLong { .. }) => {
@@ -170,7 +170,7 @@ async fn answer(id: u64, op: Op, engine: Arc<Engine>) -> Vec<u8> {
         Op::Hello { protocol: PROTOCOL } => {
             Body::Hello(Hello { protocol: PROTOCOL, node: engine.node.clone() })
         }
-        Op::Hello { .. } => failed(RequestCode::BadRequest, format!("uses protocol {PROTOCOL}")),
+        Op::Hello { .. } => failed(RequestCode::BadRequest, format!("uses protocol version {PROTOCOL}")),
         Op::Check { module } => match engine.observe(&module).await {
             Ok(observed) => return CheckReply::encode(id, observed),
             Err(failure) => Body::Failed(failure),

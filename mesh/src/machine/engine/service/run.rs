@@ -53,26 +53,27 @@ pub struct EngineConfig {
 /// Options of the engine. The comments are the help of `quartermaster-mesh engine`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct EngineOptions {
-    /// Folder for state and status
+    /// Directory for the engine's database and status
     #[arg(long = "state-dir", value_name = "DIR", default_value = STATE)]
     pub state: PathBuf,
-    /// Socket for requests of the client
+    /// Unix socket on which the engine accepts requests from the client
     #[arg(long, value_name = "PATH", default_value = "/run/nox-mesh-host/fill.sock")]
     pub socket: PathBuf,
-    /// Folder in which files may be written; may be given more than once. Without one, no files are written
+    /// Directory in which the engine may write files; may be given more than once. Without this option, no
+    /// files are written
     #[arg(long = "root", value_name = "DIR")]
     pub roots: Vec<String>,
-    /// Folder of the commands that modules may run; without it, they cannot run any
+    /// Directory of the commands that modules may run. Without this option, modules cannot run commands
     #[arg(long, value_name = "DIR")]
     pub commands: Option<PathBuf>,
-    /// User of the client, by name or number
+    /// User that the client runs as, by name or UID
     #[arg(long, value_name = "ACCOUNT", default_value = "mesh-provisioner-client")]
     pub client: String,
-    /// Restart and reload units of the user's service manager instead of the system's
+    /// Restart and reload systemd user units instead of system units
     #[arg(long)]
     pub user_units: bool,
-    /// Put this folder in front of all paths, to try modules without changing the machine. It must be allowed
-    /// by --root
+    /// Prefix all paths with this directory, to try modules without changing the machine. The directory must
+    /// be allowed by --root
     #[arg(long, value_name = "DIR", conflicts_with = "declarations")]
     pub prefix: Option<String>,
 }
@@ -104,7 +105,7 @@ pub enum EngineError {
     Newer(#[from] NewerFormat),
     #[error("{root:?} is not a valid --root")]
     Root { root: String, source: PathError },
-    #[error("the client's user cannot be found (--client)")]
+    #[error("the user given with --client cannot be found")]
     Client(#[from] FileFailure),
     /// One of the engine's own files or folders can't be created or read.
     #[error("cannot use {path}")]
@@ -170,7 +171,7 @@ pub async fn run(
     // Remove the socket, so that clients wait for the next engine.
     fs::remove_file(&socket_path).or_log("remove the socket");
     // Wait until the ledger is closed, so that the next engine can open it.
-    tokio::time::timeout(STOP_TIMEOUT, closed).await.or_log("close the ledger");
+    tokio::time::timeout(STOP_TIMEOUT, closed).await.or_log("close the database");
     ended
 }
 
@@ -276,7 +277,7 @@ fn remove_unfinished_files(writer: &mut FileWriter) -> Result<(), LedgerError> {
     writer.forget_candidates()?;
 
     if swept > 0 {
-        tracing::info!(swept, "removed unfinished files of an earlier run");
+        tracing::info!(swept, "removed temporary files left by an earlier run");
     }
     Ok(())
 }
@@ -287,7 +288,7 @@ fn parse_roots(roots: &[String]) -> Result<Roots, EngineError> {
         allowed.add(root).map_err(|source| EngineError::Root { root: root.clone(), source })?;
         // Warn early about folders that are read-only or not allowed by the systemd unit.
         if let Err(error) = access(root, Access::WRITE_OK) {
-            tracing::warn!(root, %error, "cannot write files in this folder (--root)");
+            tracing::warn!(root, %error, "cannot write files in this directory (--root)");
         }
     }
     Ok(allowed)

@@ -69,7 +69,8 @@ impl FolderReader {
             Err(error) => {
                 if !self.is_unreadable {
                     self.is_unreadable = true;
-                    tracing::warn!(folder = %self.folder.display(), %error, "could not read the folder of declarations; the known ones stay in use");
+                    tracing::warn!(folder = %self.folder.display(), %error, "could not read the directory of \
+                        module declarations; the last loaded declarations stay in use");
                 }
                 return None;
             }
@@ -113,7 +114,7 @@ impl FolderReader {
 
     fn parse(&self, module: &str, file: &FileVersion) -> Result<Declaration, String> {
         if file.size > MAX_DECLARATION {
-            return Err(format!("it has more than {MAX_DECLARATION} bytes"));
+            return Err(format!("the file is larger than {MAX_DECLARATION} bytes"));
         }
 
         let text = fs::read(&file.path).map_err(|error| error.to_string())?;
@@ -130,7 +131,7 @@ impl FolderReader {
                 tracing::warn!(
                     module,
                     error,
-                    "ignoring an invalid declaration; the last valid one stays in use"
+                    "ignoring an invalid module declaration; the last valid one stays in use"
                 );
 
                 // Without any declaration, the module's files would be removed.

@@ -158,7 +158,7 @@ impl EngineMetrics {
             Ok::<_, prometheus::Error>(gauge)
         };
 
-        let files = "Requested files by what was done to them";
+        let files = "Files that the engine was asked to write, by the action taken";
         let programs = "Restarts, reloads and commands after a change, by result";
         let seconds = "Seconds to write the files of a request, without restarts, reloads and commands";
         let seconds =
@@ -172,7 +172,7 @@ impl EngineMetrics {
             seconds,
             connected: gauge(
                 "quartermaster_engine_connected",
-                "1 while the engine is connected to a broker, or needs none",
+                "1 while the engine is connected to a broker, or runs without one",
             )?,
             modules: gauge(
                 "quartermaster_engine_modules",
@@ -180,11 +180,12 @@ impl EngineMetrics {
             )?,
             owed: gauge(
                 "quartermaster_engine_programs_owed",
-                "Pending restarts, reloads and commands. More than 0 for minutes means that a unit fails",
+                "Outstanding restarts, reloads and commands. A value above 0 for several minutes means that a \
+                 unit is failing",
             )?,
             unreadable: gauge(
                 "quartermaster_engine_unreadable_rows",
-                "Entries of the ledger that this version can't read",
+                "Rows of the engine's database that this version cannot read",
             )?,
         })
     }

@@ -62,7 +62,7 @@ fn a_secret_tightens_the_mode_until_it_goes() {
     let (secret, plain) = ("[Service]\nGroup=common\nKey=canary-1\n", "[Service]\nGroup=common\n");
     let mut machine = sharing(Format::Ini, UNIT, 0o644);
     for _ in 0..2 {
-        assert!(machine.write_secret(secret).unwrap().starts_with("its mode is 0600 instead of 0644"));
+        assert!(machine.write_secret(secret).unwrap().starts_with("the file's mode is 0600 instead of 0644"));
     }
     assert_eq!((machine.write("f", plain), machine.mode("f")), (Ok(Action::Written), 0o644));
     machine.write_secret(secret);

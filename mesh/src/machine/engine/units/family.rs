@@ -93,7 +93,7 @@ impl FamilyMember {
     /// The condition without a recorded fault.
     fn present_condition(&self, record: &UnitRecord, is_started: bool) -> UnitCondition {
         if self.has_lost_processes(record) {
-            return UnitCondition::Died(problem(&self.name, "has lost all its processes"));
+            return UnitCondition::Died(problem(&self.name, "has no running processes left"));
         }
 
         // A dependent that no other unit starts is not a service of the machine, but a job that somebody runs.
@@ -137,7 +137,7 @@ impl FamilyMember {
         let has_finished = self.role == UnitRole::Dependent && self.state.has_exited_cleanly();
         let is_at_rest = self.state.has_active_trigger || self.state.is_task() || has_finished;
         let is_down = should_run && self.state.is_inactive() && !is_at_rest;
-        is_down.then(|| self.outage(problem(&self.name, "has not come back after the change")))
+        is_down.then(|| self.outage(problem(&self.name, "did not start again after the change")))
     }
 }
 

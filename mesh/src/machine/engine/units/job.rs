@@ -131,7 +131,7 @@ impl UnitJob<'_> {
 
         if is_accepted(&job, &self.units.systemctl.show(self.unit).await?) {
             // The record keeps a failure for the job's module.
-            self.finish(job, None).await.or_log("follow a job of the engine's last run");
+            self.finish(job, None).await.or_log("wait for a systemd job from the engine's previous run");
         }
         self.record.job = None;
         Ok(())
@@ -307,7 +307,7 @@ impl UnitJob<'_> {
 
     async fn read_until_known(&self) -> UnitFamily {
         loop {
-            if let Some(family) = self.read(FamilyScope::Recorded).await.or_log("follow a job of systemd") {
+            if let Some(family) = self.read(FamilyScope::Recorded).await.or_log("wait for a systemd job") {
                 return family;
             }
             sleep(MAX_POLL).await;
@@ -316,6 +316,6 @@ impl UnitJob<'_> {
 
     async fn store(&self) -> Result<(), NotifyError> {
         let saved = (self.save)(self.record.clone()).await;
-        saved.map_err(|error| failed(format!("could not record the job of {}: {error}", self.unit)))
+        saved.map_err(|error| failed(format!("could not record the systemd job of {}: {error}", self.unit)))
     }
 }

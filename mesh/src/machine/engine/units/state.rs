@@ -187,7 +187,7 @@ impl UnitState {
     /// `may_end` means that it can be a job, so that an exit with 0 is no failure.
     pub fn condition(&self, unit: &str, may_end: bool) -> UnitCondition {
         if self.has_failed() || (self.has_given_up() && !may_end) {
-            let result = if self.has_failed() { self.get("Result") } else { "by itself" };
+            let result = if self.has_failed() { self.get("Result") } else { "exited by itself" };
             return UnitCondition::Died(problem(unit, &format!("has stopped ({result})")));
         }
 
@@ -201,7 +201,7 @@ impl UnitState {
             "activating" | "deactivating" if self.is_task() || is_between_runs => UnitCondition::Finished,
             "activating" | "deactivating" => UnitCondition::Changing,
             other => {
-                UnitCondition::Unknown(format!("systemd calls it `{}`", escape_bounded(other, MAX_ERROR)))
+                UnitCondition::Unknown(format!("systemd reports the state `{}`", escape_bounded(other, MAX_ERROR)))
             }
         }
     }

@@ -121,7 +121,7 @@ impl Systemctl {
 }
 
 fn timed_out(limit: Duration) -> String {
-    format!("it was not finished after {} s", limit.as_secs())
+    format!("timed out after {} s", limit.as_secs())
 }
 
 async fn output_of(tool: &str, arguments: &[&str]) -> Result<String, SystemctlError> {

@@ -126,17 +126,17 @@ impl Translator<'_> {
             self.refer(Kind::Machine.name(), name, span);
         } else if name.starts_with("ansible_") || ANSIBLE_ONLY.contains(&name) {
             let what = format!(
-                "`{name}` is undefined: Ansible's look-ups, facts and inventory are not available; use a config value"
+                "`{name}` is undefined: Ansible's lookups, facts and inventory are not available; use a config value"
             );
             return Err(self.fault(span, &what));
         } else if Kind::from_name(name).is_some() {
             let what = format!(
-                "the name of a value must be written out, as in `{name}.name` or `{name}[\"a-name\"]`"
+                "the name of a value must be a literal, as in `{name}.name` or `{name}[\"a-name\"]`"
             );
             self.require(name, span, &what);
         } else {
             let what = format!(
-                "`{name}` is undefined: write the kind before the name of a value, as in `config.{name}`"
+                "`{name}` is undefined: prefix the name of a value with its kind, as in `config.{name}`"
             );
             self.require(name, span, &what);
         }
@@ -150,7 +150,7 @@ impl Translator<'_> {
             let read =
                 source::with_plain_escapes(written).and_then(|literal| parse_expr(&literal).ok()?.as_const());
             value = read.ok_or_else(|| {
-                self.fault(node.span(), "this escape is not supported: write the character itself")
+                self.fault(node.span(), "this escape sequence is not supported: write the character itself")
             })?;
         }
 

@@ -221,7 +221,7 @@ fn for_library(Arguments { mut positional, named }: Arguments) -> Vec<Value> {
 }
 
 fn not_found(call: &Call<'_>) -> minijinja::Error {
-    refuse(format!("`{}` did not find its argument", call.name))
+    refuse(format!("the argument of `{}` was not found in the value", call.name))
 }
 
 fn index(call: &Call<'_>) -> Outcome<usize> {
@@ -235,7 +235,7 @@ fn change_list<T: Into<Value>>(call: &Call<'_>, change: impl FnOnce(&mut Vec<Val
 }
 
 fn change_map<T>(call: &Call<'_>, change: impl FnOnce(&mut Members) -> T) -> Outcome<T> {
-    let map = call.input.downcast_object_ref::<Dict>().ok_or_else(|| expected("a map", call.input))?;
+    let map = call.input.downcast_object_ref::<Dict>().ok_or_else(|| expected("a mapping", call.input))?;
     Ok(change(&mut map.0.lock()))
 }
 

@@ -65,7 +65,7 @@ pub(super) fn printf(pattern: &str, args: &[Value]) -> Outcome {
     let conversions: Vec<_> =
         plain.split('%').skip(1).map(|rest| rest.chars().find(char::is_ascii_alphabetic)).collect();
     if !is_named && conversions.len() != args.len() {
-        return Err(refuse("the number of values does not match the format"));
+        return Err(refuse("the number of values does not match the format string"));
     }
 
     let mut converted = Vec::new();
@@ -97,7 +97,7 @@ pub(super) fn check_padded(value: &Value) -> Outcome<()> {
     if text(value)?.is_ascii() {
         return Ok(());
     }
-    Err(refuse("a format with a width only takes ASCII: use the method `ljust` or `rjust`"))
+    Err(refuse("a format string with a field width supports only ASCII text: use the method `ljust` or `rjust`"))
 }
 
 fn for_named_fields(map: &Value) -> Outcome {
@@ -269,7 +269,7 @@ pub(super) fn item(parent: &Value, key: &Value, path: &str) -> Outcome {
         return Ok(parent.clone());
     }
     if is::<Date>(parent) {
-        return Err(expected("a list or a map", parent));
+        return Err(expected("a list or a mapping", parent));
     }
     // Python doesn't take a float as an index, not even 1.0.
     if is_float(key) && parent.kind() != ValueKind::Map {

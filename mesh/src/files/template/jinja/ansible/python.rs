@@ -193,7 +193,7 @@ pub(super) fn integer(value: &Value) -> Outcome<i128> {
     match value.kind() {
         ValueKind::Bool => Ok(value.is_true().into()),
         _ if value.is_integer() => value.clone().try_into(),
-        _ => Err(expected("a whole number", value)),
+        _ => Err(expected("an integer", value)),
     }
 }
 
@@ -225,7 +225,7 @@ pub(super) fn items(value: &Value) -> Outcome<Vec<Value>> {
 }
 
 pub(super) fn members(value: &Value) -> Outcome<Members> {
-    let found = value.downcast_object_ref::<Dict>().ok_or_else(|| expected("a map", value))?;
+    let found = value.downcast_object_ref::<Dict>().ok_or_else(|| expected("a mapping", value))?;
     Ok(found.0.lock().clone())
 }
 

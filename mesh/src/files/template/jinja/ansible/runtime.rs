@@ -121,7 +121,7 @@ fn add_operators(environment: &mut Environment<'_>) {
     environment.add_filter("attribute", |parent: &Value, name: &str, path: &str| {
         if methods::exists(parent, name) {
             return Err(refuse(format!(
-                "`{name}` is a method: call it, or write `[\"{name}\"]` for a member"
+                "`{name}` is a method: call it, or write `[\"{name}\"]` to read the key with that name"
             )));
         }
         operators::item(parent, &name.into(), path)

@@ -86,13 +86,14 @@ fn from_yaml(text: &str) -> Outcome {
         Scalar::Date => JinjaValue::from_object(Date(text.to_owned())),
         Scalar::Unsupported => {
             return Err(refuse(
-                "YAML reads a time or a special number here, which is not supported: put it in quotes",
+                "YAML parses this value as a timestamp or a special number, which is not supported: put it in quotes",
             ));
         }
         // Ansible would evaluate it, so taking it for text would silently give another result.
         Scalar::Text if has_jinja(text) => {
             return Err(refuse(
-                "a value cannot be a template: write its result, or put `!unsafe` before text that is meant as it is",
+                "a value cannot contain Jinja syntax: write the rendered result instead, or tag literal text \
+                 with `!unsafe`",
             ));
         }
         Scalar::Text => text.into(),

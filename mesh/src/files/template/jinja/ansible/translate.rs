@@ -131,7 +131,8 @@ impl<'a> Translator<'a> {
 
         self.found.source_size += self.source.len();
         if self.found.source_size > MAX_SOURCE {
-            return Err(self.fault_in_line(1, "the templates of the file are larger than 4 MiB together"));
+            return Err(self.fault_in_line(1, "the template and the templates that it includes are larger than \
+                4 MiB in total"));
         }
         check_chains(self.source, self.syntax)
             .map_err(|error| self.fault_in_line(error.line, &error.what))?;
@@ -514,7 +515,7 @@ impl<'a> Translator<'a> {
         let Some(constant) = constant_value(name) else {
             return Err(self.fault(
                 name.span(),
-                "the name of a template must be written out: choose between several with `if`",
+                "the name of a template must be a literal: use `if` to choose between several templates",
             ));
         };
         let choices = match constant.as_str() {

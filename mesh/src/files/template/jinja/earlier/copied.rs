@@ -29,7 +29,7 @@ impl CopiedSequence {
     /// `size` is the result of measuring `lazy`.
     pub fn new(lazy: &Value, size: usize, total: &Arc<AtomicUsize>) -> Result<Self, Error> {
         if total.load(Ordering::Relaxed) + size > MAX_COPIED_BYTES {
-            return Err(refuse("the lists of the template are larger than 256 MiB together"));
+            return Err(refuse("the lists that the template creates are larger than 256 MiB in total"));
         }
 
         let items: Vec<_> = lazy.try_iter()?.collect();

@@ -95,7 +95,7 @@ impl ReferenceScanner<'_> {
                 return Ok(None);
             }
             return fault(format!(
-                "`{word}` is undefined: write the kind before the name of a value, as in `config.{word}`"
+                "`{word}` is undefined: prefix the name of a value with its kind, as in `config.{word}`"
             ));
         }
 
@@ -112,7 +112,7 @@ impl ReferenceScanner<'_> {
             _ if !is_free_alone || is_assigned(self.tokens, word) => return Ok(None),
             _ => {
                 return fault(format!(
-                    "the name of a value must be written out, as in `{word}.name` or `{word}[\"a-name\"]`"
+                    "the name of a value must be a literal, as in `{word}.name` or `{word}[\"a-name\"]`"
                 ));
             }
         };

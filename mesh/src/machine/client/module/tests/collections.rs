@@ -73,7 +73,7 @@ async fn an_item_that_names_a_secret_fails_the_module_and_nothing_is_recorded() 
     drive.settle().await;
     assert_eq!(
         drive.said(),
-        "failed template `i`, line 1: secret pw: items are stored in a bucket and cannot contain secrets"
+        "failed template `i`, line 1: secret pw: a collection item cannot contain secrets, because it is stored in a bucket on the broker"
     );
     assert_eq!(drive.items()["c"], "fine", "an invalid plan changes nothing for other modules");
     assert_eq!(drive.writes.len(), writes);

@@ -78,7 +78,7 @@ async fn a_plan_that_cannot_be_read_fails_its_module_with_the_place() {
     drive.assign_raw(1, r#","provisioning":{"templates":"bad"}"#).await;
     assert_eq!(
         drive.said(),
-        "failed the plan cannot be read: provisioning.templates: is a string, not an object"
+        "failed the module's plan cannot be read: provisioning.templates: is a string, not an object"
     );
     drive.assign(2, FILE).await;
     drive.archive(&[("a", "x")]).await;
@@ -116,7 +116,7 @@ async fn an_archive_is_waited_for_or_fails() {
     assert_eq!(drive.said(), format!("waiting templates file:{} absent", file.display()));
     std::fs::write(&file, "x").unwrap();
     drive.pass(Duration::from_secs(2)).await;
-    assert!(drive.said().starts_with("failed templates: the archive has the digest"), "{}", drive.said());
+    assert!(drive.said().starts_with("failed templates: the template archive has the digest"), "{}", drive.said());
     drive.assign(2, FILE).await;
     drive.archive(&[("a", "x")]).await;
     assert_eq!(drive.sent(), [("/a".to_owned(), "x".to_owned())]);

@@ -148,11 +148,11 @@ async fn a_provider_cannot_change_other_settings_of_a_file() {
         |host: &str| format!(r#"{{"state":"bound","as":"a","user":"u","values":{{"host":"{host}"}}}}"#);
     drive.bound(&serve(r"db1\n[security]\ncheck = off")).await;
     drive.settle().await;
-    let what = "its value would change other settings or make the text invalid";
+    let what = "the value would change other settings or make the file invalid";
     let said = drive.said();
     assert!(
         said.starts_with(&format!(
-            "failed template `a`, line 2: bound postgres:host: {what}: name the dialect"
+            "failed template `a`, line 2: bound postgres:host: {what}: set the format to the file's INI dialect"
         )),
         "{said}"
     );
@@ -280,7 +280,7 @@ async fn consumers_are_listed_with_what_the_vault_holds_for_each() {
         r#"[{"consumer":"web1","module":"a","local":"main","credential":"pair/forge/read/web1/a/main","value":"k\"1"},{"consumer":"web2","module":"b","local":"","credential":"","value":""}]"#
     );
     let expected = [
-        "pair/forge/read/web2/c: the vault does not have it yet",
+        "pair/forge/read/web2/c: the vault does not have the consumer's credential yet",
         "pair/forge/read/web2/d: the vault refused: no",
     ];
     assert_eq!(drive.skipped(), expected);

@@ -156,6 +156,6 @@ pub(super) fn scalar(value: &Value) -> Outcome<String> {
         "NoneType" => Ok("null".to_owned()),
         "bool" => Ok(value.is_true().to_string()),
         "int" | "float" | "str" | "date" | "bytes" => text(value),
-        _ => Err(expected("text, a number, a list or a map", value)),
+        _ => Err(expected("text, a number, a list or a mapping", value)),
     }
 }

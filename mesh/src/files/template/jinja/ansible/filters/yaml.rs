@@ -122,7 +122,8 @@ impl YamlWriter {
             && !self.seen.insert(address)
         {
             return Err(refuse(
-                "the same list or map occurs twice, for which Ansible writes an anchor: put `to_json | from_json` before this filter",
+                "the same list or mapping occurs twice, for which Ansible would write a YAML anchor: put \
+                 `to_json | from_json` before this filter",
             ));
         }
 
@@ -160,7 +161,8 @@ impl YamlWriter {
 
         // The two emitters disagree on whether these need an escape.
         if text.contains(|c: char| c > '\u{ffff}') {
-            return Err(refuse("characters such as emoji cannot be written as in Ansible: use `to_json`"));
+            return Err(refuse("characters such as emoji cannot be written to YAML the way Ansible writes \
+                them: use `to_json`"));
         }
 
         // A text that YAML would read as another type needs quotes.
