@@ -24,7 +24,8 @@ impl Config {
         // A machine proves itself with evidence: its host key's signature over the key that the server has
         // made for its certificate (`pki`) or its token (`ed25519`).
         if !features.pki && !features.ed25519 {
-            let what = "evidence names the key that a server makes, and in this network servers make none";
+            let what = "host key attestation requires each server to generate a key for its token or certificate, \
+                but neither feature is enabled";
             faults.error("admission", what, "set features.ed25519 or features.pki");
         }
         // `staging.shared` makes instances share their records through JetStream, and the bindings with them.
@@ -33,12 +34,12 @@ impl Config {
             let help = "add the section `fleet`, or set staging.shared";
             faults.error(
                 "admission",
-                "the instances of this cluster would not share the bindings of names",
+                "the instances of this cluster would not share their host key bindings",
                 help,
             );
         }
         if self.state_dir.is_none() {
-            let what = "without `state_dir`, this instance keeps no copy of the bindings of names";
+            let what = "without `state_dir`, this instance does not save its host key bindings to disk";
             faults.warning("admission", what, "set state_dir, unless systemd provides it");
         }
 
@@ -59,8 +60,9 @@ impl Config {
 
         if self.staging.shared && admission.secret.expose_secret().chars().count() < MIN_SECRET {
             let what =
-                format!("instances that share bindings need a secret of at least {MIN_SECRET} characters");
-            let help = "write the output of `openssl rand -hex 32` to a file, and name it in admission.key_file of all instances";
+                format!("instances that share host key bindings need a secret of at least {MIN_SECRET} characters");
+            let help = "write the output of `openssl rand -hex 32` to a file, and set admission.key_file to a copy \
+                of it on every instance";
             let key = if admission.key_file.is_some() { "admission.key_file" } else { "admission" };
             faults.error(key, what, help);
         }

@@ -42,7 +42,7 @@ pub(super) fn check_callers(callers: &[String], faults: &mut Faults) {
             faults.error(
                 &format!("fleet.callers[{index}]"),
                 format!("{caller:?} is not a caller ID"),
-                "name one instance in each entry, such as `choria=second.mcollective`",
+                "write one instance's caller ID in each entry, such as `choria=second.mcollective`",
             );
         }
     }

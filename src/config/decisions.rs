@@ -26,7 +26,7 @@ impl Config {
 
         for key in ["helper", "helper_protocol", "helper_user"] {
             if faults.is_set(key) {
-                faults.error(key, "it cannot be used together with `rules`", "remove one of the two");
+                faults.error(key, "this key cannot be used together with `rules`", "remove one of the two");
             }
         }
     }
@@ -51,7 +51,7 @@ impl Config {
                 _ => {
                     faults.error(
                         "certificates",
-                        "it needs either `ca` or `vault`",
+                        "this section needs either `ca` or `vault`",
                         "see docs/certificates.md",
                     );
                     (&[], Vec::new())
@@ -73,8 +73,8 @@ impl Config {
         let features = &mut self.cycle.features;
         let is_pki_disabled = faults.is_set("features.pki") && !features.pki;
         if features.ed25519 || is_pki_disabled {
-            let what = "it needs `features.pki`, and cannot be used with `features.ed25519`";
-            faults.error("certificates", what, "remove it, or remove these two keys");
+            let what = "signing certificates needs `features.pki`, and cannot be used with `features.ed25519`";
+            faults.error("certificates", what, "remove `certificates`, or remove these two keys");
         } else {
             features.pki = true;
         }
@@ -90,7 +90,7 @@ fn check_certified_names(names: &[String], faults: &mut Faults) {
     for (index, name) in names.iter().enumerate() {
         if !Identity::is_pattern(name) {
             let what = format!("no server can match {name:?}");
-            let help = "write a host name in which `*` stands for any text";
+            let help = "write a host name, with `*` as a wildcard";
             faults.error(&format!("certificates.names[{index}]"), what, help);
         }
     }

@@ -20,11 +20,11 @@ pub static KEYS: LazyLock<Vec<KeyDefinition>> = LazyLock::new(|| {
 /// The headings of the default file and the reference, each with the first key below it.
 pub const HEADINGS: [(&str, &str); 7] = [
     ("rules", "Provisioning"),
-    ("staging", "Staging and renewal"),
+    ("staging", "Canary rollout and renewal"),
     ("jwt_verify_cert", "Tokens and certificates"),
     ("broker_provisioning_password", "Broker and cluster"),
     ("providers", "Providers and steps"),
-    ("logfile", "Log, metrics and web page"),
+    ("logfile", "Logging, metrics and web UI"),
     ("state_dir", "This instance"),
 ];
 
@@ -35,7 +35,7 @@ mod tests;
 const HEADER: &str = "\
 # Every key of Quartermaster's YAML configuration, with its default.
 #
-# The file of a Choria Provisioner works unchanged. Keys marked (+) exist only in Quartermaster.
+# A Choria Provisioner configuration file works unchanged. Keys marked (+) exist only in Quartermaster.
 # A line such as `#key: value` is an example: remove the `#` to use it.
 # Durations are numbers with units: ns us ms s m h d w M (30 days) y (365 days), such as 90s, 1h30m or 2w.
 ";

@@ -136,7 +136,7 @@ mod refused {
     #[test] fn a_verify_key_that_is_neither_file_nor_key() { yaml("strict: true\njwt_verify_cert: nothere.pem\n").fault(Error, "jwt_verify_cert", "neither \
         an existing file"); }
     #[test] fn an_unbalanced_quote_in_the_helper() { yaml("helper: /opt/h 'a\n").fault(Error, "helper", "character 8") }
-    #[test] fn an_empty_helper() { yaml("helper: ''\n").fault(Error, "helper", "has no program"); yaml("helper: \"''\"\n").fault(Error, "helper", "has no program") }
+    #[test] fn an_empty_helper() { yaml("helper: ''\n").fault(Error, "helper", "the command is empty"); yaml("helper: \"''\"\n").fault(Error, "helper", "the command is empty") }
     #[test] fn no_helper() { case(PASSWORD, FILES).fault(Error, "helper", "not set") }
     #[test] fn a_pattern_that_does_not_compile() { yaml("features: {pki: true}\ncert_deny_list: [ok, '(x']\n").fault(Error, "cert_deny_list[1]", "not \
         a valid regular expression"); }
@@ -150,8 +150,7 @@ mod refused {
     #[test] fn a_cap_below_first() { yaml("retry: {first: 5m, cap: 1m}\n").fault(Error, "retry.cap", "shorter") }
     #[test] fn a_bucket_that_cannot_be() { yaml("leader_election: true\ncluster: {bucket: a.b}\n").fault(Error, "cluster.bucket", "a.b") }
     #[test] fn claims_that_expire_too_soon() { yaml("cluster: {ttl: 1s}\n").fault(Error, "cluster.ttl", "between 5s and 1h") }
-    #[test] fn claims_where_nobody_logs_in() { yaml("leader_election: true\ncluster: {connection: control}\n").fault(Error, "cluster.connection", "does \
-        not have its own login"); }
+    #[test] fn claims_where_nobody_logs_in() { yaml("leader_election: true\ncluster: {connection: control}\n").fault(Error, "cluster.connection", "no separate control connection"); }
     #[test] fn too_many_copies() { yaml("cluster: {replicas: 6}\n").fault(Error, "cluster.replicas", "between 0 and 5") }
     #[test] fn shared_work_with_a_leader() { yaml("leader_election: true\ncluster: {mode: shared}\n").fault(Error, "cluster.mode", "leader_election") }
     #[test] fn two_words_about_the_election() { yaml("leader_election: true\ncluster: {mode: 'off'}\n").fault(Error, "cluster.mode", "leader_election") }
@@ -180,7 +179,7 @@ mod refused {
     #[test] fn an_identity_without_letters() { cfg(&format!("{FILES}identity = ...\n")).fault(Error, "identity", "full name") }
     #[test] fn an_empty_file() { for text in ["", "# only this\n", "null\n", "---\n"] { let loaded = case(text, FILES).load(); assert!(loaded.config.is_none() && loaded.faults.list()[0].what.contains("empty"), "{text:?}") } }
     #[test] fn a_list_for_a_file() { let loaded = case("- a\n", FILES).load(); assert!(loaded.faults.list()[0].what.contains("a list")) }
-    #[test] fn a_state_folder_that_is_a_file() { yaml("state_dir: /dev/null\n").fault(Error, "state_dir", "is not a folder") }
+    #[test] fn a_state_folder_that_is_a_file() { yaml("state_dir: /dev/null\n").fault(Error, "state_dir", "is not a directory") }
     #[test] fn a_missing_file() {
         let system = crate::machine::system_context();
         let loaded = load(Path::new("/no/such.yaml"), Some(Path::new("/no/such.cfg")), &system);
@@ -207,7 +206,7 @@ mod warned {
     #[test] fn a_control_login_without_tls() { yaml("control: {server: 'nats://b:1', user: ops, password: x}\n").fault(Warning, "control.password", "tls://host:port"); yaml("control: {server: 'b:1', credentials: /c}\n").fault(Warning, "control.credentials", "without TLS") }
     #[test] fn half_a_client_certificate() { cfg(&format!("{ISSUER}plugin.security.choria.key = /k\n")).fault(Warning, "plugin.security.choria.key", "no client certificate") }
     #[test] fn a_connect_timeout_beyond_two_minutes() { cfg(&format!("{FILES}plugin.choria.network.connect_timeout = 121\n")).fault(Warning, "plugin.choria.network.connect_timeout", "120s is used") }
-    #[test] fn a_second_document() { let loaded = case(&format!("{HELPER}{PASSWORD}---\nx: 1\n"), FILES).load(); assert!(loaded.faults.list()[0].what.contains("second document")) }
+    #[test] fn a_second_document() { let loaded = case(&format!("{HELPER}{PASSWORD}---\nx: 1\n"), FILES).load(); assert!(loaded.faults.list()[0].what.contains("second YAML document")) }
     #[test] fn no_domain_for_srv() { let mut case = cfg(&FILES.replace("plugin.choria.middleware_hosts", "x")); case.machine.full = None; case.fault(Warning, "plugin.choria.srv_domain", "puppet:4222") }
 }
 

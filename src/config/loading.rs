@@ -128,7 +128,7 @@ pub(super) fn read_yaml(file: &Path, faults: &mut Faults) -> Option<Config> {
     let bytes = match read_bytes(file, SMALL_FILE) {
         Ok(bytes) => bytes,
         Err(error) => {
-            let help = how_to_read(file).unwrap_or_else(|| "name the YAML file with --config".to_owned());
+            let help = how_to_read(file).unwrap_or_else(|| "set the path of the YAML file with --config".to_owned());
             return refuse(faults, format!("it cannot be read: {error}"), None, &help);
         }
     };
@@ -161,7 +161,7 @@ pub(super) fn read_yaml(file: &Path, faults: &mut Faults) -> Option<Config> {
         Some(root) => root,
     };
     if document.second.is_some() {
-        let what = "a second document begins here; it is ignored";
+        let what = "a second YAML document starts here and is ignored";
         faults.about_file(Severity::Warning, file, document.second, what, "keep one document in the file");
     }
 

@@ -138,7 +138,7 @@ impl NetworkCheck<'_, '_> {
         let Ok(identity) = Identity::parse(&usable_name(&text)) else {
             return self.faults.reject("identity", error.to_string(), help);
         };
-        let what = format!("{text:?} cannot be part of a subject, so this instance is called {identity}");
+        let what = format!("{text:?} cannot be part of a NATS subject, so this instance uses the name {identity}");
         self.faults.warning("identity", what, "use only letters, digits, `.`, `-` and `_`");
         Some(identity)
     }
@@ -188,7 +188,7 @@ impl NetworkCheck<'_, '_> {
                 self.certmanager(identity).unwrap_or_else(|| (Security::Insecure, identity.to_owned()))
             }
             "pkcs11" => {
-                let what = "the provider `pkcs11` is not supported";
+                let what = "the security provider `pkcs11` is not supported";
                 self.faults.error(KEY, what, "use `file` with the same certificate, or `choria`");
                 (Security::Insecure, identity.to_owned())
             }
@@ -196,7 +196,7 @@ impl NetworkCheck<'_, '_> {
                 let near = near(other, ["file", "choria", "puppet", "certmanager"]);
                 let help = near
                     .map_or("use `file` or `choria`".to_owned(), |near| format!("did you mean `{near}`?"));
-                self.faults.error(KEY, format!("unknown provider {other:?}"), &help);
+                self.faults.error(KEY, format!("unknown security provider {other:?}"), &help);
                 (Security::Insecure, identity.to_owned())
             }
         }
@@ -217,7 +217,7 @@ impl NetworkCheck<'_, '_> {
         const KEY: &str = "plugin.choria.ssldir";
         let Some(directory) = self.cfg.path(KEY) else {
             let help = "set it to the directory that has cert.pem, key.pem and ca.pem";
-            return self.faults.reject(KEY, "it is not set, but the provider `certmanager` needs it", help);
+            return self.faults.reject(KEY, "this key is not set, but the security provider `certmanager` needs it", help);
         };
 
         let files = ["cert.pem", "key.pem", "ca.pem"].map(|name| directory.join(name));
@@ -279,7 +279,7 @@ impl NetworkCheck<'_, '_> {
             .into_iter()
             .find(|(_, path)| path.as_ref().is_some_and(|path| matches!(path.try_exists(), Ok(false))));
         if let Some((name, _)) = missing {
-            let what = "the file does not exist, so the broker gets no client certificate";
+            let what = "the file does not exist, so no client certificate is presented to the broker";
             self.faults.warning(
                 &format!("plugin.security.choria.{name}"),
                 what,
@@ -331,7 +331,8 @@ impl NetworkCheck<'_, '_> {
             } else {
                 "plugin.nats.pass"
             };
-            let what = "it is sent without TLS, because choria_insecure is true, so others in the network can read it";
+            let what = "the password is sent without TLS, because choria_insecure is true, so others on the network \
+                can read it";
             self.faults.warning(key, what, "remove choria_insecure; it is only meant for test networks");
         }
 
@@ -361,12 +362,13 @@ impl NetworkCheck<'_, '_> {
             matches!(&config.security, Security::File { certificate, .. } if certificate.exists());
         if has_certificate && let Some(address) = addresses.first() {
             let what = format!(
-                "any certificate of the CA is accepted for {address}, because Choria's legacy rules do not compare addresses"
+                "any certificate that the CA has signed is accepted for the broker {address}, because Choria's \
+                 legacy verification does not check IP addresses"
             );
             self.faults.warning(
                 "plugin.choria.middleware_hosts",
                 what,
-                "use the name in the broker's certificate",
+                "use the host name in the broker's certificate",
             );
         }
 
@@ -386,7 +388,7 @@ impl NetworkCheck<'_, '_> {
                         format!("entry {} is not a valid address, and may be part of a password", index + 1);
                     self.faults.error(KEY, what, "use host:port, without user and password");
                 }
-                Err(what) => self.faults.error(KEY, what, "use host:port, several separated by commas"),
+                Err(what) => self.faults.error(KEY, what, "use host:port, and separate brokers with commas"),
             }
         }
         if !hosts.is_empty() {
@@ -402,7 +404,8 @@ impl NetworkCheck<'_, '_> {
         let configured = self.system.env.get("CHORIA_SRV_DOMAIN").or(from_file);
         let domain = configured.filter(|domain| !domain.is_empty()).or_else(|| self.system.names.domain());
         if domain.is_none() {
-            let what = "it is not set and the domain of this machine is unknown, so nats://puppet:4222 is tried until it is known";
+            let what = "this key is not set and the domain of this machine is unknown, so nats://puppet:4222 is \
+                used until the domain can be determined";
             self.faults.warning(
                 "plugin.choria.srv_domain",
                 what,
@@ -423,11 +426,11 @@ impl NetworkCheck<'_, '_> {
         match self.cfg.duration(KEY) {
             None => default,
             Some(Duration::ZERO) => {
-                self.faults.warning(KEY, "it must be greater than zero; 2s is used", "for example 5s");
+                self.faults.warning(KEY, "the timeout must be greater than zero; 2s is used", "for example 5s");
                 default
             }
             Some(timeout) if timeout > MAX_CONNECT_TIMEOUT => {
-                self.faults.warning(KEY, "it is longer than two minutes; 120s is used", "use 120s or less");
+                self.faults.warning(KEY, "the timeout is longer than two minutes; 120s is used", "use 120s or less");
                 MAX_CONNECT_TIMEOUT
             }
             Some(timeout) => timeout,
@@ -458,7 +461,8 @@ impl NetworkCheck<'_, '_> {
 
         if !is_protocol_2 && ttl < MIN_V1_TTL {
             let what = format!(
-                "servers ignore requests of protocol 1 that are valid for less than {MIN_V1_TTL} seconds"
+                "with version 1 of the Choria protocol, servers ignore requests that are valid for less than \
+                 {MIN_V1_TTL} seconds"
             );
             self.faults.warning("ttl", what, "set it to 60");
         }

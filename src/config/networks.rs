@@ -19,21 +19,24 @@ section! {
     /// One broker network besides that of the section `fleet`.
     #[derive(Debug)]
     pub struct NetworkConfig {
-        /// Its brokers, separated by commas, with every address that servers' configurations use. Required.
+        /// Comma-separated brokers of this network. List every address that appears in the configurations of its
+        /// servers. Required.
         server: Option<Brokers> = None, example "nats://east.example.net:4222";
-        /// With `false`, Quartermaster never connects to this network, and neither confirms nor renews its servers.
+        /// Whether Quartermaster connects to this network. With `false`, its servers are neither confirmed nor renewed.
         monitored: bool = true;
-        /// Every server of this network must be in one of these collectives. Default: `fleet.collectives`.
+        /// The collectives in which Quartermaster looks for this network's servers. Every server must be in at least
+        /// one of them. Default: `fleet.collectives`.
         collectives: Vec<String> = Vec::new(), example "[east]";
-        /// Issuer networks: file with the client token for this network. Default: `fleet.token_file`.
+        /// File with the client token for this network. It is only used in issuer networks. Default:
+        /// `fleet.token_file`.
         token_file: Option<PathBuf> = None, example "/etc/quartermaster/east.jwt";
-        /// File with the seed of that token. Default: `fleet.seed_file`.
+        /// Seed file that belongs to this network's `token_file`. Default: `fleet.seed_file`.
         seed_file: Option<PathBuf> = None, example "/etc/quartermaster/east.seed";
-        /// File with the client certificate for this network. Default: that of choria.cfg.
+        /// Client certificate file for this network. Default: the certificate in choria.cfg.
         certificate: Option<PathBuf> = None, example "/etc/quartermaster/east.pem";
-        /// File with the private key of that certificate. Default: that of choria.cfg.
+        /// Private key file for this network's `certificate`. Default: the key in choria.cfg.
         key: Option<PathBuf> = None, example "/etc/quartermaster/east.key";
-        /// File with the certificate authorities of this network. Default: that of choria.cfg.
+        /// CA file that verifies this network's brokers. Default: the CA in choria.cfg.
         ca: Option<PathBuf> = None, example "/etc/quartermaster/east-ca.pem";
     }
 }
@@ -63,7 +66,7 @@ impl NetworkConfig {
             && !faults.errors().any(|fault| fault.key == Some(format!("{section}.server")))
         {
             let help = "list the network's brokers, such as `server: nats://east.example.net:4222`";
-            faults.error(section, "it has no `server`", help);
+            faults.error(section, "this network has no `server`", help);
         }
         check_collectives(section, &self.collectives, faults);
 
@@ -85,7 +88,7 @@ impl NetworkConfig {
 fn why_unused(key: &str, security: &Security) -> Option<&'static str> {
     match (key, security) {
         ("token_file" | "seed_file", Security::File { .. } | Security::Insecure) => {
-            Some("it is only used in issuer networks")
+            Some("this key is only used in issuer networks")
         }
         ("certificate" | "key" | "ca", Security::Insecure) => Some("`choria_insecure` turns TLS off"),
         _ => None,
@@ -138,7 +141,8 @@ impl Config {
             let conflict = directory.declare(&name, hosts_and_ports(network.addresses()), network.monitored);
             if let Some((address, other)) = conflict {
                 let what = format!("{address} is also a broker of the network `{other}`");
-                let help = "list each broker in one network; `default` has those of `fleet.server`, or else of choria.cfg";
+                let help = "list each broker in only one network; the network `default` has the brokers in \
+                    `fleet.server`, or else those in choria.cfg";
                 faults.error(&format!("{}.server", name.section()), what, help);
             }
         }
@@ -152,7 +156,7 @@ impl Config {
             let section = format!("fleet.networks.{name}");
             match NetworkName::try_from(name.clone()) {
                 Ok(name) if name.is_default() => {
-                    let what = "this name is reserved for the network of the section `fleet`";
+                    let what = "this name is reserved for the network that the `fleet` section itself configures";
                     faults.error(&section, what, "choose another name, or move the keys to `fleet`");
                 }
                 Ok(_) => network.check(&section, &self.security, faults),
@@ -161,7 +165,7 @@ impl Config {
         }
 
         if fleet.monitored_networks().count() > MAX_MONITORED {
-            let what = format!("it has more than {MAX_MONITORED} monitored networks");
+            let what = format!("there are more than {MAX_MONITORED} monitored networks");
             faults.error("fleet.networks", what, "divide them among several deployments");
         }
         self.declare_networks(faults);

@@ -57,7 +57,7 @@ impl SettingType for DenyList {
             && exceeds_limits(items)
         {
             let what = format!(
-                "it has more than {MAX_PATTERNS} patterns, or more than {MAX_LARGE_PATTERNS} large ones"
+                "the list has more than {MAX_PATTERNS} patterns, or more than {MAX_LARGE_PATTERNS} large ones"
             );
             return faults.reject(key, what, "join them with `|`, and write `[a-z0-9_]` instead of `\\w`");
         }

@@ -24,20 +24,23 @@ section! {
     /// A second NATS login, for the account that provisioned servers connect to.
     #[derive(Debug)]
     pub struct FleetConfig {
-        /// Issuer networks: file with a client token that has the permissions `fleet_management` and `events_viewer`. Other
-        /// networks use the certificate of choria.cfg.
+        /// File with the client token for the fleet connection, which needs the permissions `fleet_management` and
+        /// `events_viewer`. It is required in issuer networks. Other networks use the certificate in choria.cfg
+        /// instead.
         token_file: Option<PathBuf> = None, example "/etc/quartermaster/fleet.jwt";
-        /// File with the seed of that token.
+        /// Seed file that belongs to `fleet.token_file`.
         seed_file: Option<PathBuf> = None, example "/etc/quartermaster/fleet.seed";
-        /// Every server must be in one of these collectives. Default: `choria` in issuer networks, otherwise `mcollective`.
+        /// The collectives in which Quartermaster looks for servers in service. Every server must be in at least one of
+        /// them. Default: `choria` in issuer networks, otherwise `mcollective`.
         collectives: Vec<String> = Vec::new(), example "[choria]";
-        /// Brokers of running servers, separated by commas. Default: those of choria.cfg.
+        /// Comma-separated brokers that servers in service connect to. Default: the brokers in choria.cfg.
         server: Option<Brokers> = None, example "tls://broker.example.net:4222";
-        /// Caller IDs of all instances, if their logins have different names. The policy that rules write allows each of them to
-        /// call servers back, see docs/clusters.md#logins. Default: only that of this instance.
+        /// The caller IDs of all instances, if they use different client identities. The action policy that the rules
+        /// generate allows each of these callers to reprovision servers. Default: only this instance's caller ID. See
+        /// docs/clusters.md#logins.
         callers: Vec<String> = Vec::new(), example "[choria=one.mcollective, choria=two.mcollective]";
-        /// Further broker networks that servers are sent to, each under a name you choose, see docs/networks.md. The network
-        /// of the keys above is named `default`.
+        /// Additional broker networks that the rules or the helper assign servers to. You choose a name for each
+        /// network. The network that the other `fleet` keys describe is named `default`. See docs/networks.md.
         networks: BTreeMap<String, NetworkConfig> = BTreeMap::new(), example "{east: {server: 'nats://east.example.net:4222'}}";
     }
 }
@@ -75,23 +78,25 @@ impl Config {
         // Both limit how many restarted servers may not have been seen yet: `canary` at first, and
         // `max_unconfirmed` at most.
         if self.staging.canary > self.staging.max_unconfirmed && faults.is_set("staging.canary") {
-            let help = "the limit grows from staging.canary to staging.max_unconfirmed";
+            let help = "lower staging.canary, or raise staging.max_unconfirmed";
             faults.error("staging.canary", "it is greater than staging.max_unconfirmed", help);
         }
         if self.renewal.enabled && !self.cycle.features.jwt {
-            let what = "it requires features.jwt, because a server with an expired provisioning.jwt would not return";
+            let what = "renewal requires features.jwt, because a server with an expired provisioning.jwt would not \
+                come back after reprovisioning";
             faults.error("renewal.enabled", what, "set features.jwt and jwt_verify_cert");
         }
         if self.renewal.enabled && !self.staging.enabled {
-            let what = "it requires staging, which stops the calls if servers don't return";
+            let what = "renewal requires the canary rollout (`staging`), which detects servers that don't come back \
+                after reprovisioning";
             faults.error("renewal.enabled", what, "remove staging.enabled");
         }
         if self.renewal.max_failures == Some(0) {
-            let what = "it is 0, so renewal would always be stopped";
+            let what = "with a limit of 0, renewal would always be stopped";
             faults.error("renewal.max_failures", what, "use 1 to stop after the first failure");
         }
         if self.renewal.put_back_within.is_some_and(|limit| limit < MIN_PUT_BACK_WITHIN) {
-            let what = "it is less than 10s, so even a site that works would renew few servers";
+            let what = "with a deadline of less than 10s, most renewals would be rolled back even if nothing is wrong";
             faults.error("renewal.put_back_within", what, "use a longer time, such as 90s, or `never`");
         }
     }
@@ -99,22 +104,22 @@ impl Config {
     fn refuse_keys_that_need_fleet(&self, faults: &mut Faults) {
         if self.renewal.enabled {
             let help = "add the section `fleet`, see docs/renewal.md";
-            faults.error("renewal.enabled", "it requires a login that reaches running servers", help);
+            faults.error("renewal.enabled", "renewal requires the fleet connection to reach running servers", help);
         }
         // A duplicate is a new machine that has the name of a running server.
         if self.duplicates != DuplicatePolicy::Allow {
             let help = "add the section `fleet`, see docs/renewal.md";
             faults.error(
                 "duplicates",
-                "they go unnoticed without a login that reaches running servers",
+                "duplicate names cannot be detected without the fleet connection",
                 help,
             );
         }
         if self.cluster.connection == ClaimsConnection::Fleet {
             faults.error(
                 "cluster.connection",
-                "there is no login `fleet`",
-                "add the section `fleet`, or use provisioning",
+                "the fleet connection is not configured",
+                "add the section `fleet`, or set this key to `provisioning`",
             );
         }
     }
@@ -129,13 +134,14 @@ impl FleetConfig {
                 faults.error(
                     key,
                     "it is missing",
-                    "issuer networks need a second client token, see docs/renewal.md",
+                    "in an issuer network, the fleet connection needs its own client token and seed, see \
+                     docs/renewal.md",
                 );
             } else if !uses_tokens && file.is_some() {
                 faults.error(
                     key,
-                    "it is only used in issuer networks",
-                    "remove it: the certificate of choria.cfg is used",
+                    "this key is only used in issuer networks",
+                    "remove it: the fleet connection uses the certificate in choria.cfg",
                 );
             }
         }
@@ -161,7 +167,7 @@ pub(super) fn check_collectives(section: &str, collectives: &[String], faults: &
             let help = "list each collective of running servers once, without dots or wildcards";
             faults.error(
                 &format!("{section}.collectives[{index}]"),
-                format!("{name:?} cannot be used"),
+                format!("{name:?} cannot be used as a collective of the fleet"),
                 help,
             );
         }

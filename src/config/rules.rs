@@ -92,13 +92,13 @@ impl Config {
         match self.providers.get(HELPER_PROVIDER) {
             Some(provider) if self.helper_protocol == HelperProtocol::Provider => {
                 if faults.is_set("helper") {
-                    let what = format!("the program is already set in providers.{HELPER_PROVIDER}");
+                    let what = format!("the helper's command is already set in providers.{HELPER_PROVIDER}");
                     faults.error("helper", what, "remove one of the two");
                 }
                 if matches!(provider.source, ProviderSource::Builtin(_)) {
                     let key = format!("providers.{HELPER_PROVIDER}.source");
                     let help = "use `exec:` and the path of your helper";
-                    faults.error(&key, "a builtin provider cannot be used as the helper", help);
+                    faults.error(&key, "a built-in provider cannot be used as the helper", help);
                 }
 
                 let program = provider.program().to_string_lossy().into_owned();
@@ -118,7 +118,7 @@ impl Config {
         if let Some(user) = &self.helper_runs.user
             && !user.splitn(2, ':').all(is_account_name)
         {
-            let help = "use the name of a user, or USER:GROUP if its main group has another name";
+            let help = "use the name of a user, or USER:GROUP if the user's primary group has a different name";
             faults.error("helper_user", format!("{user:?} is not a valid user name"), help);
         }
     }
@@ -147,7 +147,7 @@ impl Config {
             let what = if self.cycle.upgrades_optional {
                 "it has no effect without upgrades_repository"
             } else {
-                "without upgrades_repository, every server fails for which the helper requests an upgrade"
+                "without upgrades_repository, provisioning fails for every server that the helper wants to upgrade"
             };
             faults.warning("features.upgrades", what, "set upgrades_repository");
         }
@@ -172,7 +172,7 @@ impl Config {
         }
         let name = &self.lifecycle_component;
         if name.contains(|c: char| matches!(c, '.' | '>' | '*') || c.is_whitespace() || c.is_control()) {
-            let help = "use one word of a subject; the default is provision_mode_server";
+            let help = "use a single NATS subject token; the default is provision_mode_server";
             let what = format!("{name:?} contains a dot, a wildcard or white space");
             faults.error("lifecycle_component", what, help);
         }
@@ -209,7 +209,7 @@ impl Config {
     fn check_retry(&mut self, faults: &mut Faults) {
         if self.roster.retry.cap < self.roster.retry.first {
             if faults.is_set("retry.cap") {
-                let help = "the delay grows from retry.first to retry.cap";
+                let help = "raise retry.cap, or lower retry.first: the backoff grows from retry.first to retry.cap";
                 faults.error("retry.cap", "it is shorter than retry.first", help);
             }
             self.roster.retry.cap = self.roster.retry.first;
@@ -220,7 +220,7 @@ impl Config {
         let cluster = &mut self.cluster;
         if self.leader_election {
             if faults.is_set("cluster.mode") && cluster.mode != ClusterMode::Election {
-                let what = format!("it is {}, but leader_election is true", cluster.mode.word());
+                let what = format!("the mode is {}, but leader_election is true", cluster.mode.word());
                 faults.error("cluster.mode", what, "remove one of the two");
             }
             cluster.mode = ClusterMode::Election;
@@ -228,8 +228,8 @@ impl Config {
 
         let has_control_login = self.control.enabled && self.control.has_login();
         if cluster.connection == ClaimsConnection::Control && !has_control_login {
-            let help = "set control.server or control.credentials, or use provisioning";
-            faults.error("cluster.connection", "control does not have its own login", help);
+            let help = "set control.server or control.credentials, or set this key to `provisioning`";
+            faults.error("cluster.connection", "no separate control connection is configured", help);
         }
 
         let is_allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_');
@@ -247,7 +247,7 @@ impl Config {
         if port == 0 && matches!(&self.listen, Some(ListenAddress::At(address)) if is_open(address)) {
             faults.warning(
                 "listen",
-                "it has no port, so the web listener is disabled",
+                "the address has no port, so the web listener is disabled",
                 "add the port after the address",
             );
             self.listen = None;
@@ -258,12 +258,12 @@ impl Config {
             Some(ListenAddress::At(address)) if address.port() == 0 => {
                 address.set_port(port);
                 if port == 0 {
-                    let what = "it has no port, so any free port is used";
+                    let what = "the address has no port, so any free port is used";
                     faults.warning("listen", what, "add the port after the address");
                 }
             }
             Some(ListenAddress::At(address)) if port > 0 && port != address.port() => {
-                let what = format!("its port {} differs from monitor_port ({port})", address.port());
+                let what = format!("the port {} differs from monitor_port ({port})", address.port());
                 faults.error("listen", what, "remove monitor_port, or the port in `listen`");
             }
             Some(_) => {}
@@ -327,7 +327,8 @@ impl Config {
         let what = match (&self.listen_tls, &self.web.read_token_file) {
             (Some(_), Some(_)) => return,
             (None, Some(_)) => {
-                "the web listener is open to other machines without TLS: others in the network can read tokens and pages"
+                "the web listener is open to other machines without TLS: others on the network can read its access \
+                 tokens and pages"
             }
             (Some(_), None) => {
                 "the web listener is open to other machines without a read token: everybody can read server \
@@ -353,8 +354,8 @@ impl Config {
         self.state_dir = self.state_dir.take().or_else(from_systemd).map(|folder| system.absolute(&folder));
 
         if let Some(folder) = self.state_dir.as_ref().filter(|folder| folder.exists() && !folder.is_dir()) {
-            let help = "use a separate folder for each instance; it is created if it does not exist";
-            faults.error("state_dir", format!("{} is not a folder", folder.display()), help);
+            let help = "use a separate directory for each instance; it is created if it does not exist";
+            faults.error("state_dir", format!("{} is not a directory", folder.display()), help);
         }
     }
 }
@@ -423,7 +424,8 @@ impl ControlConfig {
             (None, None) => return,
         };
 
-        let what = "this login is sent without TLS if the broker does not require it, so another server could intercept it";
+        let what = "these credentials are sent without TLS unless the broker requires TLS, so another machine could \
+            intercept them";
         faults.warning(key, what, "set control.server to tls://host:port, or set control.ca");
     }
 }

@@ -20,19 +20,24 @@ section! {
     /// How several instances cooperate.
     #[derive(Debug)]
     pub struct ClusterConfig {
-        /// `off`, `election` (the same as `leader_election: true`), or `shared`: every instance works, and claims its servers in
-        /// a JetStream bucket. The keys below are for `shared`.
+        /// How instances work together. With `off`, they don't coordinate. With `election` (the same as
+        /// `leader_election: true`), one leader works and the others stand by. With `shared`, all instances work, and
+        /// each claims a server in a JetStream bucket before provisioning it. The other keys of this section apply to
+        /// `shared`.
         mode: ClusterMode = ClusterMode::Off, example "shared";
-        /// The bucket for claims, the same for all instances that work together. It is created if it is missing.
+        /// Name of the JetStream key-value bucket in which instances claim servers. All instances of a cluster must use
+        /// the same bucket. It is created if it doesn't exist.
         bucket: String = "QUARTERMASTER_CLAIMS".to_owned();
-        /// The login that reaches the bucket: that for provisioning, or that of the section `control` or `fleet`.
+        /// The broker connection that is used to access the bucket: the provisioning connection, or the one configured
+        /// in the `control` or `fleet` section.
         connection: ClaimsConnection = ClaimsConnection::Provisioning;
-        /// When a claim expires that its instance doesn't renew.
+        /// How long a claim lasts if its instance stops renewing it. Another instance can then take over the server.
         ttl: Duration = Duration::from_mins(1), in Duration::from_secs(5)..=Duration::from_hours(1);
-        /// Replicas of the bucket. 0: three in a cluster of brokers, otherwise one.
+        /// Number of replicas of the bucket. 0 means three if the brokers are clustered, and otherwise one.
         replicas: usize = 0, in 0..=5;
-        /// Also for `election`: reply subjects have one more token, so that instances with one login don't get each other's
-        /// replies. Switch it off if your brokers let servers publish only on `COLLECTIVE.reply.*.*`.
+        /// Add a token to each instance's reply subjects, so that instances with the same credentials don't receive
+        /// each other's replies. This also applies to `election`. Disable it if your brokers only let servers publish
+        /// to `COLLECTIVE.reply.*.*`.
         own_replies: bool = true;
     }
 }
@@ -61,27 +66,28 @@ section! {
     /// The control service over NATS, and the login of commands that use it. Without a login, the provisioning connection is used.
     #[derive(Debug)]
     pub struct ControlConfig {
-        /// Answer requests over NATS.
+        /// Accept control commands over NATS.
         enabled: bool = true;
-        /// First words of the subjects of these requests.
+        /// Prefix of the NATS subjects on which control commands are sent.
         subject_prefix: String = "quartermaster".to_owned();
-        /// Brokers for control, separated by commas, if it uses another broker or account than provisioning. Default: those of
-        /// choria.cfg.
+        /// Comma-separated brokers for the control service, if it uses a different broker or account than provisioning.
+        /// Default: the brokers in choria.cfg.
         server: Option<Brokers> = None, example "tls://broker.example.net:4222";
-        /// A NATS credentials file, if control has its own login.
+        /// NATS credentials file for a separate control connection. If this section sets no broker, credentials or TLS
+        /// files, the control service uses the provisioning connection.
         credentials: Option<PathBuf> = None, example "/etc/quartermaster/control.creds";
-        /// A user name instead of a credentials file.
+        /// User name for the control connection, as an alternative to a credentials file.
         user: Option<String> = None, example "provisioner-control";
-        /// The password of that user.
+        /// Password of `control.user`.
         password: Option<SecretString> = None, example "secret";
-        /// File with the certificate authorities that verify the broker. Default: those of the system.
+        /// CA file that verifies the broker of the control connection. Default: the system's trust store.
         ca: Option<PathBuf> = None, example "/etc/quartermaster/control-ca.pem";
-        /// File with the client certificate.
+        /// Client certificate file for the control connection.
         certificate: Option<PathBuf> = None, example "/etc/quartermaster/control.pem";
-        /// File with the private key of the client certificate.
+        /// Private key file for `control.certificate`.
         key: Option<PathBuf> = None, example "/etc/quartermaster/control.key";
-        /// Only in the control.yaml of an admin or reader: the file with the key for their commands, relative to that
-        /// file.
+        /// File with the key that an admin or reader uses for their commands. Set it only in that operator's
+        /// control.yaml. The path is relative to that file.
         operator_key: Option<PathBuf> = None, example "control.key";
     }
 }
@@ -135,7 +141,7 @@ impl SettingType for Brokers {
             faults.hide(place);
             return faults.reject(
                 key,
-                "it must not contain a user or password",
+                "a broker address must not contain a user name or password",
                 "use the keys `user` and `password` of the same section",
             );
         }
@@ -159,9 +165,9 @@ section! {
     /// The certificate of the web listener, reloaded when its files change.
     #[derive(Debug)]
     pub struct ListenTls {
-        /// File with the certificate and its intermediate certificates.
+        /// File with the web listener's certificate, followed by any intermediate certificates.
         certificate: PathBuf = PathBuf::new(), example "/etc/quartermaster/web.pem";
-        /// File with the private key of the certificate.
+        /// Private key file for `listen_tls.certificate`.
         key: PathBuf = PathBuf::new(), example "/etc/quartermaster/web.key";
     }
 }
@@ -170,11 +176,14 @@ section! {
     /// Access to the web listener.
     #[derive(Debug)]
     pub struct WebConfig {
-        /// File with the token for changes, such as pause and retry. Without it, nothing can be changed there.
+        /// File with the admin token, which authorizes changes such as pause and retry. If it is not set, the web UI
+        /// and the HTTP API are read-only.
         admin_token_file: Option<PathBuf> = None, example "/etc/quartermaster/admin.token";
-        /// File with the token for read access; the admin token works too. Without it, everybody who reaches the listener can read.
+        /// File with the token for read access. The admin token also grants read access. If this key is not set, anyone
+        /// who can reach the listener can read.
         read_token_file: Option<PathBuf> = None, example "/etc/quartermaster/read.token";
-        /// Host names under which the page is opened, besides addresses, localhost and the instance's identity.
+        /// Additional host names under which the web UI may be opened. IP addresses, localhost and the instance's
+        /// identity are always accepted.
         names: Vec<String> = Vec::new(), example "[quartermaster.example.net]";
     }
 }
@@ -262,7 +271,7 @@ impl SettingType for HelperCommand {
         };
 
         let Some(program) = words.next().filter(|program| !program.is_empty()) else {
-            faults.error(key, "it has no program", "set it to the path of your helper, see docs/helpers.md");
+            faults.error(key, "the command is empty", "set it to the path of your helper, see docs/helpers.md");
             return None;
         };
         Some(Self { program, arguments: words.collect() })

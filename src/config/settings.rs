@@ -34,108 +34,126 @@ section! {
     /// The configuration of one instance, from the YAML file and choria.cfg. Its `Debug` output contains no secrets.
     #[derive(Debug)]
     pub struct Config {
-        /// (+) File with the rules that decide what a server becomes, relative to this file. Set either this or `helper`. See
-        /// docs/rules.md.
+        /// (+) The rules file, which produces each server's configuration without a helper. The path is relative to
+        /// this file. Set either `rules` or `helper`. See docs/rules.md.
         rules: Option<PathBuf> = None, example "rules.yaml";
-        /// Your helper, which decides what a server becomes: program and arguments, with shell quoting but run without
-        /// a shell. See docs/helpers.md.
+        /// The helper: your own command that returns each server's configuration. Give the executable and its
+        /// arguments. Shell quoting is supported, but no shell is run. See docs/helpers.md.
         helper: HelperCommand = HelperCommand::default(), example "/etc/quartermaster/helper --site london";
-        /// Helpers that run at once, or concurrent calls if the helper is a provider. 0: one for each processor.
+        /// Maximum number of helper processes that run at the same time, or of concurrent calls if the helper is a
+        /// provider. 0 means one per CPU.
         workers: usize = 0, in 0..=10_000;
         /// How many servers are provisioned at once, and when.
         roster as "": RosterSettings = RosterSettings::default();
         /// What is done for each server.
         cycle as "": CycleSettings = CycleSettings::default();
-        /// Component of the startup events to listen for: one word.
+        /// The component name in the lifecycle startup events with which servers in provisioning mode announce
+        /// themselves. It must be a single NATS subject token, without dots or wildcards.
         lifecycle_component: String = "provision_mode_server".to_owned();
         /// How the helper is run.
         helper_runs as "": HelperSettings = HelperSettings::default();
-        /// (+) `exec`: one helper process for each server. `provider`: one long-lived process for all servers, see
-        /// docs/helpers.md#a-long-running-helper.
+        /// (+) How Quartermaster runs the helper. `exec` starts a new helper process for each server. `provider` keeps
+        /// one long-running process for all servers. See docs/helpers.md#a-long-running-helper.
         helper_protocol: HelperProtocol = HelperProtocol::Exec;
-        /// (+) Rehearsals may run the helper: it has no side effects, or none if its input has `"dry_run": true`. See
-        /// docs/helpers.md#dry-runs.
+        /// (+) Allow preflight checks to run the helper. Enable this only if the helper has no side effects, or skips
+        /// them when its input contains `"dry_run": true`. See docs/helpers.md#dry-runs.
         helper_dry_run: bool = false;
 
-        /// (+) A few servers go first after each change, and provisioning pauses if servers don't come up, see docs/staging.md.
+        /// (+) The canary rollout. After each change, only a few servers are provisioned at first, and provisioning
+        /// pauses if they don't come into service. See docs/staging.md.
         staging: StagingSettings = StagingSettings::default();
-        /// (+) File with the admins and readers who may send commands through the login `fleet`, relative to this file.
-        /// `quartermaster site` writes it, and a change applies at once.
+        /// (+) File that lists the admins and readers who may send commands over the fleet connection. The path is
+        /// relative to this file. `quartermaster site` writes the list, and changes take effect without a restart.
         operators: Option<PathBuf> = None, example "operators.json";
-        /// (+) A second login that reaches running servers, to confirm and renew them. Any of its keys turns it on.
+        /// (+) The fleet connection: a second broker connection that reaches servers in service. Quartermaster uses it
+        /// to confirm that provisioned servers come up, and to renew their credentials. Setting any key in this section
+        /// enables it.
         fleet: Option<FleetConfig> = None;
-        /// (+) New tokens and certificates for running servers.
+        /// (+) Automatic renewal of server tokens and certificates. Quartermaster renews a server by reprovisioning it
+        /// before its credentials expire.
         renewal: RenewalSettings = RenewalSettings::default();
-        /// (+) What happens to a machine in provisioning mode whose name is serving already, such as a clone: `allow` warns and
-        /// provisions it, `wait` holds it back, and `shutdown` shuts it down. Needs `fleet`.
+        /// (+) How to handle a machine in provisioning mode, such as a clone, that has the same name as a server in
+        /// service. `allow` logs a warning and provisions the machine, `wait` leaves it in provisioning mode, and
+        /// `shutdown` shuts it down. `wait` and `shutdown` require the `fleet` section.
         duplicates: DuplicatePolicy = DuplicatePolicy::Allow;
-        /// (+) Binds each name to the SSH host key of its machine, see docs/admission.md. Any of its keys turns it on.
+        /// (+) Admission control for enrollment. Each server name is bound to the SSH host key of its machine, so that
+        /// another machine cannot get credentials for that name. Setting any key in this section enables it. See
+        /// docs/admission.md.
         admission: Option<AdmissionSettings> = None;
 
         /// The keys that verify and sign tokens.
         vault as "": VaultSettings = VaultSettings::default();
-        /// Names that certificate requests must not contain, as regular expressions that match anywhere in the name. An empty
-        /// list means the default.
+        /// Regular expressions for names that a certificate signing request must not contain. A pattern can match
+        /// anywhere in the name, and ignores case. If the list is empty, the default applies.
         cert_deny_list: DenyList = default_deny_list();
-        /// (+) Names and IP addresses that certificate requests may contain besides the server's identity, see
-        /// docs/certificates.md#names-in-certificate-requests.
+        /// (+) Host names and IP addresses that a certificate signing request may contain in addition to the server's
+        /// identity. See docs/certificates.md#names-in-certificate-requests.
         csr_names: Vec<String> = Vec::new(), example "['${identity}.internal', www.example.net]";
-        /// (+) Machines that may get a certificate although they have the name of a broker or of this instance. Such a
-        /// certificate can be used to pose as that broker or instance.
+        /// (+) Names that may get a certificate even though they belong to a broker or to this instance. Such names are
+        /// refused by default, because the certificate could be used to impersonate that broker or instance.
         allow_reserved_names: Vec<String> = Vec::new(), example "[broker1.example.net]";
 
-        /// Password of the broker user `provisioner`: the broker's `plugin.choria.network.provisioning.client_password`. Broker
-        /// addresses, identity and keys are in choria.cfg, see docs/reference/configuration-files.md#choriacfg.
+        /// Password of the broker user `provisioner`. It must match
+        /// `plugin.choria.network.provisioning.client_password` in the broker's configuration. Broker addresses, the
+        /// identity and the keys are set in choria.cfg. See docs/reference/configuration-files.md#choriacfg.
         broker_provisioning_password: SecretString = SecretString::default();
-        /// (+) The choria.cfg of this instance, relative to this file. `--choria-config` takes precedence.
+        /// (+) Path of this instance's Choria client configuration, relative to this file. `--choria-config` overrides
+        /// it.
         choria_cfg: Option<PathBuf> = None, example "choria.cfg";
-        /// Connect without TLS and sign nothing. A Choria broker doesn't let such an instance reach servers in provisioning mode.
+        /// Connect to the broker without TLS, and don't sign requests. This is only for test networks: a Choria broker
+        /// doesn't let such a connection reach servers in provisioning mode.
         choria_insecure: bool = false;
-        /// Several instances, of which one works while the others stand by.
+        /// Enable leader election for high availability. One instance provisions servers, and the others stand by to
+        /// take over.
         leader_election: bool = false;
-        /// (+) Several instances side by side, see docs/clusters.md.
+        /// (+) Run several instances for high availability, either with one leader or with all of them sharing the
+        /// work. See docs/clusters.md.
         cluster: ClusterConfig = ClusterConfig::default();
-        /// (+) Requests to a running instance over NATS, such as `quartermaster status` and `quartermaster pause`, see
-        /// docs/control.md.
+        /// (+) The control service, through which commands such as `quartermaster status` and `quartermaster pause`
+        /// reach a running instance over NATS. See docs/control.md.
         control: ControlConfig = ControlConfig::default();
 
-        /// (+) Long-lived programs that do work for servers, each under a name you choose, see docs/providers/writing.md. Only
-        /// `source` is required.
+        /// (+) Providers: long-running plugins that carry out provisioning steps, such as creating a DNS record. You
+        /// choose a name for each provider, and only its `source` is required. See docs/providers/writing.md.
         providers: BTreeMap<String, ProviderSettings> = BTreeMap::new();
         /// The programs that may be started as providers.
         allowed_providers as "": AllowedPrograms = AllowedPrograms::default();
-        /// (+) What providers do for a server, see docs/providers/index.md.
+        /// (+) The provider actions that run when a server is provisioned. See docs/providers/index.md.
         steps: StepsConfig = StepsConfig::default();
 
-        /// `stdout`, `stderr`, `discard` or a file, which gets JSON lines and mode 0640. Log rotation works with or without
-        /// `copytruncate`, and with or without SIGHUP.
+        /// Where to write the log: `stdout`, `stderr`, `discard` or the path of a file. A file is written as JSON
+        /// lines, with mode 0640. Log rotation works with or without `copytruncate`, and with or without SIGHUP.
         logfile: LogTarget = LogTarget::Stdout;
-        /// Lowest level that is logged.
+        /// The lowest severity that is logged.
         loglevel: LogLevel = LogLevel::Info;
-        /// Value of the label `site` on every metric.
+        /// The name of this deployment. It is the value of the `site` label in the metrics.
         site: String = String::new();
-        /// Port of the web listener, on every address. 0: off. See docs/control.md#the-web-page.
+        /// Port of the web listener, which serves the metrics, the web UI and the HTTP API. It listens on all addresses
+        /// unless `listen` is set. With 0 and no `listen`, the listener is disabled. See docs/control.md#the-web-page.
         monitor_port: u16 = 0;
-        /// (+) Address of the web listener instead of every address, with or without a port. A port alone means 127.0.0.1.
+        /// (+) Bind the web listener to this address instead of all addresses. Give an address, a port or both. A port
+        /// without an address binds to 127.0.0.1.
         listen: Option<ListenAddress> = None, example "127.0.0.1:8322";
-        /// (+) TLS for the web listener. Set both or none. Changed files are loaded automatically.
+        /// (+) Enable TLS on the web listener. Set both `certificate` and `key`. The files are reloaded when they
+        /// change.
         listen_tls: Option<ListenTls> = None;
-        /// (+) Who may use the web page and the API, see docs/control.md#access. A token is one line of 16 to
-        /// 1024 characters, in a file with mode 0640 or 0600.
+        /// (+) Access control for the web UI and the HTTP API. Each token file must contain one line of 16 to 1024
+        /// characters, and have mode 0640 or 0600. See docs/control.md#access.
         web: WebConfig = WebConfig::default();
 
-        /// (+) Folder for data that must survive a restart, one for each instance, see docs/reference/state.md.
-        /// Default: systemd's `STATE_DIRECTORY`. Without either, this data is in memory only.
+        /// (+) Directory for the state that must survive a restart. Each instance needs its own. Default: systemd's
+        /// `STATE_DIRECTORY`. If neither is set, the state is kept in memory only. See docs/reference/state.md.
         state_dir: Option<PathBuf> = None, example "/var/lib/quartermaster";
-        /// (+) File with a secret of at least 16 characters, the same on all instances. It encrypts the facts of servers that
-        /// they share, see docs/diff.md#stored-facts. Default: `admission.key_file` or `broker_provisioning_password`.
+        /// (+) File with the secret that encrypts the server facts that instances share. The secret must have at least
+        /// 16 characters, and be the same on all instances. Default: `admission.key_file` or
+        /// `broker_provisioning_password`. See docs/diff.md#stored-facts.
         facts_key_file: Option<PathBuf> = None, example "/etc/quartermaster/facts.key";
-        /// (+) Treat unknown, duplicate and differently capitalized keys as errors instead of warnings, and refuse replies with
-        /// which a server would not come into service.
+        /// (+) Treat unknown, duplicate and wrongly capitalized keys as errors instead of warnings. Also reject any
+        /// configuration from the rules or the helper with which a server would not come into service.
         strict: bool = false;
-        /// Accepted for the Choria Provisioner's files, without effect.
+        /// Ignored. The key is accepted so that Choria Provisioner's configuration files work unchanged.
         broker_port: i64 = 0;
-        /// Accepted for the Choria Provisioner's files, without effect.
+        /// Ignored. The key is accepted so that Choria Provisioner's configuration files work unchanged.
         rego_policy: String = String::new();
     }
     and {

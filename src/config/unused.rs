@@ -54,7 +54,7 @@ impl Config {
             ("providers", Some(name)) => {
                 let is_helper = name == HELPER_PROVIDER && self.helper_protocol == HelperProtocol::Provider;
                 let has_step = self.steps.all().any(|step| step.provider == name);
-                (is_helper || has_step, "no step names this provider")
+                (is_helper || has_step, "no step uses this provider")
             }
             _ => return None,
         };

@@ -83,11 +83,11 @@ fn yaml_copies_are_limited() {
     check_yaml(
         &format!("a: &a \"{}\"\nz: [{}]\n", "x".repeat(500_000), "*a, ".repeat(15_000)),
         1,
-        "copy too much",
+        "expand to too much data",
     );
     let keys: String =
         (0..6_000).flat_map(|number| ["k".to_owned(), number.to_string(), ": 1, ".to_owned()]).collect();
-    check_yaml(&format!("a: {{{keys}{}}}\n", "<<: {}, ".repeat(6_000)), 1, "copy too much");
+    check_yaml(&format!("a: {{{keys}{}}}\n", "<<: {}, ".repeat(6_000)), 1, "expand to too much data");
     check_yaml(&format!("a: &a 1\n{}", "b: &b [*a]\na: &a [*b]\n".repeat(50)), 1, "more than 32 levels");
     check_yaml(&format!("a: [{}]\n", "1,".repeat(500_000)), 1, "more than 20000 values");
     check_yaml(&format!("a: {}", "[".repeat(1_000_000)), 1, "more than 32 levels");
@@ -154,7 +154,7 @@ read -r _; exec cat line -
     Folder::with(&[("s.yaml", STEP), ("p", provider), ("line", &line)]).ends(
         "steps apply s.yaml",
         1,
-        "exponents of its numbers",
+        "numbers whose exponents add",
     );
 }
 
@@ -163,7 +163,7 @@ fn facts_fail_only_where_they_are_used() {
     let rule = |value: &str| format!("rules: [{{configuration: {{a: \"${{{value}}}\"}}}}]\n");
     let nested = format!("{}0{},", "{\"\":".repeat(5), "}".repeat(5));
     for (items, words) in [
-        ("1e4000,".repeat(90_000), "exponents of its numbers"),
+        ("1e4000,".repeat(90_000), "numbers whose exponents add"),
         ("{\"\":0},".repeat(90_000), "more than 8 MiB"),
         (nested.repeat(25_000), "more than 8 MiB"),
     ] {

@@ -10,10 +10,11 @@ use super::check_page;
 
 const INTRODUCTION: &str = "# Configuration keys
 
-Every key of the [two configuration files](configuration-files.md), with its type, default and meaning. \
-`quartermaster check --print-default` prints the YAML file with all keys and defaults.
+This page describes every key in Quartermaster's YAML file and in choria.cfg, with its type and default. \
+[Configuration files](configuration-files.md) explains their syntax and where they are read from. \
+`quartermaster check --print-default` prints a YAML file with all keys and their defaults.
 
-(+) marks a key or a section that the Choria Provisioner doesn't have.
+(+) marks a key or section that Quartermaster adds. The other keys also exist in Choria Provisioner.
 ";
 
 #[test]
@@ -51,7 +52,7 @@ fn configuration() {
             CfgKind::Bool => "boolean",
             CfgKind::Int => "number",
             CfgKind::Duration => "duration",
-            CfgKind::List => "list, separated by commas",
+            CfgKind::List => "comma-separated list",
         };
         write!(page, "\n### `{name}`\n\n{text}\n\nType: {kind}.").unwrap();
         if let Some(variable) = variable {

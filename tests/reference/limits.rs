@@ -15,14 +15,16 @@ use super::check_page;
 const MARKER: &str = "// limit: ";
 const INTRODUCTION: &str = "# Limits
 
-Every input has a limit that is well above real use. A file, server or call that exceeds a limit is refused \
-with a message that names the limit; others are not affected. Only the state that the programs write for \
-themselves has no limit. There are some exceptions and additions:
+Quartermaster limits the size of every input, and the limits are well above normal use. A file, message or request \
+that exceeds a limit is rejected with an error that names the limit. Other servers and requests are not affected. \
+Only the state that Quartermaster writes for itself has no limit. These details are not in the table:
 
-- At its limit, a new HTTP request replaces the oldest, and a new session the one that was unused for longest.
-- Evidence that is too large counts as malformed, and such an invitation is ignored.
-- The limits on numbers apply to a server's facts, a provider's line, `--server`, `--helper` and `--config @FILE`.
-- In Jinja, `range` gives at most 100,000 numbers.
+- When the limit on HTTP requests is reached, a new request replaces the oldest one. When the limit on sessions is \
+reached, a new session replaces the least recently used one.
+- An oversized host key attestation is treated as malformed, and an oversized invitation is ignored.
+- The limits on numbers apply to a server's facts, messages from providers, `--server`, `--helper` and \
+`--config @FILE`.
+- In Jinja, `range` returns at most 100,000 numbers.
 
 | input | limits |
 |---|---|

@@ -17,10 +17,11 @@ use super::check_page;
 
 const INTRODUCTION: &str = "# Metrics
 
-Every metric that Quartermaster's programs export for Prometheus, with its type, labels and meaning. \
-[Watch and control](../control.md#metrics-and-alerts) says how to collect them, and has the alerts.
+This page describes every Prometheus metric that the provisioner and the mesh export, with its type and labels. \
+[Watch and control](../control.md#metrics-and-alerts) explains how to scrape the metrics and set up alerts.
 
-Counters start at 0 when a program starts. No label contains the name of a server, so the number of series doesn't grow with the fleet.
+Counters start at 0 when the process starts. No label contains the name of a server, so the number of series \
+doesn't grow with the fleet.
 ";
 
 /// The headings: title, beginnings of names and an introduction. A name belongs to the longest beginning.
@@ -28,30 +29,33 @@ const GROUPS: [(&str, &[&str], &str); 9] = [
     (
         "Provisioner",
         &["quartermaster_"],
-        "All except `quartermaster_build_info` have the label `site`. See also [why cycles end](control.md#why-cycles-end) \
+        "All of these metrics except `quartermaster_build_info` have the label `site`. In metric names, a *cycle* \
+         is one provisioning attempt, and a *host* is a server. See also [why provisioning attempts \
+         end](control.md#why-cycles-end) \
          and [the states of a server](../troubleshooting.md#the-states-of-a-server).",
     ),
     (
-        "Provisioner: as in the Choria Provisioner",
+        "Provisioner: compatible with Choria Provisioner",
         &["choria_provisioner_"],
-        "Names, labels and types are those of the Choria Provisioner. All have the label `site`.",
+        "These metrics have the same names, labels and types as in Choria Provisioner. All have the label `site`.",
     ),
     (
         "Provisioner: leader election",
         &["choria_election_", "quartermaster_election_"],
-        "Only for instances with `leader_election`.",
+        "These metrics are only exported by instances that use `leader_election`.",
     ),
     (
         "Provisioner: providers",
         &["quartermaster_provider_"],
-        "For each [provider](../providers/writing.md) in the configuration. A helper that is a provider has the label \
+        "These metrics are exported for each configured [provider](../providers/writing.md). A helper that runs as \
+         a provider has the label \
          `provider=\"helper\"`. All have the label `site`.",
     ),
-    ("Provisioner: process", &["process_"], "Of the provisioner's own process."),
-    ("Mesh: all machines", &["quartermaster_mesh_"], "With `quartermaster-mesh serve --metrics`."),
-    ("Mesh: client", &["quartermaster_node_"], "With `quartermaster-mesh node --metrics`."),
-    ("Mesh: engine", &["quartermaster_engine_"], "With `quartermaster-mesh engine --metrics`."),
-    ("Mesh: vault", &["quartermaster_vault_"], "With `quartermaster-mesh vault --metrics`."),
+    ("Provisioner: process", &["process_"], "Resource usage of the provisioner's own process."),
+    ("Mesh: all machines", &["quartermaster_mesh_"], "Exported by `quartermaster-mesh serve --metrics`."),
+    ("Mesh: client", &["quartermaster_node_"], "Exported by `quartermaster-mesh node --metrics`."),
+    ("Mesh: engine", &["quartermaster_engine_"], "Exported by `quartermaster-mesh engine --metrics`."),
+    ("Mesh: vault", &["quartermaster_vault_"], "Exported by `quartermaster-mesh vault --metrics`."),
 ];
 
 /// The heading that a metric belongs to.

@@ -22,16 +22,20 @@ choices! {
 section! {
     #[derive(Debug)]
     pub struct AdmissionSettings {
-        /// Who gets a new name: a machine with an invitation, or any machine. Others are `pending` until `accept`.
+        /// Which machines may enroll under a new name. `invited` requires an invitation (a join token), and `anyone`
+        /// does not. A machine that is not admitted stays `pending` until you run `quartermaster accept`.
         new: NewNames = NewNames::Invited, example "invited";
-        /// With `optional` and `new: anyone`, a machine without evidence gets a new name too, which then stays unbound.
+        /// Whether a machine needs host key attestation to enroll under a new name. With `optional` and `new: anyone`,
+        /// a machine without attestation is admitted too, but its name is not bound to a host key.
         machine_keys: EvidenceRequirement = EvidenceRequirement::Required, example "required";
-        /// How long an attempt waits for the evidence of its machine.
+        /// How long a provisioning attempt waits for the machine's host key attestation.
         evidence_within: Duration = EVIDENCE_WITHIN, in Duration::from_millis(100)..=Duration::from_mins(1), example "5s";
-        /// How many machines with new names are listed as `pending`. Further ones are refused without being listed.
+        /// Maximum number of machines with new names that are listed as `pending`. Additional machines are refused
+        /// without being listed.
         max_pending: usize = 1000, in 1..=100_000, example "1000";
-        /// For several instances: file with a secret of at least 16 characters, relative to this file. It authenticates what
-        /// they share, and must be the same for all. Default: `broker_provisioning_password`, if it is that long.
+        /// File with the secret that authenticates the admission records that instances share. The secret must have at
+        /// least 16 characters, and be the same on all instances. The path is relative to this file. Default:
+        /// `broker_provisioning_password`, if it is long enough.
         key_file: Option<PathBuf> = None, example "admission-secret";
     }
     and {

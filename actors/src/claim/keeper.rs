@@ -106,19 +106,20 @@ impl ClaimWorker {
 
         if ttl < MIN_TTL {
             return Err(format!(
-                "bucket {name} has a TTL of {}, which is too short for claims; create it again with: {}",
+                "bucket {name} has a TTL of {}, which is too short for instances to claim servers in it; delete it, \
+                 and recreate it with: {}",
                 rounded(ttl),
                 bucket.command(replicas)
             ));
         }
 
         if made {
-            tracing::info!(component = "claim", bucket = name, replicas, "Created the bucket for claims");
+            tracing::info!(component = "claim", bucket = name, replicas, "Created the JetStream bucket in which instances claim servers");
         } else if ttl != bucket.ttl {
             tracing::warn!(
                 component = "claim",
                 bucket = name,
-                "the bucket has a TTL of {}, not {} as configured; the TTL of the bucket is used",
+                "the claims bucket has a TTL of {}, but `cluster.ttl` is {}; the bucket's TTL is used",
                 rounded(ttl),
                 rounded(bucket.ttl)
             );
@@ -137,7 +138,7 @@ impl ClaimWorker {
             let entry = match change {
                 Ok(entry) => entry,
                 Err(why) => {
-                    tracing::debug!(component = "claim", "the watch on the bucket was restarted: {why}");
+                    tracing::debug!(component = "claim", "the watch on the claims bucket was restarted: {why}");
                     continue;
                 }
             };
@@ -148,7 +149,8 @@ impl ClaimWorker {
                 tracing::warn!(
                     component = "claim",
                     key = entry.key,
-                    "a claim is invalid or has a newer format; its server is left to the instance that claimed it"
+                    "another instance's claim on a server is invalid or has a newer format; the server is left to \
+                     that instance"
                 );
             }
 
@@ -337,7 +339,8 @@ impl ClaimWorker {
                 Some(format!("bucket {}: not connected to the broker", bucket.name))
             }
             None if self.duplicate.get().is_some_and(|until| Instant::now() < until) => Some(format!(
-                "another instance uses the same identity, {identity}: give each instance its own"
+                "another instance uses the same identity, {identity}: set a unique `identity` in each instance's \
+                 choria.cfg"
             )),
             trouble => trouble,
         };
@@ -362,7 +365,7 @@ impl ClaimKeeper {
             shared,
             ttl: Cell::new(None),
             member_seq: Cell::new(0),
-            trouble: RefCell::new(Some("the bucket has not been opened yet".to_owned())),
+            trouble: RefCell::new(Some("the claims bucket has not been opened yet".to_owned())),
             duplicate: Cell::new(None),
             heard: RefCell::default(),
         };

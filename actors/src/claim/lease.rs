@@ -110,7 +110,7 @@ impl ClaimShared {
             *seq = revision;
         }
 
-        ClaimWritten::Failed("the key keeps being changed by another client".to_owned())
+        ClaimWritten::Failed("another client keeps changing the key in the claims bucket".to_owned())
     }
 }
 

@@ -193,7 +193,7 @@ impl ElectionPlan {
             PlanInput::Due => self.due(now),
             PlanInput::Opened(Ok(ttl)) if !VALID_TTLS.contains(&ttl) => {
                 let fault =
-                    format!("the bucket has a TTL of {}, which must be between 1 s and 1 h", rounded(ttl));
+                    format!("the election bucket has a TTL of {}, but the TTL must be between 1 s and 1 h", rounded(ttl));
                 self.failed(&CasFault::Other(fault), now)
             }
             PlanInput::Opened(Ok(ttl)) => {
@@ -304,8 +304,8 @@ impl ElectionPlan {
         let tolerated = tolerated.as_secs();
         let ttl = self.ttl.as_secs();
         Some(format!(
-            "no leader has been active for over {tolerated} s, but the key of the last one still exists \
-             although it should expire after {ttl} s; check the bucket on every broker"
+            "no leader has been active for over {tolerated} s, but the last leader's key still exists although it \
+             should expire after {ttl} s; check the election bucket on every broker"
         ))
     }
 

@@ -44,13 +44,13 @@ const MAX_DRY_RUNS: usize = 8;
 section! {
     #[derive(Debug)]
     pub struct HelperSettings {
-        /// (+) Limit of one helper run, or of one call if the helper is a provider.
+        /// (+) Timeout of one helper run, or of one call if the helper is a provider.
         timeout as "helper_timeout": Duration = Duration::from_secs(10), in Duration::from_millis(1)..=Duration::from_hours(1);
-        /// (+) Environment variables that helpers get: names, prefixes such as `SITE_*`, or `*` for all. Quartermaster's own
-        /// credentials are never passed on, see docs/helpers.md#the-environment.
+        /// (+) The environment variables that are passed to the helper. List names, prefixes such as `SITE_*`, or `*`
+        /// for all. Quartermaster's own credentials are never passed on. See docs/helpers.md#the-environment.
         env as "helper_env": Vec<String> = vec!["*".to_owned()];
-        /// (+) Run helpers as this user, `USER` or `USER:GROUP`, who can't read Quartermaster's keys. The service needs
-        /// additional rights for it, see docs/helpers.md#another-user.
+        /// (+) Run the helper as another user, so that it can't read Quartermaster's keys. Write `USER` or
+        /// `USER:GROUP`. The service needs additional privileges to switch users. See docs/helpers.md#another-user.
         user as "helper_user": Option<String> = None, example "quartermaster-helper";
     }
     and {
@@ -67,7 +67,7 @@ section! {
         /// How long to wait for more output after the helper has exited while a child of it still holds the pipe.
         pipe_grace: Duration = Duration::from_millis(200);
         /// Maximum size of the standard output, in bytes.
-        // limit: a helper's reply: {bytes}
+        // limit: a helper's response: {bytes}
         max_stdout: usize = 16 * 1024 * 1024;
         /// The helper's complete environment.
         environment: Vec<(OsString, OsString)> = Vec::new();

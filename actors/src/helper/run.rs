@@ -182,10 +182,10 @@ pub enum HelperError {
     #[error("helper `{program}` was not started: {queued} runs are already waiting")]
     QueueFull { program: String, queued: usize },
     /// The runner isn't running; its owner restarts it.
-    #[error("the helper runner is not running")]
+    #[error("the helper was not started, because the internal component that runs helpers is not running")]
     Down,
     /// The runner or this run ended without an answer. The helper was killed if it was running.
-    #[error("the helper run was lost: the helper runner ended or failed")]
+    #[error("the helper run was aborted, because the internal component that runs helpers stopped or failed")]
     Lost,
     #[error("failed to start helper `{program}`")]
     Start { program: String, source: io::Error },
@@ -208,13 +208,13 @@ pub enum HelperError {
     #[error("zero bytes received from helper `{program}`{}", last_stderr_line(.stderr))]
     Silent { program: String, stderr: Vec<String> },
     /// The helper is a provider, and the call failed.
-    #[error("helper `{program}` returned no decision{}", unless_answered(.source, .stderr))]
+    #[error("helper `{program}` returned no usable response{}", unless_answered(.source, .stderr))]
     Provider { program: String, source: CallError, stderr: Vec<String> },
     /// Rules take the place of the helper.
     #[error(transparent)]
     Rules(#[from] RulesError),
     /// Its output is not a valid reply.
-    #[error("the reply of helper `{program}` is invalid{}", last_stderr_line(.stderr))]
+    #[error("the response of helper `{program}` is invalid{}", last_stderr_line(.stderr))]
     Reply { program: String, source: HelperReplyError, stderr: Vec<String> },
 }
 

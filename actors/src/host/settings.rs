@@ -20,16 +20,18 @@ use crate::model::CycleError;
 section! {
     #[derive(Debug)]
     pub struct CycleSettings {
-        /// The provisioning token that servers carry in their provisioning.jwt.
+        /// The provisioning token: the shared secret in each server's provisioning.jwt. Quartermaster sends it with its
+        /// requests, and servers refuse requests that have a different token.
         token: SecretString = SecretString::default();
-        /// (+) A second provisioning token, for servers that don't have `token` yet. See docs/rotation.md.
+        /// (+) The previous provisioning token. During a token rotation, it is used for servers that don't have the new
+        /// `token` yet. See docs/rotation.md.
         previous_token: SecretString = SecretString::default();
-        /// (+) Refuse a server whose provisioning.jwt has neither `token` nor `previous_token`, even if it accepts our
-        /// requests. It has no effect without `features.jwt`.
+        /// (+) Refuse a server whose provisioning.jwt contains neither `token` nor `previous_token`, even if the server
+        /// accepts Quartermaster's requests. This has no effect without `features.jwt`.
         jwt_verify_token: bool = false;
-        /// The steps that are done for a server.
+        /// Optional parts of the provisioning process.
         features: FeatureKeys = FeatureKeys::default();
-        /// Base address of the releases to which servers are upgraded.
+        /// Base URL of the repository from which servers download Choria upgrades.
         upgrades_repository: String = String::new(), example "https://releases.example.net/choria";
         /// If an upgrade fails, log a warning and configure the server anyway.
         upgrades_optional: bool = false;
@@ -125,12 +127,14 @@ impl DerefMut for FeatureKeys {
 
 section! {
     FeatureKeys:
-    /// x509 networks: fetch a certificate signing request. Not together with `ed25519`.
+    /// Fetch a certificate signing request from each server. Use this in x509 networks. It cannot be combined with
+    /// `ed25519`.
     pki;
-    /// Fetch and verify the server's provisioning.jwt. Needs `jwt_verify_cert`.
+    /// Fetch and verify each server's provisioning.jwt. Requires `jwt_verify_cert`.
     jwt;
-    /// Issuer networks: fetch a public key and issue a server JWT. Turns on `jwt` and needs `jwt_signing_key`.
+    /// Fetch an Ed25519 public key from each server, and issue a server JWT for it. Use this in issuer networks. It
+    /// enables `jwt`, and requires `jwt_signing_key`.
     ed25519;
-    /// Upgrade servers before they are configured, if the helper asks for it.
+    /// Upgrade Choria on a server before configuring it, if the helper requests an upgrade.
     upgrades;
 }

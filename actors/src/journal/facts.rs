@@ -48,7 +48,7 @@ impl JournalReader {
 
         for error in errors {
             tracing::error!(
-                "could not copy all stored facts to the new journal, so they are unknown: {error}"
+                "could not copy all stored facts to the new journal, so the facts of some servers are unknown: {error}"
             );
         }
         Ok(())

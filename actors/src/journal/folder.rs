@@ -36,10 +36,10 @@ const MAX_ASIDE: usize = 5;
 /// Why the state folder can't be used. The program does not start in this case.
 #[derive(Debug, thiserror::Error)]
 pub enum StateDirError {
-    #[error("another instance uses the state folder {}: give each instance its own `state_dir`", path.display())]
+    #[error("another instance uses the state directory {}: give each instance its own `state_dir`", path.display())]
     Taken { path: PathBuf },
     /// The folder can't be created or accessed.
-    #[error("cannot use the state folder {}", path.display())]
+    #[error("cannot use the state directory {}", path.display())]
     Unusable {
         /// The folder, or the file in it that can't be accessed.
         path: PathBuf,
@@ -48,14 +48,15 @@ pub enum StateDirError {
     },
     /// The journal is left as it is.
     #[error(
-        "a newer version of Quartermaster wrote the journal {} ({found}): start that version, or move the file away to \
-         start without its servers, pause and pending undos",
+        "a newer version of Quartermaster wrote the journal {} ({found}): run that version, or move the file away, \
+         which discards the known servers, any pause, and the provider steps that still have to be undone",
         path.display()
     )]
     Newer { path: PathBuf, found: StoreError },
     /// The journal is left as it is.
     #[error(
-        "could not convert the journal {} of an earlier version; it is unchanged, and the conversion needs room for a copy of it",
+        "could not convert the journal {} from an earlier version's format; the file is unchanged; check that there \
+         is enough disk space for a copy of it",
         path.display()
     )]
     Conversion {

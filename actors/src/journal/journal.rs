@@ -119,7 +119,7 @@ impl OpenCycle {
             took_ms: u64::try_from(last_ms.saturating_sub(self.started.at_ms)).unwrap_or(0),
             ending: AttemptResult::Lost,
             cause: None,
-            error: Some(format!("{what} ended during the cycle{unknown}")),
+            error: Some(format!("{what} stopped during the provisioning attempt{unknown}")),
             steps,
             helper: intent.and_then(|intent| intent.helper.clone()),
         }
@@ -248,7 +248,7 @@ impl Journal {
         now_ms: i64,
     ) {
         if let Some(open) = self.drop_cycle(cycle) {
-            self.add_attempt(&host, &open.lost(cycle, "its actor").into(), now_ms);
+            self.add_attempt(&host, &open.lost(cycle, "an internal task").into(), now_ms);
         }
         self.save(host, server);
     }
@@ -403,7 +403,7 @@ impl Journal {
             }
             RowChange::Attempt { cycle, host, text } => {
                 self.last_cycle = self.last_cycle.max(*cycle);
-                let attempt: AttemptRecord = parse("the entry of an attempt", text)?;
+                let attempt: AttemptRecord = parse("the record of a finished provisioning attempt", text)?;
                 self.history.put(host, *cycle, &attempt, text.clone());
             }
             RowChange::Material { host, sealed: Some(sealed) } => {
@@ -414,9 +414,9 @@ impl Journal {
             }
             RowChange::Pause(Some(text)) => {
                 // This stand-in remains if the row can't be parsed, so that the instance stays paused.
-                let why = "the pause in the journal cannot be read, so it is still in force".to_owned();
+                let why = "the pause record in the journal cannot be read, so provisioning stays paused".to_owned();
                 self.paused = Some(PausedBy { who: "unknown".to_owned(), why, since: 0, automatic: false });
-                self.paused = Some(parse("the pause", text)?);
+                self.paused = Some(parse("the pause record", text)?);
             }
             RowChange::Value { key, text: Some(text) } => {
                 self.values.insert(key.clone(), StoredValue::new(key, Arc::clone(text)));
@@ -439,10 +439,10 @@ impl Journal {
     fn read_cycle_entry(&mut self, cycle: u64, text: &str) -> Result<(), String> {
         self.last_cycle = self.last_cycle.max(cycle);
 
-        match parse("the entry of a cycle", text) {
+        match parse("the record of a provisioning attempt in progress", text) {
             Ok(CycleEntry::Started { host, started }) => self.start_cycle(host, started),
             Ok(_) if !self.cycles.contains_key(&cycle) => {
-                return Err("the start of its cycle cannot be read".to_owned());
+                return Err("the start record of this provisioning attempt cannot be read".to_owned());
             }
             Ok(entry) => self.advance(cycle, entry),
             Err(why) => {

@@ -157,7 +157,8 @@ impl JournalHandle {
         }
         if folder.seal.is_none() {
             tracing::error!(
-                "could not save the journal's key in {}: after a crash, helpers have to run again",
+                "could not save the journal's encryption key in {}: after a crash, the helper has to run again for \
+                 interrupted servers",
                 path.display()
             );
         }
@@ -481,7 +482,8 @@ fn read(
 /// ended since, but expiry dates and a pause are better than none.
 fn salvage(outdated: Journal, limits: HistoryLimits) -> Journal {
     tracing::warn!(
-        "the journal could not be written before the last stop; expiry dates and a pause are taken from its last file"
+        "the journal could not be written before the last stop; expiry dates and any pause are recovered from the \
+         last journal file"
     );
 
     let mut journal = Journal::new(limits);

@@ -190,7 +190,7 @@ impl JournalFile {
             // The journal takes any text as a step, so that a damaged one keeps its place and counts as
             // unknown. This second call logs it and keeps a copy.
             if public_part(text).is_none() {
-                let why = "it is not the record of a provider step".to_owned();
+                let why = "the row is not a valid record of a provider step".to_owned();
                 restore("steps", format!("{host} {number}"), text, Err(why));
             }
         }
@@ -298,25 +298,25 @@ fn set<K: redb::Key + 'static, V: redb::Value + 'static>(
 /// renamed if that helps, and provisioning continues with what discovery finds.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    #[error("it is corrupted: {0}")]
+    #[error("the file is corrupted: {0}")]
     Corrupt(String),
     /// The database library needs a newer file format.
-    #[error("it has the old file format {0}")]
+    #[error("the file has the old database format {0}")]
     OldStore(u8),
     /// The file format is newer than the database library.
-    #[error("its database has a newer file format")]
+    #[error("the file has a newer database format than this version supports")]
     NewerStore,
-    #[error("it has format {0}, and this version writes format {FORMAT}")]
+    #[error("the file has format {0}, and this version writes format {FORMAT}")]
     Format(u64),
     /// The file is a database of another program.
-    #[error("it is not a journal of Quartermaster")]
+    #[error("the file is not a Quartermaster journal")]
     Foreign,
-    #[error("another process has it open")]
+    #[error("another process has the file open")]
     Open,
     #[error("could not access the disk")]
     Io(#[source] io::Error),
     /// The database was closed because of an earlier disk error.
-    #[error("it was closed after an earlier disk error")]
+    #[error("the file was closed after an earlier disk error")]
     Closed,
 }
 

@@ -19,8 +19,8 @@ pub(crate) const UNREADABLE_CAUSE: &str = "journal";
 
 /// A failed server with this cause.
 pub(super) fn held_server(known: Option<&SavedServer>, now_ms: i64) -> SavedServer {
-    let error = "a row of the journal that may concern it cannot be read, so its provider steps are not undone; \
-                 check the server, then `retry` it to undo them, or `forget` it to keep them";
+    let error = "a journal record that may belong to this server cannot be read, so its provider steps are not \
+        undone; check the server, then run `retry` to undo the steps, or `forget` to keep them";
 
     let mut history = known.map_or_else(|| ServerHistory::new(now_ms), |server| server.history.clone());
     history.failures = history.failures.max(1);

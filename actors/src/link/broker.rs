@@ -50,7 +50,7 @@ pub struct Attempt {
 /// Why an attempt to connect to one broker has failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConnectFault {
-    #[error("the broker refused the login: {0}")]
+    #[error("the broker refused the credentials: {0}")]
     Refused(String),
     #[error("could not {0}")]
     Credentials(String),
@@ -60,7 +60,7 @@ pub enum ConnectFault {
     /// A TLS error whose text says how to fix it.
     #[error("TLS failed: {0}")]
     TlsDefect(String),
-    #[error("the broker does not speak TLS")]
+    #[error("the broker does not offer TLS")]
     NoTls,
     /// DNS, TCP or any other network error.
     #[error("{0}")]
@@ -206,7 +206,7 @@ pub trait BrokerCredentials: Send + Sync + 'static {
 impl BrokerCredentials for VaultHandle {
     fn caller(&self) -> CredentialsFuture<String> {
         let vault = self.clone();
-        async move { VaultHandle::caller(&vault).await.map_err(failed("determine the caller id")) }.boxed()
+        async move { VaultHandle::caller(&vault).await.map_err(failed("determine the caller ID")) }.boxed()
     }
 
     fn tls_config(&self) -> CredentialsFuture<Option<Arc<rustls::ClientConfig>>> {
@@ -216,7 +216,7 @@ impl BrokerCredentials for VaultHandle {
 
     fn login(&self, nonce: Option<Vec<u8>>) -> CredentialsFuture<Login> {
         let vault = self.clone();
-        async move { VaultHandle::login(&vault, nonce).await.map_err(failed("prepare the login")) }.boxed()
+        async move { VaultHandle::login(&vault, nonce).await.map_err(failed("prepare the credentials")) }.boxed()
     }
 
     fn sign_request(&self, body: Zeroizing<Vec<u8>>) -> CredentialsFuture<Proof> {

@@ -53,7 +53,8 @@ pub enum BucketFault {
     Asking(String),
     /// The bucket does not exist and could not be created.
     #[error(
-        "it does not exist and could not be created ({reason}); create it with an account that has the permissions: {command}"
+        "the bucket does not exist and could not be created ({reason}); create it as a user with the necessary \
+         permissions: {command}"
     )]
     Missing {
         /// The broker's error message.
@@ -157,7 +158,7 @@ pub(super) async fn open(
 
     if !client.is_server_compatible(2, 10, 8) {
         let version = client.server_info().version;
-        let reason = format!("that needs nats-server 2.10.8 or later, and the broker has {version}");
+        let reason = format!("creating it needs nats-server 2.10.8 or later, and the broker has {version}");
         return Err(CreateFailure::other(spec.missing(replicas, &reason)));
     }
 

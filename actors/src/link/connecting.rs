@@ -323,7 +323,7 @@ impl LinkInstance {
             tokio::select! {
                 never = &mut following => match never {},
                 _ = jetstream.wait_for(|health| *health == JetStreamHealth::Lost) => {
-                    let detail = format!("leaving {}, because its JetStream does not answer", connected.server);
+                    let detail = format!("disconnecting from {}, because JetStream on that broker does not answer", connected.server);
                     return ConnectionEnd::Lost(detail);
                 }
                 arrived = arriving.next() => {
@@ -349,7 +349,7 @@ impl LinkInstance {
             Some(Arrived::Refused(refusal)) => {
                 let has_switched = self.switch_digest(connected, &refusal);
                 if has_switched {
-                    self.shared.set_state(LinkState::disconnected("the broker refuses the reply subject"));
+                    self.shared.set_state(LinkState::disconnected("the broker denies access to this instance's reply subject"));
                     return Err(ConnectionEnd::RepliesRefused);
                 }
                 self.note_refusal(refusal);
@@ -472,7 +472,7 @@ impl LinkInstance {
     fn handle_event(&self, index: usize, message: RawMessage) {
         let Some(EventSubscription { stage, sink, .. }) = self.settings.events.get(index) else { return };
         if message.payload.len() > MAX_EVENT_BYTES {
-            let error = format!("an event of {} bytes exceeds the limit", message.payload.len());
+            let error = format!("an event of {} bytes exceeds the size limit", message.payload.len());
             self.parts.report(LinkEvent::EventRejected { error });
             return;
         }

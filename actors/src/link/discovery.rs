@@ -128,14 +128,14 @@ pub(super) fn verify_discovery_reply(
     let host = open.reply.sender;
     let fault = |reason: &str| RejectedReply { host: host.clone(), reason: reason.to_owned() };
     if open.generation != settings.generation {
-        return Err(fault("it uses the wrong protocol version"));
+        return Err(fault("the reply uses the wrong protocol version"));
     }
     if open.reply.request != id || open.reply.agent != discovery::AGENT {
-        return Err(fault("it belongs to another request"));
+        return Err(fault("the reply belongs to another request"));
     }
     // A Choria message names its sender twice: in the transport envelope, and in the reply inside it.
     if open.transport_sender != host {
-        return Err(fault("its layers have different senders"));
+        return Err(fault("the reply and its transport envelope name different senders"));
     }
 
     let identity = Identity::parse(&host).map_err(|error| fault(&error.to_string()))?;

@@ -232,11 +232,11 @@ fn explain_alert(alert: rustls::AlertDescription) -> Option<String> {
         | Alert::CertificateRequired
         | Alert::UnknownCA
         | Alert::UnsupportedCertificate => Some(format!(
-            "the broker requires another client certificate ({alert:?}): it must be signed by the \
+            "the broker requires a different client certificate ({alert:?}): it must be signed by the \
              broker's CA, be valid now, and allow clientAuth"
         )),
         Alert::HandshakeFailure | Alert::InsufficientSecurity | Alert::ProtocolVersion => Some(
-            "the broker ended the handshake: it must accept the client certificate, and offer TLS 1.2 \
+            "the broker aborted the TLS handshake: the broker must accept the client certificate, and offer TLS 1.2 \
              or 1.3 with AES-GCM or ChaCha20, and X25519, P-256 or P-384"
                 .to_owned(),
         ),

@@ -370,11 +370,11 @@ fn check_reply(
     let open = envelope::open_reply(bytes).map_err(|error| chain(&error))?;
 
     if open.generation != generation {
-        return Err("it uses the wrong protocol version".to_owned());
+        return Err("the reply uses the wrong protocol version".to_owned());
     }
     // Calls to several hosts may share one signed request, whose ID is then only a part of `id`.
     if open.reply.request != request_id(id) {
-        return Err("it belongs to another request".to_owned());
+        return Err("the reply belongs to another request".to_owned());
     }
     for sender in [&open.reply.sender, &open.transport_sender] {
         if sender != identity.as_str() {
@@ -382,7 +382,7 @@ fn check_reply(
         }
     }
     if open.reply.agent != agent {
-        return Err(format!("it comes from agent `{}`", printable(&open.reply.agent)));
+        return Err(format!("the reply comes from agent `{}`", printable(&open.reply.agent)));
     }
 
     Ok(open)

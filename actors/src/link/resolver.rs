@@ -120,7 +120,7 @@ async fn ask(
             soa: None,
             ns: Some(_),
             ..
-        }))) => Err(NetError::Message("the name server only refers to others")),
+        }))) => Err(NetError::Message("the name server returned a referral instead of an answer")),
         Err(error) if error.is_no_records_found() => Ok(Vec::new()),
         Err(error) => Err(error),
     }

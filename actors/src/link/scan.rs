@@ -44,9 +44,9 @@ pub(crate) enum ScanLoss {
     Overloaded,
     #[error("the connection to the broker was lost; check the broker's log")]
     ConnectionLost,
-    #[error("replies arrived after it had ended; if that happens often, raise `discovery_timeout`")]
+    #[error("replies arrived after the scan had ended; if that happens often, raise `discovery_timeout`")]
     LateReplies,
-    #[error("the tokens of servers could not be verified: {0}")]
+    #[error("server tokens could not be verified: {0}")]
     Unverified(String),
 }
 

@@ -80,7 +80,7 @@ impl ServerAddress {
             return Err(fault("it must not contain user and password"));
         }
         if !matches!(url.path(), "" | "/") || url.query().is_some() || url.fragment().is_some() {
-            return Err(fault("it must end after the port"));
+            return Err(fault("it must not have a path, query or fragment"));
         }
 
         let host = url.host_str().unwrap_or_default();
@@ -269,7 +269,7 @@ pub(super) async fn candidates_with(
     let domain = if domain.is_empty() { resolver.own_domain().await } else { Some(domain.clone()) };
     let Some(domain) = domain else {
         let trouble =
-            Some("the domain of this machine is unknown, so there are no SRV records for brokers".to_owned());
+            Some("the domain of this machine is unknown, so the SRV records for brokers cannot be looked up".to_owned());
         return Candidates { addresses: shuffled(fallback, random), trouble };
     };
 

@@ -93,9 +93,9 @@ impl ValueWatch {
 fn read_value(message: &jetstream::Message, number: u64, prefix: &str) -> Result<BucketValue, String> {
     let info = message.info().map_err(|error| format!("cannot read the revision of a value: {error}"))?;
     if info.consumer_sequence != number {
-        return Err("some values were lost on their way from the broker".to_owned());
+        return Err("some updates to the bucket were not delivered by the broker".to_owned());
     }
 
-    let key = message.subject.strip_prefix(prefix).ok_or("the broker sent a value of another bucket")?;
+    let key = message.subject.strip_prefix(prefix).ok_or("the broker sent a value from another bucket")?;
     Ok(BucketValue { key: key.to_owned(), value: message.payload.clone(), revision: info.stream_sequence })
 }

@@ -6,13 +6,16 @@ use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
 
 metric_group! {
     AdmissionMetrics {
-        /// Names that were bound to a machine
+        /// Server names that were bound to a machine's SSH host key
         bound: IntCounter = counter("quartermaster_names_bound_total"),
-        /// Servers that were called back and are pending. Renewal stops meanwhile
+        /// Servers that are pending admission after a reprovision request. They are out of service, and count toward
+        /// `renewal.max_failures`
         called_back: IntGauge = gauge("quartermaster_hosts_pending_after_call"),
-        /// Machines that were refused without being listed, because `admission.max_pending` were pending
+        /// Machines that were refused without being listed as pending, because the limit `admission.max_pending` was
+        /// reached
         unlisted: IntCounter = counter("quartermaster_pending_dropped_total"),
-        /// Bindings and invitations that were missing or not authentic in the bucket, and were written back
+        /// Host key bindings and invitations that were restored in the shared JetStream bucket, because they were
+        /// missing or failed authentication
         restored: IntCounter = counter("quartermaster_admission_restored_total"),
     }
 }

@@ -42,13 +42,13 @@ pub(super) struct CallMetrics {
 
 impl CallMetrics {
     pub(super) fn new(make: &MetricFactory<'_>) -> prometheus::Result<Self> {
-        let help = "Seconds that one try of a step of a cycle took";
+        let help = "Duration of each provisioning step, in seconds. Every retry is observed separately";
         let seconds = make.histogram_family("quartermaster_step_seconds", help, &["step"])?;
 
-        let help = "Failed tries of calls to servers";
+        let help = "Failed RPC calls to servers. Every retry is counted separately";
         let errors = make.counter_family("choria_provisioner_rpc_errors", help, &["rpc"])?;
 
-        let help = "Seconds that calls to servers took, one observation for each try";
+        let help = "Duration of RPC calls to servers, in seconds. Every retry is observed separately";
         let time = make.opts("choria_provisioner_rpc_time", help);
 
         let mut actions = Vec::new();
@@ -61,14 +61,15 @@ impl CallMetrics {
             });
         }
 
-        let help = "Seconds that helper runs took, including those that timed out";
+        let help = "Duration of helper runs, in seconds, including runs that timed out";
         let helper = StepMetrics {
             time: TimeSummary::new(make, &make.opts("choria_provisioner_helper_time", help))?,
             seconds: seconds.get_metric_with_label_values(&["helper"])?,
             errors: make.counter("choria_provisioner_helper_errors", "Failed helper runs")?,
         };
 
-        let help = "Seconds that cycles waited for a free helper. If it grows while helper runs stay as fast, raise workers";
+        let help = "Time that provisioning attempts waited for a free helper worker, in seconds. If it grows \
+            although the helper is no slower, raise `workers`";
         Ok(Self { actions, helper, helper_wait: make.histogram("quartermaster_helper_wait_seconds", help)? })
     }
 }

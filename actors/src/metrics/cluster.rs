@@ -17,15 +17,16 @@ const MAX_NAME: usize = 255;
 metric_group! {
     /// All are 0 if the instance doesn't share its work with others.
     ClaimMetrics {
-        /// Servers claimed by this instance
+        /// Servers that this instance has currently claimed for provisioning
         held: IntGauge = gauge("quartermaster_claims_held"),
-        /// Servers seen here that are left to another instance first. High for long: the others don't keep up
+        /// Servers that this instance has discovered but leaves to another instance at first. If the value stays high,
+        /// the other instances are not keeping up
         elsewhere: IntGauge = gauge("quartermaster_claims_elsewhere"),
-        /// Instances that share the work, including this one. 0 without shared work
+        /// Instances that share the work, including this one. 0 unless `cluster.mode` is `shared`
         members: IntGauge = gauge("quartermaster_cluster_members"),
-        /// Servers that another instance claimed first, which is harmless
+        /// Times that this instance tried to claim a server that another instance had already claimed. This is harmless
         contended: IntCounter = counter("quartermaster_claims_contended_total"),
-        /// Claims that ended before their cycle, which should not happen
+        /// Claims on a server that were lost before its provisioning attempt finished. This should stay at 0
         lost: IntCounter = counter("quartermaster_claims_lost_total"),
     }
 }
@@ -49,18 +50,20 @@ impl ElectionMetrics {
             Opts::new(name, help).const_label("election", ELECTION).const_label("identity", identity)
         };
 
-        let help = "Attempts to become the leader as a candidate, which is normal on a standby, or to stay it as the leader";
+        let help = "Election campaigns: a candidate's attempts to become the leader, and the leader's attempts to \
+            renew its lease. A steady increase is normal";
         let campaigns = IntCounterVec::new(opts("choria_election_campaigns", help), &["state"])?;
         for state in ["candidate", "leader"] {
             campaigns.get_metric_with_label_values(&[state])?;
         }
 
-        let help = "1 while this instance leads. The sum over a cluster should be 1";
+        let help = "1 while this instance is the leader. The sum across a cluster should be 1";
         let leader = IntGauge::with_opts(opts("choria_election_leader", help))?;
         let interval =
-            Gauge::with_opts(opts("choria_election_interval_seconds", "Seconds until the next attempt"))?;
+            Gauge::with_opts(opts("choria_election_interval_seconds", "Seconds until the next campaign"))?;
 
-        let help = "Seconds for which the named instance has led, as seen by this one. Without a known leader, the name is empty and the value 0";
+        let help = "Seconds for which the current leader has been the leader, as seen by this instance. If no \
+            leader is known, the `leader` label is empty and the value is 0";
         let leader_age = make.opts("quartermaster_election_leader_age_seconds", help);
 
         Ok(Self {

@@ -36,43 +36,48 @@ const ACTORS: [&str; 20] = [
 
 metric_group! {
     InstanceMetrics {
-        /// Discoveries, including failed ones
+        /// Discovery runs that looked for servers in provisioning mode, including failed runs
         discover_cycles: IntCounter = counter("choria_provisioner_discover_cycles"),
-        /// Failed discoveries
+        /// Discovery runs that failed
         discovery_errors: IntCounter = counter("choria_provisioner_discovery_errors"),
-        /// Discovered servers dropped because a queue was full. The next discovery finds them again. Both labels have the same value
+        /// Discovered servers that were dropped because a queue was full. The next discovery finds them again. The
+        /// labels `stage` and `lane` have the same value
         dropped_sightings: IntCounterVec = counters(
             "quartermaster_dropped_sightings_total",
             ["stage", compat::STAGE_LABEL],
             ["discovery", "events", "queue"].into_iter().chain(compat::STAGES).map(|stage| [stage; 2])
         ),
-        /// Invalid lifecycle events, from unknown senders, broken servers or wrong clocks
+        /// Lifecycle events that were rejected as invalid. Typical causes are unknown senders, faulty servers and clock
+        /// skew
         rejected_events: IntCounter = counter("quartermaster_rejected_events_total"),
-        /// Replies with a wrong hash, sender, agent or format
+        /// RPC replies that were rejected because their hash, sender, agent or format was wrong
         rejected_replies: IntCounter = counter("quartermaster_rejected_replies_total"),
-        /// Requests with two different valid replies: somebody impersonates servers
+        /// Requests that received two different valid replies. Either two machines have the same name, or a reply was
+        /// forged
         reply_conflicts: IntCounter = counter("quartermaster_reply_conflicts_total"),
-        /// 1 while logged in to a broker
+        /// 1 while this instance is connected to a broker
         link_connected: IntGauge = gauge("quartermaster_link_connected"),
-        /// Logins to a broker. A steady rise means that the broker keeps closing the connection
+        /// Successful connections to a broker. A steady increase means that the connection keeps being closed
         link_connects: IntCounter = counter("quartermaster_link_connects_total"),
-        /// 1 while paused by an operator or on standby
+        /// 1 while this instance is paused by an operator or is on standby
         paused: IntGauge = gauge("choria_provisioner_paused"),
-        /// 1 while the instance finishes its servers before it exits. It starts and renews no others
+        /// 1 while this instance is draining: it finishes the provisioning attempts in progress, starts no new attempts
+        /// or renewals, and then exits
         draining: IntGauge = gauge("quartermaster_draining"),
-        /// Internal parts that ended and were restarted. Every cause but stopped is a bug
+        /// Internal components (actors) that exited and were restarted. Any cause other than `stopped` indicates a bug
         actor_endings: IntCounterVec = counters(
             "quartermaster_actor_endings_total",
             ["actor", "cause"],
             ACTORS.into_iter().flat_map(|actor| ExitCause::ALL.map(|cause| [actor, cause.name()]))
         ),
-        /// 1 while the state is saved on disk, 0 without state_dir or while it can't be written
+        /// 1 while the state is being saved to disk. 0 if `state_dir` is not set or the journal cannot be written
         journal_durable: IntGauge = gauge("quartermaster_journal_durable"),
-        /// Seconds that one write to the journal in state_dir took. Slow writes delay cycles
+        /// Duration of writes to the journal (the state database in `state_dir`), in seconds. Slow writes delay
+        /// provisioning
         journal_seconds: Histogram = histogram("quartermaster_journal_commit_seconds"),
-        /// Journal entries that reached the disk
+        /// Entries that were written to the journal on disk
         journal_writes: IntCounter = counter("quartermaster_journal_writes_total"),
-        /// Failed writes to the journal, and failed attempts to start a new file
+        /// Failed writes to the journal, and failed attempts to create a new journal file
         journal_errors: IntCounter = counter("quartermaster_journal_errors_total"),
     }
 }

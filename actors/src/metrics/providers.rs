@@ -14,32 +14,33 @@ const PROVIDER: &[&str] = &["provider"];
 metric_group! {
     /// The metric families. Those without series aren't exported.
     ProviderMetrics {
-        /// Finished calls. The code is ok, an error code of the protocol, or other for a code of the provider's own
+        /// Completed provider calls. The `code` label is `ok`, an error code of the provider protocol, or `other` for a
+        /// provider-specific error code
         calls: IntCounterVec =
             counter_family("quartermaster_provider_calls_total", &["provider", "method", "action", "code"]),
-        /// Seconds from sending a call to its end
+        /// Duration of provider calls, in seconds, from sending the call to its completion
         call_seconds: HistogramVec = histogram_family("quartermaster_provider_call_seconds", PROVIDER),
-        /// Seconds that calls waited before they were sent
+        /// Time that calls spent in the queue before they were sent to the provider, in seconds
         wait_seconds: HistogramVec = histogram_family("quartermaster_provider_wait_seconds", PROVIDER),
-        /// Calls being processed
+        /// Calls that the provider is currently processing
         open: IntGaugeVec = gauge_family("quartermaster_provider_open_calls", PROVIDER),
-        /// Calls waiting to be sent
+        /// Calls that are waiting to be sent to the provider
         queued: IntGaugeVec = gauge_family("quartermaster_provider_queued_calls", PROVIDER),
-        /// Processes ready for calls
+        /// Provider processes that are ready to accept calls
         ready: IntGaugeVec = gauge_family("quartermaster_provider_ready_processes", PROVIDER),
-        /// Processes that crashed, or were replaced because a call could not be cancelled
+        /// Provider processes that crashed, or were replaced because a call could not be canceled
         restarts: IntCounterVec =
             counter_family("quartermaster_provider_restarts_total", &["provider", "why"]),
-        /// Times the provider was given up for a while because it crashed too often or can't work
+        /// Times that the provider was temporarily taken out of use, because it crashed too often or was unusable
         failures: IntCounterVec = counter_family("quartermaster_provider_failures_total", PROVIDER),
-        /// Answers to calls that were already given up
+        /// Responses that arrived after Quartermaster had stopped waiting for the call
         late: IntCounterVec = counter_family("quartermaster_provider_late_answers_total", PROVIDER),
-        /// Invalid lines on standard output, and answers to no call
+        /// Invalid lines on the provider's standard output, and responses that match no call
         bad_frames: IntCounterVec = counter_family("quartermaster_provider_bad_frames_total", PROVIDER),
-        /// Bytes read from its processes and written to them
+        /// Bytes read from and written to the provider's processes
         bytes: IntCounterVec =
             counter_family("quartermaster_provider_bytes_total", &["provider", "direction"]),
-        /// Lines on standard error that were not logged because there were too many
+        /// Lines on the provider's standard error that were not logged because there were too many
         unlogged: IntCounterVec = counter_family("quartermaster_provider_stderr_dropped_total", PROVIDER),
     }
 }
@@ -100,7 +101,8 @@ const RESULTS: [&str; 8] =
     ["done", "failed", "skipped", "undone", "undo_failed", "left", "unknown", "given_up"];
 
 pub(super) fn step_counters(make: &MetricFactory<'_>) -> prometheus::Result<IntCounterVec> {
-    let help = "Steps of providers, and their undos, by result. Check left, where an undo failed and is retried, and unknown, where an operator must decide";
+    let help = "Provider steps and attempts to undo them, by result. Watch `left` (an undo failed and will be \
+        retried) and `unknown` (an operator must check the outcome)";
     make.counters("quartermaster_steps_total", help, ["result"], RESULTS.map(|result| [result]))
 }
 

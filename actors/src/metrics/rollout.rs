@@ -9,44 +9,53 @@ use crate::model::{
 
 metric_group! {
     RolloutMetrics {
-        /// Servers that were configured or called back and are not confirmed yet. They count against the limit of staging
+        /// Servers that were configured or sent a reprovision request, and have not been seen in service since. They
+        /// count against the canary rollout's limit
         unconfirmed: IntGauge = gauge("quartermaster_hosts_unconfirmed"),
-        /// Servers that may be unconfirmed at once. 0 if staging is disabled
+        /// The canary rollout's current limit on the number of unconfirmed servers. 0 if the canary rollout is disabled
         limit: IntGauge = gauge("quartermaster_staging_limit"),
-        /// 1 while provisioning is paused, by cause: staging or operator
+        /// 1 while provisioning is paused, either by the canary rollout (`staging`) or by an operator (`operator`)
         paused: IntGaugeVec = gauge_family("quartermaster_provisioning_paused", &["cause"]),
-        /// Servers whose token or certificate expires within 1d, 7d or 30d
+        /// Servers whose token or certificate expires within 1, 7 or 30 days
         expiring: IntGaugeVec = gauge_family("quartermaster_credentials_expiring", &["within"]),
-        /// Servers that should have been renewed by now
+        /// Servers whose credentials are overdue for renewal
         overdue: IntGauge = gauge("quartermaster_credentials_overdue"),
-        /// Servers whose credentials have expired, or that are not serving since they were configured or called back
+        /// Servers that are out of service: their credentials have expired, or they did not come back after being
+        /// configured or sent a reprovision request
         stranded: IntGauge = gauge("quartermaster_hosts_stranded"),
-        /// Servers that were sent to a network that is not monitored. Their state is unconfirmed
+        /// Servers that were assigned to a broker network with `monitored: false`. They stay in the state `unconfirmed`
         unmonitored: IntGauge = gauge("quartermaster_hosts_unmonitored"),
-        /// Servers that would get something else if they were provisioned now
+        /// Servers with configuration drift: they would get a different configuration if they were reprovisioned now
         outdated: IntGauge = gauge("quartermaster_hosts_outdated"),
-        /// Servers whose call back would fail, by reason
+        /// Servers whose preflight check shows that reprovisioning would fail, by reason
         would_fail: IntGaugeVec = gauge_family("quartermaster_hosts_would_fail", &["reason"]),
-        /// Absent servers whose certificate has expired, so that they cannot connect again
+        /// Absent servers that can no longer connect, because their certificate has expired
         locked_out: IntGauge = gauge("quartermaster_hosts_locked_out"),
-        /// Seconds until the signing token (signer), the CA (ca) or the file of a login (its configuration key) expires. +Inf if there is none
+        /// Seconds until the signing token (`signer`), the CA (`ca`) or one of Quartermaster's own credentials (labeled
+        /// with its configuration key) expires. +Inf if there is no expiry date
         issuer_expires: GaugeVec = float_family("quartermaster_issuer_expires_seconds", &["what"]),
-        /// Running servers that are not renewed, because their expiry date or their provisioning.jwt is unknown
+        /// Running servers that are not renewed, because the expiry date of their credentials or of their
+        /// provisioning.jwt is unknown
         expiry_unknown: IntGauge = gauge("quartermaster_credentials_unknown"),
-        /// 1 while renewal is slowed down or stopped
+        /// 1 while renewal is backing off after a failure, or is stopped
         renewal_held: IntGauge = gauge("quartermaster_renewal_held"),
-        /// 1 while renewal is stopped, because renewal.max_failures servers have failed after reprovisioning
+        /// 1 while renewal is stopped, because the number of servers that failed after reprovisioning has reached
+        /// `renewal.max_failures`
         renewal_stopped: IntGauge = gauge("quartermaster_renewal_stopped"),
-        /// 1 while no server can be provisioned or confirmed because of a connection, JetStream or the signing token
+        /// 1 while no server can be provisioned or confirmed, because of a problem with a broker connection, JetStream
+        /// or the signing token
         blocked: IntGauge = gauge("quartermaster_provisioning_blocked"),
-        /// Times that another machine, running or in provisioning mode, had the name of a running server
+        /// Times that a second machine, running or in provisioning mode, was found with the name of a running server
         duplicates: IntCounter = counter("quartermaster_duplicates_total"),
-        /// Attempts to call a server back and provision it again, by result
+        /// Attempts to reprovision a running server, by result. `lost` means that the server did not come back into
+        /// service, and `retired` that the rules or the helper shut it down
         renewals: IntCounterVec =
             counters("quartermaster_renewals_total", ["result"], RenewalResult::ALL.map(|result| [result.name()])),
-        /// Servers that were locked out and returned to provisioning mode, by cause: configuration or expired
+        /// Locked-out servers that returned to provisioning mode, after a bad configuration (`configuration`) or with
+        /// expired credentials (`expired`)
         rescues: IntCounterVec = counters("quartermaster_rescues_total", ["cause"], [["configuration"], ["expired"]]),
-        /// Servers with valid credentials that returned to provisioning mode without being called back
+        /// Servers with valid credentials that returned to provisioning mode without a reprovision request from
+        /// Quartermaster
         unexpected_returns: IntCounter = counter("quartermaster_unexpected_returns_total"),
     }
 }

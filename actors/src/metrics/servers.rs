@@ -13,41 +13,48 @@ use crate::model::{Counts, CycleOutcome, HostState, PendingMachine};
 
 metric_group! {
     ServerMetrics {
-        /// Servers found by discovery
+        /// Servers in provisioning mode that were found by discovery
         discovered: IntCounter = counter("choria_provisioner_discovered"),
-        /// Servers found by their startup event. Stays at 0 if startup events don't arrive
+        /// Servers in provisioning mode that were found through their startup event. If this stays at 0, startup events
+        /// are not arriving
         event_discovered: IntCounter = counter("choria_provisioner_event_discovered"),
-        /// Failed cycles, including those deferred by the helper, but not servers locked by another provisioner
+        /// Provisioning attempts that failed or were deferred. Servers that another provisioner has locked are not
+        /// counted
         provision_errors: IntCounter = counter("choria_provisioner_provision_errors"),
-        /// Successful cycles: the server was configured and restarted, told to update, or told to shut down
+        /// Successful provisioning attempts: the server was configured and restarted, told to upgrade, or told to shut
+        /// down
         provisioned: IntCounter = counter("choria_provisioner_provisioned"),
-        /// Servers shut down at the helper's request
+        /// Servers that were shut down at the request of the helper or the rules
         shutdown_requests: IntCounter = counter("choria_provisioner_helper_shutdown_requests"),
-        /// Servers in a cycle. At in_flight for long: servers or the helper are slow
+        /// Servers that are currently being provisioned. If the value stays at the limit `in_flight`, the servers or
+        /// the helper are slow
         busy_workers: IntGauge = gauge("choria_provisioner_busy_workers"),
-        /// Servers in the queue. High with few busy workers: the helper is the limit, or the instance is paused
+        /// Servers that are waiting in the queue. If the value is high while few workers are busy, the helper is the
+        /// bottleneck or the instance is paused
         work_queue_entries: IntGauge = gauge("choria_provisioner_work_queue_entries"),
-        /// Servers still to be provisioned: in the queue, in a cycle or waiting for a retry. Should return to 0
+        /// Servers that still have to be provisioned: queued, in progress or waiting for a retry. The value should
+        /// return to 0
         waiting_nodes: IntGauge = gauge("choria_provisioner_waiting_nodes"),
-        /// Servers by state. Check unconfirmed and failed
+        /// Known servers, by state. Servers that are `unconfirmed` or `failed` may need attention
         by_state: IntGaugeVec = gauge_family("quartermaster_hosts", &["state"]),
-        /// Seconds that servers waited in the queue
+        /// Time that servers spent in the queue before their provisioning attempt started, in seconds
         queue_wait: Histogram = histogram("quartermaster_queue_wait_seconds"),
-        /// Seconds that successful cycles took
+        /// Duration of successful provisioning attempts, in seconds
         cycle_seconds: Histogram = histogram("quartermaster_cycle_seconds"),
-        /// Ended cycles by cause. Look here first when provisioning fails
+        /// Finished provisioning attempts, by outcome or cause of failure. Look here first when provisioning fails
         cycle_ends: IntCounterVec = counters(
             "quartermaster_cycle_ends_total",
             ["cause"],
             CycleOutcome::labels().chain(compat::CAUSES).map(|label| [label])
         ),
-        /// Seconds from the start of a cycle until the server came up in normal mode
+        /// Time from the start of a provisioning attempt until the server was seen in service, in seconds
         confirm_seconds: Histogram = histogram("quartermaster_confirm_seconds"),
-        /// Servers that came up in normal mode after their restart
+        /// Servers that were seen in service after their restart
         confirmed: IntCounter = counter("quartermaster_hosts_confirmed_total"),
-        /// Servers that were not seen in normal mode in time after their restart
+        /// Servers that were not seen in service in time after their restart
         unconfirmed: IntCounter = counter("quartermaster_hosts_unconfirmed_total"),
-        /// Servers removed because they were not seen again, for example because they were switched off
+        /// Servers that were removed from the list because discovery no longer found them, for example because they
+        /// were switched off
         aged_out: IntCounter = counter("quartermaster_hosts_aged_out_total"),
     }
 }

@@ -18,17 +18,22 @@ use super::window::RenewalWindow;
 section! {
     #[derive(Debug, Copy)]
     pub struct StagingSettings {
-        /// Limit the number of unconfirmed servers, and pause if too many don't come up.
+        /// Enable the canary rollout. It limits how many servers may be unconfirmed (configured, but not yet seen in
+        /// service) at the same time, and pauses provisioning if too many don't come into service.
         enabled: bool = true;
-        /// The limit after a change of helper or configuration. It grows fourfold whenever nearly that many servers are confirmed.
+        /// How many servers may be unconfirmed at the same time after the rules, the helper or the configuration
+        /// change. The limit is multiplied by four whenever nearly that many servers have been confirmed.
         canary: usize = 5, in 1..=1_000_000;
-        /// The highest limit.
+        /// The maximum to which the limit on unconfirmed servers can grow.
         max_unconfirmed: usize = 2000, in 1..=1_000_000;
-        /// Time that a server has to come up after its restart, or to return when it is called back.
+        /// How long a server may take to come into service after its restart, or to enter provisioning mode after a
+        /// reprovision request.
         confirm_within: Duration = Duration::from_mins(2), in Duration::from_secs(1)..=Duration::from_hours(1);
-        /// Pause if more than this share of the last 200 servers, and at least two, did not come up.
+        /// Pause provisioning if more than this percentage of the last 200 servers, and at least two servers, did not
+        /// come into service.
         pause_at: Percent = Percent(10);
-        /// Share limit, pause and expiry dates with other instances through JetStream. Always on in a cluster with `fleet`.
+        /// Share the rollout limit, the pause and the expiry dates of credentials with other instances through
+        /// JetStream. This is always enabled in a cluster that has a `fleet` section.
         shared: bool = false;
     }
     and {
@@ -62,24 +67,31 @@ choices! {
 section! {
     #[derive(Debug)]
     pub struct RenewalSettings {
-        /// Call servers back into provisioning mode before their credentials expire. Needs `fleet` and `features.jwt`.
+        /// Reprovision servers automatically before their credentials expire. Requires the `fleet` section and
+        /// `features.jwt`.
         enabled: bool = false;
-        /// Each server is renewed at its own moment within this part of its credential's life.
+        /// The part of a credential's lifetime in which it is renewed. Renewals are spread over this range, so that
+        /// servers that were provisioned together are not all renewed at once.
         between: PercentRange = PercentRange([Percent(50), Percent(80)]);
-        /// Servers that are called back in a minute, including those of `quartermaster reprovision`.
+        /// Maximum number of servers that are reprovisioned per minute, including those requested with
+        /// `quartermaster reprovision`.
         rate: u32 = 60, in 1..=6000;
         /// Stop renewal when this many servers have failed after reprovisioning. Default: the value of `staging.canary`.
         max_failures: Option<usize> = None, example "10";
-        /// If a server that was called back gets no new configuration, give it its last one again, with credentials that end when
-        /// the old ones did. Read SECURITY.md first if the site has neither rules nor `admission`.
+        /// Enable renewal rollback. If no new configuration can be produced for a server that is being reprovisioned,
+        /// the server gets its previous configuration, with credentials that expire when the old ones would have. If
+        /// you use neither rules nor `admission`, read SECURITY.md first.
         put_back: bool = false;
-        /// Put a server back if the helper, the rules or the steps have not finished this long after its return. At least 10s.
-        /// Needs `put_back`, see docs/reference/renewal.md#the-deadline.
+        /// Roll a server back if the helper, the rules or the steps have not finished this long after the server
+        /// entered provisioning mode. The minimum is 10s. Requires `put_back`. See
+        /// docs/reference/renewal.md#the-deadline.
         put_back_within: Option<Duration> = None;
-        /// Ask each server about once a day whether it would obey a call. That changes nothing, but shows as `reprovision` in its
-        /// audit log, see docs/reference/renewal.md#the-question.
+        /// Send each server an authorization check about once a day, to verify that it would accept a reprovision
+        /// request. The check changes nothing, but appears as `reprovision` in the server's audit log. See
+        /// docs/reference/renewal.md#the-question.
         ask_servers: bool = true;
-        /// Call due servers back only at these times. Requests, and servers that would expire first, don't wait.
+        /// A maintenance window: servers that are due for renewal are only reprovisioned at these times. The window
+        /// does not delay an operator's requests, or servers whose credentials would expire before it opens.
         window: Option<RenewalWindow> = None;
     }
 }

@@ -20,11 +20,12 @@ const SHORT: usize = 3;
 section! {
     #[derive(Debug)]
     pub struct RenewalWindow {
-        /// The days on which it opens, such as `sat` or `mon-fri`. Default: every day.
+        /// The days on which the maintenance window opens, such as `sat` or `mon-fri`. Default: every day.
         days: Vec<WindowDays> = Vec::new(), example "[mon-thu, sun]";
-        /// When it opens and closes. If the second time is the earlier one, it closes on the next day.
+        /// The times at which the window opens and closes. If the closing time is earlier than the opening time, the
+        /// window closes on the next day.
         hours: WindowHours = WindowHours::default(), example "09:00-17:00";
-        /// The IANA time zone of days and hours, such as `Europe/Berlin`.
+        /// The IANA time zone of `days` and `hours`, such as `Europe/Berlin`.
         time_zone: WindowZone = WindowZone::default(), example "Europe/Berlin";
     }
 }

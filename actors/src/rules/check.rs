@@ -59,16 +59,16 @@ impl RuleSet {
                 .any(|condition| refers_to(condition, "row") || refers_to(condition, "machine"));
 
             if configures && self.grants_by_facts(rule, is_selected_by_facts) {
-                let what = "permissions depend on facts, which every server chooses itself";
-                let help = "decide by `names`, by a look-up of the name, or by `server.jwt`";
+                let what = "this rule grants permissions based on facts, which a server can forge";
+                let help = "base them on `names`, an inventory lookup by name, or `server.jwt`";
                 faults.warning(&rule.key, what, help);
             }
 
             if let Some(earlier) = catch_all {
-                let what = format!("it is never reached, because {earlier} matches every server");
+                let what = format!("this rule is never reached, because {earlier} matches every server");
                 faults.warning(&rule.key, what, "move it up");
             } else if configures && rule.names.is_empty() && !is_name_verified {
-                let what = "it admits any name that a machine gives itself";
+                let what = "this rule accepts any name that a machine claims";
                 faults.warning(&rule.key, what, "add `names`; write `names: ['*']` if this is intended");
             }
 
@@ -168,8 +168,9 @@ impl RuleSet {
             .any(|template| refers_to(template, "row"))
         {
             let help =
-                "to admit only servers that have one, begin with `{when: '${row == null}', defer: unknown}`";
-            faults.warning("lookup", "it has no effect, because no rule refers to `row`", help);
+                "to accept only servers that are in the inventory, make this the first rule: `{when: '${row == \
+                 null}', defer: unknown}`";
+            faults.warning("lookup", "the lookup has no effect, because no rule refers to `row`", help);
         }
 
         let Some(mut keys) = lookup.names().map(Iterator::peekable) else { return };
@@ -181,7 +182,7 @@ impl RuleSet {
         match keys.peek().map(|key| escape_bounded(key, 255)) {
             None => faults.warning("lookup.file", "the table has no rows", "add the servers"),
             Some(example) if !patterns.is_empty() && !keys.any(is_named) => {
-                let what = format!("none of its keys, such as {example:?}, matches `names` of a rule");
+                let what = format!("no name in the inventory, such as {example:?}, matches the `names` of any rule");
                 faults.warning(
                     "lookup.file",
                     what,
@@ -228,7 +229,7 @@ impl Rule {
 
     fn check_values(&self, scope: &Scope, faults: &mut Faults) {
         for (index, name) in self.names.iter().enumerate().filter(|(_, name)| !Identity::is_pattern(name)) {
-            let help = "write a host name in which `*` stands for any text";
+            let help = "write a host name, with `*` as a wildcard";
             faults.error(
                 &format!("{}.names[{index}]", self.key),
                 format!("no server can match {name:?}"),
@@ -247,7 +248,7 @@ impl Rule {
             match ending(name, template, scope) {
                 Err(errors) => report(&key, errors, faults),
                 Ok(Some(_)) if resembles_condition(template) => {
-                    let what = "it looks like a condition, but is a message, so the rule always defers";
+                    let what = "the value looks like a condition, but is treated as a message, so the rule always defers";
                     let help = "write the whole condition in one `${…}`, with nothing around it";
                     faults.warning(&key, what, help);
                 }

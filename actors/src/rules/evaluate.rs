@@ -230,7 +230,7 @@ impl Rule {
         let mut missing: Vec<_> = self.templates().flat_map(StepTemplate::references).collect();
         missing.retain(|reference| errors.iter().any(|error| reference.causes(error, scope)));
         let help = if has_no_row && missing.iter().any(|reference| reference.below("row").is_some()) {
-            "; the look-up found no row for this server"
+            "; the lookup found no row for this server"
         } else if missing.is_empty() {
             ""
         } else {

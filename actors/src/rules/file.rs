@@ -187,7 +187,7 @@ impl RuleSet {
             let Some(file) = lookup.as_mut().and_then(|keys| keys.file.as_mut()) else {
                 return faults.reject(
                     "lookup",
-                    "these rules read no table",
+                    "these rules do not use an inventory file",
                     "set `lookup.file`, or leave out --table",
                 );
             };
@@ -223,7 +223,7 @@ impl RuleSet {
             None if steps.iter().any(|template| refers_to(template, "row")) => {
                 return faults.reject(
                     "lookup",
-                    "it is missing, but a step reads `row`",
+                    "this section is missing, but a step reads `row`",
                     "see docs/inventories.md",
                 );
             }
@@ -362,7 +362,7 @@ fn parse_yaml(
             return Some(root);
         }
         Ok(yaml::YamlDocument { second: place @ Some(_), .. }) => {
-            ("a second document begins here".to_owned(), place, "keep one document in the file")
+            ("a second YAML document starts here".to_owned(), place, "keep one document in the file")
         }
         Ok(_) => ("the file is empty".to_owned(), None, "see docs/rules.md"),
         Err(error)

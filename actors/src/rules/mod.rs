@@ -62,9 +62,9 @@ pub enum RulesError {
     Facts(#[from] quartermaster_proto::helper::FactsError),
     #[error("{place}: {problem}")]
     Expression { place: String, problem: String },
-    #[error("the look-up failed: {0}")]
+    #[error("the inventory lookup failed: {0}")]
     Lookup(String),
-    #[error("the reply of {place} is invalid")]
+    #[error("the output of {place} is invalid")]
     Reply { place: String, source: HelperReplyError },
 }
 
@@ -220,7 +220,7 @@ impl Rules {
 
         let seen = self.seen.lock().await;
         if seen.now() != *seen {
-            return Some(format!("{} or its table is still being written", self.path.display()));
+            return Some(format!("{} or its inventory file is still being written", self.path.display()));
         }
         self.current.read().reload_error.clone()
     }
@@ -267,7 +267,7 @@ impl Rules {
     fn activate(&self, set: Option<RuleSet>, faults: &Faults) {
         let mut current = self.current.write();
         if let Some(set) = set {
-            tracing::info!("read the changed rules {}", self.path.display());
+            tracing::info!("reloaded the rules from {}", self.path.display());
             for fault in faults.warnings() {
                 tracing::warn!("{fault}");
             }

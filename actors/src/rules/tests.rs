@@ -107,12 +107,12 @@ fn mistakes_name_their_line() {
         ),
         (
             "- names: [a]\n  server_claims: {collectives: ['${server.facts.role}']}",
-            "permissions depend on facts",
+            "this rule grants permissions based on facts",
             false,
         ),
         (
             "- names: [a]\n  when: '${server.facts.role == \"db\"}'\n  server_claims: {permissions: {streams: true}}",
-            "permissions depend on facts",
+            "this rule grants permissions based on facts",
             false,
         ),
         (
@@ -120,18 +120,18 @@ fn mistakes_name_their_line() {
             "`rules[0].shutdown`: expected true, false or an expression",
             true,
         ),
-        ("- {when: '${contains(row.site, 1)}', defer: x}", "`contains` needs a list", true),
-        ("- defer: '${row.site} == x'", "it looks like a condition", false),
-        ("- defer: |\n    ${row.site == 1}", "it looks like a condition", false),
+        ("- {when: '${contains(row.site, 1)}', defer: x}", "`contains` must be a list", true),
+        ("- defer: '${row.site} == x'", "the value looks like a condition", false),
+        ("- defer: |\n    ${row.site == 1}", "the value looks like a condition", false),
         ("- names: [a]", "no rule refers to `row`", false),
         ("- {names: [a], when: '${row != null}'}", "the table has no rows", false),
         (
             "- {when: '${server.facts.role != 1}', defer: x}\n- {names: [a], defer: false, server_claims: {ou: a}}",
-            "`rules[1]`: permissions depend on facts",
+            "`rules[1]`: this rule grants permissions based on facts",
             false,
         ),
-        ("- configuration: {a: b}", "rules.yaml:3: `rules[0]`: it admits any name", false),
-        ("- names: ['*']\n- names: [a]", "rules.yaml:4: `rules[1]`: it is never reached", false),
+        ("- configuration: {a: b}", "rules.yaml:3: `rules[0]`: this rule accepts any name", false),
+        ("- names: ['*']\n- names: [a]", "rules.yaml:4: `rules[1]`: this rule is never reached", false),
     ] {
         let (rules, faults, _dir) =
             open(&format!("lookup: {{file: hosts.csv}}\nrules:\n{rule}\n"), "hosts.csv", b"name,site\n");
@@ -173,7 +173,7 @@ fn keys_that_no_rule_names_are_reported() {
     let (_, faults, _dir) =
         open(&SITE.replace("'*'", "'*.net'"), "a.csv", b"id,machine,site\n7,web1.net,rome\n");
     assert!(
-        faults.len() == 1 && faults[0].contains("none of its keys, such as \"7\", matches"),
+        faults.len() == 1 && faults[0].contains("no name in the inventory, such as \"7\", matches"),
         "{faults:?}"
     );
 }

@@ -164,7 +164,7 @@ pub struct ServiceSettings {
 
 /// Explains [`ServiceSnapshot::open_to_all`] to users.
 pub const OPEN_TO_ALL: &str = "everybody who can reach the broker can control this instance, for example \
-                               pause or drain it, because the broker accepts clients without a login: set \
+                               pause or drain it, because the broker accepts clients without credentials: set \
                                up users and permissions as described in docs/control.md, or set \
                                control.enabled to false";
 

@@ -88,7 +88,7 @@ pub(super) async fn serve(service: Arc<ServiceShared>) -> Result<(), String> {
         tokio::time::sleep(SUBSCRIBE_AGAIN).await;
     }
 
-    Err("the connection to the broker has ended for good".to_owned())
+    Err("the connection to the broker was closed permanently".to_owned())
 }
 
 impl Server {

@@ -117,9 +117,9 @@ impl ServerSnapshot {
         if self.has_oversized_facts {
             format!("they exceed {FACTS_LIMIT}")
         } else if self.has_separate_facts() {
-            "the stored facts are missing, or belong to another provisioning".to_owned()
+            "the stored facts are missing, or are from a different provisioning attempt".to_owned()
         } else {
-            "none were stored when it was provisioned".to_owned()
+            "none were stored when the server was provisioned".to_owned()
         }
     }
 

@@ -62,7 +62,7 @@ pub enum VaultError {
     Authority { path: PathBuf, source: AuthorityError },
     #[error("`certificates.vault` cannot be used")]
     PkiSetup(#[source] SetupError),
-    #[error("failed to ask Vault for a certificate")]
+    #[error("failed to request a certificate from Vault")]
     PkiRequest(#[source] RequestError),
     #[error("the request was refused by Vault with status {status}: {message}")]
     PkiRefused { status: u16, message: String },
@@ -80,12 +80,12 @@ pub enum VaultError {
     #[error(transparent)]
     Randomness(#[from] NoRandomness),
     /// The queue is full.
-    #[error("{queue} requests for keys are already waiting")]
+    #[error("the key manager is overloaded: {queue} signing or verification requests are already waiting")]
     Busy { queue: usize },
     /// A request panicked, which is a bug in the vault.
-    #[error("the part that manages keys failed unexpectedly")]
+    #[error("the internal key manager failed unexpectedly")]
     Panicked,
     /// The vault did not answer.
-    #[error("the part that manages keys did not respond")]
+    #[error("the internal key manager did not respond")]
     Unanswered(#[source] AskError),
 }

@@ -69,7 +69,7 @@ pub fn examine_keys(
             let seed_setting = "plugin.security.choria.seed_file";
             let granted = faults.check_client_token(token_setting, token_file, seed_setting, seed_file);
             if granted.is_some_and(|granted| !granted.provisioner) {
-                let message = "the token does not have the permission `provisioner`, so the broker will refuse the login";
+                let message = "the token does not have the permission `provisioner`, so the broker will refuse the connection";
                 faults.warn(token_setting, token_file, message.to_owned());
             }
         }
@@ -106,12 +106,12 @@ pub fn examine_fleet(token_file: &Path, seed_file: &Path, shared: bool, now: Wal
             faults.warn("fleet.token_file", token_file, message);
         }
     };
-    require(granted.fleet_management, "fleet_management", "no server can be confirmed");
-    require(granted.events_viewer, "events_viewer", "servers are confirmed later");
+    require(granted.fleet_management, "fleet_management", "no server can be confirmed as being in service");
+    require(granted.events_viewer, "events_viewer", "it takes longer to confirm that servers are in service");
     if shared {
         // Instances share their records in a bucket, and limit concurrent changes with a governor.
-        require(granted.streams_user, "streams_user", "no server is configured");
-        require(granted.governor, "governor", "no server is configured");
+        require(granted.streams_user, "streams_user", "no server can be provisioned");
+        require(granted.governor, "governor", "no server can be provisioned");
     }
 
     faults.found
@@ -169,7 +169,8 @@ impl VaultFaults {
             && !files::is_closed_to_others(path, meta.mode())
         {
             let message = format!(
-                "mode {:04o} allows everybody to access this private file: give it the service's group, and chmod 0640",
+                "mode {:04o} allows everybody to access this private file: change its group to the service's group, \
+                 and run chmod 0640",
                 meta.mode() & 0o7777
             );
             self.warn(key, path, message);
@@ -186,7 +187,7 @@ impl VaultFaults {
         let Some(signing) = self.read_private(key_setting, key, parse_key(key_setting)) else { return };
 
         let Some(public_der) = signing.rsa_public_der() else {
-            let message = "protocol 1 requires an RSA key, but this is an Ed25519 seed".to_owned();
+            let message = "version 1 of the Choria protocol requires an RSA key, but this is an Ed25519 seed".to_owned();
             self.refuse(key_setting, key, message);
             return;
         };
@@ -217,7 +218,7 @@ impl VaultFaults {
         if let Some(seed) = &seed
             && seed.ed25519_public().is_none()
         {
-            let message = "protocol 2 requires an Ed25519 seed, but this is an RSA key".to_owned();
+            let message = "version 2 of the Choria protocol requires an Ed25519 seed, but this is an RSA key".to_owned();
             self.refuse(seed_setting, seed_file, message);
         } else if let (Some(token), Some(seed)) = (&token, &seed)
             && !belongs(seed, &token.claims)
@@ -242,7 +243,7 @@ impl VaultFaults {
         if let Some(nbf) = claims.nbf
             && now < nbf
         {
-            self.warn(key, path, format!("the token will be valid in {}", duration_text(nbf - now)));
+            self.warn(key, path, format!("the token is not valid yet, and will be valid in {}", duration_text(nbf - now)));
         }
     }
 
@@ -309,7 +310,7 @@ impl VaultFaults {
             );
             self.warn(key, path, message);
         } else if now < not_before {
-            let message = format!("the certificate will be valid in {}", duration_text(not_before - now));
+            let message = format!("the certificate is not valid yet, and will be valid in {}", duration_text(not_before - now));
             self.warn(key, path, message);
         }
     }
@@ -376,12 +377,12 @@ impl VaultFaults {
             return;
         };
         let Some(key_file) = settings.jwt_signing_key.as_deref() else { return };
-        let effect = "so the brokers of choria.cfg would refuse every server";
+        let effect = "so the brokers in choria.cfg would refuse every server";
 
         if let Some(path) = &settings.jwt_signing_token {
             let signer_issuer = files::try_read(path).and_then(|text| issuer_of_client(&text, None));
             if signer_issuer.is_some_and(|signer_issuer| signer_issuer != issuer) {
-                let message = format!("it is from another issuer than the token of choria.cfg, {effect}");
+                let message = format!("the signing token has a different issuer than the client token in choria.cfg, {effect}");
                 self.add(severity, "jwt_signing_token", Some(path), message);
             }
             return;
@@ -404,7 +405,8 @@ impl VaultFaults {
         let severity = if is_own_login { VaultSeverity::Refuse } else { severity };
 
         let message =
-            format!("it is not the issuer's key, {effect}: set `jwt_signing_token` to the token of this key");
+            format!("the signing key is not the issuer's key, {effect}: set `jwt_signing_token` to the chain issuer \
+                token of this key");
         self.add(severity, "jwt_signing_key", Some(key_file), message);
     }
 

@@ -395,7 +395,7 @@ impl VaultKeeper {
         let idle = self.progress.get().elapsed();
         if busy > 0 && idle > STALLED_AFTER {
             return Liveness::Stalled(format!(
-                "{busy} requests are waiting and none was finished for {} s",
+                "{busy} signing or verification requests are waiting, and none has finished for {} s",
                 idle.as_secs()
             ));
         }

@@ -65,17 +65,19 @@ pub enum TlsMode {
 section! {
     #[derive(Debug)]
     pub struct VaultSettings {
-        /// Verifies the signature of provisioning.jwt: a file with a certificate, a public key or a hexadecimal Ed25519 key,
-        /// or that hexadecimal key itself.
+        /// The key that verifies the signature of each server's provisioning.jwt. Give the path of a file with a
+        /// certificate, a public key or a hex-encoded Ed25519 key, or give the hex-encoded key itself.
         jwt_verify_cert: Option<String> = None, example "/etc/quartermaster/signer.pem";
-        /// File with the key that signs server JWTs. It is read again for each server.
+        /// File with the signing key for server JWTs. The file is read again for each server, so you can replace it
+        /// without a restart.
         jwt_signing_key: Option<PathBuf> = None, example "/etc/quartermaster/signer.seed";
-        /// File with the token that belongs to that key, if the key is part of a chain of trust.
+        /// File with the chain issuer token that belongs to `jwt_signing_key`. Set it if the signing key is not the
+        /// organization issuer's own key.
         jwt_signing_token: Option<PathBuf> = None, example "/etc/quartermaster/signer.jwt";
-        /// Validity of a server JWT if the helper doesn't set one.
+        /// How long a server JWT is valid, unless the helper sets an expiry.
         server_jwt_validity: Duration = Duration::from_hours(365 * 24), in Duration::from_secs(1)..;
-        /// (+) Signs the certificate of a server if the reply of helper or rules has none, see docs/certificates.md. Turns on
-        /// `features.pki`.
+        /// (+) Let Quartermaster sign a server's certificate when the rules or the helper don't supply one. This
+        /// section enables `features.pki`. See docs/certificates.md.
         certificates: Option<CertificateSettings> = None, example "{names: ['*.example.net'], ca: {certificate: signer.pem, key: signer.key}}";
     }
     and {

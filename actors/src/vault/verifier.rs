@@ -32,10 +32,11 @@ pub(crate) enum BrokerRefusal {
     Unreadable,
     #[error("the broker's certificate `{0}` {1}")]
     Own(String, CertificateDefect),
-    #[error("the certificate `{0}`, an issuer of the broker's, {1}")]
+    #[error("the certificate `{0}`, which is in the broker's certificate chain, {1}")]
     Issuer(String, CertificateDefect),
     #[error(
-        "the broker's certificate `{subject}` is signed by `{issuer}`, which is not in the CA file or has another key there"
+        "the broker's certificate `{subject}` is signed by `{issuer}`, which is not in the CA file or has a \
+         different key there"
     )]
     UnknownIssuer { subject: String, issuer: String },
     /// webpki finds no valid path, for the reason in the second field. Go accepts most of these certificates,
@@ -153,17 +154,17 @@ fn explain(
         Error::CaUsedAsEndEntity if own.subject() == own.issuer() => None,
         Error::CaUsedAsEndEntity => Some("is marked as a CA (CA:TRUE)".to_owned()),
         Error::UnsupportedCertVersion => {
-            Some("or an intermediate one has version 1, which has no extensions".to_owned())
+            Some("or an intermediate certificate has X.509 version 1, which has no extensions".to_owned())
         }
         Error::UnsupportedCriticalExtension => {
-            Some("or an intermediate one has a critical extension about policies".to_owned())
+            Some("or an intermediate certificate has an unsupported critical extension for certificate policies".to_owned())
         }
         Error::UnsupportedSignatureAlgorithmContext(_)
         | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => {
-            Some("or an intermediate one is signed with an unsupported algorithm, such as SHA-1".to_owned())
+            Some("or an intermediate certificate is signed with an unsupported algorithm, such as SHA-1".to_owned())
         }
         Error::NameConstraintViolation => Some("has a name that its CA may not sign".to_owned()),
-        other => Some(format!("has no valid path to the CA ({other:?})")),
+        other => Some(format!("has no valid chain to the CA ({other:?})")),
     };
 
     match defect {

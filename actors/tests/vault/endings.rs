@@ -83,7 +83,7 @@ async fn without_randomness_nothing_is_sealed() {
 async fn requests_fail_at_once_without_a_vault() {
     let (handle, _owned) = VaultKeeper::owned(narrow(1, 8), VaultEnvironment::system());
     let error = handle.caller().await.unwrap_err();
-    assert_eq!(chain(&error), "the part that manages keys did not respond: vault is not running");
+    assert_eq!(chain(&error), "the internal key manager did not respond: vault is not running");
 }
 
 #[actix::test]

@@ -124,7 +124,7 @@ fn expired_and_future_tokens_cause_warnings() {
         ],
     );
     settings.jwt_signing_token = None;
-    check(&settings, &[(Refuse, "jwt_signing_key", "it is not the issuer's key")]);
+    check(&settings, &[(Refuse, "jwt_signing_key", "the signing key is not the issuer's key")]);
     settings.jwt_signing_key = None;
     check_at(&settings, WallClock::from_seconds(ISSUED - 60), &[(Warn, TOKEN, "will be valid in 1 min")]);
 }
@@ -163,7 +163,8 @@ fn private_files_with_open_permissions_cause_warnings() {
             (
                 Warn,
                 TOKEN,
-                "mode 0644 allows everybody to access this private file: give it the service's group, and chmod 0640",
+                "mode 0644 allows everybody to access this private file: change its group to the service's group, \
+             and run chmod 0640",
             ),
             (Warn, SEED, "mode 0644"),
             (Warn, "jwt_signing_key", "mode 0644"),

@@ -72,7 +72,7 @@ impl CfgReader<'_> {
         // components, like the Choria Provisioner.
         let main_text = main.to_string_lossy();
         if let Some(home) = self.system.home().filter(|home| main_text.starts_with(home.as_str())) {
-            let what = format!("it is ignored, because {main_text} is in the home folder {home}");
+            let what = format!("this directory is ignored, because {main_text} is in the home directory {home}");
             self.faults.about_file(
                 Severity::Warning,
                 &folder,
@@ -108,7 +108,7 @@ impl CfgReader<'_> {
                 let applies = name == "choria.cfg";
                 self.read_file(&file, &format!("plugin.{plugin}."), applies);
             } else {
-                let what = "it is ignored: the name must end in .cfg";
+                let what = "this file is ignored, because its name does not end in .cfg";
                 self.faults.about_file(Severity::Warning, &folder.join(&name), None, what, "rename it");
             }
         }
@@ -120,7 +120,7 @@ impl CfgReader<'_> {
         let Self { cfg, system, faults } = self;
         let text = match read_bytes(file, SMALL_FILE) {
             Ok(bytes) if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") => {
-                let what = "it is in UTF-16, which Choria cannot read";
+                let what = "the file is encoded in UTF-16, which Choria cannot read";
                 faults.about_file(Severity::Warning, file, None, what, "save the file as UTF-8");
                 decode_any(&bytes)
             }
@@ -202,7 +202,7 @@ fn warn_of_stray_syntax(key: &str, value: &str, faults: &mut Faults) {
 
     let is_quoted = value.len() > 1 && value.starts_with('"') && value.ends_with('"');
     if is_quoted {
-        let help = "remove them; values are written without quotes here";
+        let help = "remove the quotes; choria.cfg does not use them";
         faults.warning(key, "the quotes are part of the value", help);
     // A comment after `identity` is removed later, with a warning of its own.
     } else if value.contains(" #") && key != "identity" && is_known(key) {

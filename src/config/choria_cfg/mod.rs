@@ -62,61 +62,66 @@ const fn first(names: &[&'static str]) -> Option<&'static str> {
 }
 
 settings! {
-    /// Name of this instance. Default: the host name if it has two dots, otherwise the machine's full name.
+    /// Name of this instance. Default: the host name if it contains two dots, otherwise the machine's fully qualified
+    /// domain name.
     "identity": Text;
-    /// Seconds for which a request is valid. Default: 60.
+    /// How many seconds a request remains valid after it is sent. Default: 60.
     "ttl": Int;
-    /// Seconds for which a discovery waits for answers, and after which a fleet scan ends if no further answer arrives;
-    /// also added to the timeout of every request. Default: 2.
+    /// How many seconds discovery waits for replies. A fleet scan ends when no reply has arrived for this long. The
+    /// value is also added to the timeout of every request. Default: 2.
     "discovery_timeout": Int;
-    /// `file`, `puppet` or `certmanager`: x509 certificates and protocol 1. `choria`: tokens and protocol 2. Default: `puppet`.
+    /// The security provider. `file`, `puppet` and `certmanager` use x509 certificates and version 1 of the Choria
+    /// protocol. `choria` uses tokens and version 2. Default: `puppet`.
     "plugin.security.provider": Text;
-    /// Client certificate for the provider `file`, which needs it.
+    /// Client certificate file. Required with the `file` security provider.
     "plugin.security.file.certificate": Path;
-    /// Its private key, also required.
+    /// Private key file for the client certificate. Required with the `file` security provider.
     "plugin.security.file.key": Path;
-    /// The certificate authorities that verify the broker, also required.
+    /// CA file that verifies the broker. Required with the `file` security provider.
     "plugin.security.file.ca": Path;
-    /// Client token for the provider `choria`, which needs it.
+    /// Client token file. Required with the `choria` security provider.
     "plugin.security.choria.token_file": Path;
-    /// The seed that belongs to the token, also required.
+    /// Seed file that belongs to the client token. Required with the `choria` security provider.
     "plugin.security.choria.seed_file": Path;
-    /// Client certificate for the provider `choria`. Set it together with `plugin.security.choria.key`.
+    /// Optional client certificate file for the `choria` security provider. Set it together with
+    /// `plugin.security.choria.key`.
     "plugin.security.choria.certificate": Path;
-    /// Its private key.
+    /// Private key file for `plugin.security.choria.certificate`.
     "plugin.security.choria.key": Path;
-    /// The certificate authorities that verify the broker. **Set it**: without it, an impostor can get the password and the
-    /// token.
+    /// CA file that verifies the broker with the `choria` security provider. **Always set it.** Otherwise the broker's
+    /// certificate is not verified, and a machine that impersonates the broker can steal the password and the token.
     "plugin.security.choria.ca": Path;
-    /// Accepted, without effect.
+    /// Ignored. The key is accepted for compatibility with Choria.
     "plugin.security.issuer.names": List;
-    /// Accepted, without effect.
+    /// Ignored. The key is accepted for compatibility with Choria.
     "plugin.security.cipher_suites": List;
-    /// Accepted, without effect.
+    /// Ignored. The key is accepted for compatibility with Choria.
     "plugin.security.ecc_curves": List;
-    /// With the provider `file`, accept a broker whose certificate has its name only as the common name. `puppet` always does.
+    /// With the `file` security provider, accept a broker certificate that has the broker's name only in its common
+    /// name. The `puppet` security provider always accepts such certificates.
     "plugin.security.support_legacy_certificates": Bool;
-    /// Accepted, without effect.
+    /// Ignored. The key is accepted for compatibility with Choria.
     "plugin.security.client_anon_tls": Bool;
-    /// Directory with the files for the provider `puppet` (default: Puppet's) or `certmanager` (cert.pem, key.pem and ca.pem).
+    /// Directory with the certificates and keys for the `puppet` or `certmanager` security provider. For `puppet`, the
+    /// default is Puppet's SSL directory. For `certmanager`, it must contain cert.pem, key.pem and ca.pem.
     "plugin.choria.ssldir": Path;
-    /// Brokers, each as `host:port`, or as `wss://host:port` or `ws://host:port` for a WebSocket port. Both schemes use TLS,
-    /// except for `ws://` with `choria_insecure`.
+    /// The brokers to connect to. Write each as `host:port`, or as `wss://host:port` or `ws://host:port` for a
+    /// WebSocket port. Both WebSocket schemes use TLS, unless you combine `ws://` with `choria_insecure`.
     "plugin.choria.middleware_hosts": List;
-    /// Find brokers by SRV records if `plugin.choria.middleware_hosts` is not set; without records, `puppet:4222` is used.
-    /// Default: true.
+    /// Look up the brokers in SRV records if `plugin.choria.middleware_hosts` is not set. If there are no records,
+    /// `puppet:4222` is used. Default: true.
     "plugin.choria.use_srv": Bool;
-    /// Domain of these records. Default: this machine's.
+    /// The domain in which SRV records are looked up. Default: this machine's domain.
     "plugin.choria.srv_domain": Text, "CHORIA_SRV_DOMAIN";
-    /// Limit of the attempt to connect to one address, without the look-up of the name; at most 120s. Default: 2s.
+    /// Timeout for connecting to one broker address, not including the DNS lookup. The maximum is 120s. Default: 2s.
     "plugin.choria.network.connect_timeout": Duration;
-    /// Not supported: if it is set, the instance does not start.
+    /// Federation is not supported. If this key is set, the instance does not start.
     "plugin.choria.federation.collectives": List, "CHORIA_FED_COLLECTIVE";
-    /// User name at the broker if `broker_provisioning_password` is not set.
+    /// User name for the broker. It is only used if `broker_provisioning_password` is not set.
     "plugin.nats.user": Text, "MCOLLECTIVE_NATS_USERNAME";
-    /// Password of that user.
+    /// Password of `plugin.nats.user`.
     "plugin.nats.pass": Secret, "MCOLLECTIVE_NATS_PASSWORD";
-    /// NATS credentials file for the broker. The fleet connection uses it too, unless it has a token.
+    /// NATS credentials file for the broker. The fleet connection also uses this file, unless it has its own token.
     "plugin.nats.credentials": Text, "MCOLLECTIVE_NATS_CREDENTIALS";
 }
 
@@ -170,7 +175,7 @@ impl ChoriaCfg {
             CfgKind::Bool => {
                 let flag = parse_bool(&value);
                 if flag.is_none() {
-                    result = Err(format!("{value:?} is neither yes nor no; no is used"));
+                    result = Err(format!("{value:?} is not a boolean, so it is treated as false"));
                 }
                 CfgValue::Bool(flag.unwrap_or(false))
             }

@@ -194,7 +194,7 @@ fn plugin_files_are_skipped_below_the_home_folder() {
     let tree = [("etc/client.cfg", "ttl = 60\n"), ("etc/plugin.d/choria.cfg", "use_srv = false\n")];
     let (cfg, faults) = read_tree(&tree, &[("HOME", "ROOT")], "work");
     assert_eq!(cfg.boolean("plugin.choria.use_srv"), None);
-    assert!(faults.list()[0].what.contains("home folder"));
+    assert!(faults.list()[0].what.contains("home directory"));
 }
 
 #[test]

@@ -10,13 +10,16 @@ use quartermaster_runtime::section;
 section! {
     #[derive(Debug, Copy)]
     pub struct RosterSettings {
-        /// Time between two discoveries. Servers that announce themselves are provisioned at once.
+        /// How often Quartermaster runs discovery to find servers in provisioning mode. Servers that send a startup
+        /// event are provisioned immediately.
         interval: Duration = Duration::from_mins(1), in Duration::from_mins(1)..;
-        /// (+) Servers that are provisioned at once. 0: 32 for each worker.
+        /// (+) Maximum number of servers that are provisioned at the same time. 0 means 32 times `workers`.
         in_flight: usize = 0, in 0..=10_000_000;
-        /// (+) Maximum number of waiting servers. A later discovery finds the others again.
+        /// (+) Maximum number of servers that wait in the queue. Servers that don't fit are found again by a later
+        /// discovery.
         queue: usize = 50_000, in 0..=10_000_000;
-        /// (+) When a server that failed is tried again. The wait grows with each failure.
+        /// (+) Exponential backoff for retrying a server after a failed provisioning attempt. The delay doubles with
+        /// each failure.
         retry: RetryPolicy = RetryPolicy::default();
     }
     and {
@@ -37,9 +40,9 @@ section! {
     #[derive(Copy)]
     #[derive(Debug)]
     pub struct RetryPolicy {
-        /// The wait after the first failure.
+        /// The delay before the first retry.
         first: Duration = Duration::from_mins(1), in Duration::from_millis(1)..;
-        /// The longest wait.
+        /// The maximum delay between retries.
         cap: Duration = Duration::from_mins(15);
         /// Stop retrying a server that has been failing for this long.
         give_up_after: Option<Duration> = None;

@@ -231,7 +231,7 @@ fn check_told(entries: &[Entry], error: &str, of_last_step: Option<&str>) {
 
 #[test]
 fn a_lost_attempt_tells_whether_its_last_step_was_answered() {
-    const ENDED: &str = "the instance ended during the cycle";
+    const ENDED: &str = "the instance stopped during the provisioning attempt";
     let entries = good("web1", 1);
     check_told(&entries[..1], &format!("{ENDED}; its completed steps were not recorded"), None);
     check_told(&entries[..2], ENDED, Some("no reply was recorded"));
@@ -250,7 +250,7 @@ fn a_cycle_that_its_keeper_lost_is_over_with_that() {
     assert!(journal.interrupt_cycles(NOW).is_empty());
     assert!(journal.servers().next().is_none(), "it serves, and is not taken up again");
     let attempt = journal.history.of(&id("web1")).pop().unwrap();
-    assert_eq!(attempt.error.as_deref(), Some("its actor ended during the cycle"));
+    assert_eq!(attempt.error.as_deref(), Some("an internal task stopped during the provisioning attempt"));
 }
 
 #[test]

@@ -266,7 +266,7 @@ fn newer_database_is_refused_and_untouched() {
         bytes[slot] += 1;
     }
     std::fs::write(home.path().join(FILE), bytes).unwrap();
-    check_refused(home.path(), "newer file format");
+    check_refused(home.path(), "newer database format");
 }
 
 #[test]

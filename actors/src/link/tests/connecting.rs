@@ -37,7 +37,7 @@ async fn a_refused_login_is_logged_once_a_minute_and_shown_until_it_works() {
     let snapshot = rig.link.snapshot();
     match &snapshot.state {
         LinkState::Connecting { refused: true, last_error, .. } => {
-            assert!(last_error.contains("refused the login"));
+            assert!(last_error.contains("refused the credentials"));
         }
         other => panic!("{other:?}"),
     }
@@ -144,7 +144,7 @@ async fn a_call_waits_for_the_connection_and_then_fails_with_the_reason() {
     rig.broker.fail_next((0..60).map(|_| refusal()));
     let began = Instant::now();
     match rig.link.call(jwt_call(&ConflictFlag::new())).await.unwrap_err() {
-        LinkError::NotConnected { detail } => assert!(detail.contains("refused the login"), "{detail}"),
+        LinkError::NotConnected { detail } => assert!(detail.contains("refused the credentials"), "{detail}"),
         other => panic!("{other:?}"),
     }
     assert_eq!(began.elapsed().as_secs(), 5);

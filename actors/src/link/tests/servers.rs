@@ -53,7 +53,7 @@ fn invalid_addresses_are_explained() {
     check_no_address("", "host");
     check_no_address("http://broker.example.net", "scheme");
     check_no_address("nats://user:pass@broker.example.net:4222", "user and password");
-    check_no_address("broker.example.net:4222/path", "must end after the port");
+    check_no_address("broker.example.net:4222/path", "must not have a path");
     check_no_address("broker.example.net:port", "write it as");
 }
 

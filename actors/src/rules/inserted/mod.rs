@@ -74,7 +74,7 @@ fn check_folder(folder: Insertion<'_>) -> InsertionResult {
 }
 
 fn check_file_name(name: Insertion<'_>) -> InsertionResult {
-    name.check_word("the name of a file", "/\\")?;
+    name.check_word("a file name", "/\\")?;
     name.check_path_part()
 }
 
@@ -83,6 +83,6 @@ fn check_version(version: Insertion<'_>) -> InsertionResult {
     if version.is_meant_as_syntax() || version.value.is_empty() {
         return Ok(());
     }
-    version.check_word("the address of a release", "/\\?#%")?;
+    version.check_word("a release URL", "/\\?#%")?;
     version.check_path_part()
 }

@@ -22,7 +22,7 @@ pub(super) fn check(policy: Insertion<'_>) -> InsertionResult {
     let field = line.between(&['\t']);
     if field.text().trim().is_empty() {
         return Err(InsertionProblem::Effect(
-            "leave a field of the policy empty, so that the next takes its place",
+            "leave a field of the policy empty, so that the following fields shift",
         ));
     }
 
@@ -36,7 +36,7 @@ pub(super) fn check(policy: Insertion<'_>) -> InsertionResult {
     // The number of complete fields before the value.
     let position = line.before.rsplit('\t').skip(1).filter(|field| !field.is_empty()).count();
     if position == 0 && !matches!(word.value, "allow" | "deny") {
-        return Err(InsertionProblem::Effect("stand where a policy has `allow` or `deny`"));
+        return Err(InsertionProblem::Effect("be placed where the policy needs `allow` or `deny`"));
     }
     if position >= FIRST_CONDITION {
         check_condition(word)?;
@@ -86,14 +86,14 @@ fn statement(file: Insertion<'_>) -> Result<Option<Insertion<'_>>, InsertionProb
 fn check_condition(word: Insertion<'_>) -> InsertionResult {
     let is_operand = word.before.contains(['=', '<', '>']);
     let forbidden = if is_operand { "=<>!~()" } else { "=<>!~()*?#|@" };
-    word.check_word("a condition of a policy", forbidden)?;
+    word.check_word("a policy condition", forbidden)?;
 
     let operand = word.between(&['=', '<', '>', '~']);
     let text = operand.text();
     let becomes_pattern = operand.before.is_empty() && text.starts_with('/') && text.ends_with('/');
     let is_operator = matches!(word.text().as_str(), "and" | "or" | "not");
     if text.is_empty() || is_operator || (becomes_pattern && !operand.is_meant_as_syntax()) {
-        return Err(InsertionProblem::Effect("change the kind of a condition in the policy"));
+        return Err(InsertionProblem::Effect("change the meaning of a condition in the policy"));
     }
     Ok(())
 }

@@ -137,7 +137,7 @@ fn check_items_of_site(kind: ItemKind, items: Insertion<'_>) -> InsertionResult 
 fn check_item(kind: ItemKind, item: Insertion<'_>) -> InsertionResult {
     match kind {
         ItemKind::Name if Identity::parse(item.text().trim()).is_err() => {
-            Err(InsertionProblem::Effect("make a name that is not a host name"))
+            Err(InsertionProblem::Effect("produce a name that is not a host name"))
         }
         ItemKind::Text | ItemKind::Name => Ok(()),
         ItemKind::Collective => check_collective(item),

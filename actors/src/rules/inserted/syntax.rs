@@ -11,7 +11,7 @@ const LINE_LIMIT: usize = 64 << 10;
 
 pub(super) const fn check_line_length(bytes: usize) -> InsertionResult {
     if bytes >= LINE_LIMIT {
-        return Err(InsertionProblem::Effect("make a line of 64 KiB or more, at which Choria stops reading"));
+        return Err(InsertionProblem::Effect("produce a line of 64 KiB or more, at which Choria stops reading the file"));
     }
     Ok(())
 }

@@ -54,16 +54,16 @@ pub(super) enum HttpLookupError {
     Response(TableError),
     #[error(transparent)]
     Search(#[from] RowSearchError),
-    #[error("several rows are for this server, with its full and its short name")]
+    #[error("the inventory has several rows for this server, under its full name and its short name")]
     AmbiguousName,
     #[error("the response has more than {MAX_PAGES} pages; make the search in `lookup.url` exact")]
     TooManyPages,
-    #[error("the address of the next page is not valid")]
+    #[error("the URL of the next page is not valid")]
     NextPageInvalid,
-    #[error("the next page is on another host; make the inventory use the name in `lookup.url`")]
+    #[error("the next page is on another host; configure the inventory to use the host name in `lookup.url`")]
     NextPageElsewhere,
     #[error(
-        "the response has only some of the rows, and no address of the next page; make the search in `lookup.url` exact"
+        "the response has only some of the rows, and no URL for the next page; make the search in `lookup.url` exact"
     )]
     Incomplete,
 }
@@ -88,7 +88,7 @@ impl HttpRows {
     ) -> Option<Self> {
         let url = keys.url.clone()?;
         let Some((example, other)) = example_addresses(&url) else {
-            let what = "it must be an address with `{key}` in its path or query, and without a login";
+            let what = "the value must be a URL with `{key}` in its path or query, and without a user name or password";
             return faults.reject("lookup.url", what, "for example https://cmdb.example.net/hosts/{key}");
         };
 
@@ -102,7 +102,8 @@ impl HttpRows {
             if token_file.is_some() {
                 return faults.reject("lookup.url", "the token would be sent without TLS", "use https://");
             }
-            let what = "without TLS, others in the network can decide what servers get";
+            let what = "without TLS, others on the network can forge the inventory's responses and change the \
+                configuration of servers";
             faults.warning("lookup.url", what, "use https://");
         }
 
@@ -110,7 +111,7 @@ impl HttpRows {
         if scheme.is_empty() || !scheme.chars().all(|next| next.is_ascii_alphanumeric() || next == '-') {
             return faults.reject(
                 "lookup.scheme",
-                "it must be one word",
+                "the authentication scheme must be one word",
                 "write `Bearer`, `Token` or `Basic`",
             );
         }

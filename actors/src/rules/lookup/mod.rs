@@ -28,27 +28,28 @@ const MAX_KEY: usize = 1024;
 
 section! {
     pub struct LookupKeys {
-        /// A table, or an inventory of Ansible.
+        /// The inventory file: a table or an Ansible inventory.
         file: Option<PathBuf> = None;
-        /// An address with `{key}` in it, instead of a file.
+        /// URL of an HTTP inventory, with `{key}` where the lookup key is inserted. Set either `url` or `file`.
         url: Option<String> = None;
-        /// What is looked up.
+        /// The value by which a server's row is looked up.
         key: String = "${server.identity}".to_owned();
-        /// Servers in this domain are also looked up without it.
+        /// Servers in this domain are also looked up by their short name.
         domain: Option<String> = None;
-        /// The column with the keys.
+        /// The column that contains the lookup keys.
         column: Option<String> = None;
-        /// The path of the rows in JSON or YAML.
+        /// The path to the rows within a JSON or YAML document.
         rows: Option<String> = None;
-        /// By default, it follows from the name and the content of a file, and is JSON for an address.
+        /// The format of the inventory. By default, it is detected from a file's name and content, and is JSON for a
+        /// URL.
         format: Option<TableFormat> = None;
-        /// File with a token.
+        /// File with the token that authenticates requests to `url`.
         token_file: Option<PathBuf> = None;
-        /// The word before the token in the header `Authorization`.
+        /// The authentication scheme that precedes the token in the `Authorization` header.
         scheme: String = "Bearer".to_owned();
-        /// File with the authorities that verify the address, or with its own certificate.
+        /// CA file that verifies the inventory's TLS certificate. The file may also contain that certificate itself.
         ca: Option<PathBuf> = None;
-        /// Limit of one request.
+        /// Timeout of one HTTP request.
         timeout: Duration = Duration::from_secs(5), in Duration::from_millis(1)..=Duration::from_mins(1);
     }
 }
@@ -90,7 +91,7 @@ impl LookupKeys {
         if let Some(suffix) = &suffix
             && !is_domain_suffix(suffix)
         {
-            faults.error("lookup.domain", "it is not a domain", "write it like `example.net`");
+            faults.error("lookup.domain", "the value is not a domain name", "write it like `example.net`");
         }
 
         let layout = TableLayout {
@@ -108,7 +109,7 @@ impl LookupKeys {
                 let for_http = ["lookup.token_file", "lookup.scheme", "lookup.ca", "lookup.timeout"];
                 for key in for_http.iter().chain(file.unused_keys()) {
                     if faults.is_set(key) {
-                        faults.warning(key, "it has no effect for this kind of look-up", "remove it");
+                        faults.warning(key, "this key has no effect for this type of inventory", "remove it");
                     }
                 }
                 RowSource::File(Box::new(file))
@@ -124,7 +125,7 @@ impl LookupKeys {
                 RowSource::Http(Box::new(rows))
             }
             _ => {
-                return faults.reject("lookup", "it needs either `file` or `url`", "see docs/inventories.md");
+                return faults.reject("lookup", "this section needs either `file` or `url`", "see docs/inventories.md");
             }
         };
 
@@ -208,7 +209,7 @@ impl RowLookup {
         let key = self.key.evaluate(scope).map_err(|errors| failed(ValidationError::join(&errors)))?;
         let Some(key) = key.known().filter(|key| !key.is_null()) else { return Ok(FoundRow::None) };
         let key =
-            scalar_text(key).ok_or_else(|| failed(format!("it must be text, but is {}", key.kind())))?;
+            scalar_text(key).ok_or_else(|| failed(format!("the key must be text, but is {}", key.kind())))?;
 
         // The short name must be one label, or `db1.example.org.example.net` would get the row of
         // `db1.example.org`.

@@ -13,15 +13,15 @@ use crate::rules::table::{Page, Table, TableError, TableLayout, Unmatched, is_to
 pub(super) enum RowSearchError {
     #[error("in the response, {0}")]
     Row(TableError),
-    #[error("in the response, several rows are for this server; keep one of them")]
+    #[error("the response has several rows for this server; keep only one in the inventory")]
     SeveralRows,
     #[error("the response is nested too deeply")]
     TooDeep,
-    #[error("the response has {rows}, but not with this key as the name; set `lookup.column`")]
+    #[error("the response has {rows}, but no column was found that contains the server's name; set `lookup.column`")]
     UnknownColumn { rows: &'static str },
     #[error(
-        "the response may be the row of this server, or a list of others; set `lookup.format: row`, or else `lookup.rows` \
-         to the path of the list, or `lookup.column`"
+        "the response is ambiguous: it could be this server's row or a list of other servers; set `lookup.format: \
+         row` if it is one row, and otherwise set `lookup.rows` to the path of the list, or set `lookup.column`"
     )]
     Unclear,
 }

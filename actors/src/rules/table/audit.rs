@@ -184,7 +184,7 @@ fn refusal(reply: &StepTemplate, scope: &Scope) -> Option<Finding> {
 
     let error = inserted::check(reply, scope).err()?;
     Some((
-        format!("a rule that is used for this row fails its server: {error}"),
+        format!("the server in this row cannot be provisioned, because its rule fails: {error}"),
         "correct the value or the rule",
     ))
 }
@@ -217,7 +217,7 @@ fn examine(probe: &StepTemplate, scope: &Scope) -> Option<Finding> {
     let cell = known(&StepTemplate::Reference(reference.clone()), scope)?;
 
     if let StepTemplate::Text(_) = probe {
-        let what = format!("`{reference}` is {} here, which a rule cannot put into text", cell.kind());
+        let what = format!("`{reference}` is {} in this row, which a rule cannot insert into text", cell.kind());
         let help = "give it a value, or write \"\" for an empty one";
         return scalar_text(&cell).is_none().then_some((what, help));
     }
@@ -226,7 +226,7 @@ fn examine(probe: &StepTemplate, scope: &Scope) -> Option<Finding> {
         let [StepTemplate::Reference(_), StepTemplate::Literal(default)] = items.as_slice() else {
             return None;
         };
-        let what = format!("`{reference}` is empty here, and `try` only replaces values that are missing");
+        let what = format!("`{reference}` is empty in this row, and `try` only replaces values that are missing");
         let help = "fill it in, or write `try(VALUE, null) == null ? DEFAULT : VALUE`";
         return (is_empty(&cell) && !is_empty(default)).then_some((what, help));
     }
@@ -241,7 +241,7 @@ fn examine(probe: &StepTemplate, scope: &Scope) -> Option<Finding> {
             let problem = ValidationError::join(&errors);
             let problem = problem.trim_start_matches(&format!("`{reference}`: "));
             return Some((
-                format!("a rule cannot read `{reference}` here: {problem}"),
+                format!("a rule cannot read `{reference}` in this row: {problem}"),
                 "correct the value or the rule",
             ));
         }
@@ -254,7 +254,7 @@ fn examine(probe: &StepTemplate, scope: &Scope) -> Option<Finding> {
 
     let expected = near_miss(arguments, scope)?;
     Some((
-        format!("`{reference}` is not equal to {expected:?} here, but may mean the same"),
+        format!("`{reference}` in this row is not equal to {expected:?}, although it looks equivalent"),
         "write both in the same way, use `lower`, or compare with `true` or a number without quotes",
     ))
 }

@@ -32,7 +32,7 @@ impl<'t> Reading<'t> {
             _ if self.layout.format == Some(TableFormat::Row) => None,
             Some(".") => return self.add_rows(document),
             Some(path) => {
-                let missing = || self.error(document, format!("it has no `{path}`"), "correct `lookup.rows`");
+                let missing = || self.error(document, format!("the inventory data has no `{path}`"), "correct `lookup.rows`");
                 let rows = json::at(&object, path).ok_or_else(missing)?;
                 Some((path.split('.').map(str::to_owned).collect(), rows))
             }
@@ -41,7 +41,7 @@ impl<'t> Reading<'t> {
 
         if let Some((path, rows)) = found {
             if page::is_failed_page(&object) {
-                return Err(self.error(document, "it reports an error", "see the log of the inventory"));
+                return Err(self.error(document, "the inventory reports an error", "check the log of the inventory service"));
             }
             self.page = Some(Page::new(&object, path, rows, self.layout));
             return self.add_rows(rows);
@@ -68,7 +68,7 @@ impl<'t> Reading<'t> {
             let help = "set `lookup.rows` to the path of the rows, or `lookup.format: row` if this is a row";
             return Err(self.error(
                 document,
-                "it says nothing about a server, and may mean that there is none",
+                "the data does not look like a server's row, and may mean that the server was not found",
                 help,
             ));
         }

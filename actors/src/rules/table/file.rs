@@ -91,7 +91,7 @@ impl TableFile {
     /// Describes the first defective row, for `quartermaster status`.
     pub fn warning(&self) -> Option<String> {
         let defect = self.located(self.defect.as_ref()?);
-        Some(format!("servers with a defective row cannot be provisioned or renewed: {defect}"))
+        Some(format!("servers with an invalid inventory row cannot be provisioned or renewed: {defect}"))
     }
 
     /// The keys of the rules that don't apply to its format.
@@ -134,7 +134,7 @@ impl Table {
             && (page.next.is_some() || page.total.is_some_and(|total| total > self.count))
         {
             let help = "append the other pages to the file, or use `lookup.url`";
-            return Err(TableError::new(1, "it has only some pages of a longer list", help));
+            return Err(TableError::new(1, "the file contains only some pages of a paginated list", help));
         }
 
         // JSON is refused if it has items and none is a row, because they are no maps or have no name. An
@@ -169,7 +169,7 @@ impl Table {
         if let Some(last) = defects.get_mut(MAX_DEFECTS) {
             *last = TableError::new(
                 last.line,
-                "this row is defective too, and later ones are not listed",
+                "this row is invalid too, and further invalid rows are not listed",
                 last.help,
             );
         }

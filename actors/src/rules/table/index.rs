@@ -55,19 +55,19 @@ impl RowDefect {
     pub const fn texts(self) -> (&'static str, &'static str) {
         match self {
             Self::OpenQuote => {
-                ("a quote in this row is not closed", "close it; write a quote inside of quotes twice")
+                ("a quote in this row is not closed", "close it; to write a quote inside a quoted cell, double it")
             }
             Self::ExtraCells => (
                 "this row has more cells than the header",
                 "put a value that contains the delimiter in quotes",
             ),
             Self::OtherDelimiter => {
-                ("this row has another delimiter than the header", "use the same in all rows")
+                ("this row uses a different delimiter than the header", "use the same delimiter in all rows")
             }
             Self::NotAMap => ("this row is not a map", "write a map from names to rows, or a list of rows"),
             Self::RepeatedMember => ("a value in this row is set twice", "remove one of the two"),
             Self::TooLarge => {
-                ("a value that the rules read has more than 4 MiB", "make it smaller, or use fewer aliases")
+                ("a value that the rules read is larger than 4 MiB", "make it smaller, or use fewer aliases")
             }
             Self::TooDeep => ("this row is nested too deeply", "use fewer levels"),
             Self::HostVariables => {

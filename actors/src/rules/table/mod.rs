@@ -199,7 +199,7 @@ impl Table {
         let (text, syntax) = convert(text, format, layout)?;
         let is_empty = text.trim().is_empty() || (requested.is_none() && text.trim() == "null");
         if is_empty {
-            let what = if requested.is_some() { "it is empty" } else { "the file is empty" };
+            let what = if requested.is_some() { "the body is empty" } else { "the file is empty" };
             return Err(TableError::new(1, what, "see docs/inventories.md"));
         }
 
@@ -317,7 +317,7 @@ impl Table {
         if let Some(second) = others.iter().find(|other| is_duplicate(other)) {
             let key = escape_bounded(self.index.key(second), 255);
             let what = match [first, second].map(|entry| entry.row.line(&self.text)) {
-                [one, other] if one == other => format!("several rows are for {key}"),
+                [one, other] if one == other => format!("there are several rows for {key}"),
                 [one, other] => format!("lines {one} and {other} are both for {key}"),
             };
             return Err(self.error(second, what, "keep one of them"));
@@ -361,6 +361,6 @@ fn convert(
 }
 
 fn invalid_json(error: &serde_json::Error) -> TableError {
-    let what = format!("it is not a JSON object or list: {error}");
+    let what = format!("the data is not a JSON object or list: {error}");
     TableError::new(error.line(), what, "correct it, or set `lookup.format`")
 }

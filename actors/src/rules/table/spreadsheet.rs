@@ -113,8 +113,8 @@ impl Spreadsheet {
             if self.is_other_header(&record) {
                 return Err(reading.error(
                     record.text,
-                    "this is another header, with other columns",
-                    "give all parts the same columns",
+                    "this line is a second header with different columns",
+                    "use the same columns throughout the file",
                 ));
             }
 
@@ -334,7 +334,7 @@ fn key_column(header: &Record<'_>, reading: &Reading<'_>) -> Result<usize, Table
     // A page of HTML or a message would pass for a header without rows.
     let has_known_name = found.is_some() || names.iter().any(|name| layout.wants(name));
     if reading.requested.is_some() && !has_known_name && header.rest.trim().is_empty() {
-        return refuse("this is not the header of a table", NEEDS_HEADER);
+        return refuse("this line is not a table header", NEEDS_HEADER);
     }
 
     // A repeated name only matters for a column that is read.

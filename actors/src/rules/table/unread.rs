@@ -28,8 +28,8 @@ impl UnreadParts {
         let mut parts = spans.chain(self.patterns.iter().map(|(pattern, place)| (pattern.as_str(), place)));
         match parts.find(|(part, _)| may_name(part, &keys)) {
             Some((_, place)) => {
-                let what = "this server may be meant here, but that cannot be read as its row";
-                Err(TableError::new(place.line(text), what, "see `quartermaster check`"))
+                let what = "this line may refer to the server, but cannot be parsed as an inventory row";
+                Err(TableError::new(place.line(text), what, "run `quartermaster check` for details"))
             }
             None => Ok(()),
         }

@@ -53,7 +53,7 @@ pub(super) fn to_json(text: &str, plain: PlainScalar) -> Result<Zeroizing<String
     if let Some(second) = document.second {
         return Err(TableError::new(
             second.line,
-            "a second document begins here",
+            "a second YAML document starts here",
             "keep one document in the file",
         ));
     }
@@ -65,7 +65,7 @@ pub(super) fn to_json(text: &str, plain: PlainScalar) -> Result<Zeroizing<String
         root.keep_as_written(text);
         writer
             .tree(&root, plain)
-            .ok_or_else(|| TableError::new(1, "it is nested too deeply", "use fewer levels"))?;
+            .ok_or_else(|| TableError::new(1, "the YAML is nested too deeply", "use fewer levels"))?;
     }
     Ok(writer.out)
 }

@@ -41,13 +41,14 @@ pub(super) const CA_KEY: &str = "certificates.ca.key";
 section! {
     #[derive(Debug)]
     pub struct CertificateSettings {
-        /// The servers that may get a certificate. `*` stands for any text. Required.
+        /// Names of the servers that may get a certificate. `*` is a wildcard that matches any text. Required.
         names: Vec<String> = Vec::new(), example "['*.example.net']";
-        /// How long a certificate is valid.
+        /// How long an issued certificate is valid.
         validity: Duration = Duration::from_hours(90 * 24), in Duration::from_mins(1)..=Duration::from_hours(100 * 365 * 24);
-        /// A CA on this machine. Set either this or `vault`.
+        /// Sign certificates with a CA whose certificate and key are files on this machine. Set either `ca` or `vault`.
         ca: Option<LocalCa> = None;
-        /// The PKI of HashiCorp Vault or OpenBao.
+        /// Sign certificates with the PKI secrets engine of HashiCorp Vault or OpenBao, so that the CA's key stays
+        /// there.
         vault: Option<VaultPki> = None;
     }
     and {
@@ -59,9 +60,9 @@ section! {
 section! {
     #[derive(Debug)]
     pub struct LocalCa {
-        /// File with the certificate of the CA, followed by the intermediate ones above it.
+        /// File with the certificate of the signing CA, followed by any intermediate CAs above it.
         certificate: PathBuf = PathBuf::new(), example "/etc/quartermaster/signer.pem";
-        /// File with its private key.
+        /// File with the private key of the signing CA.
         key: PathBuf = PathBuf::new(), example "/etc/quartermaster/signer.key";
     }
 }

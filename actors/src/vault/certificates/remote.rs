@@ -53,13 +53,14 @@ const MAX_SHOWN: usize = 120;
 section! {
     #[derive(Debug)]
     pub struct VaultPki {
-        /// Its address. `http://` is only allowed for this machine.
+        /// URL of Vault. `http://` is only allowed if Vault runs on this machine.
         address: String = String::new(), example "https://vault.example.net:8200";
-        /// The path that signs with a role.
+        /// The API path that signs certificates with a PKI role, in the form `MOUNT/sign/ROLE`.
         path: String = String::new(), example "pki/sign/choria";
-        /// File with a token that may update this path. The token is renewed, and a changed file is read again.
+        /// File with a Vault token that has the `update` capability on `path`. Quartermaster renews the token, and
+        /// reloads the file when it changes.
         token_file: PathBuf = PathBuf::new(), example "/etc/quartermaster/vault.token";
-        /// File with the certificate authorities that verify Vault. Default: those of the system.
+        /// CA file that verifies Vault's TLS certificate. Default: the system's trust store.
         ca: Option<PathBuf> = None, example "/etc/quartermaster/vault-ca.pem";
     }
 }
@@ -190,7 +191,7 @@ impl RemoteCa {
         let answer = self.sign_for(name, csr, shorter, limits).await?;
         if answer.time_beyond(until).is_some() {
             let end = rfc3339(until);
-            return Err(VaultError::PkiAnswer(format!("it does not end by {end}, as was requested")));
+            return Err(VaultError::PkiAnswer(format!("it expires later than {end}, the requested expiry")));
         }
         Ok(answer)
     }
@@ -331,7 +332,7 @@ fn refused(status: u16, body: &[u8]) -> VaultError {
     let mut message = error_text(body);
     if status == 403 {
         message
-            .push_str("; replace the token in `token_file` if it has expired, or allow it to update `path`");
+            .push_str("; replace the token in `token_file` if it has expired, or grant it the `update` capability on `path`");
     }
     VaultError::PkiRefused { status, message }
 }
@@ -339,7 +340,7 @@ fn refused(status: u16, body: &[u8]) -> VaultError {
 impl RemoteAnswer {
     fn of(body: &[u8]) -> Result<Self, VaultError> {
         let reply = serde_json::from_slice(body).map(|VaultReply { data }| data);
-        reply.map_err(|_| VaultError::PkiAnswer("the response is not that of a PKI".to_owned()))
+        reply.map_err(|_| VaultError::PkiAnswer("the response does not come from a PKI secrets engine".to_owned()))
     }
 
     /// How long the certificate outlasts this date, in Unix seconds. `None` if it doesn't.
@@ -379,11 +380,11 @@ impl RemoteAnswer {
         }
 
         if facts.is_authority {
-            return Err("it is that of a CA: use a path such as `pki/sign/ROLE`".to_owned());
+            return Err("it is a CA certificate: use a path such as `pki/sign/ROLE`".to_owned());
         }
         if facts.is_for_brokers {
             return Err(
-                "the server could pose as a broker with it: set `server_flag=false` in the role".to_owned()
+                "the server could use it to impersonate a broker: set `server_flag=false` in the role".to_owned()
             );
         }
 

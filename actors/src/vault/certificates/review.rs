@@ -67,10 +67,11 @@ impl PkiReview {
                 format!("the token expires in {}, and renewal cannot extend that: {remedy}", rounded(left))
             }
             TokenLife::Renewed => {
-                format!("the token shows no period, so it may expire at Vault's maximum TTL: {remedy}")
+                format!("the Vault token does not appear to be periodic, so it may expire at Vault's maximum TTL: \
+                    {remedy}")
             }
-            _ => "the token's expiry was not checked, and it cannot be renewed: allow it `auth/token/lookup-self` \
-                  and `auth/token/renew-self`, as the policy `default` does"
+            _ => "the Vault token cannot be renewed, and its expiry was not checked: grant it \
+                `auth/token/lookup-self` and `auth/token/renew-self`, as Vault's `default` policy does"
                 .to_owned(),
         };
         self.add(VaultSeverity::Warn, VAULT_TOKEN, warning);
@@ -95,8 +96,9 @@ impl PkiReview {
 
         self.tested.push("trial certificate from Vault".to_owned());
         if remote.has_fixed_ttl() {
-            let warning = "Vault's policy allows only the `ttl` of `certificates.validity`, so no server can be put back, \
-                           and none gets a certificate shortly before the CA expires: allow any `ttl`";
+            let warning = "Vault's policy allows only the `ttl` of `certificates.validity`, so renewal rollback \
+                cannot work, and no certificate can be issued shortly before the CA expires: allow any `ttl` in the \
+                policy";
             self.add(VaultSeverity::Warn, VAULT_CA, warning.to_owned());
         }
         if let Some((name, refusal)) = refused.first() {
@@ -108,7 +110,7 @@ impl PkiReview {
 
     fn check_issuer(&mut self, remote: &RemoteCa, limits: &SignerLimits) {
         let [issuer] = limits.issuers.as_slice() else {
-            let warning = "the CA was not checked, because Vault does not show which one signs: see that the role's \
+            let warning = "the CA was not checked, because Vault does not show which issuer signs: check that the role's \
                            `issuer_ref` exists, and that the token may read the role";
             self.add(VaultSeverity::Warn, VAULT_CA, warning.to_owned());
             return;

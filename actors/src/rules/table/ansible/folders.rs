@@ -78,7 +78,7 @@ fn list(folder: &Path, faults: &mut Faults, seen: &mut SeenFiles) -> BTreeMap<St
     let files = std::fs::read_dir(folder).and_then(|entries| entries.map(|entry| entry.map(named)).collect());
     files.unwrap_or_else(|error| {
         if error.kind() != ErrorKind::NotFound {
-            let what = format!("it cannot be read: {error}");
+            let what = format!("the directory cannot be read: {error}");
             faults.about_file(Severity::Error, folder, None, what, "correct the permissions");
         }
         BTreeMap::new()
@@ -113,8 +113,8 @@ fn read(
 fn read_file(path: &Path, layout: &TableLayout, faults: &mut Faults) -> Option<DecodedCells> {
     let text = read_text(path, MAX_FILE, faults)?;
     if is_encrypted(&text) {
-        let what = "it is encrypted, so the rules do not see its variables";
-        let help = "if they need them, use the output of `ansible-inventory --list`";
+        let what = "the file is encrypted with Ansible Vault, so the rules cannot read its variables";
+        let help = "if the rules need them, use the output of `ansible-inventory --list`";
         faults.about_file(Severity::Warning, path, None, what, help);
         return None;
     }
@@ -122,7 +122,7 @@ fn read_file(path: &Path, layout: &TableLayout, faults: &mut Faults) -> Option<D
     let invalid = |defect: RowDefect| {
         let is_map = defect != RowDefect::NotAMap;
         let (what, help) =
-            if is_map { defect.texts() } else { ("it is not a map of variables", "write `name: value`") };
+            if is_map { defect.texts() } else { ("the file is not a map of variables", "write `name: value`") };
         TableError::new(1, what, help)
     };
     let keeps = |name: &str| layout.keeps(name);

@@ -76,7 +76,7 @@ impl AnsibleInventory {
 
             if line.starts_with('[') && !begins_with_range(line) {
                 let help = "write `[group]`, `[group:vars]` or `[group:children]`";
-                return Err(reading.error(line, "this is not a valid section", help));
+                return Err(reading.error(line, "this line is not a valid section header", help));
             }
 
             match section {
@@ -117,7 +117,7 @@ impl AnsibleInventory {
         reading: &mut Reading<'_>,
     ) -> Result<(), TableError> {
         let Some((name, value)) = line.split_once('=') else {
-            return Err(reading.error(line, "this is not a variable", "write `name=value`"));
+            return Err(reading.error(line, "this line is not a variable assignment", "write `name=value`"));
         };
         let parsed = literal::python(value.trim());
 

@@ -34,7 +34,7 @@ const DEFAULT_PRIORITY: i64 = 1;
 /// Maximum nesting of groups.
 const MAX_DEPTH: usize = 64;
 /// Maximum number of hosts that all ranges together add.
-// limit: an inventory: Ansible's ranges may add {} hosts
+// limit: an inventory: Ansible host ranges may add {} hosts
 const MAX_EXPANDED: usize = 1_000_000;
 const INVALID_HOST: Remark = (
     "this is not a host or a range of hosts, so it is skipped",
@@ -176,7 +176,7 @@ impl AnsibleInventory {
 
         Err(TableError::new(
             1,
-            "its groups contain each other, or are nested too deeply",
+            "the inventory's groups contain each other, or are nested too deeply",
             "correct their `children`",
         ))
     }

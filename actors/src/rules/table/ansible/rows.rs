@@ -65,7 +65,7 @@ impl<'t> HostRows<'t> {
         let unresolved = cells.iter().find(|(name, cell)| cell.needs_ansible && table.layout.wants(name));
         if let Some((name, _)) = unresolved {
             let what = format!("`{}` of this host is a template or encrypted", escape_bounded(name, 60));
-            return Err(table.error(first, what, "give variables that the rules read a plain value"));
+            return Err(table.error(first, what, "use plain values for the variables that the rules read"));
         }
 
         cells.extend(group_names.map(|names| (GROUP_NAMES.to_owned(), names)));

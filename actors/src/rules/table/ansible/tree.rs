@@ -17,7 +17,7 @@ use crate::rules::table::{Reading, Remark, TableError, TableLayout, invalid_json
 const GROUP_KEYS: [&str; 3] = ["hosts", "children", "vars"];
 const GROUP_HELP: &str =
     "a group has `hosts`, `children` and `vars`; for a plugin, save the output of `ansible-inventory --list`";
-const UNKNOWN_KEY: Remark = ("this key of a group is unknown, so it is skipped", "put hosts below `hosts`");
+const UNKNOWN_KEY: Remark = ("this group has an unknown key, which is skipped", "put hosts below `hosts`");
 
 /// Whether this JSON has Ansible's groups, and is not an ordinary table with one row for each server.
 /// `layout` says what the site's rules expect: the path of the rows, and the columns that they read.
@@ -109,7 +109,7 @@ impl AnsibleInventory {
         let documents = json::documents(reading.text).map_err(|error| invalid_json(&error))?;
         let top = match documents.as_slice() {
             [document] if document.starts_with('{') => entries(document).unwrap_or_default(),
-            _ => return Err(TableError::new(1, "it is not one map of groups", GROUP_HELP)),
+            _ => return Err(TableError::new(1, "the inventory is not a single map of groups", GROUP_HELP)),
         };
 
         let mut inventory = Self::new();
