@@ -5,11 +5,11 @@
 #   docker run --restart unless-stopped --init=false --stop-timeout 240 --read-only --tmpfs /tmp \
 #     -v ./site:/etc/quartermaster:ro -v quartermaster-state:/var/lib/quartermaster -p 127.0.0.1:8322:8322 quartermaster:0.6.0
 #
-# /etc/quartermaster holds provisioner.yaml, choria.cfg, the keys they name and the helper, readable for user 8322. In
-# provisioner.yaml: `listen: 0.0.0.0:8322`, `logfile: stdout`, `state_dir: /var/lib/quartermaster`. If the helper needs more than a
+# /etc/quartermaster holds provisioner.yaml, choria.cfg, their credentials and the helper, readable by user 8322. In
+# provisioner.yaml, set `listen: 0.0.0.0:8322`, `logfile: stdout`, `state_dir: /var/lib/quartermaster`. If the helper needs more than a
 # shell, add it in your own image, FROM this one.
 
-# A release pins it by digest.
+# Release builds pin the base image by digest.
 ARG BASE=debian:bookworm-slim
 FROM ${BASE}
 ARG TARGETARCH
@@ -24,7 +24,7 @@ USER 8322:8322
 WORKDIR /var/lib/quartermaster
 VOLUME /var/lib/quartermaster
 EXPOSE 8322
-# Stops cleanly: no server is left between configure and restart.
+# Shuts down gracefully, so that no server is left configured but not restarted.
 STOPSIGNAL SIGTERM
 # Checks that the process makes progress. /readyz also checks the connection to the broker.
 # Neither answers until the whole journal is loaded. The start period ends with the first success.

@@ -1,35 +1,37 @@
 image:
   repository: quartermaster
-  # The chart's appVersion, if empty. Put a tag such as 1.10 or 007 in quotes, or YAML drops its zeros.
+  # Defaults to the chart's appVersion. Put a tag such as 1.10 or 007 in quotes, or YAML drops its zeros.
   tag: ""
 
 # For a private registry, such as [{name: registry}].
 imagePullSecrets: []
 
-# A Secret whose keys become the files in /etc/quartermaster: provisioner.yaml, choria.cfg, the keys they name, and the helper.
+# A Secret whose keys become the files in /etc/quartermaster: provisioner.yaml, choria.cfg, the credentials that they
+# refer to, and the rules or the helper.
 secret: quartermaster
 
-# For more than one, set cluster.mode in provisioner.yaml, and no identity in choria.cfg, as `init --kubernetes` does.
+# For more than one replica, set cluster.mode in provisioner.yaml, and leave identity unset in choria.cfg.
+# `quartermaster init --kubernetes` does both.
 replicas: 1
 
 # Parallel or OrderedReady. With OrderedReady, a pod that is not ready, such as one with a wrong password, is never replaced.
-# If empty: that of the existing StatefulSet, which can't change it, or else Parallel. `helm template` and Argo CD don't see
-# the existing one, so set it there.
+# Defaults to the policy of the existing StatefulSet, where the field is immutable, or else to Parallel. `helm template` and
+# Argo CD can't look up the existing StatefulSet, so set this value explicitly when you use them.
 podManagementPolicy: ""
 
-# The volume of each instance for its state.
+# The persistent volume in which each pod keeps its state.
 storage:
   size: 1Gi
-  # The cluster's default, if empty.
+  # The storage class. Defaults to the cluster's default class.
   class: ""
 
 resources: {}
 
-# Variables of the container, such as [{name: MCOLLECTIVE_CERTNAME, value: quartermaster.mcollective}].
+# Environment variables of the container, such as [{name: MCOLLECTIVE_CERTNAME, value: quartermaster.mcollective}].
 env: []
 envFrom: []
 
-# Further volumes of the pod, and where the container has them. The names site, state and tmp are taken.
+# Additional volumes and volume mounts. The names site, state and tmp are reserved.
 extraVolumes: []
 extraVolumeMounts: []
 
@@ -37,10 +39,10 @@ extraVolumeMounts: []
 # The chart grants the account no permissions, so bind your own role to it.
 serviceAccount:
   create: false
-  # With `create`, the release's name if empty. Without `create`, an account that already exists.
+  # With `create`, this defaults to the release name. Without `create`, it must name an existing service account.
   name: ""
 
-# Where the pods run.
+# Pod scheduling.
 affinity: {}
 nodeSelector: {}
 tolerations: []
@@ -48,6 +50,6 @@ tolerations: []
 # Limits how many pods are evicted at once, such as by `kubectl drain`.
 podDisruptionBudget:
   enabled: false
-  # A number or a percentage for one of the two. Without either, one pod may be unavailable.
+  # Set one of these two to a number or a percentage. If neither is set, one pod may be unavailable.
   maxUnavailable: null
   minAvailable: null

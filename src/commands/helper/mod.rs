@@ -62,33 +62,35 @@ const RELEVANT_KEYS: [&str; 4] = ["helper", "features", "rules", "certificates"]
 #[derive(Debug, Clone, clap::Args)]
 #[command(
     group = clap::ArgGroup::new("whom").required(true),
-    after_help = "Nothing is sent to any server, but without --dry-run the helper has all its side effects. It succeeds if the server would come into service with the reply; deferring and stopping a server are valid replies."
+    after_help = "Nothing is sent to any server, but without --dry-run the helper runs with all its side \
+         effects. The command succeeds if the rules or the helper produce a working configuration, or if they \
+         defer or shut down the server."
 )]
 pub struct HelperTestArgs {
-    /// YAML configuration file; only the settings of the helper must be valid [default: that of `init` in
-    /// this folder, else that of the service]
+    /// YAML configuration file; only the helper's settings must be valid [default: provisioner/provisioner.yaml
+    /// if it exists, else /etc/quartermaster/provisioner.yaml]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Choria client configuration file, by whose network the reply is judged; without one, most problems are
-    /// only warnings
+    /// Choria client configuration file, used to check that the result works on your network; without it, most
+    /// problems are only warnings
     #[arg(long, value_name = "FILE")]
     pub choria_config: Option<PathBuf>,
-    /// Use this recorded input for the helper, unchanged (- is standard input)
+    /// Pass this JSON file to the helper as its input, unchanged (- is standard input)
     #[arg(long, value_name = "FILE", group = "whom")]
     pub server: Option<PathBuf>,
-    /// Use this server's real input if an instance has it, otherwise a sample with invented facts
+    /// Test this server, with its real data if a running instance has it, otherwise with sample facts
     #[arg(long, value_name = "NAME", group = "whom")]
     pub identity: Option<String>,
-    /// Use the sample without asking an instance
+    /// Use sample facts without querying a running instance
     #[arg(long, requires = "identity", conflicts_with = "server")]
     pub sample: bool,
-    /// Tell the helper that the run is dry, as `diff` does; needs `helper_dry_run`
+    /// Tell the helper that this is a dry run, as `diff` does; needs `helper_dry_run`
     #[arg(long)]
     pub dry_run: bool,
     /// Show tokens, keys, passwords and the helper's arguments
     #[arg(long)]
     pub show_secrets: bool,
-    /// One JSON object instead of text
+    /// Print one JSON object instead of text
     #[arg(long)]
     pub json: bool,
 }
@@ -98,10 +100,11 @@ pub struct HelperTestArgs {
 enum TestError {
     #[error("cannot read {}", .file.display())]
     Read { file: PathBuf, source: std::io::Error },
-    #[error("{} is not helper input: it must be a JSON object with a string `identity`", .file.display())]
+    #[error("{} is not valid helper input: it must be a JSON object with a string `identity`", .file.display())]
     Input { file: PathBuf, source: serde_json::Error },
     #[error(
-        "the helper might ignore --dry-run: if it has no side effects in dry runs, set `helper_dry_run: true`; see docs/helpers.md#dry-runs"
+        "cannot use --dry-run, because the helper might ignore it. If the helper has no side effects in dry \
+         runs, set `helper_dry_run: true`; see docs/helpers.md#dry-runs"
     )]
     DryRunNotAllowed,
     #[error("--identity")]
@@ -110,7 +113,7 @@ enum TestError {
     Ambiguous(#[from] crate::operate::AmbiguousName),
     #[error(transparent)]
     Sample(#[from] sample::SampleError),
-    #[error("cannot start")]
+    #[error("cannot start the test")]
     Runtime(#[from] std::io::Error),
     #[error(transparent)]
     Json(#[from] serde_json::Error),
@@ -245,7 +248,7 @@ fn test(args: &HelperTestArgs, config: &Config, rules: Option<&Rules>) -> Result
         (None, HelperProtocol::Provider) => {
             let words = HelperWords::new(&settings.program, &settings.arguments);
             let reply = call_provider(config, settings.timeout, &input, &mut report);
-            reply.map_err(|why| format!("helper `{}` returned no decision: {why}", words.name()))
+            reply.map_err(|why| format!("helper `{}` returned no valid response: {why}", words.name()))
         }
     };
 
@@ -288,7 +291,7 @@ fn judge(
     };
     let mut outcome = outcome::outcome(reply, server, &site);
     if would_sign && outcome.decision == HelperDecision::Configure {
-        outcome.warnings.push("the dry run has no `certificate`, so signing was not tested".to_owned());
+        outcome.warnings.push("the helper returned no `certificate` in this dry run, so signing was not tested".to_owned());
     }
 
     let name = server.identity.as_str();
@@ -329,13 +332,14 @@ fn judge(
     let is_judged = knows_callers && config.renewal.enabled && outcome.decision == HelperDecision::Configure;
     if is_judged && quartermaster_actors::internal::call_back_obstacle(&networks, reply).is_some() {
         let warning =
-            "only new machines get this reply: for a running server, it fails without `reprovision --force`";
+            "this configuration would prevent renewal, so only new servers receive it; reprovisioning a running \
+             server with it fails unless you use `reprovision --force`";
         outcome.warnings.push(warning.to_owned());
     }
 
     if report.took * 2 > timeout {
         outcome.warnings.push(format!(
-            "it took {}, more than half of helper_timeout ({})",
+            "the run took {}, more than half of `helper_timeout` ({})",
             rounded(report.took),
             rounded(timeout)
         ));
@@ -405,7 +409,7 @@ fn input(
             Err(NoInput::Unavailable(why)) => (sample()?, InputOrigin::Invented(why)),
         }
     } else {
-        (sample()?, InputOrigin::Invented("without --choria-config, no instance can be asked".to_owned()))
+        (sample()?, InputOrigin::Invented("without --choria-config, no running instance can be queried".to_owned()))
     };
 
     // A helper program only gets `machine`, the verified host key, with admission, which ties each name to
@@ -515,5 +519,5 @@ async fn provision(
     };
 
     report.answered(Some(&Zeroizing::new(outputs.to_json())));
-    reply_of_outputs(&outputs).map_err(|error| format!("the outputs are invalid: {error}"))
+    reply_of_outputs(&outputs).map_err(|error| format!("the provider's outputs are invalid: {error}"))
 }

@@ -158,7 +158,7 @@ pub fn outcome(reply: &HelperReply, server: &ServerInput, site: &ReplyContext<'_
             outcome.warnings.push("`defer` and `shutdown` are both true: only `defer` is used".to_owned());
         }
         if reply.msg.is_empty() {
-            outcome.warnings.push("`defer` without `msg`: the log will not show a reason".to_owned());
+            outcome.warnings.push("`defer` is set without `msg`: the log will not show a reason".to_owned());
         }
         return outcome;
     }
@@ -215,7 +215,7 @@ pub(crate) fn missing_policy(reply: &HelperReply, logins: &[PolicyCaller]) -> Op
     let names =
         Vec::from_iter(denied.iter().filter_map(|login| login.id.as_deref()).collect::<BTreeSet<_>>());
     let whom = if names.is_empty() { String::new() } else { format!(" for {}", names.join(" and ")) };
-    let unless = if has_own_files { " unless its own policies allow that" } else { "" };
+    let unless = if has_own_files { " unless the policy files on the server allow that" } else { "" };
     Some(format!(
         "`action_policies` has no `choria_provision.policy` that allows `reprovision`{whom}, with tabs between its fields, so the server cannot be renewed{unless}; see docs/policies.md"
     ))
@@ -367,7 +367,7 @@ impl HelperOutcome {
         let text = format!("upgrade to {}: {problem}", reply.upgrade);
         if site.upgrades_optional {
             self.warnings
-                .push(format!("{text}; upgrades are optional, so it is configured without the upgrade"));
+                .push(format!("{text}; upgrades are optional, so the server would be configured without the upgrade"));
         } else {
             self.errors.push(text);
         }

@@ -20,7 +20,7 @@ use serde_json::Value;
 use super::outcome::{HelperDecision, HelperOutcome};
 use crate::redact::{REDACTED, redact};
 
-const REAL_RUN_NOTE: &str = "note: this was a real run, with any side effects; see --dry-run";
+const REAL_RUN_NOTE: &str = "note: this was a real run, so the helper may have had side effects; see --dry-run";
 const DRY_RUN_NOTE: &str = "note: this was a dry run";
 
 /// How the process ended.
@@ -204,7 +204,7 @@ impl HelperReport {
     pub fn screen(&self, terminal: Terminal, rows: usize) -> String {
         let top = fold_for_stdout(&[self.heading(), self.explanation()].concat().join("\n")) + "\n";
         let end = fold_for_stdout(&self.conclusion().join("\n")) + "\n";
-        let more = "  … add `| less` for the input and the whole reply\n";
+        let more = "  … add `| less` to see the input and the full result\n";
 
         let room = rows.saturating_sub(terminal.height(&end) + terminal.height(more));
         let body = terminal.clip(&format!("{top}{}", self.settings()), room);
@@ -249,7 +249,7 @@ impl HelperReport {
             let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             let _ = writeln!(text, "  {} = {}", printable(name), printable(&value));
         }
-        if text.is_empty() { text } else { format!("\nreply\n{text}") }
+        if text.is_empty() { text } else { format!("\nresult\n{text}") }
     }
 
     /// The last line is the verdict.
@@ -258,7 +258,7 @@ impl HelperReport {
         lines.extend(self.dry_run.map(|is_dry| if is_dry { DRY_RUN_NOTE } else { REAL_RUN_NOTE }.to_owned()));
         if let Some(why) = &self.invented_because {
             lines.push(format!(
-                "note: the facts are invented, so a real server may get something else ({})",
+                "note: this test used sample facts, so the real server may get a different result ({})",
                 printable(why)
             ));
         }
@@ -274,21 +274,22 @@ impl HelperReport {
             HelperEnd::Signal(signal) => format!("killed by signal {signal}"),
             HelperEnd::TimedOut => "stopped after the timeout".to_owned(),
             HelperEnd::TooMuchOutput => "stopped because of too much output".to_owned(),
-            HelperEnd::Answered => "answered".to_owned(),
-            HelperEnd::NotAnswered => "no reply".to_owned(),
-            HelperEnd::Unknown => "end unknown".to_owned(),
+            HelperEnd::Answered => "completed".to_owned(),
+            HelperEnd::NotAnswered => "no response".to_owned(),
+            HelperEnd::Unknown => "exit status unknown".to_owned(),
         }
     }
 
     const fn verdict(&self) -> &'static str {
         match self.outcome.decision {
             HelperDecision::Configure if self.outcome.is_unconfirmable => {
-                "not good: the server would be configured, but could never be confirmed or renewed"
+                "not good: the server would be configured, but Quartermaster could never confirm that it is in \
+                 service, or renew it"
             }
             HelperDecision::Configure => "good: the server would be configured and restarted",
             HelperDecision::Defer => "good: the server would be deferred",
-            HelperDecision::Shutdown => "good: the server would be stopped",
-            HelperDecision::Upgrade => "good: the server would be upgraded, and then return",
+            HelperDecision::Shutdown => "good: the server would be shut down",
+            HelperDecision::Upgrade => "good: the server would be upgraded, and then return to provisioning mode",
             HelperDecision::Fail => "not good: the server would not come into service",
         }
     }

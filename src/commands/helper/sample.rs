@@ -34,7 +34,7 @@ const DAY: i64 = 24 * 60 * 60;
 pub enum SampleError {
     #[error(transparent)]
     Key(#[from] ThrowawayError),
-    #[error("failed to write the sample server's input")]
+    #[error("failed to generate the helper input for the sample server")]
     Json(#[from] serde_json::Error),
     #[error("failed to sort the sample server's inventory")]
     Inventory(#[from] json::JsonError),

@@ -20,10 +20,11 @@ use crate::commands::site::{Description, DescriptionError, FolderArgs, Site, Sit
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "It overwrites nothing, except for the logins that --renew replaces. docs/production.md#the-files explains each file."
+    after_help = "`init` never overwrites a file, except for the credentials that --renew replaces. \
+         docs/production.md#the-files explains each file."
 )]
 pub struct InitArgs {
-    /// The broker as servers reach it, or three of them, separated by commas
+    /// Address at which servers reach the broker; for a cluster, three addresses separated by commas
     #[arg(
         long,
         value_name = "HOST[:PORT]",
@@ -32,7 +33,7 @@ pub struct InitArgs {
         conflicts_with = "renew"
     )]
     broker: Vec<String>,
-    /// The servers that may join; * stands for any text
+    /// Names of the servers that may enroll; * is a wildcard
     #[arg(
         long,
         value_name = "PATTERN",
@@ -41,53 +42,54 @@ pub struct InitArgs {
         conflicts_with = "renew"
     )]
     names: Vec<String>,
-    /// Use certificates instead of tokens
+    /// Authenticate with X.509 certificates instead of JWTs
     #[arg(long, conflicts_with_all = ["issuer", "renew"])]
     certificates: bool,
-    /// Let this Vault or OpenBao sign the certificates of servers
+    /// Sign server certificates with this Vault or OpenBao
     #[arg(long, value_name = "URL", conflicts_with_all = ["issuer", "renew"])]
     vault: Option<String>,
-    /// Bind each name to one machine, and give new names only to machines with an invitation
+    /// Bind each server name to an SSH host key, and require an invitation (join token) for new names
     #[arg(long, conflicts_with = "renew")]
     admission: bool,
-    /// Also create a mesh with this broker, or with three; every server joins it
+    /// Also create a mesh, which manages files on every server, with this NATS broker or cluster of three
     #[arg(long, value_name = "[tls://]HOST:PORT,...", conflicts_with = "renew")]
     mesh: Option<String>,
-    /// The folder for the files
+    /// The site directory, in which the files are created
     #[arg(long, value_name = "DIR", default_value = ".")]
     dir: PathBuf,
-    /// Prepare the provisioner's files for the packaged service, in /etc/quartermaster
+    /// Generate the provisioner's files for the systemd service, which reads them from /etc/quartermaster
     #[arg(long, conflicts_with = "renew")]
     service: bool,
-    /// Prepare the provisioner's files for the replicas of the Helm chart
+    /// Generate the provisioner's files for the Helm chart
     #[arg(long, conflicts_with_all = ["renew", "service"])]
     kubernetes: bool,
-    /// Let provisioning.jwt name this domain, whose SRV records name the brokers
+    /// Let servers in provisioning mode find the brokers through the SRV records of this domain
     #[arg(long, value_name = "DOMAIN", conflicts_with_all = ["renew", "jwt"])]
     srv_domain: Option<String>,
-    /// Where the broker's files will be [default: where they are written; with --service, --ca or several
-    /// brokers /etc/choria/broker]
+    /// Directory from which the broker will read its files [default: where they are written, or /etc/choria/broker
+    /// with --service, --kubernetes, --issuer, --ca or several brokers]
     #[arg(long, value_name = "DIR", conflicts_with = "renew")]
     broker_folder: Option<PathBuf>,
-    /// The address of the web page
+    /// Listen address of the web UI
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8322", conflicts_with = "renew")]
     listen: SocketAddr,
-    /// How long the logins of provisioner, brokers and client are valid
+    /// How long the credentials of the provisioner, the brokers and the operators are valid
     #[arg(long, value_name = "TIME", default_value = "2y", value_parser = Description::parse_validity)]
     validity: Duration,
-    /// Replace these logins with new ones for the same keys; needs the keys in offline/, --issuer or --ca
+    /// Renew the credentials of the provisioner, the brokers and the operators, keeping their keys; needs offline/,
+    /// --issuer or --ca
     #[arg(long)]
     renew: bool,
     /// File with the seed of the network's issuer
     #[arg(long, value_name = "FILE", help_heading = "An existing network")]
     issuer: Option<PathBuf>,
-    /// File with the certificate of the network's CA, followed by those above it
+    /// File with the certificate of the network's CA, followed by the rest of its chain
     #[arg(long, value_name = "FILE", help_heading = "An existing network")]
     ca: Option<PathBuf>,
-    /// File with the key of that CA [default: the same name with .key, else the same file]
+    /// File with the CA's private key [default: the --ca file with the extension .key, else the --ca file itself]
     #[arg(long, value_name = "FILE", requires = "ca", help_heading = "An existing network")]
     ca_key: Option<PathBuf>,
-    /// With --issuer: file with the CA that verifies the brokers
+    /// With --issuer: file with the CA certificate that verifies the brokers
     #[arg(
         long,
         value_name = "FILE",
@@ -96,13 +98,13 @@ pub struct InitArgs {
         help_heading = "An existing network"
     )]
     broker_ca: Option<PathBuf>,
-    /// File with the provisioning password that the brokers have already
+    /// File with the provisioning password that the brokers already use
     #[arg(long, value_name = "FILE", conflicts_with = "renew", help_heading = "An existing network")]
     password_file: Option<PathBuf>,
-    /// The provisioning.jwt that images have already
+    /// The provisioning.jwt that your machine images already contain
     #[arg(long, value_name = "FILE", conflicts_with = "renew", help_heading = "An existing network")]
     jwt: Option<PathBuf>,
-    /// With --ca: file with the certificate that verifies it
+    /// With --ca: file with the certificate that verifies the --jwt file
     #[arg(
         long,
         value_name = "FILE",

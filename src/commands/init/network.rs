@@ -22,7 +22,8 @@ use crate::commands::site::{Site, SiteError};
 /// Fills `site.shared`, the values on which all files of the site have to agree.
 pub(super) fn prepare(args: &InitArgs, site: &mut Site) -> Result<(), SiteError> {
     if args.issuer.is_some() && args.ca.is_some() {
-        let why = "use either --issuer or --ca; --broker-ca verifies the brokers of an issuer";
+        let why = "use either --issuer or --ca, not both. To verify the brokers' certificates in a network with \
+             an issuer, use --broker-ca";
         return Err(SiteError::Usage(why.to_owned()));
     }
     if args.jwt.is_some() && args.issuer.is_none() && args.jwt_cert.is_none() {
@@ -60,7 +61,7 @@ pub(super) fn prepare(args: &InitArgs, site: &mut Site) -> Result<(), SiteError>
 fn read_password(file: &Path) -> Result<Zeroizing<String>, SiteError> {
     let password = Zeroizing::new(read(file)?.trim().to_owned());
     if password.is_empty() || password.contains(char::is_control) {
-        return Err(unusable(file, "it must have one line with the password"));
+        return Err(unusable(file, "it must contain only the password, on one line"));
     }
     Ok(password)
 }
@@ -108,7 +109,7 @@ fn read_image_key(file: &Path) -> Result<String, SiteError> {
     match only_certificates(&text) {
         Some(certificates) => Ok(certificates),
         None if text.contains("PRIVATE KEY") => {
-            Err(unusable(file, "it is a private key; use its certificate"))
+            Err(unusable(file, "it is a private key; pass the matching certificate to --jwt-cert"))
         }
         None => Ok(text.to_string()),
     }
@@ -133,7 +134,8 @@ fn use_image(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteEr
     if args.admission && !reports_evidence {
         return Err(unusable(
             file,
-            format!("--admission needs one that was made with `--facts {FACTS_FILES}`"),
+            format!("servers would not report their host key attestation. For --admission, create \
+                 provisioning.jwt with `--facts {FACTS_FILES}`"),
         ));
     }
 

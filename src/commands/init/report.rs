@@ -11,17 +11,17 @@ use crate::commands::site::Site;
 use crate::commands::site::report::{CREATE_SECRET, broker_commands, chained, peer_warning, srv_records};
 
 const PUPPET_WARNING: &str = "\
-Warning: provisioning.jwt captures every running server whose configuration lacks
-`plugin.choria.server.provision = false`. At its next restart, its settings and policies are replaced.
-If Puppet manages your servers, keep this order, see docs/switching.md#a-network-that-puppet-manages:
+Warning: a running server that gets provisioning.jwt enters provisioning mode at its next restart, unless its
+configuration has `plugin.choria.server.provision = false`. Provisioning replaces its settings and policies.
+If Puppet manages your servers, follow these steps in order, see docs/switching.md#a-network-that-puppet-manages:
   1. Set `plugin.choria.server.provision = false` on all servers.
   2. Put their settings and policies into provisioner/rules.yaml.
-  3. Set `manage_server_config: false` for the servers that Quartermaster is to take over.
-  4. Only then give those servers provisioning.jwt.";
+  3. Set `manage_server_config: false` for the servers that Quartermaster should take over.
+  4. Only then copy provisioning.jwt to those servers.";
 
 pub(super) fn report(args: &InitArgs, site: &Site) -> String {
     let kind = if site.description.uses_tokens() { "tokens" } else { "certificates" };
-    let mut text = vec![format!("Created the files of a network with {kind} in {}:\n", site.dir.display())];
+    let mut text = vec![format!("Created the files for a Choria network with {kind} in {}:\n", site.dir.display())];
 
     text.extend(folders(args, site));
     text.extend(warnings(args, site).iter().map(|warning| format!("\n{warning}")));
@@ -39,44 +39,48 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
         description.brokers.first().map(|broker| description.broker_home(dir, broker)).unwrap_or_default();
     let broker = match description.brokers.len() {
         _ if description.joined && files.has("broker/image.public") => {
-            format!("copy image.public to {home} of each broker, and add the lines of additions.conf")
+            format!("on each broker, copy image.public to {home} and add the lines of additions.conf to its \
+                 configuration")
         }
         _ if description.joined => {
-            "add the lines of additions.conf to each broker, which also needs JetStream".to_owned()
+            "add the lines of additions.conf to each broker's configuration; the brokers also need JetStream".to_owned()
         }
-        1 => format!("for the broker, as {home}"),
-        _ => format!("one folder for each broker, as {home}"),
+        1 => format!("the broker's configuration and credentials, to be used from {home}"),
+        _ => format!("one directory for each broker, to be copied to {home} on its machine"),
     };
 
     let provisioner = format!(
-        "for Quartermaster, as {}; rules.yaml decides what servers become",
+        "Quartermaster's files, to be used from {}; edit rules.yaml to configure your servers",
         description.provisioner_home(dir)
     );
 
     let image = match (files.has("image/provisioning.jwt"), args.admission) {
-        (_, true) => "for the image of every server; docs/admission.md says where each file goes",
+        (_, true) => "files for the machine image of every server; docs/admission.md says where each file goes",
         (true, false) => {
-            "provisioning.jwt is for every server, in /etc/choria; any machine that has it can join under an allowed name"
+            "copy provisioning.jwt to /etc/choria on every server; any machine with this file can enroll under \
+             an allowed name"
         }
-        (false, false) => "quartermaster-evidence binds names to machines, see docs/admission.md",
+        (false, false) => "quartermaster-evidence attests a server's SSH host key, so that its name can be \
+             bound to that key, see docs/admission.md",
     };
 
     let folders = [
-        ("site.yaml", "describes the network; change it with `quartermaster site`, and keep this folder"),
+        ("site.yaml", "describes the deployment; keep this directory, and make changes with `quartermaster site`"),
         ("broker/", broker.as_str()),
         ("provisioner/", &provisioner),
         ("image/", image),
-        ("", "quartermaster-rescue lets a server that is locked out return, see docs/rescue.md"),
-        ("client/", "for you: client/choria ping"),
-        ("vault/", "setup.sh moves the CA for servers into Vault"),
-        ("offline/", "the keys of the whole network: move them off this machine; only new logins need them"),
+        ("", "quartermaster-rescue returns a locked-out server to provisioning mode, see docs/rescue.md"),
+        ("client/", "your admin credentials; try them with: client/choria ping"),
+        ("vault/", "setup.sh moves the intermediate CA that signs server certificates into Vault"),
+        ("offline/", "the network's root keys: move them off this machine; enrolling and renewing servers \
+             doesn't need them"),
     ];
 
     let mut written = folders.to_vec();
     // The line without a name continues that of `image/`, and always stays.
     written.retain(|(folder, _)| files.names().any(|name| name.starts_with(folder)));
     if args.mesh.is_some() {
-        written.push(("mesh/", "the keys of the mesh and the files of its brokers, see docs/mesh/index.md"));
+        written.push(("mesh/", "the keys of the mesh and the configuration of its brokers, see docs/mesh/index.md"));
     }
     let line = |(name, about): (&str, &str)| {
         // Folded without its name, the description continues in its own column.
@@ -94,11 +98,12 @@ fn warnings(args: &InitArgs, site: &Site) -> Vec<String> {
         warnings.push(format!("Publish these records in DNS:\n  {}", srv_records(site).join("\n  ")));
     }
     if args.ca.is_some() && args.vault.is_none() {
-        let warning = "Keep the key of your CA offline. provisioner/signer.key is only a copy of it if it allows no CA below it.";
+        let warning = "Keep the private key of your CA offline. provisioner/signer.key is the key of a new \
+             intermediate CA, or a copy of your CA's key if your CA does not allow intermediate CAs.";
         warnings.push(warning.to_owned());
     }
     if site.shared.trusted.is_none() {
-        warnings.push("Without --broker-ca, the certificates of the brokers are not verified.".to_owned());
+        warnings.push("The brokers' TLS certificates will not be verified, because you did not pass --broker-ca.".to_owned());
     }
     if site.description.joined {
         warnings.push(PUPPET_WARNING.to_owned());

@@ -58,20 +58,20 @@ pub(super) fn broker(goal: &PhaseGoal, name: &str, handshake: io::Result<Handsha
     let root = goal.root.as_ref()?;
     let handshake = match handshake {
         Ok(handshake) => handshake,
-        Err(error) => return behind(format!("no TLS handshake: {error}")),
+        Err(error) => return behind(format!("the TLS handshake failed: {error}")),
     };
 
     let accepts_retired = goal.retired_root.as_ref().is_some_and(|retired| handshake.accepts(retired));
     let lack = if goal.brokers_verify && !handshake.accepts(root) {
         format!("does not accept the {} CA", goal.side)
     } else if goal.brokers_present && !handshake.presents(root) {
-        format!("has no certificate of the {} CA", goal.side)
+        format!("has no certificate from the {} CA", goal.side)
     } else if accepts_retired {
         format!("still accepts the {} CA", goal.side.other())
     } else {
         return None;
     };
-    behind(format!("{lack}; copy its files and restart it"))
+    behind(format!("{lack}; copy its files from the site directory and restart it"))
 }
 
 /// The instances that are behind. All that the site names (`described`) or the cluster misses must answer.
@@ -99,11 +99,11 @@ pub(super) fn instances(goal: &PhaseGoal, survey: &Survey, described: &[String])
         add(name, why);
     }
     for name in unheard {
-        add(name, "does not answer");
+        add(name, "is not responding");
     }
 
     if survey.instances.is_empty() && survey.failed.is_empty() {
-        add(UNLISTED, survey.gap.as_deref().unwrap_or("does not answer"));
+        add(UNLISTED, survey.gap.as_deref().unwrap_or("is not responding"));
     }
     behind
 }
@@ -116,13 +116,14 @@ fn instance_lacks(goal: &PhaseGoal, own: &InstanceKeys) -> Option<String> {
 
     let has_tokens = own.keys.token == goal.token && own.previous_token == goal.previous_token;
     if goal.token.is_some() && !has_tokens {
-        return Some("runs with the tokens of another phase; copy its files and restart it".to_owned());
+        return Some("uses the provisioning tokens of another phase; install the current provisioner/ files and \
+             restart it".to_owned());
     }
     // `login_signer` has signed the instance's own certificate, while `signer` signs for the servers.
     if goal.login_signer.is_some() && own.login_signer != goal.login_signer {
-        return Some(format!("has no certificate of the {} CA; copy its files", goal.side));
+        return Some(format!("has no certificate from the {} CA; install the current provisioner/ files", goal.side));
     }
-    lacks(goal, &own.keys).map(|lack| format!("{lack}; copy its files"))
+    lacks(goal, &own.keys).map(|lack| format!("{lack}; install the current provisioner/ files"))
 }
 
 /// The first way in which the keys of an instance or a server miss the goal.
@@ -133,11 +134,11 @@ fn lacks(goal: &PhaseGoal, keys: &KeySet) -> Option<String> {
     if goal.root.as_ref().is_some_and(|root| !trusts(root)) {
         Some(format!("does not trust the {} CA", goal.side))
     } else if goal.signer.is_some() && keys.signer != goal.signer {
-        Some(format!("does not use the {} signer", goal.side))
+        Some(format!("does not use the {} signing key", goal.side))
     } else if goal.retired_root.as_ref().is_some_and(trusts) {
         Some(format!("still trusts the {} CA", goal.side.other()))
     } else if goal.token.is_some() && keys.token != goal.token {
-        Some(format!("has not shown the {} provisioning.jwt", goal.side))
+        Some(format!("has not been provisioned with the {} provisioning.jwt", goal.side))
     } else {
         None
     }
@@ -163,7 +164,7 @@ pub(super) fn servers(goal: &PhaseGoal, survey: &Survey) -> Vec<Behind> {
         }
 
         let why = format!(
-            "waits in provisioning mode; give it the {} provisioning.jwt and restart Choria",
+            "is waiting in provisioning mode; copy the {} provisioning.jwt to it and restart Choria",
             goal.side
         );
         behind.extend(waiting.into_iter().map(|name| Behind::new(MemberKind::Server, name, &why)));
@@ -177,7 +178,8 @@ pub(super) fn servers(goal: &PhaseGoal, survey: &Survey) -> Vec<Behind> {
 
 /// A record only says what a server was sent. Its answer shows that it still gets in with that.
 fn silent(survey: &Survey, host: &HostKeys) -> Option<Behind> {
-    let why = "does not answer, so it may be locked out; switch it on, or forget it";
+    let why = "is not responding, so it may be locked out; start it, or run `quartermaster forget` if it was \
+         decommissioned";
     (survey.is_fresh && host.is_silent).then(|| Behind::new(MemberKind::Server, &host.name, why))
 }
 
@@ -188,14 +190,15 @@ pub(super) fn server(goal: &PhaseGoal, host: &HostKeys) -> Option<Behind> {
     }
     // A call would replace the configuration of a server that somebody else manages.
     if host.is_foreign {
-        return Some(behind("was not provisioned here; if it should be, use `reprovision --expiry-unknown`"));
+        return Some(behind("was not provisioned by this deployment; to take it over, use `reprovision \
+             --expiry-unknown`"));
     }
 
     let lack = match host.provisioned {
-        None => Some("has unknown keys".to_owned()),
+        None => Some("uses keys that Quartermaster has no record of".to_owned()),
         // In a rollback, the server may have been given the other provisioning.jwt since it last showed one.
         Some(at) if goal.provisioned_after.is_some_and(|after| at <= after) => {
-            Some("has not shown its provisioning.jwt since the rollback".to_owned())
+            Some("has not been provisioned since the rollback, so its provisioning.jwt is unknown".to_owned())
         }
         Some(_) => lacks(goal, &host.keys),
     };
@@ -205,12 +208,12 @@ pub(super) fn server(goal: &PhaseGoal, host: &HostKeys) -> Option<Behind> {
         if matches!(host.state, HostState::Serving | HostState::Absent) {
             return None;
         }
-        return Some(behind("has not been seen serving since its last change"));
+        return Some(behind("has not been confirmed in service since it was last provisioned"));
     };
 
     let why = match &host.obstacle {
         Some(obstacle) => format!("{lack}; {obstacle}"),
-        None if host.is_requested => format!("{lack}; it waits for its call"),
+        None if host.is_requested => format!("{lack}; it is queued for reprovisioning"),
         None => lack,
     };
     Some(Behind { needs_call: !host.is_requested, ..behind(&why) })

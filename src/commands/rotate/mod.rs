@@ -39,17 +39,18 @@ use crate::operate::compat::json::with_exit;
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "`continue` fails while any part of the network is behind. `status` only reports that."
+    after_help = "`continue` fails while any broker, instance or server lacks the keys of the current phase. \
+         `status` lists them without changing anything."
 )]
 pub struct RotateArgs {
-    /// The key to replace, or what to do with the rotation that is under way
+    /// The key to rotate, or what to do with the rotation in progress
     #[arg(value_enum)]
     action: RotateAction,
-    /// Keep looking until the phase is complete, for 30m or this time
+    /// Wait until the phase is complete, for at most this time (30m without a value)
     #[arg(long, value_name = "TIME", num_args = 0..=1, require_equals = true)]
     #[arg(default_missing_value = "30m", value_parser = parse_duration)]
     wait: Option<Duration>,
-    /// End the phase although servers are behind, and name them. They may be locked out
+    /// End the phase even if some servers don't have its keys yet, and list them. They may be locked out
     #[arg(long, value_name = "WHOM", num_args = 0..=1, require_equals = true)]
     #[arg(value_enum, default_missing_value = "servers")]
     force: Option<ForceScope>,
@@ -65,13 +66,13 @@ enum RotateAction {
     Signer,
     /// Replace the root CA, and all keys below it
     Ca,
-    /// Replace the provisioning token, and so provisioning.jwt
+    /// Replace the provisioning token and provisioning.jwt
     Token,
-    /// Call back the servers that are behind, and begin the next phase if none is
+    /// Reprovision servers that lack this phase's keys, or start the next phase
     Continue,
-    /// Show the phase and who is behind, or who has which keys
+    /// Show the rotation's progress, or which keys are in use
     Status,
-    /// Go back to the old key, in phases
+    /// Roll back to the old key, in phases
     Rollback,
     #[value(hide = true)]
     Issuer,
@@ -79,9 +80,9 @@ enum RotateAction {
 
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 enum ForceScope {
-    /// Only servers that can be named
+    /// Skip only servers that can be listed by name
     Servers,
-    /// Also brokers, instances, and servers that could not be listed
+    /// Also skip brokers, instances, and servers that could not be listed
     All,
 }
 
@@ -115,11 +116,12 @@ fn usage<T>(why: &str) -> Result<T, SiteError> {
 impl RotateArgs {
     fn act(&self, outcome: &mut Outcome, out: &mut Out) -> Result<(), SiteError> {
         if self.access.instance.is_some() {
-            return usage("a rotation has to see all instances: leave out --instance");
+            return usage("a rotation has to check all instances: omit --instance");
         }
         let can_end_phase = !matches!(self.action, RotateAction::Status | RotateAction::Rollback);
         if !can_end_phase && (self.force.is_some() || self.wait.is_some()) {
-            return usage("use --force and --wait with `quartermaster rotate continue`");
+            return usage("--force and --wait don't apply to `status` or `rollback`; use them with \
+                 `quartermaster rotate continue`");
         }
 
         match self.action {
@@ -129,7 +131,8 @@ impl RotateArgs {
             RotateAction::Continue => self.proceed(outcome),
             RotateAction::Status => self.status(outcome),
             RotateAction::Rollback => self.roll_back(outcome),
-            RotateAction::Issuer => usage("a broker has only one issuer; follow docs/rotation.md#the-issuer"),
+            RotateAction::Issuer => usage("the issuer can't be rotated in place, because a broker trusts only \
+                 one issuer; follow docs/rotation.md#the-issuer"),
         }
     }
 
@@ -140,7 +143,8 @@ impl RotateArgs {
     fn open(&self) -> Result<Site, SiteError> {
         if !self.has_site() {
             return usage(&format!(
-                "`{}` is not a folder of `init`: name that with --dir, or follow docs/rotation.md#without-rotate",
+                "`{}` is not a site directory: pass the directory that `init` created with --dir, or follow \
+                 docs/rotation.md#without-rotate",
                 self.folder.dir.display()
             ));
         }
@@ -185,7 +189,7 @@ impl RotateArgs {
         if let Some(running) = Rotation::of(&site)? {
             if running.kind != kind || running.is_rollback {
                 return Err(SiteError::Refused(format!(
-                    "a rotation or rollback of the {} is under way; finish it with `quartermaster rotate continue`",
+                    "a rotation or rollback of the {} is in progress; finish it with `quartermaster rotate continue`",
                     running.kind
                 )));
             }
@@ -196,11 +200,11 @@ impl RotateArgs {
         }
 
         if self.force.is_some() {
-            return usage("--force ends a phase, and no rotation is under way: leave it out");
+            return usage("--force ends the current phase, but no rotation is in progress: omit --force");
         }
         if kind == KeyKind::Token && self.wait.is_some() {
             return usage(
-                "--wait would call servers back before they have the new provisioning.jwt: leave it out",
+                "--wait would reprovision servers before they have the new provisioning.jwt: omit --wait",
             );
         }
 
@@ -221,7 +225,7 @@ impl RotateArgs {
     /// `rotate continue`: lets the network catch up, and then begins the next phase or ends the rotation.
     fn proceed(&self, outcome: &mut Outcome) -> Result<(), SiteError> {
         let Some(watch) = self.watch()? else {
-            outcome.say("No rotation is under way.");
+            outcome.say("No rotation is in progress.");
             return Ok(());
         };
         let rotation = &watch.rotation;
@@ -245,13 +249,16 @@ impl RotateArgs {
             outcome.show_left_behind(seen.left_behind, rotation);
             if may_have_lost_all {
                 outcome
-                    .say("No server with the keys of this phase answers, so all of them may be locked out.");
+                    .say("None of the servers that have received the keys of this phase is responding, so all \
+                         of them may be locked out.");
             }
             if self.force.is_some() {
-                outcome.say("--force only passes over named servers. --force=all can lock out every server.");
+                outcome.say("--force only skips servers that are listed by name. --force=all ends the phase \
+                     regardless, but can lock out every server.");
             }
             outcome.say(
-                "Run `quartermaster rotate continue --wait`. If calls stall, see `quartermaster status`.",
+                "Run `quartermaster rotate continue --wait`. If reprovisioning makes no progress, check \
+                 `quartermaster status`.",
             );
             return Ok(());
         }
@@ -261,7 +268,7 @@ impl RotateArgs {
         let is_same_phase = Rotation::of(&site)?.as_ref() == Some(rotation);
         if !is_same_phase || site.description != watch.description {
             return Err(SiteError::Refused(
-                "another command has changed the site; run this one again".to_owned(),
+                "another command has changed the site directory in the meantime; run this command again".to_owned(),
             ));
         }
 
@@ -290,11 +297,14 @@ impl RotateArgs {
 
         outcome.say(match rotation.kind {
             KeyKind::Signer => {
-                "Choria accepts the other signer until it expires. If it has leaked, see SECURITY.md."
+                "Choria still accepts the retired signing key until its token or certificate expires. If that \
+                 key has leaked, see SECURITY.md."
             }
-            KeyKind::Ca => "Replace your stored copy of offline/, and move it off this machine.",
+            KeyKind::Ca => "Replace your backup of offline/ with the current directory, and then move offline/ \
+                 off this machine.",
             KeyKind::Token => {
-                "The other provisioning.jwt gets no credentials, but can log in; see SECURITY.md."
+                "A machine with the retired provisioning.jwt is not provisioned, but can still connect to the \
+                 brokers; see SECURITY.md."
             }
         });
         Ok(())
@@ -303,13 +313,14 @@ impl RotateArgs {
     fn roll_back(&self, outcome: &mut Outcome) -> Result<(), SiteError> {
         let mut site = self.open()?;
         let Some(rotation) = Rotation::of(&site)? else {
-            let why = "no rotation is under way, and one that has ended cannot be rolled back";
+            let why = "no rotation is in progress, and a finished rotation cannot be rolled back";
             return Err(SiteError::Refused(why.to_owned()));
         };
 
         if rotation.is_rollback {
             outcome.show_phase(&rotation);
-            outcome.say("It is under way already. Go on with `quartermaster rotate continue --wait`.");
+            outcome.say("The rollback is already in progress. Continue it with `quartermaster rotate continue \
+                 --wait`.");
             return Ok(());
         }
 
@@ -326,7 +337,7 @@ impl RotateArgs {
 
         let Some(watch) = self.watch()? else {
             let access = self.access_to(&self.open()?);
-            outcome.say("No rotation is under way.");
+            outcome.say("No rotation is in progress.");
             outcome.show_holders(Survey::take(&access));
             return Ok(());
         };
@@ -334,7 +345,7 @@ impl RotateArgs {
         let seen = watch.look();
         outcome.show_phase(&watch.rotation);
         if seen.behind.is_empty() {
-            outcome.say("The phase is complete. Go on with `quartermaster rotate continue`.");
+            outcome.say("The phase is complete. Next, run `quartermaster rotate continue`.");
         }
         outcome.show_behind(seen.behind);
         outcome.show_left_behind(seen.left_behind, &watch.rotation);
@@ -351,15 +362,16 @@ fn commit_phase(site: Site, rotation: &Rotation, outcome: &mut Outcome) -> Resul
     outcome.say(report.to_string());
 
     if rotation.phase == Phase::Trust && !rotation.is_rollback {
-        outcome.say("Store offline/ again now: it has the only copy of the new root's key.");
+        outcome.say("Back up offline/ now: it contains the only copy of the new root CA's private key.");
     }
     match (rotation.kind, rotation.phase) {
         (KeyKind::Token, Phase::Switch) => outcome.say(
-            "Once the instances have restarted, copy image/provisioning.jwt to /etc/choria of every server.",
+            "Once the instances have restarted, copy image/provisioning.jwt to /etc/choria on every server.",
         ),
         (KeyKind::Ca, Phase::Trust | Phase::Retire) if mesh_trusts_ca => {
             outcome.say(
-                "Give the mesh and its vault provisioner/ca.pem as --ca; see docs/mesh/setup.md#joining.",
+                "The mesh also has to trust the current CAs: pass provisioner/ca.pem as --ca to the mesh and \
+                 its vault; see docs/mesh/setup.md#joining.",
             );
         }
         _ => {}

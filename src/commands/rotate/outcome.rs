@@ -75,14 +75,14 @@ impl Outcome {
 
     pub fn show_behind(&mut self, behind: Vec<Behind>) {
         if !behind.is_empty() {
-            self.say(format!("Behind:\n{}", groups(&behind, MAX_NAMED)));
+            self.say(format!("Not updated yet:\n{}", groups(&behind, MAX_NAMED)));
         }
         self.behind = behind;
     }
 
     pub fn show_left_behind(&mut self, left: Vec<Behind>, rotation: &Rotation) {
         if !left.is_empty() {
-            self.say(format!("Left behind with --force:\n{}\n{}", groups(&left, usize::MAX), fate(rotation)));
+            self.say(format!("Skipped with --force:\n{}\n{}", groups(&left, usize::MAX), fate(rotation)));
         }
         self.left_behind = left;
     }

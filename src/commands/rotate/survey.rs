@@ -62,14 +62,15 @@ impl Survey {
                 // Instances of earlier releases don't listen for this request, but they answer a ping.
                 let ping = instances.ask("ping", RequestFields::new()).await;
                 if ping.is_ok() {
-                    return Err("no instance reports its keys; they may need an upgrade".to_owned());
+                    return Err("no instance reports its keys; the instances may need a newer version of \
+                         Quartermaster".to_owned());
                 }
                 return Err(fault.to_string());
             }
         };
 
         for name in replies.silent {
-            self.failed.push((name, "does not report its keys; it may need an upgrade".to_owned()));
+            self.failed.push((name, "does not report its keys; it may need a newer version of Quartermaster".to_owned()));
         }
 
         for reply in replies.replies {
@@ -104,12 +105,13 @@ impl Survey {
         if is_complete {
             return Ok(());
         }
-        Err(format!("{name} has taken no census yet, or lacks `fleet` or the records of the other instances"))
+        Err(format!("{name} can't list all servers: it has not completed a fleet scan, has no fleet connection \
+             (`fleet`), or has not loaded the records of the other instances"))
     }
 
     fn responsible(&self) -> Result<&KeysReport, &'static str> {
         let found = self.instances.iter().find(|report| report.is_responsible);
-        found.ok_or("the instance that calls servers back has not answered")
+        found.ok_or("the instance that is responsible for reprovisioning did not respond")
     }
 
     /// Requests that these servers are provisioned again. The requests are stored, so they also reach servers
@@ -126,7 +128,7 @@ impl Survey {
                 let report: ChangeReport =
                     instances.ask_one(instance, "reprovision", &fields, Duration::ZERO).await?;
                 if report.reprovision.is_none() {
-                    return Err(format!("{instance} no longer calls servers back"));
+                    return Err(format!("{instance} is no longer the instance that is responsible for reprovisioning"));
                 }
             }
             Ok(())

@@ -101,7 +101,7 @@ impl PhaseWatch {
                 return seen;
             }
 
-            let progress = format!("{} behind, such as {}: {}\n", seen.behind.len(), first.name, first.why);
+            let progress = format!("{} not updated yet, such as {}: {}\n", seen.behind.len(), first.name, first.why);
             if progress != shown {
                 say(&progress);
                 shown = progress;
@@ -130,10 +130,10 @@ impl PhaseWatch {
         let why = format!("rotation of the {}", self.rotation.kind);
         match seen.survey.call_back(&self.access, &names, &why) {
             Ok(()) => {
-                say(&format!("Calling back {}.\n", servers(names.len())));
+                say(&format!("Reprovisioning {}.\n", servers(names.len())));
                 called.extend(names);
             }
-            Err(error) => say(&format!("warning: could not call servers back: {error}\n")),
+            Err(error) => say(&format!("warning: could not request reprovisioning: {error}\n")),
         }
     }
 }

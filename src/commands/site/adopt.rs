@@ -78,7 +78,7 @@ pub(super) fn adopt(site: &mut Site) -> Result<(), SiteError> {
     let sets_status_file =
         site.files.get(RULES)?.is_some_and(|rules| rules.contains("plugin.choria.status_file_path"));
     if !sets_status_file {
-        let note = "For quartermaster-rescue and for filters by facts, add these to `all.configuration` in rules.yaml:
+        let note = "To use quartermaster-rescue and fact filters, add these settings to `all.configuration` in rules.yaml:
   plugin.choria.status_file_path: /var/log/choria-status.json
   plugin.yaml: /etc/choria/facts.json:/etc/choria/evidence.json";
         site.notes.push(note.to_owned());
@@ -87,15 +87,16 @@ pub(super) fn adopt(site: &mut Site) -> Result<(), SiteError> {
     // The files already match this description, so it counts as the one that was applied last.
     site.applied = site.description.clone();
     reconstruct_generated(site, origin)?;
-    site.notes.push("site.yaml describes this folder as it was found. Check its `instances`.".to_owned());
+    site.notes.push("site.yaml was derived from the existing files in this directory. Check that its \
+         `instances` lists the machines that run Quartermaster.".to_owned());
     Ok(())
 }
 
 fn check_folder(site: &Site) -> Result<(), SiteError> {
     if !site.files.has(INITIALISED_FILE) {
         let why = format!(
-            "it has no {INITIALISED_FILE}. Name the folder of `init` with --dir; if you have moved the provisioner's \
-             files, copy them back"
+            "it has no {INITIALISED_FILE}. Pass the site directory that `init` created with --dir. If you have \
+             moved the provisioner's files, copy them back"
         );
         return Err(unusable(&site.dir, why));
     }
@@ -104,7 +105,8 @@ fn check_folder(site: &Site) -> Result<(), SiteError> {
     if site.files.has("provisioner/operators.json") {
         return Err(unusable(
             &site.dir,
-            "its hidden folder .site is missing; copy that here too, or restore it",
+            "its hidden directory .site is missing; copy .site from the original site directory, or restore it \
+             from a backup",
         ));
     }
     Ok(())
@@ -131,7 +133,8 @@ fn describe(files: &Files, configuration: &Value, login: &str) -> Result<Descrip
     let brokers = settings::value(login, "plugin.choria.middleware_hosts").unwrap_or_default();
     let parsed = description.set("brokers", brokers);
     if parsed.is_err() || description.brokers.is_empty() {
-        return Err(unusable(Path::new(LOGIN), "list the brokers in `plugin.choria.middleware_hosts`"));
+        return Err(unusable(Path::new(LOGIN), "it has no valid broker addresses; list the brokers in \
+             `plugin.choria.middleware_hosts`"));
     }
 
     let rules = yaml::values(&files.get(RULES)?.unwrap_or_default()).unwrap_or_default();
@@ -176,7 +179,8 @@ fn shared_values(site: &Site, configuration: &Value) -> Result<Shared, SiteError
         ];
         let issuer = keys.into_iter().flatten().find_map(public_key);
         let issuer = issuer.ok_or_else(|| {
-            unusable(Path::new(INITIALISED_FILE), "set `jwt_verify_cert` to the issuer's public key itself")
+            unusable(Path::new(INITIALISED_FILE), "the issuer's public key was not found; set `jwt_verify_cert` \
+                 to that key in hexadecimal, not to a file name")
         })?;
 
         shared.issuer = Some(issuer);
@@ -321,8 +325,8 @@ fn reconstruct_generated(site: &mut Site, origin: PathBuf) -> Result<(), SiteErr
             }
             "setup.sh" if is_released_vault_setup(&found) => text = found,
             "setup.sh" if found.contains("sys/auth/token/tune") => {
-                let note = "Warning: your edited vault/setup.sh raises the limit of all tokens in Vault. Delete its line with \
-                            `sys/auth/token/tune`, and see docs/reference/earlier-releases.md.";
+                let note = "Warning: your edited vault/setup.sh raises the maximum TTL of all tokens in Vault. \
+                     Delete its line with `sys/auth/token/tune`, and see docs/reference/earlier-releases.md.";
                 site.notes.push(note.to_owned());
             }
             // An unedited script of that release is its own base, so the next merge replaces it with today's.

@@ -83,9 +83,10 @@ impl Site {
             && let Some(list) = lists.iter().find(|list| is_lost(list))
         {
             return Err(SiteError::Refused(format!(
-                "nothing was written, because servers that only know {} would find no broker. Keep that port, and use \
-                 `quartermaster site rename broker OLD NEW`, which keeps the old name working. If every server and image has \
-                 a newer provisioning.jwt and `quartermaster diff` shows no outdated server, add --force",
+                "nothing was written, because servers that only know {} would find no broker. To change a \
+                 broker's host name, keep its port and use `quartermaster site rename broker OLD NEW`, which \
+                 keeps the old name valid. If every server and machine image has a newer provisioning.jwt and \
+                 `quartermaster diff` shows no outdated server, add --force",
                 list.join(", ")
             )));
         }

@@ -18,56 +18,57 @@ use super::{Description, FolderArgs, Site, SiteError, finish, renew, rotation};
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "Each change keeps the keys and your edits, and says what to copy and restart. See docs/site.md."
+    after_help = "Every change preserves the keys and your edits, and prints which files to copy and which \
+         services to restart. See docs/site.md."
 )]
 pub struct SiteArgs {
     #[command(subcommand)]
     command: SiteCommand,
     #[command(flatten)]
     folder: FolderArgs,
-    /// Make a change although it can lock servers out or lose their records, or install files that have errors
+    /// Make the change even if it can lock servers out or lose their records, or install files that have errors
     #[arg(long, global = true)]
     force: bool,
 }
 
 #[derive(Debug, Clone, Subcommand)]
 enum SiteCommand {
-    /// Show the description, the logins, and the files that don't match
+    /// Show site.yaml, credential expiry and outdated files
     Show,
-    /// Make the files match site.yaml and the place of the folder
+    /// Update the files after a site.yaml edit or a directory move
     Apply {
-        /// Also make this missing file or folder of the site again; a login gets new keys
+        /// Also recreate this missing file or directory; recreated credentials get new keys
         #[arg(long, value_name = "PATH")]
         missing: Vec<PathBuf>,
     },
-    /// Change keys of the description
+    /// Change settings in site.yaml, and regenerate the files
     Set {
-        /// A key of site.yaml and its value; separate the items of a list by commas
+        /// A key of site.yaml and its value; separate list items with commas
         #[arg(value_name = "KEY=VALUE", required = true)]
         settings: Vec<String>,
     },
     /// Add brokers, instances, admins or readers
     Add(MemberArgs),
-    /// Remove brokers, former names of brokers, instances, admins or readers
+    /// Remove brokers, former broker names, instances, admins or readers
     Remove(MemberArgs),
     /// Rename a broker, instance, admin or reader
     Rename {
-        /// What it is
+        /// What to rename
         kind: MemberKind,
-        /// Its present name
+        /// The current name
         old: String,
-        /// Its new name
+        /// The new name
         new: String,
     },
-    /// Put the provisioner's files and state where this machine uses them
+    /// Install the provisioner's files and state on this machine
     Install(InstallArgs),
 }
 
 #[derive(Debug, Clone, clap::Args)]
 struct MemberArgs {
-    /// What they are
+    /// What to add or remove
     kind: MemberKind,
-    /// Their names; a broker's may end with a colon and its port
+    /// The names; a broker can be given as HOST or HOST:PORT
     #[arg(value_name = "NAME", required = true, value_delimiter = ',')]
     names: Vec<String>,
 }
@@ -201,7 +202,7 @@ fn replace_broker(site: &mut Description, old: Option<&str>, new: Option<&str>) 
     match (old, &new) {
         (Some(old), Some(new)) => {
             if !site.brokers.contains(&old) {
-                return Err(format!("{} is a former name; use the broker's present one", old.host()));
+                return Err(format!("{} is a former name of a broker; use its current name", old.host()));
             }
 
             // `former_brokers` maps each former address to the present one, so those follow the rename too.
@@ -240,5 +241,6 @@ fn find_broker(site: &Description, name: &str) -> Result<ServerAddress, String> 
 }
 
 fn unknown(name: &str) -> String {
-    format!("{name:?} is not in that list; `quartermaster site show` has the names")
+    format!("{name:?} is not in that list in site.yaml; run `quartermaster site show` to see the brokers, \
+         instances, admins and readers")
 }

@@ -142,7 +142,7 @@ impl Description {
             ("", "kubernetes", json!(self.kubernetes)),
             ("", "provisioner_folder", json!(self.provisioner_folder)),
             ("", "listen", json!(self.listen.to_string())),
-            ("Logins.", "validity", json!(validity)),
+            ("Credentials and operators.", "validity", json!(validity)),
             ("", "admins", json!(self.admins)),
             ("", "readers", json!(self.readers)),
         ]
@@ -181,7 +181,7 @@ impl Description {
     pub(super) fn edited(&self, text: &str) -> Result<Self, String> {
         let document = yaml::parse(text).map_err(|error| format!("line {}: {error}", error.place.line))?;
         if let Some(second) = document.second {
-            return Err(format!("line {}: a second document begins; keep only one", second.line));
+            return Err(format!("line {}: a second YAML document starts here; keep only one", second.line));
         }
 
         let mut root = document.root;
@@ -191,7 +191,8 @@ impl Description {
         }
         let Some(YamlValue::Map(entries)) = root.map(|root| root.value) else {
             return Err(
-                "write `key: value` lines, or move the file away to get the last description back".to_owned()
+                "it must consist of `key: value` lines. Correct it, or move it away and run `quartermaster site \
+                 apply` to restore the last applied version".to_owned()
             );
         };
 
@@ -241,7 +242,7 @@ impl Description {
             "provisioner_folder" => self.provisioner_folder = optional(value, folder)?,
             "listen" => {
                 self.listen =
-                    value.parse().map_err(|_| "write an address and a port, such as 127.0.0.1:8322")?;
+                    value.parse().map_err(|_| "expected an IP address and a port, such as 127.0.0.1:8322")?;
             }
             "validity" => self.validity = Self::parse_validity(value)?,
             "admins" => self.admins = list(value, operator)?,
@@ -256,32 +257,34 @@ impl Description {
 
     pub(crate) fn parse_validity(text: &str) -> Result<Duration, String> {
         let validity = parse_duration(text).map_err(|error| error.to_string())?;
-        if validity.as_secs() == 0 { Err("it must be at least a second".to_owned()) } else { Ok(validity) }
+        if validity.as_secs() == 0 { Err("the validity must be at least one second".to_owned()) } else { Ok(validity) }
     }
 
     /// The ways in which this protects the site less than `before`.
     pub(super) fn weakenings(&self, before: &Self) -> Vec<String> {
         let mut found = Vec::new();
         if before.admission && !self.admission {
-            found.push("admission ends, so any machine with provisioning.jwt can take any name".to_owned());
+            found.push("admission is turned off, so any machine with provisioning.jwt can enroll under any \
+                 allowed name".to_owned());
         }
         if self.upgrades && !before.upgrades {
-            found.push("the provisioner can replace the program `choria` on servers".to_owned());
+            found.push("the provisioner can replace the `choria` binary on servers".to_owned());
         }
 
         let was_allowed = |pattern: &&String| NameCoverage::of(pattern, &before.names) == NameCoverage::All;
         for pattern in self.names.iter().filter(|pattern| !was_allowed(pattern)) {
-            found.push(format!("servers may also join under the names {pattern}"));
+            found.push(format!("servers may also enroll under names that match {pattern}"));
         }
 
         for name in self.admins.iter().filter(|name| before.readers.contains(name)) {
             found.push(format!("the reader {name} becomes an admin"));
         }
         if before.listen.ip().is_loopback() && !self.listen.ip().is_loopback() {
-            found.push(format!("other machines can reach the web page at {}", self.listen));
+            found.push(format!("other machines can reach the web UI at {}", self.listen));
         }
         if self.validity > before.validity {
-            found.push("new logins last longer, and can't be revoked".to_owned());
+            found.push("new credentials for the provisioner, brokers and operators are valid for longer, and \
+                 can't be revoked".to_owned());
         }
         found
     }
@@ -298,7 +301,7 @@ impl Description {
             ("admins", self.admins.len()),
         ] {
             if count == 0 {
-                return refuse(key, "there must be at least one");
+                return refuse(key, "the list is empty; add at least one entry");
             }
         }
 
@@ -321,17 +324,19 @@ impl Description {
 
         let has_peers = self.brokers.len() > 1 && !self.joined;
         if has_peers && self.brokers.len() == 2 {
-            return refuse("brokers", "list one broker or three; of two, JetStream needs both");
+            return refuse("brokers", "list one broker or three; with two, JetStream stops working when either \
+                 is down");
         }
         let lacks_peer_port = |broker: &ServerAddress| broker.port().checked_add(PEER_PORT_OFFSET).is_none();
         if has_peers && self.brokers.iter().any(lacks_peer_port) {
-            let why = format!("the port is too high; brokers reach each other {PEER_PORT_OFFSET} above it");
+            let why = format!("the port is too high, because brokers connect to each other on that port plus \
+                 {PEER_PORT_OFFSET}; choose a lower one");
             return refuse("brokers", &why);
         }
 
         for (old, new) in &self.former_brokers {
             if self.brokers.contains(old) || !self.brokers.contains(new) {
-                let why = format!("`brokers` must have {} and not {}", written(new), written(old));
+                let why = format!("`brokers` must list the current address {}, and not the former address {}", written(new), written(old));
                 return refuse("former_brokers", &why);
             }
         }
@@ -386,7 +391,8 @@ pub(super) fn written(address: &ServerAddress) -> String {
     address.to_string().trim_start_matches("nats://").to_owned()
 }
 
-const ADDRESS_HELP: &str = "write a host name or an address, and optionally a port";
+const ADDRESS_HELP: &str = "write a host name or an IP address, optionally with a port, and without a user or \
+     password";
 
 /// Parses the address of a broker, which must not contain a login.
 pub(super) fn address(text: &str) -> Result<ServerAddress, String> {
@@ -396,7 +402,7 @@ pub(super) fn address(text: &str) -> Result<ServerAddress, String> {
 
     let address = ServerAddress::parse(text).map_err(|error| error.to_string())?;
     if address.is_websocket() {
-        return Err("the brokers of a site directory have no WebSocket port: name the NATS port".to_owned());
+        return Err("WebSocket addresses are not supported in a site directory; use the broker's NATS port".to_owned());
     }
 
     let name = host(address.host()).map_err(|_| ADDRESS_HELP)?;
@@ -405,7 +411,8 @@ pub(super) fn address(text: &str) -> Result<ServerAddress, String> {
 
 /// Parses `FORMER=PRESENT`, two addresses of one broker.
 fn renaming(text: &str) -> Result<(ServerAddress, ServerAddress), String> {
-    let (old, new) = text.split_once('=').ok_or("write the present address for each former one")?;
+    let (old, new) = text.split_once('=').ok_or("write each entry as FORMER=CURRENT, with the broker's former \
+         and current address")?;
     Ok((address(old)?, address(new)?))
 }
 
@@ -420,7 +427,7 @@ pub(super) fn host(text: &str) -> Result<String, String> {
 fn pattern(text: &str) -> Result<String, String> {
     if !Identity::is_pattern(text) {
         return Err(format!(
-            "no server can match {text:?}; write a host name in which * stands for any text"
+            "no server can match {text:?}; write a host name, with * as a wildcard"
         ));
     }
     Ok(text.to_owned())
@@ -433,7 +440,7 @@ pub(super) fn operator(text: &str) -> Result<String, String> {
     let begins_with_letter = text.starts_with(|c: char| c.is_ascii_lowercase());
     if !is_plain || !begins_with_letter || text.len() > MAX_OPERATOR_NAME {
         return Err(format!(
-            "{text:?} is not a valid name; begin with a letter, and use up to 48 small letters, digits, - and _"
+            "{text:?} is not a valid name; start with a letter, and use up to 48 lowercase letters, digits, - and _"
         ));
     }
     if RESERVED.contains(&text) {
@@ -444,17 +451,18 @@ pub(super) fn operator(text: &str) -> Result<String, String> {
 
 fn folder(text: &str) -> Result<String, String> {
     if !text.starts_with('/') {
-        return Err("it must begin with /".to_owned());
+        return Err("the path must be absolute (start with /)".to_owned());
     }
     if text.contains(char::is_control) {
-        return Err("Choria's configuration cannot name a folder with such characters".to_owned());
+        return Err("the path contains control characters, which Choria's configuration cannot hold".to_owned());
     }
     Ok(format!("/{}", text.trim_matches('/')))
 }
 
 fn vault(text: &str) -> Result<String, String> {
     if text.contains('@') || !text.parse().is_ok_and(|url| is_confidential(&url)) {
-        return Err("write https://HOST:PORT, or http:// for one on this machine".to_owned());
+        return Err("write https://HOST:PORT, without a user or password; http:// is only allowed for a Vault on \
+             this machine".to_owned());
     }
     Ok(text.to_owned())
 }

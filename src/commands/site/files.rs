@@ -84,7 +84,7 @@ impl Files {
         let lock = File::open(dir).map_err(unreadable(dir))?;
         // Some network file systems can't lock a folder, which is no reason to refuse it.
         if matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
-            return Err(unusable(dir, "another command is changing it; try again when that has ended"));
+            return Err(unusable(dir, "another command is changing it; try again when that command has finished"));
         }
         let files = Self { _lock: Some(lock), ..Self::view(dir) };
 
@@ -96,7 +96,7 @@ impl Files {
                 ));
             }
             files.finish(&pending)?;
-            say(&format!("Finished a change that was interrupted.\n{}\n", pending.report));
+            say(&format!("Finished an earlier change to the site directory that was interrupted.\n{}\n", pending.report));
         }
         Ok(files)
     }
@@ -128,7 +128,8 @@ impl Files {
 
     /// Like [`Self::get`], for a file that must exist.
     pub(crate) fn read(&self, name: &str) -> Result<Zeroizing<String>, SiteError> {
-        self.get(name)?.ok_or_else(|| unusable(&self.path(name), "it does not exist; put it back"))
+        self.get(name)?.ok_or_else(|| unusable(&self.path(name), "it does not exist; copy it back into the site \
+             directory"))
     }
 
     fn on_disk(&self, name: &str) -> Result<Option<Zeroizing<String>>, SiteError> {
@@ -228,7 +229,8 @@ impl Files {
         {
             self.write(&format!("{name}.edited"), &edited, 0o600)?;
             say(&format!(
-                "warning: {name} was edited during the change; that version is now {name}.edited\n"
+                "warning: {name} was edited while the change was being written; the edited version was saved as \
+                 {name}.edited\n"
             ));
         }
 

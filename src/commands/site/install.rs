@@ -47,13 +47,13 @@ type Bytes = Zeroizing<Vec<u8>>;
 
 #[derive(Debug, Clone, clap::Args)]
 pub(super) struct InstallArgs {
-    /// A copy of provisioner/ [default: that of the site]
+    /// A copy of provisioner/ to install from [default: provisioner/ in the site directory]
     #[arg(value_name = "FOLDER")]
     source: Option<PathBuf>,
-    /// Where the files go [default: the folder that they are made for]
+    /// Directory to install the files in [default: the one that they were generated for]
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
-    /// Where the state goes [default: where the configuration expects it]
+    /// Directory to move the state to [default: `state_dir` of the configuration]
     #[arg(long, value_name = "DIR")]
     state: Option<PathBuf>,
 }
@@ -121,7 +121,8 @@ pub(super) fn install(
     let home = destination(&source).ok_or_else(|| {
         unusable(
             &source,
-            "its files are used where they are; first run `quartermaster site set service=true`",
+            "Quartermaster is configured to run from this directory, so there is nothing to install. To run it \
+             as a service, first run `quartermaster site set service=true`",
         )
     })?;
     let target = absolute(args.to.as_ref().unwrap_or(&home))?;
@@ -159,7 +160,7 @@ pub(super) fn install(
     if lines.is_empty() {
         return Ok(format!("{} is up to date.\n", target.display()));
     }
-    let heading = if options.dry_run { "Nothing was written. This would be done" } else { "Installed" };
+    let heading = if options.dry_run { "Nothing was written. Without --dry-run, these changes would be made" } else { "Installed" };
     Ok(format!("{heading}:\n{}", join(lines)))
 }
 
@@ -230,8 +231,8 @@ impl Installation {
         let log: ChangeLog = state::load(&Files::view(source), CHANGES)?.unwrap_or_default();
         let installed_log: ChangeLog = state::load(&Files::view(target), CHANGES)?.unwrap_or_default();
         if is_of_this_site && log.count < installed_log.count && !is_forced {
-            let why = "it is older than the installed files, and could bring back a removed admin or a retired key. \
-                       Use the site's present files, or add --force";
+            let why = "it is older than the installed files, so installing it could restore a removed admin or \
+                 a retired key. Install from the current site directory, or add --force";
             return Err(unusable(source, why));
         }
         // The log lists every rename of an admin or reader. Only those since the last installation are new.
@@ -342,7 +343,8 @@ fn credential_winner(
         return Side::New;
     }
 
-    let why = "it was replaced here; to go on using it, copy it to the site's provisioner/";
+    let why = "this file was replaced after it was installed; to keep using it, copy it to provisioner/ in the \
+         site directory";
     conflicts.add(&path.display().to_string(), why)
 }
 
@@ -385,7 +387,8 @@ impl InstalledFile<'_> {
         // A site never changes its token, so a different one is a conflict even if nobody has edited it.
         if name == "admin.token" {
             let why =
-                "it differs, so the keys beside it may be those of another network; they would be replaced";
+                "this file differs from the one in the site directory, so the installed keys may belong to \
+                 another deployment; installing would replace them";
             return conflicts.add(&shown, why).choose(found, new.clone());
         }
 
@@ -403,7 +406,8 @@ impl InstalledFile<'_> {
             return conflicts.merge(&shown, base, found, new).as_bytes().to_vec().into();
         }
 
-        let why = "it differs from the site's file; your choice applies to the whole file";
+        let why = "this file differs from the one in the site directory and can't be merged; --keep or \
+             --overwrite applies to the whole file";
         conflicts.add(&shown, why).choose(found, new.clone())
     }
 }
@@ -470,15 +474,15 @@ impl StateMove {
         for folder in [&from, &to] {
             let Ok(lock) = File::open(folder.join("lock")) else { continue };
             lock.try_lock()
-                .map_err(|_| unusable(folder, "an instance is running with this state; stop it first"))?;
+                .map_err(|_| unusable(folder, "a running instance is using this state directory; stop it first"))?;
             locks.push(lock);
         }
 
         // After an interrupted move, both have the same journal.
         if to.join(JOURNAL).exists() && content(&to.join(JOURNAL))? != content(&from.join(JOURNAL))? {
             return Err(SiteError::Refused(format!(
-                "nothing was written, because both {} and {} have a journal. Move the folder away whose records and \
-                 bindings you don't need",
+                "nothing was written, because both {} and {} contain a journal. Decide which server records and \
+                 host key bindings to keep, and move the other directory away",
                 from.display(),
                 to.display()
             )));

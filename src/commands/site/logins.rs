@@ -291,8 +291,9 @@ impl Site {
         }
 
         if !self.history.serves_operators {
-            let note = "Operators can't use Quartermaster's commands with their own logins yet. To allow that, run \
-                        `quartermaster site apply` once with offline/ in place, or with --issuer.";
+            let note = "Operators can't use Quartermaster's commands with their own credentials yet. To allow \
+                 that, run `quartermaster site apply` once with offline/ in the site directory, or with \
+                 --issuer.";
             self.notes.push(note.to_owned());
         }
         Ok(())
@@ -315,7 +316,8 @@ impl Site {
         // The operator makes provisioning.jwt, so this can only remind them.
         if self.shared.has_foreign_image {
             if self.has_other_targets() {
-                self.notes.push("Make a provisioning.jwt with the new brokers for your images.".to_owned());
+                self.notes.push("Create a provisioning.jwt that lists the new brokers, and put it into your \
+                     machine images.".to_owned());
             }
             return Ok(());
         }
@@ -325,9 +327,9 @@ impl Site {
         let is_token_replaced = self.shared.token != self.applied_token;
         // The token differs although this command has not replaced it, so it was edited by hand.
         if claims.is_some() && !has_token && !is_token_replaced {
-            let note = "Warning: `token` in provisioner.yaml is not that of the provisioning.jwt which servers have. \
-                        Unless `previous_token` has theirs, they can't be renewed. Set it back, and use \
-                        `quartermaster rotate token`.";
+            let note = "Warning: `token` in provisioner.yaml differs from the token in the servers' \
+                 provisioning.jwt. The servers can't be renewed unless `previous_token` is set to their token. \
+                 Revert your edit, and use `quartermaster rotate token` to change the token.";
             self.notes.push(note.to_owned());
         }
 
@@ -389,7 +391,7 @@ impl Site {
         let file = self.files.path(SEED);
         let key = keys::parse_seed(&offline(&self.files, SEED, "")?, &file)?;
         if key.ed25519_public().map(hex::encode).as_deref() != Some(self.shared.image_key.trim()) {
-            return Err(unusable(&file, "it is not the key of this network's provisioning.jwt"));
+            return Err(unusable(&file, "it is not the key that signed this network's provisioning.jwt"));
         }
         Ok(key)
     }

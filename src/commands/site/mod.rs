@@ -14,6 +14,7 @@ mod brokers;
 mod callers;
 mod changes;
 mod command;
+mod comments;
 mod description;
 pub(crate) mod files;
 pub(crate) mod fuzzing;
@@ -73,16 +74,17 @@ pub(crate) enum SiteError {
     #[error("{} cannot be used: {why}", path.display())]
     Unusable { path: PathBuf, why: String },
     #[error(
-        "{} exists, so nothing was written. To change this network, use `quartermaster site`: for example, \
-         `quartermaster site set service=true` makes it a service. Use --renew for new logins, or another --dir \
-         for a separate network",
+        "{} exists, so nothing was written. To change this deployment, use `quartermaster site`, for example \
+         `quartermaster site set service=true`. To renew its credentials, use --renew. To create a separate \
+         deployment, choose another --dir",
         .0.display()
     )]
     Exists(PathBuf),
     #[error("cannot write {}", path.display())]
     Write { path: PathBuf, source: std::io::Error },
     #[error(
-        "the change is only partly written; remove the cause, and finish it with `quartermaster site apply`"
+        "the change was only partly written; fix the following error, and then run `quartermaster site apply` \
+         to finish the change"
     )]
     Interrupted(#[source] Box<Self>),
     #[error("quartermaster-mesh could not create the mesh: {0}")]
@@ -93,7 +95,7 @@ pub(crate) enum SiteError {
     Key(#[from] rcgen::Error),
     #[error(transparent)]
     Certificate(#[from] AuthorityError),
-    #[error("nothing was written, because Choria would refuse {file}")]
+    #[error("nothing was written, because Choria would reject {file}")]
     Unaccepted { file: String, source: ChainRefusal },
     #[error(transparent)]
     Token(#[from] IssueError),
@@ -113,7 +115,8 @@ pub(crate) fn finish(result: Result<String, SiteError>, out: &mut Out) -> Exit {
             if let SiteError::Conflicts(lines) = &error {
                 say(&merge::join(lines));
                 say(
-                    "Repeat the command with `--keep FILE` or `--overwrite FILE` for each file, or edit it first.\n",
+                    "Repeat the command with `--keep FILE` (your edits win) or `--overwrite FILE` (the change \
+                     wins) for each file, or edit the file to resolve the conflict.\n",
                 );
             }
             if matches!(error, SiteError::Usage(_)) { Exit::Usage } else { Exit::Failure }
@@ -123,7 +126,7 @@ pub(crate) fn finish(result: Result<String, SiteError>, out: &mut Out) -> Exit {
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct FolderArgs {
-    /// The folder of `init`
+    /// The site directory that `init` created
     #[arg(long, global = true, value_name = "DIR", default_value = ".")]
     pub dir: PathBuf,
     /// Only show what would change
@@ -135,7 +138,7 @@ pub(crate) struct FolderArgs {
     /// File with the certificate of the network's CA [default: offline/ca.pem]
     #[arg(long, global = true, value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// File with the key of that CA [default: the same name with .key, else the same file]
+    /// File with the CA's private key [default: the --ca file with the extension .key, else the --ca file itself]
     #[arg(long, global = true, value_name = "FILE")]
     pub ca_key: Option<PathBuf>,
     #[command(flatten)]
@@ -149,7 +152,8 @@ impl FolderArgs {
         let dir = dir.map_err(|source| SiteError::Read { path: self.dir.clone(), source })?;
 
         if dir.to_str().is_none_or(|text| text.contains(char::is_control)) {
-            let why = "Choria's configuration cannot name a folder with such characters";
+            let why = "the path of the site directory contains control characters or invalid UTF-8, which \
+                 Choria's configuration cannot hold; choose another --dir";
             return Err(SiteError::Usage(why.to_owned()));
         }
         Ok(dir)
@@ -183,7 +187,8 @@ impl FolderArgs {
 /// Reads a file of `offline/`, which is usually kept on another machine. `alternative` ends the error
 /// message.
 fn offline(files: &Files, name: &str, alternative: &str) -> Result<Zeroizing<String>, SiteError> {
-    files.get(name)?.ok_or_else(|| SiteError::Usage(format!("{name} is not here: put it back{alternative}")))
+    files.get(name)?.ok_or_else(|| SiteError::Usage(format!("this command needs {name}, which is missing: copy \
+         it back into the site directory{alternative}")))
 }
 
 /// A site in memory: what its folder has, and the change that a command is making.
@@ -302,7 +307,7 @@ impl Site {
         let key = self.args.load_issuer(&self.files)?;
         if self.shared.issuer.is_some() && key.ed25519_public() != self.shared.issuer {
             let file = self.args.issuer.as_deref().unwrap_or(Path::new("offline/issuer.seed"));
-            return Err(unusable(file, "it is not the issuer of this network"));
+            return Err(unusable(file, "it is not the seed of this network's issuer"));
         }
         Ok(key)
     }

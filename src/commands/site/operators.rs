@@ -62,7 +62,7 @@ impl Site {
         }
 
         self.notes.push(format!(
-            "Choria can't revoke a login: brokers accept the old one of {} until it expires. \
+            "Choria can't revoke credentials, so brokers accept the old credentials of {} until they expire. \
              See docs/site.md#admins-and-readers.",
             old.name
         ));
@@ -74,8 +74,9 @@ impl Site {
         let was_removed = self.history.removed_operators.remove(name);
         if was_removed && !self.is_forced {
             return Err(SiteError::Refused(format!(
-                "nothing was written, because servers would also obey the login that {name} had before it was \
-                 removed. Choose another name, or add --force if that login has expired or is in safe hands"
+                "nothing was written, because an operator named {name} was removed earlier, and servers would \
+                 accept that operator's old credentials again. Choose another name, or add --force if the old \
+                 credentials have expired or can't be misused"
             )));
         }
 
@@ -109,8 +110,8 @@ impl Site {
 
         if !self.uses_rules()? {
             self.notes.push(format!(
-                "The configuration doesn't name rules.yaml, so change the policies of servers yourself. \
-                 This one admits the operators:\n  \"{}\"",
+                "provisioner.yaml doesn't use rules.yaml, so update the servers' action policies yourself. This \
+                 policy gives the current admins and readers access:\n  \"{}\"",
                 callers::default_policy(&self.description)
             ));
         }

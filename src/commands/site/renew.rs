@@ -47,7 +47,8 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
     let (found, missing): (Vec<_>, Vec<_>) =
         login_files(&description, &files).into_iter().partition(|name| files.has(name));
     if found.is_empty() {
-        return Err(unusable(&args.dir, "it has no logins of `init`; name their folder with --dir"));
+        return Err(unusable(&args.dir, "it contains no credentials that `init` created; pass the site directory \
+             with --dir"));
     }
 
     let mut skipped = Vec::new();
@@ -55,7 +56,7 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
         let why = how_to_read(&files.path(&name));
         skipped.push(format!(
             "{name}: {}",
-            why.as_deref().unwrap_or("it is not here; put it back, and run this again")
+            why.as_deref().unwrap_or("the file is missing; copy it back, and run `quartermaster init --renew` again")
         ));
     }
 
@@ -72,14 +73,15 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
         // The signer is the intermediate CA for servers. While the root is being replaced, the signer moves
         // to the other root before `authority` does.
         if name == "provisioner/signer.pem" && has_moved_signer(&files, &authority)? {
-            skipped.push(format!("{name}: it belongs to the other root until the rotation's phase `switch`"));
+            skipped.push(format!("{name}: a CA rotation is in progress, and the other root CA has signed this \
+                 certificate; renew it once the rotation reaches the phase `switch`"));
             continue;
         }
 
         let left =
             Duration::from_secs(authority.expires().saturating_sub(clock::now().seconds()).unsigned_abs());
         if left < validity {
-            note = format!(", but the certificates end with their CA in {}", rounded(left));
+            note = format!(", but the certificates expire together with their CA in {}", rounded(left));
         }
 
         match renew_certificate(&file, &authority, validity)? {
@@ -88,7 +90,7 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
                 require_accepted(&name, &renewed, &roots)?;
                 files.public(name, renewed);
             }
-            None => skipped.push(format!("{name}: it is your CA itself, which expires in {}", rounded(left))),
+            None => skipped.push(format!("{name}: this is the certificate of your own CA, which expires in {}", rounded(left))),
         }
     }
 
@@ -97,7 +99,7 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
     }
     // A site that has joined an existing network uses that network's brokers.
     if description.joined {
-        skipped.push("the logins of the brokers, which `init` did not make".to_owned());
+        skipped.push("the brokers' credentials, which `init` did not create".to_owned());
     }
 
     let report = report(&files, validity, &note, &skipped);
@@ -116,7 +118,7 @@ fn report(files: &Files, validity: Duration, note: &str, skipped: &[String]) -> 
     }
 
     report.push("\nCopy the renewed files to where they are used; `quartermaster site install` does that for a service.".to_owned());
-    report.push("Quartermaster reads them by itself; restart the brokers one by one.".to_owned());
+    report.push("Quartermaster reloads them automatically. Restart the brokers one at a time.".to_owned());
     join(report)
 }
 
@@ -169,11 +171,11 @@ fn login_files(description: &Description, files: &Files) -> Vec<String> {
 /// When each login expires.
 pub(super) fn expiry_table(site: &Site) -> Result<String, SiteError> {
     let mut lines =
-        vec!["Logins are valid until these times; `quartermaster init --renew` extends them:".to_owned()];
+        vec!["Credentials expire at these times; renew them with `quartermaster init --renew`:".to_owned()];
     for name in login_files(&site.applied, &site.files) {
         let end = match site.files.get(&name)? {
             Some(text) => expiry(&text).map_or_else(|| "unknown".to_owned(), clock::rfc3339),
-            None => "not in this folder".to_owned(),
+            None => "not in this directory".to_owned(),
         };
         lines.push(format!("  {end:<22}{name}"));
     }

@@ -102,10 +102,10 @@ impl Report {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for weakening in &self.weakenings {
-            writeln!(f, "This weakens the site: {weakening}.")?;
+            writeln!(f, "This change weakens security: {weakening}.")?;
         }
         if !self.overrides.is_empty() {
-            writeln!(f, "Your edits overrule the description. To follow it, take them out:")?;
+            writeln!(f, "These edits override site.yaml. Remove them if you want site.yaml to apply:")?;
         }
         for line in &self.overrides {
             writeln!(f, "  {line}")?;
@@ -117,11 +117,11 @@ impl fmt::Display for Report {
         if self.files.is_empty() && !self.overrides.is_empty() {
             writeln!(f, "No file has to change.")?;
         } else if self.files.is_empty() {
-            writeln!(f, "All files match the description.")?;
+            writeln!(f, "All files match site.yaml.")?;
         } else if self.is_dry_run {
-            writeln!(f, "Nothing was written. These files would differ:")?;
+            writeln!(f, "Nothing was written. These files would change:")?;
         } else {
-            writeln!(f, "These files differ now:")?;
+            writeln!(f, "These files were changed:")?;
         }
         for line in &self.files {
             writeln!(f, "  {line}")?;
@@ -179,8 +179,8 @@ impl Steps<'_> {
                 let old = old.host();
                 let new = new.host();
                 self.add(format!(
-                    "Let both {new} and {old} lead to that broker. Servers need the old name for as long as it is in \
-                     their provisioning.jwt."
+                    "Make both {new} and {old} resolve to the renamed broker. Servers need the old name for as \
+                     long as it is in their provisioning.jwt."
                 ));
             }
         }
@@ -203,7 +203,7 @@ impl Steps<'_> {
         if after.vault.is_some() && before.names != after.names {
             let command =
                 format!("vault patch {PKI}/roles/server allowed_domains={}", quoted(&after.names.join(",")));
-            self.add_commands("Let Vault sign the new names:", vec![command]);
+            self.add_commands("Allow Vault to sign certificates for the new server names:", vec![command]);
         }
     }
 
@@ -213,7 +213,8 @@ impl Steps<'_> {
 
         let has_new_broker = after.brokers.iter().any(|broker| site.predecessor(broker).is_none());
         if after.joined && (has_new_broker || !self.changed_in("broker").is_empty()) {
-            self.add("Give each broker the lines of broker/additions.conf and the files that they name, and restart it.");
+            self.add("On each broker, add the lines of broker/additions.conf to its configuration, copy the \
+                 files that those lines refer to, and restart the broker.");
         }
 
         // JetStream has to start afresh when a single broker becomes a cluster, or when a broker leaves.
@@ -221,8 +222,9 @@ impl Steps<'_> {
         if is_reset {
             let old: Vec<_> = before.brokers.iter().map(written).collect();
             self.add(format!(
-                "Stop {}, but leave Quartermaster running. JetStream begins with empty storage, and Quartermaster \
-                 writes its records back. Back up streams of your own first; the old data stays on disk.",
+                "Stop {}, but leave Quartermaster running. JetStream will start with empty storage, and \
+                 Quartermaster will write its records again. Back up your own streams first; the old data stays \
+                 on disk.",
                 old.join(", ")
             ));
         }
@@ -249,7 +251,7 @@ impl Steps<'_> {
         }
 
         if is_reset {
-            let sentence = "Wait until this reports no problem with the broker or JetStream:";
+            let sentence = "Wait until this command reports no problem with the broker or JetStream:";
             self.add_commands(sentence, vec!["quartermaster status".to_owned()]);
         }
     }
@@ -270,15 +272,16 @@ impl Steps<'_> {
         if !before.kubernetes {
             let home = before.provisioner_home(dir);
             if !Path::new(&home).starts_with(dir) {
-                self.add(format!("Repeat in provisioner/ all edits that you have made only in {home}."));
+                self.add(format!("If you have edited files in {home}, make the same edits in provisioner/."));
             }
             self.add_commands(
-                "Install the chart as docs/kubernetes.md says:",
+                "Create the secret, and install the Helm chart as described in docs/kubernetes.md:",
                 vec![CREATE_SECRET.to_owned()],
             );
             self.add(
-                "Compare `quartermaster hosts` and `quartermaster removed` with --instance for a pod and for an old \
-                 instance. Stop the old ones only when they agree, and keep their state.",
+                "Run `quartermaster hosts` and `quartermaster removed` with --instance, once for a pod and once \
+                 for an old instance. Stop the old instances only when the results match, and keep their state \
+                 directories.",
             );
         } else if !self.changed_in("provisioner").is_empty() {
             let replace = format!("{CREATE_SECRET} --dry-run=client -o yaml | kubectl replace -f -");
@@ -297,7 +300,7 @@ impl Steps<'_> {
         let changes_machine = before.instances.iter().all(|old| !after.instances.contains(old));
         if changes_machine && !before.cluster {
             self.add(format!(
-                "Stop Quartermaster, and move {old_state} to {state} on its first new machine."
+                "Stop Quartermaster, and move {old_state} to {state} on the first of the new machines."
             ));
         } else if old_state != state && Path::new(&old_state).starts_with(dir) {
             self.add(format!("Stop Quartermaster. `site install` moves its state to {state}."));
@@ -336,7 +339,8 @@ impl Steps<'_> {
 
         for name in before.instances.iter().filter(|name| !after.instances.contains(name)) {
             self.add(format!(
-                "Stop Quartermaster on {name} for good, and delete {} there, which has the signer's key.",
+                "Stop and disable Quartermaster on {name}. Delete {} on that machine, because it contains the \
+                 signing key.",
                 before.provisioner_home(dir)
             ));
         }
@@ -348,20 +352,21 @@ impl Steps<'_> {
         if self.changed.contains(&RULES) || before.brokers != after.brokers {
             let commands = [
                 "quartermaster diff",
-                "quartermaster reprovision --outdated --wait --reason \"the site has changed\"",
+                "quartermaster reprovision --outdated --wait --reason \"the deployment has changed\"",
             ];
-            let sentence = "Bring the change to running servers. If `diff` calls some unknown, write '*' for --outdated:";
+            let sentence = "Reprovision the running servers to apply the change. If `diff` reports some servers \
+                 as unknown, replace --outdated with '*':";
             self.add_commands(sentence, commands.map(str::to_owned).to_vec());
         }
 
         for operator in after.operators() {
             if !self.changed_in(&operator.folder).is_empty() {
-                self.add(format!("Give {}/ to {}.", operator.folder, operator.name));
+                self.add(format!("Give the directory {}/ to the operator {}.", operator.folder, operator.name));
             }
         }
 
         if self.changed.contains(&IMAGE_TOKEN) {
-            self.add(format!("Put {IMAGE_TOKEN} into your images, in /etc/choria."));
+            self.add(format!("Put {IMAGE_TOKEN} into /etc/choria in your machine images."));
         }
         if self.changed_in("image").iter().any(|file| *file != "provisioning.jwt") {
             self.add(
@@ -370,7 +375,8 @@ impl Steps<'_> {
         }
         if after.upgrades != before.upgrades {
             self.add(format!(
-                "Copy {IMAGE_TOKEN} to the running servers too, because each follows its own file."
+                "Copy {IMAGE_TOKEN} to the running servers too, because a server's own copy determines whether \
+                 it accepts upgrades."
             ));
         }
         if after.upgrades && !before.upgrades {
@@ -380,7 +386,8 @@ impl Steps<'_> {
         }
         if after.admission && !before.admission {
             self.add(
-                "New servers need an invitation and the script for evidence now; see docs/admission.md.",
+                "New servers now need an invitation (join token), and quartermaster-evidence for host key \
+                 attestation; see docs/admission.md.",
             );
         }
     }
@@ -470,7 +477,8 @@ pub(crate) fn peer_warning(site: &Site) -> Option<String> {
         brokers.iter().map(|broker| broker.port().saturating_add(PEER_PORT_OFFSET)).collect();
     let ports = ports.iter().map(u16::to_string).collect::<Vec<_>>().join(", ");
     Some(format!(
-        "Brokers reach each other on port {ports} without a login or TLS. Close it to all other machines."
+        "The brokers connect to each other on port {ports} without authentication or TLS. Use a firewall to \
+         block that port for all other machines."
     ))
 }
 

@@ -48,8 +48,9 @@ pub(super) fn require_valid(target: &Path, home: &Path, writes: &[NewFile<'_>]) 
 
     let report = render(&errors, Style::Lines).replace(&*staged.to_string_lossy(), &target.to_string_lossy());
     Err(SiteError::Refused(format!(
-        "nothing was installed, because an instance could not start with the result:\n{report}Correct the file in the \
-         site directory's provisioner/, or in {} if you have edited it there. To install it anyway, add --force",
+        "nothing was installed, because Quartermaster could not start with the resulting \
+         files:\n{report}Correct the file in the site directory's provisioner/, or in {} if you have edited it \
+         there. To install it anyway, add --force",
         target.display()
     )))
 }

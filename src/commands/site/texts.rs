@@ -11,6 +11,7 @@ use quartermaster_runtime::internal::quoted;
 use serde_json::{Map, Value, json};
 use zeroize::Zeroizing;
 
+use super::comments::{CURRENT, Comments, RELEASED};
 use super::layout::{SERVICE_STATE, SiteOperator};
 use super::merge::join;
 use super::merge::yaml::{self, flow};
@@ -38,11 +39,7 @@ const IMAGE: &[(&str, &str, u32)] = &[
     ("quartermaster-rescue.timer", include_str!("../init/image/quartermaster-rescue.timer"), PUBLIC),
 ];
 
-const CONTROL: &str =
-    "# For `quartermaster status --config control.yaml` and the other commands that ask running instances.
-choria_cfg: client.conf
-control: {operator_key: control.key}
-";
+const CONTROL: &str = "choria_cfg: client.conf\ncontrol: {operator_key: control.key}\n";
 
 pub(super) struct GeneratedFile {
     pub name: String,
@@ -78,7 +75,7 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
         if history.serves_operators
             && let Some(key) = history.control_keys.get(&operator.name)
         {
-            add(&operator.folder, "control.yaml", CONTROL.to_owned(), PUBLIC);
+            add(&operator.folder, "control.yaml", format!("{}\n{CONTROL}", comments(site).control), PUBLIC);
             add(&operator.folder, "control.key", key.0.to_string(), SECRET);
         }
         with_roots.push(operator.folder);
@@ -114,6 +111,17 @@ pub(super) fn generate(site: &Site) -> Result<Vec<GeneratedFile>, SiteError> {
         add("image", name, (*text).to_owned(), *mode);
     }
     Ok(files)
+}
+
+/// Whether the directory was created with 0.6.0 or later. Only then does its generated policy refer to
+/// `fleet.admins`, which comes from operators.json.
+fn uses_references(site: &Site) -> bool {
+    let earlier = site.history.generated.get(RULES);
+    earlier.map_or(site.history.serves_operators, |earlier| earlier.0.contains(callers::ALL_ADMINS))
+}
+
+fn comments(site: &Site) -> &'static Comments {
+    if uses_references(site) { &CURRENT } else { &RELEASED }
 }
 
 /// provisioner.yaml, the configuration of the instances.
@@ -261,15 +269,13 @@ fn client_login(site: &Site, operator: &SiteOperator) -> String {
 /// Choria has no paths that are relative to a configuration, but it reads choria.conf in the working
 /// directory.
 fn client_project(site: &Site, operator: &SiteOperator) -> String {
-    let comment =
-        "# In this folder, Choria reads this after client.conf, so the login works wherever the folder is.\n";
-    comment.to_owned() + &join(login_files(site, ".", operator.login()))
+    format!("{}\n{}", comments(site).client_project, join(login_files(site, ".", operator.login())))
 }
 
 fn client_script(site: &Site, operator: &SiteOperator) -> String {
     format!(
         r#"#!/bin/sh
-# Runs `choria` in this folder, with its login. Don't put the folder into the PATH.
+{comment}
 set -e
 export MCOLLECTIVE_CERTNAME={}
 
@@ -309,37 +315,41 @@ ln -s "$PWD/plugin.d" "$config"
 printf '\ncollectives = %s\n' "$collective" | cat client.conf - >"$config/client.conf"
 choria "$@" "$option" "$config/client.conf"
 "#,
-        site.description.caller(&operator.name)
+        site.description.caller(&operator.name),
+        comment = comments(site).client_script,
     )
 }
 
 /// rules.yaml, which admits the site's names and lets its operators call the servers.
 fn rules(site: &Site) -> String {
+    let comments = comments(site);
     let mut settings = Vec::new();
     if let Some(facts) = &site.shared.facts {
         settings.extend([
-            "# The facts for filters such as `choria ping -F role=web`.".to_owned(),
+            comments.facts.to_owned(),
             format!("plugin.yaml: {}", flow(&json!(facts))),
-            "# Tells quartermaster-rescue whether the server has connected, see docs/rescue.md.".to_owned(),
+            comments.status_file.to_owned(),
             "plugin.choria.status_file_path: /var/log/choria-status.json".to_owned(),
         ]);
     }
     settings.extend(site.shared.mesh.iter().map(|(key, value)| format!("{key}: {}", json!(value))));
 
     format!(
-        r#"# What each server becomes, see docs/rules.md. A change applies at once; `quartermaster helper test --identity NAME` tries it.
-# Quartermaster fills in the name, the brokers, the security settings and the policy for renewal.
+        r#"{heading}
 all:
   configuration:
     plugin.actionpolicy.enable_default: true
 {settings}  action_policies:
-    # For every agent without a policy of its own. Tabs separate the fields.
+    {about_policy}
     default.policy: "{policy}"
 
-# The first match wins. Other servers are deferred.
+{about_order}
 rules:
   - names: {names}
 "#,
+        heading = comments.rules,
+        about_policy = comments.default_policy,
+        about_order = comments.rule_order,
         settings = join(settings.iter().map(|line| format!("    {line}"))),
         policy = default_policy(site),
         names = json!(site.description.names)
@@ -349,12 +359,11 @@ rules:
 /// An existing site directory keeps the form of its policy. Any other text would start a new revision, and the
 /// permission to read facts would make every running server outdated.
 fn default_policy(site: &Site) -> String {
-    let earlier = site.history.generated.get(RULES);
-    // `fleet.admins` comes from operators.json.
-    if earlier.map_or(site.history.serves_operators, |earlier| earlier.0.contains(callers::ALL_ADMINS)) {
+    if uses_references(site) {
         return callers::policy_with_references(&site.description);
     }
 
+    let earlier = site.history.generated.get(RULES);
     let policy = callers::default_policy(&site.description);
     let facts = callers::facts_line(&site.description);
     if earlier.is_none_or(|earlier| earlier.0.contains(&facts)) { policy } else { policy.replace(&facts, "") }
@@ -395,7 +404,7 @@ fn broker_additions(site: &Site, needs_key: bool) -> String {
 fn vault_setup(site: &Site) -> String {
     format!(
         r#"#!/bin/sh
-# Gives Vault the CA for servers, and writes the provisioner's token. Log in to Vault first. For OpenBao, set VAULT=bao.
+{heading}
 # It only changes the mount and the policy {PKI}. Run it again after a failure, or for a new token.
 set -eu
 folder=$(dirname "$0")
@@ -426,7 +435,7 @@ else
   "$vault" read {PKI}/roles/server >/dev/null
 fi
 
-# Vault keeps every certificate, also those of trials, unless it is told to delete the expired ones.
+{about_tidy}
 "$vault" write {PKI}/config/auto-tidy enabled=true tidy_cert_store=true >/dev/null ||
   echo "warning: Vault will keep expired certificates. Run this regularly: $vault write {PKI}/tidy tidy_cert_store=true" >&2
 
@@ -446,6 +455,8 @@ printf '%s\n' "$token" > ../provisioner/vault.token.new
 mv -f ../provisioner/vault.token.new ../provisioner/vault.token
 rm -f bundle.pem
 "#,
+        heading = comments(site).vault_setup,
+        about_tidy = comments(site).vault_tidy,
         address = quoted(site.description.vault.as_deref().unwrap_or_default()),
         names = quoted(&site.description.names.join(",")),
     )

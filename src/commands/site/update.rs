@@ -62,15 +62,18 @@ impl Site {
         let kind = |site: &Description| (site.certificates, site.joined, site.vault.is_some());
         if kind(before) != kind(after) {
             return Err(
-                "`certificates`, `joined` and the use of `vault` can't be changed: the keys would not fit",
+                "`certificates`, `joined` and the use of `vault` can't be changed after `init`: the existing \
+                 keys would no longer work",
             );
         }
         if self.shared.has_foreign_image && after.srv_domain.is_some() {
-            return Err("`srv_domain` has no effect on a provisioning.jwt that you make yourself");
+            return Err("`srv_domain` has no effect on a provisioning.jwt that you create yourself; set the SRV \
+                 domain when you create that file");
         }
         if self.shared.has_foreign_image && after.upgrades {
             return Err(
-                "`upgrades` has no effect on a provisioning.jwt that you make yourself; use `choria jwt prov --upgrade`",
+                "`upgrades` has no effect on a provisioning.jwt that you create yourself; create it with \
+                 `choria jwt prov --upgrade`",
             );
         }
 
@@ -80,15 +83,16 @@ impl Site {
 
         if after.has_colliding_brokers(&self.dir) && !before.has_colliding_brokers(&self.dir) {
             return Err(
-                "brokers on one host would share their files or their data. Give each a host of its own, or \
-                        first run `quartermaster site set broker_folder=here broker_data=`",
+                "brokers on the same host would share their configuration or data directory. Put each broker on \
+                 its own host, or first run `quartermaster site set broker_folder=here broker_data=`",
             );
         }
 
         if before.cluster && !after.cluster {
             return Err(
-                "a cluster keeps the records of servers in JetStream, and they would be lost. A single \
-                        instance works with `cluster: true` too. To start without them, add --force",
+                "turning off `cluster` would lose the server records that are stored in JetStream. Keep \
+                 `cluster: true`, which also works with a single instance, or add --force to start without the \
+                 records",
             );
         }
 
@@ -96,9 +100,9 @@ impl Site {
         let may_have_state = before.service || before.provisioner_folder.is_some() || self.has_local_state();
         let moves_to_kubernetes = after.kubernetes && !before.kubernetes;
         if moves_to_kubernetes && !before.cluster && may_have_state {
-            return Err("the pods would start without the records and bindings of servers. First run \
-                        `quartermaster site set cluster=true` and restart the instance, which copies them to \
-                        JetStream. To start without them, add --force");
+            return Err("the pods would start without the server records and host key bindings. First run \
+                 `quartermaster site set cluster=true` and restart the instance, which copies them to \
+                 JetStream. To start without them, add --force");
         }
         Ok(())
     }
@@ -120,7 +124,8 @@ impl Site {
             || (name == RULES && self.uses_rules()?);
         if is_needed && !self.files.has(name) && !self.is_wanted(name) {
             return Err(SiteError::Refused(format!(
-                "nothing was written, because {name} has to change and is not here. Copy it back"
+                "nothing was written, because {name} has to be updated but is missing. Copy it back into the \
+                 site directory"
             )));
         }
         Ok(())

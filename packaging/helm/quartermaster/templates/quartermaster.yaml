@@ -48,7 +48,7 @@ spec:
       {{- end }}
       automountServiceAccountToken: {{ not (empty $accountName) }}
       enableServiceLinks: false
-      # A server that is being configured is restarted before the process ends.
+      # Gives Quartermaster time to restart the servers that it has already configured before it exits.
       terminationGracePeriodSeconds: 240
       securityContext:
         runAsNonRoot: true

@@ -16,10 +16,10 @@ use super::SiteError;
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct ConflictArgs {
-    /// Where a change conflicts with your edits of this file, keep your edits
+    /// If the change conflicts with your edits to this file, keep your edits
     #[arg(long, global = true, value_name = "FILE")]
     keep: Vec<PathBuf>,
-    /// Where a change conflicts with your edits of this file, overwrite them
+    /// If the change conflicts with your edits to this file, overwrite your edits
     #[arg(long, global = true, value_name = "FILE")]
     overwrite: Vec<PathBuf>,
 }
@@ -119,7 +119,7 @@ pub(super) fn merge(name: &str, base: &str, edited: &str, new: &str, winner: Sid
         Some("pem") => certificates(&base, &edited, &new),
         _ => match diffy::merge(&base, &edited, &new) {
             Ok(text) => Merged::clean(text),
-            Err(_) => whole_file(winner.choose(&edited, &new), "you have edited lines that change"),
+            Err(_) => whole_file(winner.choose(&edited, &new), "you have edited lines that this change also modifies"),
         },
     };
 
@@ -131,7 +131,7 @@ pub(super) fn merge(name: &str, base: &str, edited: &str, new: &str, winner: Sid
 
 /// The result for a file that can't be merged: the winner's text, and one conflict.
 fn whole_file(text: &str, why: &str) -> Merged {
-    Merged { text: text.to_owned(), conflicts: vec![format!("{why}; your choice applies to the whole file")] }
+    Merged { text: text.to_owned(), conflicts: vec![format!("{why}; --keep or --overwrite applies to the whole file")] }
 }
 
 /// Keeps the roots that the operator has added.
@@ -156,7 +156,7 @@ fn conflict(key: &str, edited: Option<&str>, new: Option<&str>) -> String {
         }
         value.to_owned()
     };
-    format!("`{key}` is {} after your edit, and {} after the change", show(edited), show(new))
+    format!("`{key}` is {} in your edited file, but would be {} after this change", show(edited), show(new))
 }
 
 /// Joins lines, with a line break after each.

@@ -89,11 +89,11 @@ pub(super) fn create(site: &mut Site, kind: KeyKind) -> Result<(), SiteError> {
 fn why_not_ours(site: &Site, kind: KeyKind) -> Result<Option<&'static str>, SiteError> {
     let description = &site.description;
     Ok(match kind {
-        KeyKind::Token if site.shared.has_foreign_image => Some("provisioning.jwt was not made by `init`"),
-        KeyKind::Signer | KeyKind::Ca if description.vault.is_some() => Some("the signer is in Vault"),
-        KeyKind::Ca if description.joined => Some("the CA and the brokers were not made by `init`"),
+        KeyKind::Token if site.shared.has_foreign_image => Some("provisioning.jwt was not created by `init`"),
+        KeyKind::Signer | KeyKind::Ca if description.vault.is_some() => Some("the signing key is in Vault"),
+        KeyKind::Ca if description.joined => Some("the CA and the brokers were not set up by `init`"),
         KeyKind::Signer if description.certificates && !site.authority()?.0.may_delegate() => {
-            Some("your CA allows no CA below it, and so signs for servers itself")
+            Some("your CA does not allow intermediate CAs, and therefore signs server certificates directly")
         }
         _ => None,
     })
@@ -138,7 +138,7 @@ fn create_root(site: &mut Site) -> Result<(), SiteError> {
         keep_signer(site)?;
         let key = KeyPair::generate()?;
         let chain = authority.delegate(SIGNER_NAME, &key, certificate_terms(site.description.validity)?)?;
-        require_accepted("the new signer", &chain, &authority.anchor())?;
+        require_accepted("the new intermediate CA", &chain, &authority.anchor())?;
         site.files.secret(kept(KeySide::New, "signer.pem"), chain);
         site.files.secret(kept(KeySide::New, "signer.key"), key.serialize_pem());
     }
@@ -147,7 +147,8 @@ fn create_root(site: &mut Site) -> Result<(), SiteError> {
 
 fn require_no_other_ca(site: &Site) -> Result<(), SiteError> {
     if site.args.ca.is_some() || site.args.ca_key.is_some() {
-        let why = "a rotation of the CA makes the new root itself: bring offline/ back, and leave out --ca and --ca-key";
+        let why = "--ca and --ca-key can't be used in a CA rotation, which generates the new root CA itself: \
+             omit them, and copy offline/ back into the site directory";
         return Err(SiteError::Usage(why.to_owned()));
     }
     Ok(())
@@ -163,7 +164,8 @@ pub(super) fn require_valid_old_signer(site: &Site) -> Result<(), SiteError> {
         Err(_) => expiry_dates(&text).min(),
     };
     if expires.is_some_and(|expires| expires <= clock::now().seconds()) {
-        let why = "cannot roll back, because the old signer has expired; finish the rotation instead";
+        let why = "cannot roll back, because the token or certificate of the old signing key has expired; \
+             finish the rotation with `quartermaster rotate continue` instead";
         return Err(SiteError::Refused(why.to_owned()));
     }
     Ok(())
@@ -245,8 +247,9 @@ fn root_key(site: &Site, key_set: KeySide) -> Result<Zeroizing<String>, SiteErro
     }
 
     let way_out =
-        if key_set == KeySide::New { ". If it is lost, run `quartermaster rotate rollback`" } else { "" };
-    Err(SiteError::Refused(format!("the key of the {key_set} root is not here: put {file} back{way_out}")))
+        if key_set == KeySide::New { ". If the key is lost, run `quartermaster rotate rollback`" } else { "" };
+    Err(SiteError::Refused(format!("the private key of the {key_set} root CA is missing: copy {file} back into \
+         the site directory{way_out}")))
 }
 
 /// Makes this root the one that signs the site's logins.

@@ -39,7 +39,7 @@ pub(crate) enum KeyKind {
 impl fmt::Display for KeyKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Signer => "signer",
+            Self::Signer => "signing key",
             Self::Ca => "CA",
             Self::Token => "provisioning token",
         })
@@ -116,7 +116,7 @@ impl StoredState {
         let state: Self = serde_json::from_str(&text)
             .map_err(|error| unusable(&path, format!("{error}; restore it from a backup")))?;
         if state.format > FORMAT {
-            return Err(unusable(&path, "a later version of Quartermaster has written it; use that version"));
+            return Err(unusable(&path, "a newer version of Quartermaster wrote it; use that version"));
         }
         Ok(state)
     }
@@ -221,13 +221,13 @@ impl fmt::Display for Rotation {
 
         let side = self.target();
         match (self.kind, self.phase) {
-            (_, Phase::Trust) => write!(f, "`trust`: the {side} CA becomes trusted beside the other"),
+            (_, Phase::Trust) => write!(f, "`trust`: the {side} CA becomes trusted in addition to the other CA"),
             (_, Phase::Reissue) => {
                 write!(f, "`reissue`: servers get credentials from the {side} {}", self.kind)
             }
             (KeyKind::Token, Phase::Switch) => write!(f, "`switch`: servers get the {side} provisioning.jwt"),
             (_, Phase::Switch) => write!(f, "`switch`: all certificates come from the {side} CA"),
-            (_, Phase::Retire) => write!(f, "`retire`: the {} {} is dropped", side.other(), self.kind),
+            (_, Phase::Retire) => write!(f, "`retire`: the {} {} is no longer accepted", side.other(), self.kind),
         }
     }
 }
