@@ -44,22 +44,22 @@ pub(super) fn next_steps(config: &Config, faults: &Faults) -> Vec<String> {
 
     let mut lines = Vec::new();
     if config.fleet.is_none() {
-        lines.push(format!("to confirm servers, add `{}`", fleet_line(config)));
+        lines.push(format!("to confirm that servers come back after provisioning, add `{}`", fleet_line(config)));
     }
 
     let features = config.cycle.features;
     if (features.pki || features.ed25519) && !faults.is_set("renewal.enabled") {
-        let jwt = if features.jwt { "" } else { "`jwt: true` below `features`, `jwt_verify_cert: FILE`, " };
+        let jwt = if features.jwt { "" } else { "`jwt: true` under `features`, `jwt_verify_cert: FILE`, " };
         let fleet = if config.fleet.is_some() { "" } else { "`fleet`, " };
         lines.push(format!(
-            "to renew servers, add {fleet}{jwt}`renewal: {{enabled: true}}`, and to the helper's reply the policy that \
-             `helper test` names"
+            "to renew server credentials, add {fleet}{jwt}`renewal: {{enabled: true}}`, and make the helper return \
+             the policy that `quartermaster helper test` prints"
         ));
     }
 
     if !faults.is_set("helper_dry_run") {
-        let line = "for `diff`, add `helper_dry_run: true` if the helper has no side effects, or none when its input has \
-                    `\"dry_run\": true`";
+        let line = "to detect configuration drift with `diff`, add `helper_dry_run: true`, provided that the helper \
+                    has no side effects when its input contains `\"dry_run\": true`";
         lines.push(line.to_owned());
     }
     lines
@@ -78,8 +78,9 @@ fn fleet_line(config: &Config) -> String {
 /// Warns if staging, which pauses provisioning when servers don't come up, has no login to ping them.
 fn protection(config: &Config, faults: &mut Faults) {
     if config.staging.enabled && config.fleet.is_none() {
-        let what = "it is not set, so restarts are not confirmed, duplicates go unnoticed, and servers that stay away cause no pause";
-        faults.warning("fleet", what, "add it, see docs/switching.md");
+        let what = "this section is not set, so Quartermaster cannot confirm that servers restart, detect duplicate \
+                    identities, or pause provisioning when servers do not come back";
+        faults.warning("fleet", what, "add a `fleet` section, see docs/switching.md");
     }
 }
 
@@ -98,7 +99,7 @@ fn replies(config: &Config, rules: &Rules, faults: &mut Faults) {
             );
         } else if let Some(obstacle) = call_back_obstacle(&network, &reply).filter(|_| config.renewal.enabled)
         {
-            let help = "correct the rule; until then, no running server is called back for it";
+            let help = "correct the rule; until then, running servers that match it are not reprovisioned";
             faults.warning("rules", format!("{rule}: {obstacle}"), help);
         }
         if let Some(warning) =
@@ -127,23 +128,25 @@ fn way_back(config: &Config, faults: &mut Faults) {
     let is_safe = config.rules.is_some() || config.admission.is_some();
 
     if renewal.put_back && !can_put_back {
-        let what = "it has no effect unless Quartermaster calls servers back and signs their credentials";
+        let what = "rollback has no effect unless Quartermaster can reprovision servers and sign their credentials";
         faults.warning("renewal.put_back", what, "add `fleet`, and `certificates` or `features.ed25519`");
     } else if config.renewal.enabled && can_put_back && is_safe && !faults.is_set("renewal.put_back") {
-        let what = "it is not set, so a server stays out of service if its renewal fails after the call";
+        let what = "rollback is not enabled, so a server stays out of service if its renewal fails after it has \
+                    entered provisioning mode";
         faults.warning("renewal.put_back", what, "set it to true, see docs/renewal.md#put-a-server-back");
     } else if renewal.put_back && !is_safe {
-        let what = "if the helper fails, any machine with provisioning.jwt can get the credentials of a called server, \
-                    also one whose facts have made the helper fail";
-        let help = "add `admission`, or make the helper answer all facts that it can't use with `defer`; see \
+        let what = "rollback without `admission` is unsafe: if the helper fails, any machine with provisioning.jwt can \
+                    get the credentials of a server that is being reprovisioned, even if that machine's own facts \
+                    made the helper fail";
+        let help = "add `admission`, or make the helper return `defer` for any facts that it can't use; see \
                     SECURITY.md#putting-a-server-back";
         faults.warning("renewal.put_back", what, help);
     }
     if renewal.window.is_some() && !config.renewal.enabled {
         faults.warning(
             "renewal.window",
-            "it has no effect, because requests don't wait for it",
-            "set `renewal.enabled`",
+            "the window has no effect, because automatic renewal is disabled and manual requests ignore the window",
+            "set `renewal.enabled: true`",
         );
     }
 }
@@ -154,8 +157,8 @@ fn deadline(config: &Config, faults: &mut Faults) {
     if renewal.put_back_within.is_some() && !renewal.put_back {
         faults.warning(
             "renewal.put_back_within",
-            "it has no effect without `renewal.put_back`",
-            "set that too",
+            "this deadline has no effect, because rollback is not enabled",
+            "set `renewal.put_back: true`",
         );
     }
 
@@ -169,10 +172,11 @@ fn deadline(config: &Config, faults: &mut Faults) {
         let how_long = match longest_time(config, step) {
             Some(time) if time <= USUAL_DEADLINE => continue,
             Some(time) => format!("for {}", rounded(time)),
-            None => "without a limit".to_owned(),
+            None => "indefinitely".to_owned(),
         };
-        let what = format!("the step {:?} can keep a called server out of service {how_long}", step.name);
-        let help = "lower its `timeout`, or set `put_back: true` and `put_back_within: 90s` below `renewal`";
+        let what = format!("during renewal, the step {:?} can keep a server out of service {how_long}", step.name);
+        let help = "lower the step's `timeout`, or enable rollback with `put_back: true` and `put_back_within: 90s` \
+                    under `renewal`";
         faults.warning(&step.path, what, help);
     }
 }
@@ -191,11 +195,12 @@ fn longest_time(config: &Config, step: &StepConfig) -> Option<Duration> {
 
 fn shared_steps(config: &Config, faults: &mut Faults) {
     if config.staging.shared && config.facts_secrets.is_empty() && config.steps.all().any(|step| step.once) {
-        let what = "it is not set, so another instance can repeat a step with `once`, and can't run one that is owed";
+        let what = "this key is not set, so instances don't share which `once` steps have run: another instance may \
+                    repeat a completed step, and can't run an outstanding step";
         faults.warning(
             "facts_key_file",
             what,
-            "give all instances the same file, see docs/diff.md#stored-facts",
+            "give all instances the same key file, see docs/diff.md#stored-facts",
         );
     }
 }
@@ -205,7 +210,7 @@ fn steps_at_renewal(config: &Config, faults: &mut Faults) {
     for step in config.steps.all() {
         if !faults.is_set(&format!("{}.once", step.path)) {
             let what = format!("each renewal runs the step {:?} again, as for a new server", step.name);
-            faults.warning(&step.path, what, "add `once: true`, or `once: false` if it can be repeated");
+            faults.warning(&step.path, what, "add `once: true`, or `once: false` if the step is idempotent");
         }
     }
 
@@ -215,8 +220,8 @@ fn steps_at_renewal(config: &Config, faults: &mut Faults) {
     }
     for failing in failing_at_renewal(&known_steps(config), unknown_roots(*config.cycle.features)) {
         let Some(step) = config.steps.all().find(|step| step.name == failing.name) else { continue };
-        let when = if failing.is_certain { "each renewal" } else { "a renewal where its condition holds" };
-        let what = format!("it fails at {when}, which skips the steps with `once`: {}", failing.problem);
-        faults.warning(&step.path, what, "add `once: true` here too, or use `try`");
+        let when = if failing.is_certain { "each renewal" } else { "any renewal where its condition is true" };
+        let what = format!("this step fails at {when}, because renewal skips `once` steps: {}", failing.problem);
+        faults.warning(&step.path, what, "add `once: true` to this step too, or wrap the reference in `try`");
     }
 }

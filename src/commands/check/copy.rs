@@ -25,7 +25,8 @@ pub(super) fn is_checked_here(file: &Path) -> bool {
         let may_have_service = !matches!(packaged.try_exists(), Ok(false));
         if may_have_service {
             say(&format!(
-                "note: checking {INITIALISED_FILE}; for the service's {PACKAGED_FILE}, change the folder\n"
+                "note: checking {INITIALISED_FILE}; to check the service's {PACKAGED_FILE}, run this command \
+                 in another directory\n"
             ));
         }
         return true;
@@ -37,7 +38,8 @@ pub(super) fn is_checked_here(file: &Path) -> bool {
     // An instance has run in this folder, and what it has learnt about servers is still in this database.
     if file.with_file_name("state/journal.redb").exists() {
         say(
-            "note: the service lacks the records and bindings in provisioner/state, which that command moves\n",
+            "note: the service does not have the server records and host key bindings in provisioner/state; \
+             `quartermaster site install` moves them to the service\n",
         );
     }
     false
@@ -47,8 +49,8 @@ pub(super) fn is_checked_here(file: &Path) -> bool {
 pub(crate) fn note_destination(file: &Path) {
     if let Some(home) = file.parent().and_then(destination) {
         say(&format!(
-            "note: using {INITIALISED_FILE}, which is made for {}; the files there may differ. If this folder has \
-             moved, run `quartermaster site apply`\n",
+            "note: using {INITIALISED_FILE}, which was generated for {}; the files there may differ. If this \
+             directory has moved, run `quartermaster site apply`\n",
             home.display()
         ));
     }

@@ -117,7 +117,7 @@ fn secrets(config: &Config, faults: &mut Faults) {
         faults.warning(
             "operators",
             what,
-            "admins and readers are refused until you copy it from the site's folder",
+            "admins and readers are refused until you copy this file from the site directory",
         );
     }
 
@@ -137,10 +137,10 @@ fn secrets(config: &Config, faults: &mut Faults) {
         && matches!(certificate.try_exists(), Ok(false))
     {
         found.retain(|fault| !fault.key.starts_with("plugin.security.file."));
-        let what = format!("it is not set, and there is no Puppet certificate `{}`", certificate.display());
+        let what = format!("no security provider is set, and the default Puppet certificate `{}` does not exist", certificate.display());
         let help = format!(
-            "in a network without TLS and certificates write `choria_insecure: true` into {}; in others set `{PROVIDER}` and its \
-             files",
+            "if the network uses no TLS or certificates, set `choria_insecure: true` in {}; otherwise set \
+             `{PROVIDER}` and the paths of its files",
             config.yaml_file.display()
         );
         faults.error(PROVIDER, what, &help);
@@ -204,7 +204,7 @@ fn caller(config: &Config, faults: &mut Faults) {
         severity,
         "identity",
         what,
-        &format!("set `identity = {name}`, or the variable MCOLLECTIVE_CERTNAME"),
+        &format!("set `identity = {name}`, or the environment variable MCOLLECTIVE_CERTNAME"),
     );
 }
 
@@ -237,15 +237,15 @@ fn helper(config: &Config, path: &OsString, faults: &mut Faults) {
 fn helper_as(user: &str, config: &Config, path: &OsString, severity: Severity, faults: &mut Faults) {
     const KEY: &str = "helper_user";
     if find_program(Path::new(SETPRIV), path).is_none() {
-        let what = format!("it requires the program `{SETPRIV}`, which is not in the PATH");
+        let what = format!("running the helper as another user requires `{SETPRIV}`, which is not in the PATH");
         faults.error(KEY, what, "install util-linux");
     }
 
     let account = match UnixAccount::parse(user) {
         Ok(account) => account,
         Err(error) => {
-            let help = "create it (docs/helpers.md shows how), or write USER:GROUP if the group has another name. \
-                 For an account from a directory such as LDAP, check that `getent` finds it";
+            let help = "create the account (docs/helpers.md shows how), or write USER:GROUP if the group has another \
+                 name. For an account from a directory service such as LDAP, check that `getent` finds it";
             return faults.error(KEY, error.to_string(), help);
         }
     };
@@ -261,7 +261,7 @@ fn helper_as(user: &str, config: &Config, path: &OsString, severity: Severity, f
     }
 
     let what = format!("the user `{}` is not allowed to start the helper as another user", user_name());
-    faults.about(severity, KEY, what, "docs/helpers.md shows what to add to the service");
+    faults.about(severity, KEY, what, "docs/helpers.md shows what to add to the systemd unit");
 }
 
 /// Reports why the current user can't start this program, or that other users can modify it. Returns true if
@@ -277,10 +277,10 @@ pub(super) fn startable(key: &str, program: &Path, path: &OsString, hint: &str, 
         ),
         Err(error) => (format!("`{shown}` cannot be found: {error}"), hint.to_owned()),
         Ok(metadata) if !metadata.is_file() => {
-            (format!("`{shown}` is not a file"), "use the path of a program".to_owned())
+            (format!("`{shown}` is not a file"), "use the path of an executable".to_owned())
         }
         Ok(_) if access(program, Access::EXEC_OK).is_err() => {
-            (format!("`{shown}` is not executable for the user `{user}`"), format!("chmod 0755 {shown}"))
+            (format!("`{shown}` is not executable by the user `{user}`"), format!("chmod 0755 {shown}"))
         }
         Ok(metadata) => {
             if let Some(why) = missing_interpreter(program, path) {
@@ -307,7 +307,7 @@ pub(super) fn startable(key: &str, program: &Path, path: &OsString, hint: &str, 
 pub(super) fn writable_by_all(key: &str, program: &Path, metadata: &std::fs::Metadata, faults: &mut Faults) {
     if metadata.permissions().mode() & WORLD_WRITABLE != 0 {
         let shown = program.display();
-        let what = format!("everybody on this machine can change `{shown}`");
+        let what = format!("every user on this machine can modify `{shown}`");
         faults.warning(key, what, &format!("chmod o-w {shown}"));
     }
 }
@@ -318,7 +318,7 @@ fn interpreter_line(key: &str, program: &Path, faults: &mut Faults) {
         faults.error(
             key,
             what,
-            "make `#!` and the path of its interpreter the first line, without a byte order mark",
+            "start the script with a shebang line such as `#!/bin/sh`, without a byte order mark",
         );
     }
 }
@@ -331,7 +331,8 @@ fn program_of(config: &Config, provider: &ProviderSettings, path: &OsString, fau
         let is_restricted = allowed.directory.is_some() || allowed.digests.is_some();
         if builtin.starts_programs() && is_restricted {
             let what = format!(
-                "{builtin} can start any program, but providers_dir or providers_allow limits the allowed ones"
+                "{builtin} can run any command, which would bypass the restriction set by providers_dir or \
+                 providers_allow"
             );
             let help = "remove providers_dir and providers_allow, or use a provider of your own";
             faults.with_kind(FaultKind::Config, |faults| faults.error(&key, what, help));
@@ -339,7 +340,7 @@ fn program_of(config: &Config, provider: &ProviderSettings, path: &OsString, fau
         return;
     }
 
-    let hint = provider.missing_hint().unwrap_or("install it, or correct the path");
+    let hint = provider.missing_hint().unwrap_or("install the provider, or correct the path");
     let program = provider.program();
     if program.as_os_str().is_empty() {
         // The missing path has been reported already.
@@ -348,7 +349,7 @@ fn program_of(config: &Config, provider: &ProviderSettings, path: &OsString, fau
 
     let can_start = startable(&key, program, path, hint, faults);
     if can_start && let Err(error) = provider.trust().verify(program) {
-        let help = "check who changed the program, or correct sha256, providers_dir or providers_allow";
+        let help = "check who changed the executable, or correct sha256, providers_dir or providers_allow";
         faults.error(&key, error.to_string(), help);
     }
 }
@@ -360,13 +361,13 @@ fn log_file(config: &Config, system: &SystemContext<'_>, faults: &mut Faults) {
     let file = system.absolute(file);
     let metadata = std::fs::metadata(&file);
     if metadata.as_ref().is_ok_and(std::fs::Metadata::is_dir) {
-        return faults.error(KEY, format!("`{}` is a folder", file.display()), "use a file in it");
+        return faults.error(KEY, format!("`{}` is a directory", file.display()), "use the path of a file");
     }
 
     // A file that doesn't exist yet needs a folder in which it can be created.
     let (place, wanted, remedy) = match (&metadata, file.parent()) {
         (Err(_), Some(folder)) => {
-            let remedy = "use a file in a folder of this user, such as /var/log/quartermaster".to_owned();
+            let remedy = "use a directory that this user can write to, such as /var/log/quartermaster".to_owned();
             (folder, Access::WRITE_OK | Access::EXEC_OK, remedy)
         }
         _ => (file.as_path(), Access::WRITE_OK, format!("chown {} {}", user_name(), file.display())),
@@ -413,7 +414,7 @@ fn config_file(file: &Path, faults: &mut Faults) {
 
     if let Some(mode) = mode_with(WORLD_ACCESSIBLE, file) {
         let what =
-            format!("it is a secret, but everybody on this machine can read this file (mode {mode:04o})");
+            format!("this value is a secret, but every user on this machine can read the file (mode {mode:04o})");
         faults.warning(key, what, &how_to_close(file));
     }
 }
@@ -455,10 +456,10 @@ pub(super) fn web_listener(config: &Config, faults: &mut Faults) {
     let help = match error {
         Errno::ADDRINUSE if is_used_by_instance() => return,
         Errno::ADDRINUSE => format!(
-            "stop the program that uses the port (`ss -ltnp sport = :{port}` shows it), or choose another port"
+            "stop the process that uses the port (`ss -ltnp sport = :{port}` shows it), or choose another port"
         ),
         Errno::ACCESS => {
-            "choose a port above 1023, or add to the service: AmbientCapabilities=CAP_NET_BIND_SERVICE, \
+            "choose a port above 1023, or add to the systemd unit: AmbientCapabilities=CAP_NET_BIND_SERVICE, \
                           CapabilityBoundingSet=CAP_NET_BIND_SERVICE"
                 .to_owned()
         }
@@ -499,8 +500,8 @@ fn token(key: &str, path: Option<&Path>, faults: &mut Faults) {
         let what = format!("`{path}` cannot be used: {}", text::chain(&error));
         let help = how_to_read(file).unwrap_or_else(|| {
             format!(
-                "it must contain one line of at least 16 characters, readable for the service's group: openssl \
-             rand -hex 32 | install -m 0640 -g quartermaster /dev/stdin {path}"
+                "the file must contain one line of at least 16 characters and be readable by the service's group: \
+                 openssl rand -hex 32 | install -m 0640 -g quartermaster /dev/stdin {path}"
             )
         });
         faults.error(key, what, &help);

@@ -47,21 +47,22 @@ use crate::operate::{Finding, FindingKind, FindingLevel};
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(
-    after_help = "The exit code is 0 without errors, also with warnings; 1 with errors; and 2 for a wrong command line. Run as root, it checks with the rights of the \
-user that runs the service."
+    after_help = "The exit code is 0 if there are no errors (even with warnings), 1 if there are errors, and 2 for an \
+invalid command line. When run as root, the command checks with the permissions of the user that runs the service."
 )]
 pub struct CheckArgs {
-    /// YAML configuration file [default: that of `init` in this folder, else that of the service]
+    /// YAML configuration file [default: the file that `init` created in this directory, otherwise the service's]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Choria client configuration file [default: that of the service; with --config the user's or the
+    /// Choria client configuration file [default: the service's file; with --config, the user's or the
     /// system's]
     #[arg(long, value_name = "FILE")]
     pub choria_config: Option<PathBuf>,
-    /// Also log in to the broker, and to Vault if it signs
+    /// Also connect to the broker, and to Vault if Vault signs the certificates
     #[arg(long)]
     pub connect: bool,
-    /// Check with the rights of this user; needs root [default: for root the user of the service, else you]
+    /// Check with the permissions of this user; needs root [default: the service's user if you are root,
+    /// otherwise you]
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
     /// Check only this rules file, for every row of its inventory; needs no configuration, keys or secrets
@@ -190,7 +191,7 @@ fn inspect_as_service(args: &CheckArgs) -> Result<ConfigReport, String> {
     });
     report.map_err(|error| {
         format!(
-            "could not check with the rights of the user `{}`: {error}; run it as root",
+            "could not check with the permissions of the user `{}`: {error}; run the command as root",
             service.account.name
         )
     })
@@ -213,7 +214,7 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
     let mut broker = None;
     let mut tested_networks = Vec::new();
     let mut tested_in_vault = Vec::new();
-    let mut untested = if args.connect { " Correct the errors to test the login to the broker." } else { "" };
+    let mut untested = if args.connect { " Fix the errors to test the broker connection." } else { "" };
     if let Some(config) = &config {
         advice::warn(config, rules.as_ref(), &mut faults);
         faults.with_kind(FaultKind::Files, |faults| examine_startup(config, service, faults));
@@ -227,9 +228,9 @@ fn inspect(args: &CheckArgs, system: &SystemContext<'_>, service: Option<&Instal
                 tested_in_vault = faults.with_kind(FaultKind::Broker, |faults| ask_vault(config, faults));
             } else if uses_vault(config) {
                 untested =
-                    " Add --connect to test the login to the broker, and the token, role and CA in Vault.";
+                    " Add --connect to test the broker connection, and the token, role and CA in Vault.";
             } else {
-                untested = " Add --connect to test the login to the broker.";
+                untested = " Add --connect to test the broker connection.";
             }
         }
         faults.sort();
@@ -361,7 +362,7 @@ impl ConfigReport {
 
         let found = problem_count(&self.faults);
         let _ =
-            writeln!(text, "{found}. Checked with the rights of the user `{}`.{}", self.user, self.untested);
+            writeln!(text, "{found}. Checked with the permissions of the user `{}`.{}", self.user, self.untested);
         text
     }
 }
@@ -403,7 +404,7 @@ fn tested(config: &Config, faults: &Faults, broker: Option<&ConnectReport>) -> V
     if config.staging.enabled
         && let Some(fleet) = &config.fleet
     {
-        list.push(format!("staging, with confirmation in the collective {}", fleet.collectives.join(", ")));
+        list.push(format!("canary rollout, confirming servers in the collective {}", fleet.collectives.join(", ")));
     }
     list.extend(config.providers.keys().map(|name| format!("provider {name}")));
 
@@ -411,7 +412,7 @@ fn tested(config: &Config, faults: &Faults, broker: Option<&ConnectReport>) -> V
         list.push(format!("log file {}", file.display()));
     }
     if let Some(folder) = &config.state_dir {
-        list.push(format!("state folder {}", folder.display()));
+        list.push(format!("state directory {}", folder.display()));
     }
     if let Some(listen) = &config.listen {
         list.push(match listen {
@@ -421,7 +422,7 @@ fn tested(config: &Config, faults: &Faults, broker: Option<&ConnectReport>) -> V
     }
     if let Some(broker) = broker {
         let ConnectReport { broker, name, max_payload, .. } = broker;
-        list.push(format!("login to {broker} ({name}), messages up to {max_payload} bytes"));
+        list.push(format!("connection to {broker} ({name}), messages up to {max_payload} bytes"));
     }
     list
 }

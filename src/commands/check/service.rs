@@ -117,7 +117,7 @@ impl InstalledService {
         if hides_homes && HOMES.iter().any(|home| helper.starts_with(home)) {
             let what = format!("{UNIT} cannot access `{}`", helper.display());
             let help = format!(
-                "move the helper, or open the home folders with `systemctl edit {UNIT}`: [Service] ProtectHome=read-only"
+                "move the helper, or allow access to home directories with `systemctl edit {UNIT}`: [Service] ProtectHome=read-only"
             );
             faults.error("helper", what, &help);
         }
@@ -137,7 +137,7 @@ impl InstalledService {
 
 /// How to let the service write to a folder that its unit closes.
 pub(super) fn open_for_service(folder: &Path) -> String {
-    format!("open the folder with `systemctl edit {UNIT}`: [Service] ReadWritePaths={}", folder.display())
+    format!("make the directory writable with `systemctl edit {UNIT}`: [Service] ReadWritePaths={}", folder.display())
 }
 
 /// The unit's properties from `systemctl show`; empty without systemd.

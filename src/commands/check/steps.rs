@@ -59,7 +59,7 @@ pub(super) fn require_rules_for_row(config: &Config, faults: &mut Faults) {
     for step in config.steps.all().filter(|_| config.rules.is_none()) {
         if step.spec().is_ok_and(|spec| spec.when.iter().chain([&spec.attrs]).any(reads_row)) {
             let help = "let the helper return the value, and read it as `helper.configuration[…]`";
-            faults.error(&step.path, "it reads `row`, which only a site with `rules` has", help);
+            faults.error(&step.path, "this step reads `row` (the inventory row), which only exists if `rules` is set", help);
         }
     }
 }
@@ -99,7 +99,7 @@ fn schemas(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>
     for provider in used {
         let key = format!("providers.{}.source", provider.name);
         let Some(result) = results.next() else {
-            faults.with_kind(FaultKind::Files, |faults| faults.error(&key, "could not get its schema", ""));
+            faults.with_kind(FaultKind::Files, |faults| faults.error(&key, "could not get the provider's schema", ""));
             continue;
         };
 
@@ -115,9 +115,9 @@ fn schemas(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>
             Err(_) if is_reported(provider, faults) => {}
             Err(error) => {
                 let help = if provider.is_probed_by_describe() {
-                    "run `quartermaster provider check PROGRAM` to test the program"
+                    "run `quartermaster provider check PROGRAM` to test the provider"
                 } else {
-                    "run the program with the argument `schema` and check its output; if it does not \
+                    "run the provider with the argument `schema` and check its output; if it does not \
                      support this, set `compat.schema_probe: describe`"
                 };
                 faults.with_kind(FaultKind::Files, |faults| faults.error(&key, explained(&error), help));
@@ -147,26 +147,27 @@ pub(super) fn examine_helper(config: &Config, faults: &mut Faults) {
     match probed(vec![(settings::helper_provider(config), by_describe)]).pop() {
         Some(Ok((schema, warnings))) => {
             for warning in warnings {
-                faults.warning(KEY, format!("warning in its schema: {warning}"), "");
+                faults.warning(KEY, format!("warning in the helper's schema: {warning}"), "");
             }
             for problem in schema_problems(&schema, *config.cycle.features) {
                 let help = "see docs/providers/writing.md#a-provider-as-the-helper for the schema of a helper that is a provider";
-                faults.error(KEY, format!("it cannot be used as a provider: {problem}"), help);
+                faults.error(KEY, format!("the helper cannot be used as a provider: {problem}"), help);
             }
             if config.helper_dry_run
                 && let Some(why) = dry_run_obstacle(&schema)
             {
                 let help =
-                    "declare it as `bool`, leave out side effects when it is true, and restart Quartermaster";
+                    "declare `dry_run` as `bool` in the helper's schema, avoid side effects when it is true, and \
+                     restart Quartermaster";
                 faults.warning("helper_dry_run", why, help);
             }
         }
         Some(Err(error)) => {
-            let help = "a provider must print its schema with the argument `schema`; to use another helper, \
-                        run it with `quartermaster provider wrap -- HELPER`";
+            let help = "a provider must print its schema with the argument `schema`; if the helper is not a \
+                        provider, run it with `quartermaster provider wrap -- HELPER`";
             faults.error(KEY, explained(&error), help);
         }
-        None => faults.error(KEY, "could not get its schema", ""),
+        None => faults.error(KEY, "could not get the helper's schema", ""),
     }
 }
 
@@ -261,7 +262,7 @@ fn check_attribute_names(step: &StepConfig, action: &ActionSchema, faults: &mut 
         };
 
         if let Some(why) = &declared.deprecated {
-            faults.warning(&key, format!("it is deprecated: {why}"), "");
+            faults.warning(&key, format!("this attribute is deprecated: {why}"), "");
         }
     }
 }

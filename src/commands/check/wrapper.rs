@@ -26,13 +26,13 @@ pub(super) fn examine(config: &Config, path: &OsString, faults: &mut Faults) {
         if words.has_preloader() {
             let help =
                 "write the wrapper, optionally --preload=MODULE,MODULE, and then the path of the helper";
-            faults.error(KEY, "the wrapper is not followed by a helper", help);
+            faults.error(KEY, "the command names a wrapper, but no helper for the wrapper to run", help);
         }
         return;
     };
 
     if config.helper_protocol != HelperProtocol::Provider {
-        let what = "the wrapper is a provider, but would be run as an ordinary helper";
+        let what = "the wrapper uses the provider protocol, but would be run as an ordinary helper";
         faults.error(KEY, what, "add `helper_protocol: provider`");
     }
 
@@ -72,6 +72,6 @@ fn script(helper: &Path, wrapper: &HelperWrapper<'_>, path: &OsString, faults: &
         && let Some(why) = no_line.or_else(|| missing_interpreter(helper, path))
     {
         let what = format!("`{shown}` may run with whichever interpreter is in the PATH, because {why}");
-        faults.warning(KEY, what, "correct its first line, or put an interpreter before the wrapper");
+        faults.warning(KEY, what, "correct the script's first line, or put an interpreter before the wrapper");
     }
 }
