@@ -128,7 +128,7 @@ fn a_server_that_would_be_provisioned_for_ever_is_pointed_out() {
 #[test]
 fn another_identity_is_a_warning_and_in_an_issuer_network_an_error() {
     let other = json!({"configuration": {"identity": "web2", "plugin.choria.server.provision": "no"}});
-    check(&other, PLAIN, HelperDecision::Configure, &CONFIGURE, &["but the server is"]);
+    check(&other, PLAIN, HelperDecision::Configure, &CONFIGURE, &["but the server's identity is"]);
     check(&other, ISSUER, HelperDecision::Fail, &CONFIGURE, &["the token would not match"]);
 }
 
