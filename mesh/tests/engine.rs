@@ -181,7 +181,7 @@ fn t47_links_and_what_is_no_file_are_refused_and_a_hard_link_loses_its_name() {
         ("link", "link is a symbolic link"),
         ("dir/in-link", "dir is a symbolic link"),
         ("fifo", "fifo is a FIFO"),
-        ("folder", "folder is a folder"),
+        ("folder", "folder is a directory"),
     ] {
         let written = engine.write("forge", plan, vec![engine.filled(name, b"x")]);
         let (code, reason) = refusal(&written);

@@ -90,8 +90,8 @@ async fn a_mesh_is_made_once() {
     let missing = register(&mesh.controller, &mesh.signer, None, false).await.unwrap_err();
     assert_eq!(
         missing.to_string(),
-        "bucket mesh-provisioner_registry does not exist on the broker: run `quartermaster-mesh init`, or \
-         assign the provider that it belongs to"
+        "bucket mesh-provisioner_registry does not exist on the broker: run `quartermaster-mesh init`, or, \
+         for a provider's bucket, assign that provider module"
     );
     let made = prepare(&mesh.controller, 1).await.unwrap();
     assert_eq!((made.len(), made.iter().all(|made| made.is_new)), (8, true), "{made:?}");
@@ -179,7 +179,7 @@ async fn what_can_never_be_right_is_published_to_nobody() {
     let refused = mesh.assigned("db1", "db", &module("/etc/a", "")).await.unwrap_err();
     assert_eq!(
         refused.to_string(),
-        "refused: template `a`, line 1: consumers sql: the module does not provide this; template `a`, line \
+        "refused: template `a`, line 1: consumers sql: the module's plan does not list this service in `provides`; template `a`, line \
          2: foo x: unknown kind of placeholder"
     );
     mesh.published("${consumers:sql}\n").await;
@@ -204,7 +204,7 @@ async fn an_account_writes_only_what_its_row_says() {
     let config = mesh.broker.connect(&Account::Config).await;
     let order = br#"{"node":"web1","module":"web"}"#.to_vec();
     let refused = assign_unchecked(&config, &mesh.signer, "web1", "web", order).await.unwrap_err();
-    assert!(refused.to_string().contains("this account does not have the permission"), "{refused}");
+    assert!(refused.to_string().contains("this account lacks the permission"), "{refused}");
     assert_eq!(mesh.keys(key::ASSIGNMENTS).await, Vec::<String>::new());
 }
 

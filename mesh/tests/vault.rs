@@ -76,7 +76,7 @@ async fn t60_while_the_audit_cannot_be_written_there_are_no_answers() {
     }
     let set = AdminRequest::Rotate { name: NAME.to_owned(), random: 8, at_once: true };
     let AdminReply::Error(why) = site.admin(set).await else { panic!() };
-    assert!(why.contains("could not write the audit file"), "{why}");
+    assert!(why.contains("could not write the audit log"), "{why}");
     vault.stop().await;
     site.audit = None;
     let vault = site.vault().await;
@@ -212,7 +212,7 @@ async fn a_store_keeps_its_values_in_one_place_for_good() {
     };
     site.kv = kv;
     let error = tried(&site).await;
-    assert!(error.is_configuration() && error.to_string().contains("already contains values"), "{error}");
+    assert!(error.is_configuration() && error.to_string().contains("already contains secrets"), "{error}");
     fs::remove_file(site.at("store")).unwrap();
     site.vault().await.stop().await;
     site.kv = None;

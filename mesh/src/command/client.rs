@@ -12,7 +12,7 @@ use quartermaster_runtime::duration::parse_cfg_duration;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::suggest::{hint, near};
 
-use super::site::{escaped, fail};
+use super::site::{counted, escaped, fail};
 use crate::command::compat::NodeCheckArgs;
 use crate::command::daemon::{MetricsServer, failed, serve, systemd_credential, watched};
 use crate::machine::client::service;
@@ -253,7 +253,7 @@ fn unknown(module: &str, status: &Status) -> String {
 
 fn status_text(status: &Status) -> String {
     let bus = if status.connected { "connected" } else { "not connected to a broker" };
-    let mut lines = vec![format!("{}: {bus}, {} modules", status.node, status.modules.len())];
+    let mut lines = vec![format!("{}: {bus}, {}", status.node, counted(status.modules.len(), "module"))];
     if let Some(refused) = &status.refused {
         lines.push(format!("  broker: {}", shown(refused)));
     }
@@ -281,7 +281,7 @@ fn status_text(status: &Status) -> String {
 }
 
 fn module_line(module: &ModuleStatus) -> String {
-    let files = if module.files == 0 { String::new() } else { format!(", {} files", module.files) };
+    let files = if module.files == 0 { String::new() } else { format!(", {}", counted(module.files, "file")) };
     let wrote = suffix(", last write ", module.last_write.as_deref());
     let looked = suffix(", last check ", module.last_look.as_deref());
     format!("{}{files}{wrote}{looked}", shown(&module.state))

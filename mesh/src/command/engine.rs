@@ -11,7 +11,7 @@ use quartermaster_runtime::cli::out::Out;
 use quartermaster_runtime::exit::Exit;
 use serde_json::json;
 
-use super::site::print;
+use super::site::{counted, print};
 use crate::bus::BusSettings;
 use crate::command::daemon::{MetricsServer, failed, serve, watched};
 use crate::machine::engine::service::{
@@ -110,7 +110,7 @@ pub fn engine(args: &EngineArgs, log: &LogArgs, out: &mut Out) -> Exit {
 
 fn systemd_status(modules: Option<usize>) -> String {
     match modules {
-        Some(modules) => format!("{modules} modules declared"),
+        Some(modules) => format!("{} declared", counted(modules, "module")),
         None => "waiting for the declared state".to_owned(),
     }
 }
@@ -148,9 +148,9 @@ fn for_people(status: &EngineStatus) -> String {
         let owed = if module.owed == 0 {
             String::new()
         } else {
-            format!(", {} services to restart or reload", module.owed)
+            format!(", {} to restart or reload", counted(module.owed, "service"))
         };
-        lines.push(format!("  {name}: {declared}, {} files{owed}", module.files.len()));
+        lines.push(format!("  {name}: {declared}, {}{owed}", counted(module.files.len(), "file")));
         lines.extend(module.files.iter().map(|path| format!("    {path}")));
     }
 
@@ -186,7 +186,7 @@ mod tests {
         };
         assert_eq!(
             for_people(&status),
-            "engine of web1\n  forge: declared, 1 files, 1 services to restart or reload\n    \
+            "engine of web1\n  forge: declared, 1 file, 1 service to restart or reload\n    \
              /etc/forge/app.ini\n  removed: /etc/old (hub)\n  unreadable row in the engine's database: \
              files /etc/x: unknown variant\n"
         );

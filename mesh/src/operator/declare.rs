@@ -191,7 +191,7 @@ impl Operator {
             if !module.unstaged.is_empty() {
                 let names = machine_names(&Vec::from_iter(module.unstaged));
                 done.warnings
-                    .push(format!("the module {name} is added or removed immediately, without a rollout, on {names}"));
+                    .push(format!("the module {name} is added or removed at once, without a rollout, on {names}"));
             }
 
             if module.is_started

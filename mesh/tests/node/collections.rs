@@ -98,7 +98,7 @@ async fn t32_a_collector_follows_what_is_recorded() {
     for (name, text) in [("unnamed", "${collected:c}"), ("old", "${shell:c}")] {
         site.assign(&site.web1().module(name).file(name, text)).await;
         let said = site.is("web1", name, "failed").await;
-        assert!(said.contains("the plan does not list this collection"), "{said}");
+        assert!(said.contains("the module's plan does not list this collection"), "{said}");
     }
     site.assign(&site.web1().module("collector").file("c", "<${collected:c}>").collects("c", "#")).await;
     site.web1().holds("c", "<>").await;
@@ -141,7 +141,7 @@ async fn t33_c25_a_collection_is_not_empty_before_its_bucket_is_known() {
     site.bus.make_bucket(key::COLLECT).await;
     // Either the new item is seen first, or that the bucket is a new one.
     eventually_equals(true, || async {
-        let is_held = site.web1().log().contains("a bucket was lost or restored");
+        let is_held = site.web1().log().contains("a bucket on the broker was lost or restored");
         is_held || site.said("web1", "collector").await.starts_with("applied")
     })
     .await;

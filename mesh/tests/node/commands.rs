@@ -95,7 +95,7 @@ fn a_mesh_begins_with_an_empty_folder() {
     operator.fails(
         "machine add web1",
         1,
-        "is not the folder of a mesh: create one with `quartermaster-mesh init`",
+        "is not the site directory of a mesh: create one with `quartermaster-mesh init`",
     );
     let first = operator.json("init");
     assert!(first["pin"].as_str().unwrap().starts_with('U'), "{first}");
@@ -199,7 +199,7 @@ fn verbs_say_for_scripts_what_they_did() {
         "bind web1 web sql --refuse full --provider db",
         1,
         "stream for web1.web.sql in db_bound does not exist on the broker: run `quartermaster-mesh init`, \
-         or assign the provider that it belongs to",
+         or, for a provider's bucket, assign that provider module",
     );
     operator.done("assign db1 db --module catalogue/db/module.json --templates catalogue/db/templates");
     operator.done("assign web1 web --module catalogue/web/module.json --templates catalogue/web/templates");
@@ -254,7 +254,7 @@ fn a_machine_that_is_shut_out_stays_out() {
     operator.done(bound);
     let old = std::fs::read(operator.at("mesh/accounts/provider.db1.db")).unwrap();
     assert!(operator.done("machine rotate db1").contains("next: copy these files to db1"));
-    operator.fails(bound, 1, "refused the login of provider.db1.db");
+    operator.fails(bound, 1, "refused the credentials of provider.db1.db");
     broker.restart_with(operator.options());
     operator.servers = Some(broker.url());
     operator.done(bound);
@@ -262,7 +262,7 @@ fn a_machine_that_is_shut_out_stays_out() {
     operator.fails(bound, 1, "machine add NODE --provider MODULE");
     operator.fails("machine remove db1", 1, "has no accounts");
     std::fs::write(operator.at("mesh/accounts/provider.db1.db"), old).unwrap();
-    operator.fails(bound, 1, "refused the login of provider.db1.db");
+    operator.fails(bound, 1, "refused the credentials of provider.db1.db");
     operator.fails("machine add a/b", 2, "the machine's name");
     let seeds = |path: &Path| std::fs::read_to_string(path).unwrap().contains("nkey: S");
     assert!(!seeds(&operator.at("mesh/broker.conf")), "the broker is told public keys alone");

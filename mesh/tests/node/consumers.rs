@@ -150,7 +150,7 @@ async fn t38_a_list_of_consumers_is_private_owned_and_of_a_provider() {
             module("seed", json!({"owner-at-runtime": "seed", "mode": "0600"})).provides("postgres"),
             "must be `owned`",
         ),
-        ("stranger", module("stranger", json!({"mode": "0600"})), "the module does not provide this"),
+        ("stranger", module("stranger", json!({"mode": "0600"})), "the module's plan does not list this service in `provides`"),
     ] {
         site.assign(&module).await;
         let said = site.is("web1", name, "failed").await;
@@ -305,7 +305,7 @@ async fn a_provider_cannot_change_other_settings_of_its_consumers_files() {
     for module in ["managed", "whole"] {
         let said = site.is("web1", module, "failed").await;
         assert!(
-            said.contains("line 2: bound postgres:host: its value would change other settings"),
+            said.contains("line 2: bound postgres:host: the value would change other settings"),
             "{said}"
         );
     }

@@ -72,10 +72,10 @@ async fn damaged_members_stop_commands() {
     for (text, says) in [
         (MEMBERS.replacen('\n', "\n<<<<<<< HEAD\n", 1), "line 2 is damaged"),
         (MEMBERS.replace("{\"access\"", "{\"other\""), "line 2 is damaged"),
-        (MEMBERS.replace(r#"generation\":0"#, r#"generation\":1"#), "line 2 is damaged (its signature"),
-        (MEMBERS.replace(r#""removed":""#, r#""removed":"x"#), "line 6 is damaged (its signature"),
+        (MEMBERS.replace(r#"generation\":0"#, r#"generation\":1"#), "line 2 is damaged (invalid signature"),
+        (MEMBERS.replace(r#""removed":""#, r#""removed":"x"#), "line 6 is damaged (invalid signature"),
         (MEMBERS[..MEMBERS.len() - 20].to_owned(), "line 6 is damaged"),
-        (MEMBERS.replace("{\"format\":2}", "{\"format\":3,\"more\":1}"), "it has format 3"),
+        (MEMBERS.replace("{\"format\":2}", "{\"format\":3,\"more\":1}"), "the file has format 3"),
     ] {
         team.write("site/members.jsonl", &text);
         for line in ["apply site", "diff site", "export site --members"] {

@@ -46,7 +46,7 @@ async fn apply_makes_the_mesh_equal_to_the_folder() {
         "site/mesh.yaml",
         "groups: {web: ['web[1-3]']}\nvalues: {web1: {app: {a: &version 1.10, b: *version}}}\n",
     );
-    team.fails("apply site --prune --wait --timeout 3s", "it may still have the module").await;
+    team.fails("apply site --prune --wait --timeout 3s", "the machine may still have the module").await;
     assert_eq!(team.ok("config get web1 app b --raw").await, "1.10");
 }
 
@@ -78,7 +78,7 @@ async fn faults_in_the_folder_are_named_and_change_nothing() {
     );
     team.write_app("site", "${config:title} ${secret:key}", Value::Null);
     let warnings = team.run("diff site").await.err;
-    assert!(warnings.contains("titel") && warnings.contains("the vault has no own/app/key"), "{warnings}");
+    assert!(warnings.contains("titel") && warnings.contains("the vault has no secret own/app/key"), "{warnings}");
 }
 
 #[tokio::test]
@@ -307,7 +307,7 @@ async fn status_shows(team: &Team, reason: &str) {
 async fn unreported_lost_plan_is_replaced_with_the_next_change() {
     let team = after_losing_a_plan().await;
     let web2 = team.machines_in("machines", "web2", "").await;
-    status_shows(&team, "web2: its engine has another version of the plan").await;
+    status_shows(&team, "web2: its engine has a different version of the module's plan").await;
 
     // It concerns neither these machines nor their module.
     team.ok("group add db db1 --site other").await;
@@ -319,10 +319,10 @@ async fn unreported_lost_plan_is_replaced_with_the_next_change() {
 async fn reported_lost_plan_outlasts_a_change_of_something_else() {
     let team = after_losing_a_plan().await;
     let machines = team.machines_in("machines", "web[1-2]", "").await;
-    status_shows(&team, "web1: the plan cannot be read").await;
+    status_shows(&team, "web1: the module's plan cannot be read").await;
 
     team.ok("group add db db1 --site other").await;
-    team.fails("config set @web app title second --site other", "a restore has lost").await;
+    team.fails("config set @web app title second --site other", "a restore from a backup has lost").await;
     assert_eq!(machines.files(), ["lost first"; 2]);
 
     team.write_app("site", "kept ${config:title}", Value::Null);
@@ -351,7 +351,7 @@ async fn a_machine_that_starts_before_the_broker_is_repaired_gets_its_values() {
     let machine = team.machines_in("machines", "web1", "").await;
     Fleet::until(true, async || {
         let status = team.run("node status --state-dir machines/web1/client --json").await;
-        status.out.contains("its assignment disappeared from the bucket")
+        status.out.contains("its assignment disappeared from the broker")
     })
     .await;
     team.start("serve", "serve --state-dir serve");
@@ -369,7 +369,7 @@ async fn a_copy_for_machines_that_stays_behind_is_created_again() {
     }
     copy.purge().await.unwrap();
     let log = || std::fs::read_to_string(fleet.mesh.dir.join("serve.log")).unwrap();
-    Fleet::until(true, async || log().contains("is created again")).await;
+    Fleet::until(true, async || log().contains("recreating the stream")).await;
     fleet.machines("web1", "first good").await;
 }
 

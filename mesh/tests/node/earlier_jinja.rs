@@ -54,7 +54,7 @@ async fn file_changes_only_on_request() {
     assert_unchanged(&team, "site").await;
     let warnings = team.run("diff site").await.err;
     assert!(
-        warnings.contains("app for web1 fills /etc/app.conf with the earlier Jinja engine"),
+        warnings.contains("app for web1 renders /etc/app.conf with the earlier Jinja engine"),
         "{warnings}"
     );
     assert!(!warnings.contains("416"), "{warnings}");
@@ -148,7 +148,7 @@ async fn values_keep_their_stored_text() {
     }
 
     write_module(&team, ANSIBLE, "", template);
-    team.fails("diff site", "mesh.yaml:1: the placement value `main` would lose its type").await;
+    team.fails("diff site", "mesh.yaml:1: the placement value `main` would lose its YAML type").await;
 }
 
 #[tokio::test]
@@ -202,5 +202,5 @@ async fn render_and_check_use_either() {
     write_module(&team, UNNAMED, "", ONLY_EARLIER);
     team.fails("check site", "`pprint`").await;
     team.ok("check site --earlier-jinja").await;
-    team.fails("check site/modules/app --earlier-jinja", "needs a folder with mesh.yaml").await;
+    team.fails("check site/modules/app --earlier-jinja", "needs a directory with mesh.yaml").await;
 }

@@ -116,11 +116,11 @@ async fn t4_c44_what_can_never_be_right_fails_its_module_and_no_other() {
     site.says(
         "web1",
         "secret",
-        "failed template `secret.tpl`, line 1: secret x: the plan has no such secret",
+        "failed template `secret.tpl`, line 1: secret x: the module's plan does not list this secret",
     )
     .await;
     let said = site.is("web1", "noplan", "failed").await;
-    assert!(said.contains("the plan cannot be read: provisioning"), "{said}");
+    assert!(said.contains("the module's plan cannot be read: provisioning"), "{said}");
     // This isn't an assignment, so no module is reported.
     assert_eq!(site.said("web1", "broken").await, "");
     assert_eq!(site.web1().files().into_keys().collect::<Vec<_>>(), ["good"]);

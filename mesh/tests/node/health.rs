@@ -213,7 +213,7 @@ async fn failed_action_ends_the_wait() {
     mesh.module("app", &json!({"command": [reload]}), &policy("200ms"));
     mesh.declare(&[("app", "one")]);
     mesh.0
-        .fails("apply site --wait --timeout 1h", "the files have arrived, but the change is not healthy")
+        .fails("apply site --wait --timeout 1h", "the files were written, but the change is not healthy")
         .await;
 }
 
@@ -239,8 +239,8 @@ async fn first_assignment_is_checked_and_names_its_undo() {
     mesh.declare(&[("app", "bad")]);
 
     let ran = mesh.0.run(APPLY).await;
-    assert!(ran.code == Some(1) && ran.err.contains("web1 app: failed: the check failed"), "{ran:?}");
-    mesh.0.fails("status --fail-on failed", "the check failed").await;
+    assert!(ran.code == Some(1) && ran.err.contains("web1 app: failed: the health check failed"), "{ran:?}");
+    mesh.0.fails("status --fail-on failed", "the health check failed").await;
 
     let (_, named) = ran.err.split_once("run `quartermaster-mesh ").unwrap();
     mesh.0.ok(&format!("{} --wait", named.split_once('`').unwrap().0)).await;
@@ -259,7 +259,7 @@ async fn restart_for_another_module_is_no_crash_slow() {
     mesh.0.ok(APPLY).await;
 
     // The check of `app` tests the unit, whichever module has changed it.
-    mesh.0.fails("config set web1 logs word bad --wait", "the check failed: app").await;
+    mesh.0.fails("config set web1 logs word bad --wait", "the health check failed: app").await;
 
     mesh.module("app", &restart(), &policy("1h"));
     mesh.declare(&[("app", "two"), ("certs", "one"), ("logs", "one")]);
@@ -297,7 +297,7 @@ async fn item_is_unchecked_while_its_collector_waits() {
 
     // A value of the changed module itself may still be set by the next command.
     mesh.0.ok("config unset web1 firewall word --wait").await;
-    let said = "web1 is unchecked: firewall, which collects its item: it waits for config word";
+    let said = "web1 is unchecked: firewall, which collects an item from this module: it waits for config word";
     mesh.0.fails("config set web1 app word two --wait", said).await;
     mesh.0.fails("config set web1 app word three --now --wait", "web1 firewall: waiting").await;
 }

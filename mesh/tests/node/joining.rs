@@ -50,7 +50,7 @@ async fn a_second_key_waits_and_replaces_the_first_when_it_is_accepted() {
     let join = format!("join --dir new --timeout 0 < {token}");
     fleet.fails(&join, "an operator must run").await;
     fleet
-        .fails(&format!("accept web1 --key {}", fleet.broker().controller.public()), "no such request")
+        .fails(&format!("accept web1 --key {}", fleet.broker().controller.public()), "no matching join request")
         .await;
     assert!(fleet.login("web1", "old").await.is_ok());
     fleet.run("accept web1").await;
@@ -77,7 +77,7 @@ async fn an_invitation_is_only_valid_for_its_names_and_its_time() {
         ("web6", &token[..], "only for web[1-5]"),
         ("*", &token, "may only contain"),
         ("web1", &expired, "has expired"),
-        ("web1", &token[..100], "not a complete token"),
+        ("web1", &token[..100], "the invitation is incomplete or invalid"),
     ] {
         fleet.fails(&format!("join --dir machine --node {node} < {token}"), says).await;
     }

@@ -28,7 +28,7 @@ async fn unstated_merge_is_warned_about() {
     for line in ["check site/modules", "check alone.json", "diff site", "apply site", assign] {
         let ran = team.run(line).await;
         let said = ran.out + &ran.err;
-        let warnings: Vec<_> = said.lines().filter(|line| line.contains("`merge` is not stated")).collect();
+        let warnings: Vec<_> = said.lines().filter(|line| line.contains("`merge` is not set")).collect();
         assert_eq!(ran.code, Some(0), "{line}: {said}");
         assert!(matches!(warnings[..], [only] if only.contains("/etc/unstated")), "{line}: {said}");
     }

@@ -86,7 +86,7 @@ async fn c43_waiting_ends_with_what_can_never_be() {
     );
     site.web1_mut().client = None;
     let (code, _, err) = status(&site, &["--applied-within", "1"]);
-    assert!(code == Some(1) && err.contains("no client responds"), "{err}");
+    assert!(code == Some(1) && err.contains("no mesh client (`quartermaster-mesh node`) responds"), "{err}");
 }
 
 /// A missing bucket, subject, permission or entry is reported by name.
@@ -170,21 +170,21 @@ async fn c44_a_mistyped_name_is_told_with_what_is_like_it_and_an_empty_value_is_
     check(
         "secret",
         module("secret", "${secret:Pw}").secret("pw"),
-        "the plan has no such secret; did you mean `pw`?",
+        "the module's plan does not list this secret; did you mean `pw`?",
     )
     .await;
     let entry = json!({"provision": "postgres", "provider": "db", "credential": "none"});
     let bound = module("bound", "${bound:postgers:host}").requires(entry);
-    check("bound", bound, "the plan has no such provision; did you mean `postgres`?").await;
+    check("bound", bound, "the module's plan does not list this provision; did you mean `postgres`?").await;
     let collected = module("collected", "${shell:zsh}").collects("shell:Zsh", "#");
-    check("collected", collected, "the plan does not list this collection; did you mean `shell:Zsh`?").await;
+    check("collected", collected, "the module's plan does not list this collection; did you mean `shell:Zsh`?").await;
     // Setting a value that nobody needs prints a warning if a similar one is needed.
     eventually_equals(4, || async { site.needs("web1", "forge").await.len() }).await;
     let set = site.mesh(&["config", "set", "web1", "forge", "titell", "x"]);
     let said = String::from_utf8_lossy(&set.stderr).into_owned();
     let missing = ["config Title", "config titel", "port htpp"]
-        .map(|value| format!("warning: {value} is missing, so forge waits on web1\n"));
-    assert_eq!(said, format!("warning: forge on web1 needs `titel`, but not `titell`\n{}", missing.concat()));
+        .map(|value| format!("warning: {value} is not set, so the module forge is not applied on web1\n"));
+    assert_eq!(said, format!("warning: forge on web1 uses the config key `titel`, but not `titell`; check the spelling\n{}", missing.concat()));
     let shown = site.mesh(&["show", "web1", "Forge"]);
     let said = String::from_utf8_lossy(&shown.stderr).into_owned();
     assert_eq!(

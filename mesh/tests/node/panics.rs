@@ -127,7 +127,7 @@ async fn t19_a_part_of_the_client_that_panics_shows_no_secret_and_goes_on() {
     site.store("own/forge/pw", b"canary-t19-third");
     site.web1().holds("a", "canary-t19-third canary-t19-other").await;
     site.tap.caught_up().await;
-    assert_eq!((count(&site, FORCED), count(&site, "a part of the client ended")), (2, 1));
+    assert_eq!((count(&site, FORCED), count(&site, "an internal task of the client stopped")), (2, 1));
     // One more request with the key that was lost in the panic, then all others with the new one.
     let later = &keys(&site)[asked + 1..];
     assert_eq!(later[0], first);

@@ -97,7 +97,7 @@ async fn lost_state_is_not_written_back() {
 
     let groups = team.run("group list").await;
     assert_eq!(groups.out, fs::read_to_string(team.at("seen/groups.txt")).unwrap());
-    assert!(groups.err.contains("a copy is shown"), "{groups:?}");
+    assert!(groups.err.contains("a local copy is shown"), "{groups:?}");
 
     let results = read_everything(&team).await;
     assert!(stored(&team).await.1.values().all(|counts| *counts == [0, 0]));

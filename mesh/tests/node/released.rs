@@ -76,7 +76,7 @@ async fn format_4_keeps_batches_and_group_secrets() {
     team.start_brokers();
     team.start("serve", "serve");
     team.start("vault", "vault");
-    team.logged("vault", "has taken over").await;
+    team.logged("vault", "has become the active vault").await;
 
     let machines = team.machines_in("machines", "web[1-2]", "").await;
     Fleet::until("first ,first one".to_owned(), async || machines.files().join(",")).await;

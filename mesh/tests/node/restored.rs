@@ -37,7 +37,7 @@ async fn t25_an_old_assignment_does_not_come_back_after_a_removal() {
     let mut again = HeaderMap::new();
     again.insert(HEADER, sign(&[7; 32], serial, &subject, value.as_bytes()).as_str());
     for is_removed in [false, true] {
-        let refused = |site: &Site| site.web1().log().matches("is older than").count();
+        let refused = |site: &Site| site.web1().log().matches("is lower than the last one seen").count();
         let before = refused(&site);
         if is_removed {
             site.unassign("web1", "forge").await;
@@ -65,7 +65,7 @@ async fn t25_an_old_assignment_does_not_come_back_after_a_removal() {
         .await;
         if !is_removed {
             let said = site.is("web1", "forge", "failed").await;
-            assert!(said.contains("its assignment disappeared from the bucket"), "{said}");
+            assert!(said.contains("its assignment disappeared from the broker"), "{said}");
         }
     }
     site.assign(&site.web1().module("forge").file("a", "again")).await;
@@ -106,7 +106,7 @@ async fn t25_a_restored_vault_does_not_bring_old_secrets_back() {
     site.web1_mut().restart_client();
     site.says("web1", "forge", "waiting secret pw outdated").await;
     assert_eq!(site.web1().read("a").unwrap(), "t25-second");
-    assert!(site.web1().log().contains("ignoring a value from the vault that is older than the one in use"));
+    assert!(site.web1().log().contains("the vault withholds a secret, or sent a version older than the one in use"));
     site.store("own/forge/pw", b"t25-third");
     for machine in &site.machines {
         machine.holds("a", "t25-third").await;
@@ -158,7 +158,7 @@ async fn t25_a_restored_broker_does_not_bring_old_modules_and_values_back() {
     site.web1_mut().restart_client();
     site.says("web1", "value", "waiting config a outdated").await;
     let said = site.is("web1", "plan", "failed").await;
-    assert!(said.contains("its assignment disappeared from the bucket"), "{said}");
+    assert!(said.contains("its assignment disappeared from the broker"), "{said}");
     for machine in &site.machines {
         eventually("it is said", || machine.log().contains("restored from a backup").then_some(())).await;
     }

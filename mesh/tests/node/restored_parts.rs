@@ -21,7 +21,7 @@ const NEW: &str = "new new cert";
 const APPLY: &str = "apply site --secret own/app/key=key --wait";
 const SET_AGAIN: &str = "apply DIR --now --secret own/app/key=FILE";
 const APPLY_NOW: &str = "apply DIR --now`";
-const WITH_OLD_VALUES: &str = "with the values of the backup";
+const WITH_OLD_VALUES: &str = "with the outdated values from the backup";
 /// The subject on which `serve` lists the machines that it has not heard from, and that of its record.
 const UNHEARD: &str = "_INBOX_mesh-state.service.unheard";
 const RECORD: &str = "$KV.mesh-service_rollouts.losses";
@@ -163,7 +163,7 @@ async fn all_three() {
     site.restore(&[BROKER, SERVE, VAULT]).await;
     site.keeps([NEW, NEW, OLD], &["web1", "web2"], SET_AGAIN).await;
 
-    site.team.fails("vault set own/app/key < new", "with the values of the backup").await;
+    site.team.fails("vault set own/app/key < new", "with the outdated values from the backup").await;
 
     // The folder of the backup alone changes no file, and neither does a single value.
     site.write("old");
@@ -179,7 +179,7 @@ async fn all_three() {
         "config set @web app title new --now",
         "vault set own/app/key --now < new",
     ] {
-        site.team.fails(half, "refused: a restore has lost").await;
+        site.team.fails(half, "refused: a restore from a backup has lost").await;
     }
     site.keeps([NEW, NEW, OLD], &["web1", "web2"], SET_AGAIN).await;
 
@@ -195,7 +195,7 @@ async fn broker_and_serve() {
     site.restore(&[BROKER, SERVE]).await;
 
     site.keeps([NEW, NEW, OLD], &["web1", "web2", "web3"], SET_AGAIN).await;
-    site.team.fails("vault set own/app/key < new", "with the values of the backup").await;
+    site.team.fails("vault set own/app/key < new", "with the outdated values from the backup").await;
     site.recovers(SET_AGAIN, NEW).await;
 }
 
@@ -259,7 +259,7 @@ async fn recorded_revision_refuses_routine_changes() {
     let mut site = Restore::backed_up(Value::Null).await;
     site.team.ok("config set @web app title new --wait").await;
     site.restore(&[BROKER, SERVE, VAULT]).await;
-    site.team.logged("serve", "a restore has lost a revision").await;
+    site.team.logged("serve", "a backup was restored that lacks the module's newest revision").await;
 
     // From here on, only the record on the broker shows the loss.
     site.machines = [None, None, None];
@@ -300,14 +300,14 @@ async fn recorded_secret_refuses_an_apply_without_it() {
     let mut site = Restore::backed_up(Value::Null).await;
     site.change_both().await;
     site.restore(&[BROKER, SERVE, VAULT]).await;
-    site.team.logged("serve", "a restore has lost a secret").await;
+    site.team.logged("serve", "a backup was restored that lacks the newest value of a secret").await;
     site.keeps([NEW, NEW, OLD], &["web1", "web2"], SET_AGAIN).await;
 
     site.machines[0] = None;
     site.machines[1] = None;
     for title in ["old", "new"] {
         site.write(title);
-        site.team.fails("apply site --now", "with the secrets of the backup").await;
+        site.team.fails("apply site --now", "with the outdated secrets from the backup").await;
     }
 
     site.team.ok("unassign @web app").await;

@@ -106,7 +106,7 @@ async fn waiting_survives_a_failover_and_machines_that_are_off() {
         Fleet::until(true, async || {
             let status = team.run("status --fail-on services").await;
             assert_eq!(status.code, Some(1), "broker {number} is down: {status:?}");
-            status.out.contains("does not keep up")
+            status.out.contains("is not current")
         })
         .await;
         team.start_broker(number);
@@ -193,7 +193,7 @@ async fn values_do_not_overtake_their_secret() {
     // missing.
     team.kill("vault");
     team.start("serve", "serve --state-dir serve");
-    team.logged("serve", "could not change a machine, will retry machine=web1").await;
+    team.logged("serve", "could not update a machine in a rollout, will retry machine=web1").await;
     team.ok("apply site").await;
 
     let connections = team.broker().service().connect(false).await.unwrap();

@@ -43,7 +43,7 @@ async fn a_bad_secret_value_or_template_reaches_few_machines_and_is_rolled_back(
         } else {
             fleet.run(change).await;
         }
-        fleet.fails(WATCH, "the check failed").await;
+        fleet.fails(WATCH, "the health check failed").await;
         assert_eq!(machines.count("first good"), count, "{change}");
         let reached = machines.written_after(began).len();
         assert!((1..=limit).contains(&reached), "{change}: {reached}");
@@ -54,7 +54,7 @@ async fn a_bad_secret_value_or_template_reaches_few_machines_and_is_rolled_back(
     // A machine without the module gets a value at once, and loses it in the rollback.
     fleet.run("group add some web1 db1 --priority 1").await;
     fleet.run("config set @some app title bad").await;
-    fleet.fails(WATCH, "the check failed").await;
+    fleet.fails(WATCH, "the health check failed").await;
     fleet.fails("config why db1 app title --json", r#""current":null"#).await;
     // What is declared was rolled back, too.
     fleet.run("group add web new").await;
@@ -161,7 +161,7 @@ async fn the_limit_and_the_result_hold_while_workers_vault_and_broker_are_killed
             fleet.mesh.restart(name, line).await.unwrap();
         }
         if change.ends_with("bad") {
-            fleet.fails(WATCH, "the check failed").await;
+            fleet.fails(WATCH, "the health check failed").await;
             assert!(machines.written_after(began).len() <= limit);
         } else {
             assert!(fleet.run(WATCH).await.ends_with(&format!("done; {count} healthy")));

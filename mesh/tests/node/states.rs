@@ -37,9 +37,9 @@ async fn denied_secret_fails() {
     team.kill("serve");
     team.write("rules", "deny provisioner.web* own/app/*\n");
     team.start("vault", "vault --rules rules");
-    all_show(&team, Some("failed"), "a rule denies own/app/key").await;
-    team.fails("apply site --wait --timeout 1s", "a rule denies").await;
-    team.fails("vault set own/app/key --wait < denied", "a rule denies").await;
+    all_show(&team, Some("failed"), "a vault access rule denies provisioner.web1 access to own/app/key").await;
+    team.fails("apply site --wait --timeout 1s", "a vault access rule denies").await;
+    team.fails("vault set own/app/key --wait < denied", "a vault access rule denies").await;
     assert_eq!(machines.files(), ["old"]);
 
     team.start("vault", "vault");
@@ -67,8 +67,8 @@ async fn large_item_fails_slow() {
     Fleet::until(vec!["applied".to_owned()], async || team.states().await).await;
 
     team.write("large", "x".repeat(6_000));
-    team.fails("config set web1 app title --file large --wait", "web1 app: failed: item c: it has").await;
-    all_show(&team, Some("failed"), "the broker takes at most").await;
+    team.fails("config set web1 app title --file large --wait", "web1 app: failed: item c: the entry has").await;
+    all_show(&team, Some("failed"), "the broker accepts at most").await;
 
     team.ok("config set web1 app title smaller --wait").await;
     all_show(&team, Some("applied"), "").await;
@@ -90,7 +90,7 @@ async fn starting_client_confirms_no_removal() {
     team.ok("apply site").await;
     let machines = team.machines("web1", "first").await;
     block_removal(&team);
-    team.fails("unassign @web app --wait", "its removal failed").await;
+    team.fails("unassign @web app --wait", "the module could not be removed").await;
     drop(machines);
 
     // A starting client would soon find the module among its stored reports. Without them, only the engine
@@ -124,7 +124,7 @@ async fn starting_client_confirms_no_removal() {
     );
     let unassign = team.programs.get_mut("unassign").unwrap();
     assert_eq!(unassign.ended().await.code(), Some(1));
-    assert!(unassign.log().contains("its removal failed"));
+    assert!(unassign.log().contains("the module could not be removed"));
 }
 
 #[tokio::test]
@@ -137,7 +137,7 @@ async fn failed_removal_fails() {
     all_show(&team, Some("applied"), "").await;
 
     block_removal(&team);
-    team.fails("unassign @web app --wait", "its removal failed").await;
+    team.fails("unassign @web app --wait", "the module could not be removed").await;
     all_show(&team, Some("failed"), "app.conf").await;
 
     drop(machines);
@@ -145,7 +145,7 @@ async fn failed_removal_fails() {
     Fleet::until(json!(1), async || team.json("status").await["modules"]["failed"].take()).await;
     team.write("empty/mesh.yaml", "{}\n");
     for _ in 0..2 {
-        team.fails("apply empty --prune --wait --timeout 1s", "its removal failed").await;
+        team.fails("apply empty --prune --wait --timeout 1s", "the module could not be removed").await;
     }
 
     drop(machines);
@@ -170,11 +170,11 @@ async fn offline_machines_are_skipped_and_unconfirmed_slow() {
 
     team.ok("rollout undo app").await;
     team.fails("rollout status app --watch", "rolled-back; 1 restored, 1 unconfirmed").await;
-    assert_eq!(team.json("rollout status app").await["unconfirmed"], json!({"web2": "it does not respond"}));
+    assert_eq!(team.json("rollout status app").await["unconfirmed"], json!({"web2": "the machine does not respond"}));
 
     drop(web1);
     team.write_site("web[1-2]", "third");
-    team.fails("apply site --wait --allow-offline", "no machine is online to try the change").await;
+    team.fails("apply site --wait --allow-offline", "no machine is online to test the change").await;
 
     team.ok("rollout finish app").await;
     team.ok("rollout status app --watch").await;
@@ -183,7 +183,7 @@ async fn offline_machines_are_skipped_and_unconfirmed_slow() {
     assert_eq!(set.code, Some(0));
 
     let removed = team.run("unassign @web app --wait").await;
-    assert!(removed.err.contains("web1 app: offline: it may still have the module"), "{removed:?}");
+    assert!(removed.err.contains("web1 app: offline: the machine may still have the module"), "{removed:?}");
     assert!(removed.err.contains("stored, but not confirmed on 2 machines"), "{removed:?}");
     assert_eq!(removed.code, Some(0));
 }
@@ -206,6 +206,6 @@ async fn wait_covers_secrets_beside_rollout() {
     team.wait_for(Ready::Vault).await;
 
     team.write("word", "new");
-    team.fails("vault set --file own/app/key=word --file own/plain/key=word --wait", "a rule denies").await;
+    team.fails("vault set --file own/app/key=word --file own/plain/key=word --wait", "a vault access rule denies").await;
     assert_eq!(machines.files(), ["new"]);
 }

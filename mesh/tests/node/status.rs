@@ -38,7 +38,7 @@ async fn no_state_is_better_than_the_truth() {
     team.fails("status --fail-on waiting", "secret key").await;
     team.ok("vault set own/app/key < good").await;
     shows(&team, ["applied", "applied"]).await;
-    assert!(team.ok("status --fail-on any").await.starts_with("✓ all 2 machines have what is declared"));
+    assert!(team.ok("status --fail-on any").await.starts_with("✓ all 2 machines are in the declared state"));
     has_metric(r#"modules{state="applied"} 2"#).await;
 
     team.sh("mkdir -p clone/web2; cd machines/web2; cp machine.nk provisioner-broker engine.creds ../../clone/web2");
@@ -95,7 +95,7 @@ async fn no_state_is_better_than_the_truth() {
     assert!(!get(port, "/metrics", "").contains("applied"));
     team.kill("serve");
     team.start_brokers();
-    Fleet::until(true, async || team.run("status").await.out.contains("no machine can join")).await;
+    Fleet::until(true, async || team.run("status").await.out.contains("machines cannot join")).await;
 }
 
 #[tokio::test]
@@ -103,7 +103,7 @@ async fn the_page_asks_for_its_token() {
     let (mut team, port) = (Team::running("").await, free_port());
     team.write("token", "sixteen letters!\n");
     team.start("page", &format!("serve --page 127.0.0.1:{port} --page-token-file token"));
-    team.logged("page", "serving the page").await;
+    team.logged("page", "serving the web UI").await;
     // `any:sixteen letters!` and `any:wrong`
     for (header, status) in [
         ("", "401"),

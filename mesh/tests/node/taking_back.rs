@@ -130,7 +130,7 @@ async fn invalid_file_is_never_live() {
 
 #[tokio::test]
 async fn killed_background_process_is_reported() {
-    const KILLED: &str = "it left `sleep` running in the background, which the engine killed";
+    const KILLED: &str = "the command left `sleep` running in the background, which the engine killed";
 
     let site = OneMachineMesh::new().await;
     site.module("web", &[("a", "${config:word}")], json!({}));
@@ -347,7 +347,7 @@ async fn failed_removal_is_reported() {
     site.0.sh("cd web1/root/etc; ln -s main link; mv link b");
     site.module("web", &[("a", "one")], json!({}));
     site.0.ok("apply site").await;
-    site.report_with("no longer declared, but could not be removed: b is a symbolic link").await;
+    site.report_with("no longer in the module's plan, but could not be removed: b is a symbolic link").await;
 
     site.0.ok("unassign web1 web").await;
     site.report_with("/etc/b could not be removed").await;

@@ -144,7 +144,7 @@ async fn commands_work_at_the_first_try_after_a_failover_slow() {
     team.ok("config set @web app title second").await;
     for number in 1..=4 {
         team.ok(&format!("config set @web app title number{number}")).await;
-        team.fails("status --fail-on services", "mesh-3 does not keep up").await;
+        team.fails("status --fail-on services", "mesh-3 is not current").await;
     }
     // For four minutes, the cluster can place the machine's consumer on the crashed broker. The machine's
     // last attempt in that time can take two more minutes, because its timeouts grow.

@@ -35,17 +35,17 @@ async fn a_second_vault_with_a_local_store_waits() {
     let line = vault_in(&team, "second").await;
     team.sh("cp mesh/vault/store second");
     team.start("second", &line);
-    team.logged("second", "waits as a standby").await;
+    team.logged("second", "so this vault is a standby").await;
     team.fails("vault set own/app/key --socket second/admin.sock < lost", "standby").await;
     team.ok("vault set own/app/key --wait < two").await;
     assert_eq!(machines.count("first two"), 3);
     // Its store is old now, so it must not answer.
     team.kill("vault");
-    team.logged("second", "has other secrets").await;
+    team.logged("second", "has different secrets").await;
     team.fails("status --fail-on services", "vault").await;
     // After a restart it does, but only until the first one returns.
     team.start("second", &line);
-    team.logged("second", "has taken over").await;
+    team.logged("second", "has become the active vault").await;
     team.start("vault", "vault");
     Fleet::until(true, async || {
         team.run("vault list --socket second/admin.sock").await.err.contains("standby")
@@ -89,11 +89,11 @@ async fn several_vaults_on_one_hashicorp_vault_work_together() {
     team.start("vault", &one);
     let machines = three(&team).await;
     team.start("other", &other);
-    team.logged("other", "waits as a standby").await;
+    team.logged("other", "so this vault is a standby").await;
     team.ok("vault set own/app/key --wait < two").await;
     assert_eq!(machines.count("first two"), 3);
     team.kill("vault");
-    team.logged("other", "has taken over").await;
+    team.logged("other", "has become the active vault").await;
     team.ok("group add web web4").await;
     team.machines("web4", "first two").await;
     lab.write("own/app/key", "three");

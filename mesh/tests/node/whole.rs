@@ -288,5 +288,5 @@ async fn empty_secret_is_undone() {
     team.ok("vault set own/app/key").await;
     team.ok("vault delete own/app/key").await;
     team.ok("vault set own/app/key").await;
-    team.fails("vault undo own/app/key", "no earlier value").await;
+    team.fails("vault undo own/app/key", "no previous value").await;
 }

@@ -202,7 +202,7 @@ fn wrong_key_converts_nothing() {
     let sample = Sample::unpack(FIRST);
     fs::write(sample.at("vault/key"), "1".repeat(64)).unwrap();
     let output = sample.run("vault init --store vault/store --key-file vault/key");
-    assert!(String::from_utf8_lossy(&output.stderr).contains("another key"), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stderr).contains("a different key"), "{output:?}");
     assert_eq!(sample.format_of("vault/store"), Some(1));
 }
 
@@ -260,7 +260,7 @@ fn ledger_error_reaches_report() {
     sample.operate("config set web1 motd greeting lost");
     eventually_blocking("the module fails", || sample.report("motd")["state"] == "failed");
     let report = sample.report("motd").to_string();
-    assert!(report.contains("state file") && report.contains("File too large"), "{report}");
+    assert!(report.contains("the engine's database") && report.contains("File too large"), "{report}");
     assert_eq!(sample.read("web1/root/etc/motd.d/motd"), "hello\n");
 
     limit_files(getrlimit(Resource::Fsize).current);

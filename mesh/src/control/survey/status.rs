@@ -184,7 +184,10 @@ impl MeshStatus {
             ));
         }
         if self.is_deserted() {
-            faults.push(format!("all {} ephemeral machines are offline", self.away.len()));
+            faults.push(match self.away.len() {
+                1 => "the only ephemeral machine is offline".to_owned(),
+                all => format!("all {all} ephemeral machines are offline"),
+            });
         }
 
         let services: Vec<_> =

@@ -383,7 +383,7 @@ fn json_members_that_left_go() {
 
 #[test]
 fn json_doubts_are_refused() {
-    check_damaged(Format::Json, "{\"a\":1,\"a\":2}", "{\"a\":3}", "twice");
+    check_damaged(Format::Json, "{\"a\":1,\"a\":2}", "{\"a\":3}", "has a duplicate of a key");
     check_damaged(Format::Json, "[1]", "{}", "the file is not json: its root");
     check_damaged(Format::Json, "{}", "{", "the new content is not json");
     check_damaged(Format::Json, "{\"a\":1}", "{\"a\":{\"b\":1}}", "a table in the file but not in the new content");
@@ -409,7 +409,7 @@ fn yaml_doubts_are_refused() {
         ("a: 1\n---\nb: 2\n", "several documents"),
         ("- a\n", "root is not a mapping"),
         ("ours: &x 1\na: *x\n", "anchor"),
-        ("ours: 1\nours: 2\n", "twice"),
+        ("ours: 1\nours: 2\n", "has a duplicate of a key"),
     ] {
         check_damaged(Format::Yaml, target, "ours: 2\n", says);
     }

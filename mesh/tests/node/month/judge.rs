@@ -39,7 +39,7 @@ impl Month {
         let file = files.into_iter().next().unwrap();
         self.say(&format!("all have {file}"));
 
-        let has_paused = self.team.programs["vault"].log().contains("this vault has taken over");
+        let has_paused = self.team.programs["vault"].log().contains("this standby vault has become the active vault");
         assert!(!has_paused, "the only vault has waited as a standby");
 
         self.model.rollbacks = self.reported_rollbacks();
@@ -74,7 +74,7 @@ impl Month {
         let has_no_staged = matches!(&staged, Some(ServiceReply::Staged(secrets, _)) if secrets.is_empty());
 
         let status = self.next_status().await;
-        let verdict = format!("all {} machines have what is declared", self.machines.places.len());
+        let verdict = format!("all {} machines are in the declared state", self.machines.places.len());
         let is_settled = has_no_staged && status["verdict"] == verdict;
         (!is_settled).then(|| format!("{:?}, {staged:?}, {status}", self.machines.files()))
     }

@@ -100,7 +100,7 @@ async fn patched_files_equal_those_of_machines() {
     assert_says(&patch_and_apply(&team).await, &["delete /etc/job on web2 "]);
 
     declare_values(&team, "wbe3: [cron], web9: [cron]", "ports: [3]");
-    warned(&team, "diff site", &["no machine wbe3 has joined; did you mean `web3`", "no machine web9"]).await;
+    warned(&team, "diff site", &["no machine named wbe3 has joined; did you mean `web3`", "no machine named web9"]).await;
 }
 
 #[tokio::test]
@@ -131,7 +131,7 @@ async fn secret_of_another_group_is_named() {
     module(&team, "web", json!({"secrets": [{"name": "key", "path": "/etc/key"}]}), &[]);
     declare(&team, &["groups: {prod: [web1], test: [web2]}", "assignments: {'@all': [web]}"]);
     team.write("key", SECRET);
-    warned(&team, "apply site --secret own/web/key/@prod=key", &["has no own/web/key for web2:"]).await;
+    warned(&team, "apply site --secret own/web/key/@prod=key", &["has no secret own/web/key for web2:"]).await;
     team.ok("apply site --secret own/web/key=key").await;
 
     declare(&team, &["groups: {prod: [web1, web2]}", "assignments: {'@all': [web]}"]);
@@ -161,7 +161,7 @@ async fn change_of_write_mode_is_shown() {
     declare(&team, &["assignments: {web1: [web]}"]);
     write("seed");
 
-    for (mode, says) in [("owned", "+same"), ("seed", "restore, if it was a seed before, /etc/a")] {
+    for (mode, says) in [("owned", "+same"), ("seed", "restore, if it was a seed file before, /etc/a")] {
         team.ok("apply site").await;
         write(mode);
         assert_says(&team.ok("diff site").await, &[says, "restart a.service on web1"]);

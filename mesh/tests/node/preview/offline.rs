@@ -76,7 +76,7 @@ async fn stand_ins_cause_no_refusal() {
             "#jinja2: variable_start_string:'[%', variable_end_string:'%]'\n[% secret.key | from_json | first %]",
             "may fail",
         ),
-        ("{{ config.unset.port }}", "config unset is missing, so web waits on web[1-3]"),
+        ("{{ config.unset.port }}", "config unset is not set, so the module web is not applied on web[1-3]"),
     ] {
         assert_says(&site(template, &Value::Null).ok("check site").await, &[says]);
     }
@@ -139,7 +139,7 @@ async fn misspelled_machines_are_named() {
     );
 
     let shown = team.ok("check site").await;
-    assert_says(&shown, &["web02 is in no group; did you mean `web2`", "wbe1 has values for web", "`web1`"]);
+    assert_says(&shown, &["web02 is not in any group; did you mean `web2`", "wbe1 has values for web", "`web1`"]);
     assert!(!shown.contains("web4"), "{shown}");
     refused(&team, "render site wbe3", &["did you mean `web3`"]).await;
 }

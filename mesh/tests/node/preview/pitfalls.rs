@@ -60,5 +60,5 @@ async fn no_as_text_is_named() {
 
     let assign =
         "assign web1 web --module site/modules/web/module.json --templates site/modules/web/templates";
-    warned(&team, assign, &["`no` in config user is stored as text"]).await;
+    warned(&team, assign, &["`no` in config user is stored as a string"]).await;
 }

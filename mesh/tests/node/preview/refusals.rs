@@ -26,7 +26,7 @@ async fn every_command_refuses() {
             "values: {'@all': {web: {db: {}}}, '@good': {web: {db: {port: 1}}}}",
         ],
     );
-    warned(&team, "apply site", &["the vault has no own/web/key for web1"]).await;
+    warned(&team, "apply site", &["the vault has no secret own/web/key for web1"]).await;
 
     for line in [
         "config set web1 web db {}",
@@ -46,13 +46,13 @@ async fn every_command_refuses() {
 
     declare(&team, &["assignments: {web1: [base]}"]);
     for line in ["diff site", "apply site --secret own/web/key=key"] {
-        refused(&team, line, &["modules/base/module.json:2", "stays without --prune"]).await;
+        refused(&team, line, &["modules/base/module.json:2", "stays assigned without --prune"]).await;
     }
     assert_eq!(team.json("vault list").await, json!([]));
     team.ok("apply site --prune").await;
 
-    warned(&team, &assign("web2", "web"), &["config db is missing, so web waits on web2"]).await;
-    warned(&team, "apply site", &["web2 web is not in the folder, but stays without --prune"]).await;
+    warned(&team, &assign("web2", "web"), &["config db is not set, so the module web is not applied on web2"]).await;
+    warned(&team, "apply site", &["web2 web is not in the directory, but is kept because --prune was not given"]).await;
 }
 
 #[tokio::test]
@@ -75,9 +75,9 @@ async fn live_fault_blocks_nothing_else() {
     fs::rename(team.at("away.tar"), team.at("web.tar")).unwrap();
 
     declare(&team, &["assignments: {web1: [web, other]}"]);
-    warned(&team, "apply site", &["fails already"]).await;
+    warned(&team, "apply site", &["already failing before this change"]).await;
     refused(&team, "config set web1 web c {}", &["template `c`"]).await;
-    warned(&team, r#"config set web1 web a {"x":1}"#, &["fails already", "line 2"]).await;
+    warned(&team, r#"config set web1 web a {"x":1}"#, &["already failing before this change", "line 2"]).await;
     let repaired = team.run(r#"config set web1 web b {"x":1}"#).await;
     assert_eq!((repaired.code, repaired.err.as_str()), (Some(0), ""));
 }
@@ -95,7 +95,7 @@ async fn fixed_list_of_users_is_checked() {
     module(&team, "web", Value::Null, &[("a", "{{ config.db.port }}")]);
     module(&team, "base", Value::Null, &[("a", "base")]);
 
-    warned(&team, &assign("web1", "web"), &["config db is missing"]).await;
+    warned(&team, &assign("web1", "web"), &["config db is not set"]).await;
     team.ok(r#"config set web1 web db {"port":1}"#).await;
     warned(&team, "config set web1 web db {}", &["this will fail", "template `a`, line 1"]).await;
     warned(&team, &assign("web1", "base"), &["/etc/a also belongs to base"]).await;
@@ -112,7 +112,7 @@ async fn value_that_breaks_a_format_names_a_remedy() {
     team.ok("config set web1 web url jdbc:mysql://h/d?a=1&b=2").await;
 
     write("ini");
-    refused(&team, &assign("web1", "web"), &["counts as shell", "`properties`"]).await;
+    refused(&team, &assign("web1", "web"), &["is treated as shell syntax", "`properties`"]).await;
 
     write("properties");
     team.ok(&assign("web1", "web")).await;

@@ -54,7 +54,7 @@ impl Team {
 
         let status = self.run(query).await;
         let is_ready = match ready {
-            Ready::FailedOver => status.out.contains("does not keep up"),
+            Ready::FailedOver => status.out.contains("is not current"),
             _ => status.code == Some(0),
         };
         (!is_ready).then(|| status.out + &status.err)

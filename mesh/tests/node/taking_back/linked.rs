@@ -53,13 +53,13 @@ async fn slowest_module_decides_for_all() {
     write("2");
     site.assign("added, fast, keyed, other, plain, slow");
     let printed = site.0.ok(APPLY).await;
-    assert!(printed.contains("slow shares a program with added, fast, keyed, plain, pruned"), "{printed}");
+    assert!(printed.contains("slow notifies the same service as added, fast, keyed, plain, pruned"), "{printed}");
     site.reach(&["other"], "state", json!("done")).await;
 
     // A module without a policy gets that of `fast`, the first with the lowest `max_parallel`.
     site.reach(&WAITING, "waits_for", json!(["slow"])).await;
     site.has_files("added fast-2 key-2 packaged other-2 plain-2 slow-2").await;
-    assert!(site.0.ok("rollout status fast").await.contains("waits for the linked rollout of slow"));
+    assert!(site.0.ok("rollout status fast").await.contains("is waiting for the linked rollout of slow"));
 
     // Corrections of single modules stay linked.
     site.module("added", &[("added", "added-3")], json!({}));

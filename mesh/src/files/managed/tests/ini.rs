@@ -50,7 +50,7 @@ fn ini_doubts_are_refused() {
             "{target}: {error}"
         );
     }
-    check_damaged(Format::Ini, "", "x=3\n[a]\nx: 3\nx=4", "twice");
+    check_damaged(Format::Ini, "", "x=3\n[a]\nx: 3\nx=4", "has a duplicate of a key");
     check_damaged(Format::Ini, "", "just text", "neither");
     check_damaged(Format::Env, "A=1 run\n", "A=2", "cannot tell where the value");
 }
