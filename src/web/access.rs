@@ -45,14 +45,14 @@ impl Denied {
     pub fn message(&self) -> &'static str {
         match self {
             Self::Misdirected => {
-                "this host name is not allowed: use the address, or add the name to `web.names` in the configuration"
+                "the host name in the request is not allowed: use the IP address, or add the name to `web.names` in the configuration"
             }
             Self::NoToken => "a token is required",
             Self::WrongToken => "the token is wrong",
             Self::ReadOnly => "the read token does not allow changes; use the admin token",
             Self::Foreign => "the form does not belong to this session: reload the page and try again",
             Self::Closed => "changes are disabled: no admin token is configured (`web.admin_token_file`)",
-            Self::Unusable => "the token file of this instance cannot be used; see its log",
+            Self::Unusable => "this instance cannot use its web token file; see the instance's log for the reason",
         }
     }
 
@@ -374,18 +374,18 @@ pub const MAX_TOKEN: usize = 1024;
 /// Why a token file can't be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenFileError {
-    #[error("it cannot be read")]
+    #[error("the token file cannot be read")]
     Unreadable(#[source] std::io::Error),
-    #[error("it is not a file")]
+    #[error("the path is not a file")]
     NoFile,
     /// The file grants too many permissions: writing for the group, or any access for others.
-    #[error("everybody on this machine can read or change it (mode {mode:04o})")]
+    #[error("other users on this machine can read or change the token file (mode {mode:04o})")]
     Open { mode: u32 },
     /// The file doesn't contain a single line of visible ASCII characters.
-    #[error("it is not one line of visible ASCII characters")]
+    #[error("the token file must contain one line of visible ASCII characters")]
     NoText,
     /// The token is too short to be safe, or too long.
-    #[error("its token has {length} characters, but must have {MIN_TOKEN} to {MAX_TOKEN}")]
+    #[error("the token has {length} characters, but must have {MIN_TOKEN} to {MAX_TOKEN}")]
     Length { length: usize },
 }
 

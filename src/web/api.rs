@@ -85,7 +85,7 @@ fn fields(verb: &Verb, request: &HttpRequest, body: &[u8]) -> Result<RequestFiel
             None => Value::from(text),
         };
         if fields.insert(name, value).is_some() {
-            return Err(invalid("a field is given twice"));
+            return Err(invalid("a field is given more than once"));
         }
     }
     Ok(fields)
@@ -111,7 +111,7 @@ const ERRORS: [(&str, &str); 5] = [
     ("401", "The token is missing or wrong"),
     ("404", "Unknown server"),
     ("429", "Too many requests"),
-    ("503", "The responsible part of the instance does not respond"),
+    ("503", "An internal component of the instance is not responding"),
 ];
 /// Further error responses of changes.
 const CHANGE_ERRORS: [(&str, &str); 2] = [
@@ -150,7 +150,7 @@ fn openapi() -> Value {
         },
         "tags": [
             {"name": "watch", "description": "Read-only requests"},
-            {"name": "change", "description": "Changes; logged and audited with name and reason"},
+            {"name": "change", "description": "Changes, which are recorded in the audit log with the user's name and reason"},
         ],
         "paths": paths,
         "components": {

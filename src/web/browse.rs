@@ -145,7 +145,7 @@ pub(super) async fn outdated(site: web::Data<WebSite>, request: HttpRequest) -> 
 
     match LiveView::Outdated.parts(&site, false).await {
         Ok(own) => {
-            visit.page(StatusCode::OK, PageKind::Outdated, "Out of date", &pages::outdated(&own)).await
+            visit.page(StatusCode::OK, PageKind::Outdated, "Outdated servers", &pages::outdated(&own)).await
         }
         Err(error) => visit.error(&error).await,
     }
@@ -214,7 +214,7 @@ pub(super) async fn login(
     let Some(web::Form(LoginForm { who, token })) = form else { return invalid_form() };
     let who = quartermaster_kit::text::escape_bounded(who.trim(), crate::operate::MAX_WHO);
     if who.is_empty() {
-        let wrong = "enter your name: every change is logged with it";
+        let wrong = "enter your name, which is recorded in the audit log with every change";
         return login_form(StatusCode::BAD_REQUEST, Some(wrong), "");
     }
 
@@ -387,7 +387,7 @@ impl Visit<'_> {
         let title = match error {
             OperateError::UnknownHost { .. } => "Unknown server",
             OperateError::BadInput { .. } => "Invalid request",
-            _ => "Not done",
+            _ => "Request failed",
         };
         self.message(status, title, &text::chain(error)).await
     }
@@ -408,5 +408,5 @@ fn refusal_page(site: &WebSite, denied: &Denied) -> HttpResponse {
     if matches!(denied, Denied::NoToken) && site.access.has_login() {
         return redirect("/login");
     }
-    public_page(denied.status(), "Refused", &pages::message("Refused", denied.message()))
+    public_page(denied.status(), "Access denied", &pages::message("Access denied", denied.message()))
 }

@@ -109,6 +109,6 @@ impl Consequence {
 async fn dry_run(state: &WebState, verb: &str, fields: &RequestFields) -> Result<ChangeReport, OperateError> {
     let mut fields = fields.clone();
     fields.insert("dry_run".to_owned(), true.into());
-    fields.insert("why".to_owned(), "dry run on the web page".into());
+    fields.insert("why".to_owned(), "dry run in the web UI".into());
     state.ask(verb, &fields).await
 }

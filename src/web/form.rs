@@ -31,7 +31,7 @@ impl ChangeForm {
         let mut change = self.0.iter().find_map(|(name, value)| RequestedChange::from_input(name, value))?;
 
         let why = match self.value("why") {
-            "" if !change.button.needs_reason => "requested on the web page",
+            "" if !change.button.needs_reason => "requested in the web UI",
             why => why,
         };
         change.fields.insert("who".to_owned(), who.into());

@@ -37,14 +37,26 @@ enum Cell<'a> {
 impl Column {
     pub const ALL: [Self; 6] = [Self::Server, Self::State, Self::For, Self::What, Self::Expires, Self::Seen];
 
+    /// The value of the query parameter `sort`.
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Server => "server",
+            Self::State => "state",
+            Self::For => "for",
+            Self::What => "what",
+            Self::Expires => "expires",
+            Self::Seen => "seen",
+        }
+    }
+
     pub const fn label(self) -> &'static str {
         match self {
             Self::Server => "Server",
             Self::State => "State",
-            Self::For => "For",
-            Self::What => "What",
+            Self::For => "Duration",
+            Self::What => "Details",
             Self::Expires => "Expires",
-            Self::Seen => "Seen",
+            Self::Seen => "Last seen",
         }
     }
 
@@ -61,13 +73,13 @@ impl Column {
     }
 }
 
-/// What the column *What* begins with.
+/// What the column *Details* begins with.
 fn first_words(host: &HostView, has_rules: bool) -> Option<&str> {
     let reason = host.failure.as_ref().map(|failure| failure.advice.reason.as_str());
     let name = host.step.as_deref().or(reason).map(|name| shown_cause(name, has_rules));
 
     let credential = host.credential.as_ref();
-    let stranded = credential.filter(|credential| credential.stranded).map(|_| "stranded");
+    let stranded = credential.filter(|credential| credential.stranded).map(|_| "out of service");
     let not_renewed = credential.filter(|credential| credential.problem.is_some()).map(|_| "not renewed");
     name.or(host.note.as_deref()).or(stranded).or(not_renewed)
 }
@@ -83,14 +95,14 @@ impl Order {
     /// Reads the name of a column, with `-` before it for the descending order.
     fn parse(text: &str) -> Option<Self> {
         let name = text.strip_prefix('-').unwrap_or(text);
-        let column = Column::ALL.into_iter().find(|column| column.label().eq_ignore_ascii_case(name))?;
+        let column = Column::ALL.into_iter().find(|column| column.name().eq_ignore_ascii_case(name))?;
         Some(Self { column, is_descending: text.starts_with('-') })
     }
 
     /// The opposite of [`Self::parse`].
     pub fn parameter(self) -> String {
         let sign = if self.is_descending { "-" } else { "" };
-        format!("{sign}{}", self.column.label().to_lowercase())
+        format!("{sign}{}", self.column.name())
     }
 
     /// The order after a click on the heading of this column.
@@ -160,7 +172,7 @@ impl HostsParameters {
 }
 
 const UNKNOWN_COLUMN: &str =
-    "`sort` must be server, state, for, what, expires or seen, with `-` before it for the descending order";
+    "`sort` must be server, state, for, what, expires or seen, with a leading `-` for descending order";
 
 fn non_empty(text: &str) -> Option<String> {
     let text = text.trim();

@@ -11,7 +11,7 @@ use super::WebState;
 use crate::operate::{ChangeReport, OperateError};
 
 /// The reason in the audit record of a dry run.
-const DRY_RUN: &str = "dry run on the web page";
+const DRY_RUN: &str = "dry run in the web UI";
 
 /// What an admin has sent.
 pub(super) struct Reprovision<'a> {

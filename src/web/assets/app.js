@@ -94,7 +94,7 @@
     const lost = silent > 15;
     light.hidden = false;
     light.classList.toggle("lost", lost);
-    light.textContent = lost ? `no news for ${silent} s` : "live";
+    light.textContent = lost ? `no updates for ${silent} s` : "live";
     document.body.classList.toggle("stale", lost);
     for (const [id, markup] of [...later]) put(id, markup);
   };

@@ -29,7 +29,7 @@ pub(super) fn live_form(session: &LoginSession, verb: &str, parts: &[Part]) -> M
 /// The button of a verb that concerns the instance, with a field for the reason if it needs one.
 pub(super) fn instance_button(verb: &str, button: Button) -> Markup {
     html! {
-        @if button.needs_reason { (reason_field(&format!("why {verb}?"))) }
+        @if button.needs_reason { (reason_field(&format!("reason to {verb}"))) }
         button class=(button.class) name="do" value=(verb) { (button.label) }
     }
 }

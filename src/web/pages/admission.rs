@@ -32,11 +32,11 @@ pub(super) fn flag(name: &str, label: &str, [off, on]: [&str; 2]) -> Markup {
 
 /// The key that owns a name, and that of a pending machine that asks for it.
 pub(super) fn machine(machine: &BindingView) -> Markup {
-    let key = machine.key.as_deref().unwrap_or("the name is not bound");
+    let key = machine.key.as_deref().unwrap_or("none (the name is not bound to a host key)");
 
-    let mut rows = vec![("machine key", key.to_owned())];
+    let mut rows = vec![("host key", key.to_owned())];
     if let Some(pending_key) = &machine.pending_key {
-        rows.push(("key of the pending machine", pending_key.clone()));
+        rows.push(("host key of the pending machine", pending_key.clone()));
     }
     if !machine.labels.is_empty() {
         rows.push(("labels", labels(&machine.labels)));
@@ -58,8 +58,8 @@ pub(in crate::web) fn invitations(
         p { a href="/removed" { "Removed machines" } }
         @if let Some(file) = created.and_then(|created| created.file.as_ref()) {
             p.notice.good role="status" {
-                "Give this to its machines as /etc/choria/invitation.json. "
-                "It is a secret, and is not shown again."
+                "Install this invitation (a join token) on the invited machines as /etc/choria/invitation.json. "
+                "It is a secret, and will not be shown again."
             }
             pre id="invitation" { (Text(file)) }
         }
@@ -83,13 +83,13 @@ pub(in crate::web) fn invitations(
 pub(in crate::web) fn invitations_parts(report: &InvitationsReport, admin: bool) -> Vec<Part> {
     let list = html! {
         @if report.invitations.is_empty() {
-            p.calm { "No invitation is valid." }
+            p.calm { "There are no valid invitations." }
         } @else {
             (invitation_table(&report.invitations, admin))
             @if admin { button.danger name="field.all" value="true" { "Cancel all…" } }
         }
         @if report.total > report.invitations.len() {
-            p.calm { (count(report.total)) " are valid; these expire last." }
+            p.calm { (count(report.total)) " invitations are valid. Only those that expire last are shown." }
         }
     };
     vec![("invitations", list)]
@@ -100,12 +100,12 @@ fn invite_form(session: &LoginSession) -> Markup {
         form.filter action="/change" method="post" {
             (csrf(session))
             label {
-                "Names "
+                "Name pattern "
                 input name="field.name" required maxlength="255" placeholder="web*.example.net"
                     spellcheck="false";
             }
             label {
-                "Machines "
+                "Number of machines "
                 input name="field.uses" type="number" min="1" placeholder="1, unless ephemeral";
             }
             label { "Valid for " input name="field.valid_for" value="1h" maxlength="40" required; }
@@ -113,7 +113,7 @@ fn invite_form(session: &LoginSession) -> Markup {
                 "Labels "
                 input name="field.labels" placeholder="role=web site=london" spellcheck="false";
             }
-            (flag("ephemeral", "Names are kept", ["for good", "while in use (ephemeral)"]))
+            (flag("ephemeral", "Names are kept", ["permanently", "while in use (ephemeral)"]))
             button.primary name="do" value="invite" { "Create invitation" }
         }
     }
@@ -123,7 +123,7 @@ fn invite_form(session: &LoginSession) -> Markup {
 fn invitation_table(invitations: &[ListedInvitation], admin: bool) -> Markup {
     html! {
         table.hosts {
-            (table_head(&["ID", "Names", "Machines", "Labels", "Valid"]))
+            (table_head(&["ID", "Name pattern", "Machines", "Labels", "Valid"]))
             tbody { @for ListedInvitation { invitation, ephemeral, .. } in invitations { tr data-key=(Text(&invitation.id)) {
                 th scope="row" { code { (Text(&invitation.id)) } }
                 td { (Text(&invitation.name)) }

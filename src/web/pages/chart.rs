@@ -20,7 +20,7 @@ const HEIGHT: u64 = 100;
 /// Links to the other ranges.
 pub(super) fn ranges(shown: Range) -> Markup {
     html! {
-        nav.ranges aria-label="Time shown" {
+        nav.ranges aria-label="Time range" {
             @for range in Range::ALL {
                 a href={ "/?range=" (range.name) "#rate-title" } aria-current=(range == shown) {
                     (range.label)
@@ -34,21 +34,21 @@ pub(super) fn ranges(shown: Range) -> Markup {
 /// Renders the rates of a range, which are sorted from oldest to newest.
 pub(in crate::web) fn chart(range: Range, rates: &[Rate]) -> Markup {
     let Some(last) = rates.last() else {
-        return html! { p.calm { "The chart begins after a minute." } };
+        return html! { p.calm { "The chart appears after the first minute." } };
     };
 
     let peak = rates.iter().map(|rate| rate.provisioned.max(rate.failed)).max().unwrap_or_default();
     let top = top_of_axis(peak);
     let axes = ChartAxes { range, end: last.unix, top };
     let label = format!(
-        "Rates of the last {}, at most {} servers a minute. The table below has the numbers.",
+        "Provisioning rates over the last {}, at most {} servers per minute. The table below has the numbers.",
         range.label,
         grouped(peak)
     );
 
     html! {
         div.chart {
-            div.unit { "servers a minute" }
+            div.unit { "servers per minute" }
             div.values aria-hidden="true" {
                 span { (grouped(top)) } span { (grouped(top / 2)) } span { "0" }
             }
@@ -63,7 +63,7 @@ pub(in crate::web) fn chart(range: Range, rates: &[Rate]) -> Markup {
         details data-key="rates" {
             summary { "As a table" }
             table.rates {
-                (table_head(&["Until, UTC", "Provisioned a minute", "Failed a minute"]))
+                (table_head(&["Until, UTC", "Provisioned per minute", "Failed per minute"]))
                 tbody {
                     @for rate in rates.iter().rev() {
                         tr {
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn without_a_rate_it_says_so() {
-        assert!(chart(Range::DAY, &[]).0.contains("begins after a minute"));
+        assert!(chart(Range::DAY, &[]).0.contains("appears after the first minute"));
     }
 
     #[test]

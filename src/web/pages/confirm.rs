@@ -34,7 +34,8 @@ pub(in crate::web) fn confirmation(
             h1 { (action) " " (subject) "?" }
             @if !form.value("confirmed").is_empty() {
                 p.notice.warn role="alert" {
-                    "Nothing was changed, because the effect is no longer the one that you confirmed. Check it again."
+                    "Nothing was changed, because the effect of this action has changed since you confirmed it. "
+                    "Review it and confirm again."
                 }
             }
             section id="consequence" aria-labelledby="consequence-title" {
@@ -84,8 +85,8 @@ fn description(consequence: &Consequence) -> Markup {
                 p.why { "Quartermaster deletes the record, the history and the credential expiry date of" (names(servers)) "." }
                 p { strong { "This cannot be undone." } }
                 p {
-                    "The machine is not changed or kept out, and provider steps are not undone. "
-                    "If the server is still running or waiting to be provisioned, it is listed again."
+                    "The machine itself is not changed or blocked, and provider steps are not undone. "
+                    "If the server is still running or waiting to be provisioned, it will be listed again."
                 }
             }
             Consequence::Remove { servers, revokes, warning } => (removal(servers, *revokes, warning.as_deref())),
@@ -100,7 +101,7 @@ fn description(consequence: &Consequence) -> Markup {
                     p.why { strong { "The machine with the host key " code { (Text(key)) } " loses the name." } }
                 }
                 @if !labels.is_empty() { p.why { "The name's labels are replaced by " code { (Text(labels.join(" "))) } "." } }
-                @if *may_be_removed { p.notice.bad { "This may be a machine that was removed. Accept lets it back in." } }
+                @if *may_be_removed { p.notice.bad { "This machine may have been removed earlier. Accepting it readmits it." } }
             }
             Consequence::Uninvite { invitations, total } => {
                 p { "New machines can no longer enroll with:" }
@@ -108,12 +109,12 @@ fn description(consequence: &Consequence) -> Markup {
                     @for (id, pattern) in invitations { li.why { code { (Text(id)) } " for " code { (Text(pattern)) } } }
                     @if *total > invitations.len() { li { "and " (count(total - invitations.len())) " more" } }
                 }
-                p { strong { "This cannot be undone." } " Machines that are already admitted stay." }
+                p { strong { "This cannot be undone." } " Machines that are already admitted are not affected." }
             }
             Consequence::RetryFailed { .. } => {
-                p { "Quartermaster has given up on this server. It now provisions the server again, which restarts Choria." }
+                p { "Quartermaster has given up on this server. A retry provisions the server again, which restarts Choria." }
                 p {
-                    "Provider steps that are left from an earlier attempt may be undone first. "
+                    "Provider steps left over from an earlier attempt may be undone first. "
                     "That can delete what they created in other systems, such as DNS records."
                 }
             }
@@ -133,7 +134,7 @@ fn removal(selected: &ForgetPreview, revokes: bool, warning: Option<&str>) -> Ma
                 "The removed machine cannot take the name again unless you accept it."
             }
         }
-        p { (with_code("Credentials that were issued stay valid until they expire; see docs/admission.md#remove-machines.")) }
+        p { (with_code("Credentials that were already issued stay valid until they expire; see docs/admission.md#remove-machines.")) }
         @if let Some(warning) = warning { p.notice.warn { "Warning: " (with_code(warning)) } }
     }
 }

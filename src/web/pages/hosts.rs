@@ -118,13 +118,13 @@ fn accept_inputs(host: &HostView, may_be_removed: bool) -> Markup {
     html! {
         @if let Some(key) = pending_key {
             input type="hidden" name="accept.key" value=(Text(key));
-            p { "Accept gives the name to the machine " code { (Text(key)) } "." }
+            p { "Accepting assigns this name to the machine with the host key " code { (Text(key)) } "." }
         } @else {
             input type="hidden" name="field.without_key" value="true";
-            p { "Accept gives the name to the next machine that claims it within an hour." }
+            p { "Accepting assigns this name to the next machine that claims it within an hour." }
         }
         @if may_be_removed {
-            p.notice.bad { "This may be a machine that was removed. Accept lets it back in." }
+            p.notice.bad { "This machine may have been removed earlier. Accepting it readmits it." }
         }
         label { "Labels " input name="field.labels" placeholder="unchanged" spellcheck="false"; }
     }
@@ -138,7 +138,7 @@ pub(in crate::web) fn host_parts(report: &HostReport, admin: bool) -> Vec<Part> 
         @if let Some(host) = host {
             (state_line(host, ServerMarks::of(host, report.rehearsal.as_ref()), report.has_rules))
         } @else {
-            p.calm { "This server is not in the fleet now; this is its history." }
+            p.calm { "This server is no longer in the fleet. Only its history is shown." }
         }
         (problems.section(&last_failure(report, &problems)))
         (renewal(report, &problems))
@@ -147,7 +147,7 @@ pub(in crate::web) fn host_parts(report: &HostReport, admin: bool) -> Vec<Part> 
     let known = html! {
         @if let Some(host) = host { (figures(host, report.details.as_ref())) }
         @if let Some(reported) = &report.details { (details(reported)) }
-        @if host.is_none() && report.details.is_none() { p.calm { "None are known." } }
+        @if host.is_none() && report.details.is_none() { p.calm { "No details are known." } }
     };
 
     let mut parts = vec![("now", now), ("details", known), ("history", history(report))];
@@ -163,9 +163,9 @@ fn state_line(host: &HostView, marks: ServerMarks, has_rules: bool) -> Markup {
         p.now {
             (marks.dot()) b { (state_label(host.state)) }
             " for " (span(host.in_state_ms / 1000)) (marks.badges()) " "
-            @if is_stranded { span.cause { "stranded" } " " }
+            @if is_stranded { span.cause { "out of service" } " " }
             span.doing { (running_step(host, has_rules)) }
-            @if host.failure.is_some() && host.step.is_none() { span.doing { "next try: " (next_try(host)) } }
+            @if host.failure.is_some() && host.step.is_none() { span.doing { "next attempt: " (next_try(host)) } }
         }
     }
 }
@@ -192,14 +192,14 @@ fn last_failure(report: &HostReport, problems: &Problems) -> Markup {
 fn figures(host: &HostView, details: Option<&ServerDetails>) -> Markup {
     let credential = host.credential.as_ref();
     let all = [
-        ("Choria", Some(details.map_or_else(|| "not known".to_owned(), |details| details.version.clone()))),
+        ("Choria version", Some(details.map_or_else(|| "unknown".to_owned(), |details| details.version.clone()))),
         ("network", host.network.clone()),
         ("credentials issued", Some(credential.map_or_else(|| "–".to_owned(), |known| clock(known.issued)))),
         ("renewal due", credential.and_then(|known| known.renews).map(clock)),
         ("valid until", credential.map(|known| clock(known.expires))),
-        ("failures in a row", Some(host.failures.to_string())),
+        ("consecutive failures", Some(host.failures.to_string())),
         ("time in the queue", Some(span(host.waited_ms / 1000))),
-        ("next try", host.retry_in_ms.filter(|_| host.failure.is_none()).map(|_| next_try(host))),
+        ("next attempt", host.retry_in_ms.filter(|_| host.failure.is_none()).map(|_| next_try(host))),
         ("first seen", Some(format!("{} ago", span(host.first_seen_ms / 1000)))),
         ("last seen", Some(format!("{} ago", span(host.last_seen_ms / 1000)))),
     ];
@@ -221,7 +221,7 @@ fn history(report: &HostReport) -> Markup {
         @for attempt in report.running.iter().chain(report.history.iter().rev()) {
             (one_attempt(attempt, is_open(&attempt.record), report))
         }
-        @if report.running.is_none() && newest.is_none() { p.calm { "No attempt yet." } }
+        @if report.running.is_none() && newest.is_none() { p.calm { "No provisioning attempts yet." } }
     }
 }
 
@@ -240,8 +240,8 @@ fn one_attempt(explained: &ExplainedAttempt, open: bool, report: &HostReport) ->
                 span.badge.small.(ending.colour()) { (ending.name().replace('_', " ")) } " "
                 span.when {
                     (clock(attempt.began_ms.div_euclid(1000))) " · " (short_span(attempt.took_ms))
-                    " · cycle " (cycle)
-                    @if came_back { " · after it came back to provisioning mode" }
+                    " · attempt ID " (cycle)
+                    @if came_back { " · after the server returned to provisioning mode" }
                 }
             }
             @if !cause.is_empty() || !error.is_empty() {
@@ -265,7 +265,7 @@ fn steps(attempt: &AttemptRecord, has_rules: bool) -> Markup {
     html! {
         table.steps {
             thead { tr {
-                th scope="col" { "Step" } th scope="col" { "Took" } th scope="col" class="share" { "Share" }
+                th scope="col" { "Step" } th scope="col" { "Duration" } th scope="col" class="share" { "Share of time" }
                 th scope="col" { "Tries" } th scope="col" { "Error" }
             } }
             tbody {
@@ -277,7 +277,7 @@ fn steps(attempt: &AttemptRecord, has_rules: bool) -> Markup {
                         td.tries { (step.tries) }
                         td.why {
                             @if let Some(error) = &step.error {
-                                @if step.error == attempt.error { "as above" } @else { (with_links(error)) }
+                                @if step.error == attempt.error { "same as the attempt's error" } @else { (with_links(error)) }
                             }
                         }
                     }
@@ -292,14 +292,14 @@ fn details(details: &ServerDetails) -> Markup {
     html! {
         @if let Some(at) = details.sent_at {
             details.attempt data-key="sent" {
-                summary { "What was sent " span.when { (clock(at)) } }
+                summary { "Configuration sent to the server " span.when { (clock(at)) } }
                 (value_table(&details.sent))
             }
         }
         details.attempt data-key="facts" {
             summary { "Facts " span.when { (clock(details.at)) " · " (count(details.facts.len())) } }
             (value_table(&details.facts))
-            @if details.more_facts > 0 { p.calm { (count(details.more_facts)) " more are not kept." } }
+            @if details.more_facts > 0 { p.calm { (count(details.more_facts)) " more facts were not stored." } }
         }
     }
 }
@@ -319,12 +319,12 @@ fn value_table(values: &BTreeMap<String, String>) -> Markup {
 /// Describes when a host is retried.
 pub(super) fn next_try(host: &HostView) -> String {
     match (host.state, host.retry_in_ms) {
-        (HostState::Failed, _) => "given up".to_owned(),
+        (HostState::Failed, _) => "none (retries exhausted)".to_owned(),
         (_, Some(0)) => "now".to_owned(),
         (_, Some(wait)) => format!("in {}", span(wait.div_ceil(1000))),
-        (HostState::Provisioning, None) => "under way".to_owned(),
+        (HostState::Provisioning, None) => "in progress".to_owned(),
         (HostState::Waiting, None) => "in the queue".to_owned(),
-        (_, None) => "not planned".to_owned(),
+        (_, None) => "not scheduled".to_owned(),
     }
 }
 
@@ -334,7 +334,7 @@ fn helper_output(helper: &HelperRecord, key: &str, error: &str, open: bool, has_
     let ending =
         html! { (shown_cause("helper", has_rules)) " " (Text(ending)) " after " (short_span(*took_ms)) };
     let Some(last) = stderr.last() else {
-        return html! { p.said { (ending) @if !has_rules { ", silent on stderr" } } };
+        return html! { p.said { (ending) @if !has_rules { ", no output on stderr" } } };
     };
 
     html! {
@@ -404,7 +404,7 @@ mod tests {
         }));
 
         assert_eq!(page.matches("has no row").count(), 1, "{page}");
-        assert_eq!(page.matches("What to do").count(), 1, "{page}");
+        assert_eq!(page.matches("Fix:").count(), 1, "{page}");
         let order =
             [problem, "it has said so", "the site decides for it", "correct the rules", "Reprovision"];
         assert!(order.map(|words| page.find(words).unwrap()).is_sorted(), "{page}");
@@ -419,7 +419,7 @@ mod tests {
         }));
 
         let (state, _) = page.split_once("</p>").unwrap();
-        assert!(state.contains("≠ out of date") && state.contains("dot outdated"), "{state}");
+        assert!(state.contains("≠ outdated") && state.contains("dot outdated"), "{state}");
         assert!(!state.contains("blocked"), "{state}");
     }
 
@@ -433,7 +433,7 @@ mod tests {
             "rehearsal": {"result": "unknown", "reason": "helper_decides", "detail": "a doubt", "changes": []},
         }));
 
-        for words in ["a note", "an obstacle", "a doubt", "stranded"] {
+        for words in ["a note", "an obstacle", "a doubt", "out of service"] {
             assert_eq!(page.matches(words).count(), 1, "{words}: {page}");
         }
     }

@@ -43,7 +43,7 @@ pub(in crate::web) fn hosts(
         h1 { "Servers" }
         form.filter action="/hosts" method="get" {
             label.wide {
-                "Part of a name, or patterns "
+                "Name (substring or patterns) "
                 input id="text" type="search" name="q" value=(Text(list.search())) maxlength="255"
                     placeholder="web* db1.example.net" autocomplete="off" spellcheck="false"
                     autocapitalize="none";
@@ -60,7 +60,7 @@ pub(in crate::web) fn hosts(
             // A retry can't reach a server that was shut down.
             @if !search.selects_shutdowns() { (retry_all(session, cause)) }
         }
-        section id="list" aria-label="Found" { (part(parts, "list")) }
+        section id="list" aria-label="Search results" { (part(parts, "list")) }
     }
 }
 
@@ -87,7 +87,7 @@ pub(in crate::web) fn hosts_parts(
 ) -> Vec<Part> {
     let page = &found.page;
     if page.hosts.is_empty() {
-        return vec![("list", html! { p.calm { "No server fits. " a href="/hosts" { "Show all" } } })];
+        return vec![("list", html! { p.calm { "No servers match. " a href="/hosts" { "Show all" } } })];
     }
 
     let has_networks = page.hosts.iter().any(|host| host.network.is_some());
@@ -156,10 +156,10 @@ fn activity(host: &HostView, has_rules: bool) -> Markup {
     html! {
         (running_step(host, has_rules))
         @if let Some(failure) = &host.failure {
-            @if host.step.is_some() { " · before: " }
+            @if host.step.is_some() { " · last failure: " }
             span.cause { (Text(shown_cause(&failure.advice.reason, has_rules))) } " "
             (with_code(&failure.advice.detail))
-            " · " span.whole { "next try: " (next_try(host)) }
+            " · " span.whole { "next attempt: " (next_try(host)) }
         }
         @if let Some(note) = &host.note {
             @if host.step.is_some() || host.failure.is_some() { " · " }
@@ -167,7 +167,7 @@ fn activity(host: &HostView, has_rules: bool) -> Markup {
         }
         @if let Some(credential) = credential {
             @if has_text { " · " }
-            @if credential.stranded { span.cause { "stranded" } " " }
+            @if credential.stranded { span.cause { "out of service" } " " }
             @if let Some(problem) = &credential.problem { "not renewed: " (with_code(problem)) }
         }
     }

@@ -42,7 +42,7 @@ impl ServerMarks {
     pub fn badges(self) -> Markup {
         html! {
             @if self.is_blocked { " " span.badge.small.bad { "✗ renewal blocked" } }
-            @if self.is_outdated { " " span.badge.small.busy { "≠ out of date" } }
+            @if self.is_outdated { " " span.badge.small.busy { "≠ outdated" } }
         }
     }
 }

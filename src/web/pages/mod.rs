@@ -125,7 +125,7 @@ impl Shell<'_> {
             nav aria-label="Pages" {
                 a href="/" aria-current=(current(PageKind::Fleet)) { "Fleet" } " "
                 a href="/hosts" aria-current=(current(PageKind::Hosts)) { "Servers" } " "
-                a href="/outdated" aria-current=(current(PageKind::Outdated)) { "Out of date" } " "
+                a href="/outdated" aria-current=(current(PageKind::Outdated)) { "Outdated" } " "
                 @if data.status.rollout.has_admission {
                     a href="/invitations" aria-current=(current(PageKind::Invitations)) { "Invitations" } " "
                 }
@@ -133,7 +133,7 @@ impl Shell<'_> {
             // The list of hosts has its own search field.
             @if self.place != PageKind::Hosts {
                 form.search role="search" action="/hosts" method="get" {
-                    label.unseen for="find" { "Part of a server's name, or patterns" }
+                    label.unseen for="find" { "Search by server name (substring or patterns)" }
                     input id="find" type="search" name="q" maxlength="255" placeholder="Server"
                         autocomplete="off" spellcheck="false" autocapitalize="none";
                     " " button { "Find" }
@@ -191,7 +191,7 @@ pub(super) fn login(error: Option<&str>, who: &str) -> Markup {
             h1 { "Log in" }
             @if let Some(error) = error { p.notice.bad role="alert" { (Text(error)) } }
             form action="/login" method="post" {
-                label for="who" { "Your name, for the log and the audit" }
+                label for="who" { "Your name, for the audit log" }
                 input id="who" name="who" value=(Text(who)) required maxlength="80" autocomplete="username"
                     spellcheck="false" autocapitalize="none";
                 label for="token" { "Token" }
@@ -200,8 +200,8 @@ pub(super) fn login(error: Option<&str>, who: &str) -> Markup {
                 button.primary { "Log in" }
             }
             p.calm {
-                "The token is in the file that " code { "web.admin_token_file" }
-                " or " code { "web.read_token_file" } " names."
+                "Use the token from the file configured as " code { "web.admin_token_file" }
+                " or " code { "web.read_token_file" } "."
             }
         }
     }

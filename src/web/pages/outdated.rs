@@ -13,8 +13,8 @@ const MAX_GROUPS: usize = 200;
 pub(super) fn badge(result: RehearsalResult) -> Markup {
     let (class, label) = match result {
         RehearsalResult::Same => ("good", "up to date"),
-        RehearsalResult::Differs => ("busy", "out of date"),
-        RehearsalResult::WouldFail => ("bad", "call would fail"),
+        RehearsalResult::Differs => ("busy", "outdated"),
+        RehearsalResult::WouldFail => ("bad", "reprovisioning would fail"),
         RehearsalResult::Unknown => ("warn", "unknown"),
     };
     html! { span.badge.small.(class) { (label) } }
@@ -27,8 +27,8 @@ pub(super) fn changes(rehearsal: &Rehearsal) -> Markup {
 
 pub(in crate::web) fn outdated(parts: &[Part]) -> Markup {
     html! {
-        h1 { "Out of date" }
-        section id="outdated" aria-label="Servers by what they would get" { (part(parts, "outdated")) }
+        h1 { "Outdated servers" }
+        section id="outdated" aria-label="Servers by configuration drift" { (part(parts, "outdated")) }
     }
 }
 
@@ -44,21 +44,21 @@ pub(in crate::web) fn outdated_parts(
 
     let html = html! {
         @if unrehearsed > 0 {
-            p.calm { "Not yet rehearsed since the last change: " b { (count(unrehearsed)) } }
+            p.calm { "Servers without a preflight check since the last change: " b { (count(unrehearsed)) } }
         }
         @if groups.is_empty() {
             p.calm { "No server has been configured yet." }
         } @else {
             table.failures.results {
-                (table_head(&["Result", "Servers", "If they were called back now", "Names"]))
+                (table_head(&["Result", "Servers", "If reprovisioned now", "Names"]))
                 tbody { @for group in &groups { (group_row(group)) } }
             }
         }
         @if is_cut || is_partial {
-            p.calm { "This is a part of the fleet. " code { "quartermaster diff" } " shows all of it." }
+            p.calm { "Only part of the fleet is shown. " code { "quartermaster diff" } " shows all servers." }
         }
         @if has_outdated {
-            p.calm { (remedy("To bring them up to date: quartermaster reprovision --outdated --wait --reason REASON")) }
+            p.calm { (remedy("To update the outdated servers: quartermaster reprovision --outdated --wait --reason REASON")) }
         }
     };
     vec![("outdated", html)]
@@ -72,10 +72,10 @@ fn group_row(group: &RehearsalGroup) -> Markup {
             th.whole scope="row" { (badge(rehearsal.result)) }
             td.many { (count(group.hosts)) }
             td.why {
-                @if rehearsal.result == RehearsalResult::Same { "They would get what they have." }
+                @if rehearsal.result == RehearsalResult::Same { "Their configuration would not change." }
                 @if rehearsal.reason.is_some() { div { (with_code(&rehearsal.detail)) } }
                 (changes(rehearsal))
-                @if rehearsal.would_fail() { div { "What to do: " (remedy(&group.remedy)) } }
+                @if rehearsal.would_fail() { div { "Fix: " (remedy(&group.remedy)) } }
             }
             td.why.names {
                 @for name in &group.names { div { (host_link(name)) } }

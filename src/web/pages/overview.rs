@@ -54,7 +54,7 @@ pub(in crate::web) fn overview(
             div id="chart" { (part(parts, "chart")) }
         }
         section aria-labelledby="staging" {
-            h2 id="staging" { "Staging and renewal" }
+            h2 id="staging" { "Canary rollout and renewal" }
             div id="rollout" { (part(parts, "rollout")) }
         }
         section.quiet id="process" { (part(parts, "process")) }
@@ -140,10 +140,10 @@ fn state(data: &PageData) -> Markup {
         span.told {
             @match (data.status.cluster.as_str(), &data.status.ready.leader) {
                 ("election", Some(leader)) if leader.own => {
-                    "this instance leads for " (span(leader.for_seconds))
+                    "this instance has been leader for " (span(leader.for_seconds))
                 }
                 ("election", Some(leader)) => { "leader: " (Text(&leader.name)) }
-                ("election", None) if data.status.run_state.leading => { "this instance leads" }
+                ("election", None) if data.status.run_state.leading => { "this instance is the leader" }
                 ("election", None) => { "no leader is known" }
                 ("shared", _) => { "shares the work with other instances" }
                 _ => {}
@@ -159,8 +159,8 @@ pub(crate) fn host_link(name: &str) -> Markup {
 
 fn rate(rate: Rate) -> Markup {
     html! {
-        span { span.key {} b { (grouped(rate.provisioned)) } " provisioned a minute" } " "
-        span { span.key.failed {} b { (grouped(rate.failed)) } " failed a minute" }
+        span { span.key {} b { (grouped(rate.provisioned)) } " provisioned per minute" } " "
+        span { span.key.failed {} b { (grouped(rate.failed)) } " failed per minute" }
     }
 }
 
@@ -183,14 +183,14 @@ const fn state_meaning(state: HostState) -> &'static str {
     match state {
         HostState::Waiting => "in the queue",
         HostState::Provisioning => "being configured",
-        HostState::Restarting => "configured, not seen since",
-        HostState::Serving => "seen as a server",
-        HostState::Unconfirmed => "not seen in time",
+        HostState::Restarting => "configured, not back yet",
+        HostState::Serving => "in service",
+        HostState::Unconfirmed => "did not come back in time",
         HostState::Retrying => "failed, will be retried",
-        HostState::Deferred => "by the helper or the rules",
-        HostState::Absent => "silent for long",
-        HostState::Pending => "not admitted under its name",
-        HostState::Failed => "failed for too long",
+        HostState::Deferred => "postponed by the rules or helper",
+        HostState::Absent => "not responding for a long time",
+        HostState::Pending => "waiting for admission",
+        HostState::Failed => "no longer retried",
     }
 }
 
@@ -232,14 +232,14 @@ fn states(data: &PageData) -> Markup {
 fn rollout(view: &RolloutView) -> Markup {
     let credentials = &view.credentials;
     let figures = [
-        ("revision", Some(view.revision.clone())),
+        ("configuration revision", Some(view.revision.clone())),
         (
-            "not confirmed yet",
+            "restarts not yet confirmed",
             view.limit.map(|limit| format!("{} of at most {}", count(view.unconfirmed), count(limit))),
         ),
-        ("to be called back", (view.requested > 0).then(|| count(view.requested))),
-        ("next expiry", credentials.next_expiry.map(clock)),
-        ("overdue", (credentials.known > 0).then(|| count(credentials.overdue))),
+        ("waiting to be reprovisioned", (view.requested > 0).then(|| count(view.requested))),
+        ("next credential expiry", credentials.next_expiry.map(clock)),
+        ("overdue for renewal", (credentials.known > 0).then(|| count(credentials.overdue))),
         ("signing token expires", credentials.signer_expires.map(clock)),
         ("CA expires", credentials.ca_expires.map(clock)),
     ];
@@ -258,13 +258,13 @@ fn expiry_by_week(view: &RolloutView) -> Markup {
 
     html! {
         @if peak > 0 {
-            p.calm { "When the credentials of servers expire" }
+            p.calm { "Servers by credential expiry" }
             ul.weeks {
                 @for (week, hosts) in weeks.enumerate().filter(|(_, hosts)| **hosts > 0) {
                     li {
                         a href={ "/hosts?expires=" (week) "w" } {
                             @match week {
-                                0 => "Stranded",
+                                0 => "Out of service",
                                 1 => "Within a week",
                                 _ => { "Within " (week) " weeks" }
                             }
@@ -320,12 +320,12 @@ fn process(data: &PageData) -> Markup {
     let numbers = [
         ("requests", link.requests),
         ("replies", link.replies),
-        ("awaited replies", link.pending),
+        ("pending replies", link.pending),
         ("rejected replies", link.rejected),
         ("conflicting replies", link.conflicts),
         ("dropped discoveries", link.dropped),
-        ("logins", link.connects),
-        ("refused logins", link.refused_logins),
+        ("connections", link.connects),
+        ("authentication failures", link.refused_logins),
     ];
 
     html! {
@@ -349,7 +349,7 @@ fn actors(status: &StatusReport) -> Markup {
 
     html! {
         details data-key="actors" open[is_any_down] {
-            summary id="actors" { "Internal parts, for bug reports" }
+            summary id="actors" { "Internal components, for bug reports" }
             ul.actors {
                 @for actor in &status.actors {
                     li {
@@ -357,7 +357,7 @@ fn actors(status: &StatusReport) -> Markup {
                         (Text(&actor.name)) " "
                         span.meaning {
                             (Text(&actor.state))
-                            @if actor.lives > 1 { ", life " (actor.lives) ": " (Text(&actor.last_decision)) }
+                            @if actor.lives > 1 { ", started " (actor.lives) " times: " (Text(&actor.last_decision)) }
                         }
                     }
                 }

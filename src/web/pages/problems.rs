@@ -108,11 +108,11 @@ pub(super) fn renewal(report: &HostReport, problems: &Problems) -> Markup {
 
     html! {
         section aria-labelledby="renewal-title" {
-            h2 id="renewal-title" { "Conditions for its renewal" }
+            h2 id="renewal-title" { "Conditions for renewal" }
             @if !report.conditions.is_empty() {
                 ul.conditions { @for one in &report.conditions { (condition(one, problems)) } }
             }
-            p.why { "Last rehearsal: " (badge(rehearsal.result)) @if is_new { " " (with_code(&detail)) } }
+            p.why { "Last preflight check: " (badge(rehearsal.result)) @if is_new { " " (with_code(&detail)) } }
             (changes(rehearsal))
             @if let Some(protection) = &report.protection {
                 p.why { "If a renewal fails: " (with_code(protection)) "." }
@@ -135,7 +135,7 @@ fn condition(condition: &RenewalCondition, problems: &Problems) -> Markup {
             span.why {
                 (condition.kind.statement()) " "
                 span.meaning {
-                    @if is_shown { "see above" } @else { (with_code(&condition.detail)) }
+                    @if is_shown { "see the problem at the top of this page" } @else { (with_code(&condition.detail)) }
                     @if let Some(at) = condition.observed { " · " span.whole { (clock(at)) } }
                 }
             }
@@ -165,7 +165,7 @@ pub(super) fn remedies(report: &HostReport) -> Markup {
     html! {
         @for (text, reason) in &all {
             p.why {
-                b { "What to do:" } " " (remedy(text))
+                b { "Fix:" } " " (remedy(text))
                 @if let Some(reason) = reason { " · " (runbook(reason)) }
             }
         }

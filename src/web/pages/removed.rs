@@ -11,7 +11,7 @@ use crate::operate::{ChangeReport, ForgetPreview, RemovedReport, servers};
 use crate::web::access::Visitor;
 
 pub(super) fn revoke_choice() -> Markup {
-    flag("revoke", "Remove as", ["retired", "stolen: revoke its key"])
+    flag("revoke", "Remove as", ["decommissioned", "stolen: revoke host key"])
 }
 
 pub(super) fn names(selected: &ForgetPreview) -> Markup {
@@ -56,7 +56,7 @@ pub(in crate::web) fn removed(
             form.filter action="/change" method="post" {
                 (csrf(session))
                 label {
-                    "Names "
+                    "Name pattern "
                     input name="confirm.remove" required maxlength="255" placeholder="rack7-*" spellcheck="false";
                 }
                 (revoke_choice())
@@ -71,7 +71,7 @@ pub(in crate::web) fn removed(
 pub(in crate::web) fn removed_parts(report: &RemovedReport) -> Vec<Part> {
     let list = html! {
         @if report.machines.is_empty() {
-            p.calm { "No machine is removed." }
+            p.calm { "No machines have been removed." }
         } @else {
             table.hosts {
                 (table_head(&["Name", "State", "Host key", "Reason", "Credentials"]))
@@ -79,7 +79,7 @@ pub(in crate::web) fn removed_parts(report: &RemovedReport) -> Vec<Part> {
             }
         }
         @if report.total > report.machines.len() {
-            p.calm { (count(report.total)) " are removed; these are the latest." }
+            p.calm { (count(report.total)) " machines have been removed. Only the most recent are shown." }
         }
     };
     vec![("removed", list)]

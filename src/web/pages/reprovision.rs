@@ -27,12 +27,13 @@ pub(in crate::web) fn reprovision(
     html! {
         h1 { "Reprovision " span.host { (Text(host)) } }
         @if accepted(report).is_none() {
-            p.notice.bad role="alert" { "The server is not called. " (refusal(report)) }
+            p.notice.bad role="alert" { "The server will not be reprovisioned. " (refusal(report)) }
         } @else if to_confirm.is_none() {
-            p.notice.good role="status" { "The server will be called back and provisioned again." }
+            p.notice.good role="status" { "The server will be reprovisioned." }
         } @else if !request.confirmed.is_empty() {
             p.notice.warn role="alert" {
-                "The server is not called yet, because the rehearsal has changed. Check it again."
+                "No reprovision request was sent, because the result of the preflight check has changed. "
+                "Review it and confirm again."
             }
         }
         @if let Some(warning) = &report.warning { p.notice.warn { (with_code(warning)) } }
@@ -57,13 +58,13 @@ pub(in crate::web) fn reprovision(
 fn refusal(report: &ChangeReport) -> Markup {
     let Some(calls) = &report.reprovision else {
         return with_code(
-            "No instance has taken the request. `quartermaster status` shows which one renews.",
+            "No instance has accepted the request. `quartermaster status` shows which instance handles renewal.",
         );
     };
     // Its own words are about a request that is stored until the call can be made. A dry run stores none.
     let would_fail = calls.rehearsal.iter().any(|group| group.rehearsal.would_fail());
     if calls.held > 0 && calls.plan.dry_run && would_fail {
-        return html! { "Its call would fail." };
+        return html! { "The preflight check shows that reprovisioning would fail." };
     }
 
     html! { @for group in &calls.plan.left_out { "Reason: " (with_code(&group.reason)) "." } }
@@ -73,14 +74,14 @@ fn rehearsal(group: &RehearsalGroup, calls: &CallPlan, host: &str) -> Markup {
     let found = &group.rehearsal;
     html! {
         section id="rehearsal" aria-labelledby="rehearsal-title" {
-            h2 id="rehearsal-title" { "Rehearsal" }
+            h2 id="rehearsal-title" { "Preflight check" }
             p.why { (badge(found.result)) " " (with_code(&detail_for(found, host))) }
             (changes(found))
             @for warning in policy_warnings_in(calls) {
                 p.why { strong { "Warning:" } " " (with_code(warning)) }
             }
             @if let Some(reason) = found.reason.filter(|reason| reason.is_failure()) {
-                p.why { b { "What to do:" } " " (remedy(&group.remedy)) " · " (runbook(reason.name())) }
+                p.why { b { "Fix:" } " " (remedy(&group.remedy)) " · " (runbook(reason.name())) }
             }
         }
     }
@@ -94,12 +95,12 @@ fn consequence(calls: &CallPlan, report: &ChangeReport) -> Markup {
 
     html! {
         @if shuts_down {
-            strong { "The server is called back and shut down." }
+            strong { "The server will enter provisioning mode and then be shut down." }
         } @else {
-            "The server leaves service, is provisioned again, and restarts Choria."
+            "The server will go out of service, be provisioned again, and restart Choria."
         }
-        @if has_failed { " " strong { "Correct the cause above first." } }
-        @if calls.plan.unknown > 0 { " Its provisioning.jwt is unknown, so it may not return." }
-        @if report.run_state.paused.is_some() { " The call waits until provisioning is resumed." }
+        @if has_failed { " " strong { "First fix the problem that the preflight check found." } }
+        @if calls.plan.unknown > 0 { " The server's provisioning.jwt is unknown, so the server may not come back." }
+        @if report.run_state.paused.is_some() { " The request waits until provisioning is resumed." }
     }
 }

@@ -51,15 +51,15 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
             @if let Some(root) = root {
                 // Only the page of the fleet shows the cause, and only the others show the link.
                 div.root { (root_cause(root, data, admin)) }
-                p.elsewhere { a href="/" { "See what to do" } }
+                p.elsewhere { a href="/" { "See how to fix this" } }
             }
             @if data.overview.shutdowns.hosts > 0 {
                 p { a href="/hosts?cause=shut_down" { "See the servers that were shut down" } }
             }
             @if !data.overview_is_fresh {
                 p {
-                    strong { "Older figures:" }
-                    " the current ones are not available, so what needs attention may have changed"
+                    strong { "Stale data:" }
+                    " current data is not available, so the problems shown may have changed"
                 }
             }
         }
@@ -70,7 +70,7 @@ pub(super) fn banner(data: &PageData, admin: bool) -> Markup {
                     @if finding.kind == FindingKind::Warning {
                         p { strong { "Warning:" } " " (with_code(&finding.text)) }
                     } @else {
-                        p { (with_code(&finding.text)) ". What to do: " (remedy(&finding.remedy)) }
+                        p { (with_code(&finding.text)) ". Fix: " (remedy(&finding.remedy)) }
                     }
                 }
                 @for advice in &advice { p { strong { "Warning:" } " " (with_code(advice)) } }
@@ -93,12 +93,12 @@ fn root_cause(root: &Finding, data: &PageData, admin: bool) -> Markup {
     html! {
         @if !more.is_empty() { p { (with_code(&more)) } }
         @if is_pause && !not_serving.is_empty() {
-            p { "Not serving:" @for host in not_serving { " " (host_link(host)) } }
+            p { "Out of service:" @for host in not_serving { " " (host_link(host)) } }
         }
         @if admin && is_pause && data.status.run_state.paused.is_some() {
             p { button.primary name="do" value="resume" { "Resume" } }
         } @else {
-            p { "What to do: " (remedy(&root.remedy)) }
+            p { "Fix: " (remedy(&root.remedy)) }
         }
     }
 }
@@ -143,7 +143,7 @@ pub(super) fn problems(data: &PageData, admin: bool) -> Markup {
 
     html! {
         table.failures {
-            (super::table_head(&["Cause", "Servers", "First", "For example", "What to do"]))
+            (super::table_head(&["Cause", "Servers", "First failure", "Example", "Fix"]))
             tbody { @for problem in problems {
                 @let advice = &problem.advice;
                 tr data-key=(Text(&advice.reason)) {

@@ -107,7 +107,7 @@ async fn an_operator_logs_in_changes_and_logs_out() {
         told.contains("<p class=\"notice good\" role=\"status\">12 servers are being retried.</p>"),
         "{told}"
     );
-    let why = "requested on the web page";
+    let why = "requested in the web UI";
     let expected = [
         ("pause", json!({"who": "kim", "why": "for a look"})),
         ("retry", json!({"name": "web-3.example.net", "who": "kim", "why": why})),

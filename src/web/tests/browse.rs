@@ -133,7 +133,7 @@ async fn hosts_are_found_by_name_and_state_page_by_page() {
     assert!(second.contains("First page") && second.contains("node-120.example.net"), "{next}: {second}");
     let found = site.get("/hosts?q=web-3&state=failed").await.body;
     assert!(found.contains("<b>1</b> server<") && found.contains("<option value=\"failed\" selected>"));
-    assert!(site.get("/hosts?q=nobody").await.body.contains("No server fits."));
+    assert!(site.get("/hosts?q=nobody").await.body.contains("No servers match."));
     let causes = site.get("/hosts?cause=helper").await.body;
     assert!(causes.contains("<b>2</b> servers") && causes.contains("<option value=\"helper\" selected>"));
     let long = "x".repeat(256);
@@ -149,12 +149,12 @@ async fn a_host_tells_its_whole_history() {
     for words in [
         "<b>Failed</b> for 1 min",
         "Attempt 2",
-        "2023-11-14 22:13:20 UTC · 2.5 s · cycle 17",
+        "2023-11-14 22:13:20 UTC · 2.5 s · attempt ID 17",
         "<code>helper</code>",
         "2.3 s",
         "Attempt 1",
         "interrupted",
-        "<dt>failures in a row</dt><dd>2</dd>",
+        "<dt>consecutive failures</dt><dd>2</dd>",
     ] {
         assert!(page.contains(words), "{words} is missing: {page}");
     }

@@ -212,13 +212,13 @@ async fn no_more_than_so_many_look_and_whoever_leaves_makes_room() {
 #[actix_web::test]
 async fn an_overview_that_is_not_told_is_said_to_be_old() {
     let site = TestServer::open().await;
-    assert!(!site.get("/").await.body.contains("Older figures"));
+    assert!(!site.get("/").await.body.contains("Stale data"));
     *site.desk.is_silent.lock().unwrap() = true;
     let mut events = Events::open(&site, "");
     let told = tokio::task::spawn_blocking(move || {
         loop {
             let parts = events.parts();
-            if parts["notices"].as_str().is_some_and(|notices| notices.contains("Older figures")) {
+            if parts["notices"].as_str().is_some_and(|notices| notices.contains("Stale data")) {
                 return;
             }
         }

@@ -55,8 +55,8 @@ async fn every_column_sorts_the_whole_fleet() {
 async fn links_keep_filter_and_order() {
     let site = TestServer::open().await;
     let unsorted = site.get("/hosts?q=node*&state=waiting").await.body;
-    let ascending = site.get(&link(&unsorted, "For").unwrap()).await.body;
-    let first = site.get(&link(&ascending, "For").unwrap()).await.body;
+    let ascending = site.get(&link(&unsorted, "Duration").unwrap()).await.body;
+    let first = site.get(&link(&ascending, "Duration").unwrap()).await.body;
     let second = site.get(&link(&first, "Next page").unwrap()).await.body;
 
     let expected: Vec<_> = (0..125).rev().map(|n| format!("node-{:03}", 2 * n)).collect();
@@ -66,7 +66,7 @@ async fn links_keep_filter_and_order() {
     assert!(second.contains("name=\"q\" value=\"node*\"") && second.contains("name=\"sort\" value=\"-for\""));
 
     let beyond = site.get(&format!("/hosts?sort=for&skip={}", usize::MAX)).await;
-    assert!(beyond.status == 200 && beyond.body.contains("No server fits."), "{beyond:?}");
+    assert!(beyond.status == 200 && beyond.body.contains("No servers match."), "{beyond:?}");
     site.close().await;
 }
 

@@ -143,7 +143,7 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     .await;
 
     browser.go(&watched.page("/hosts/node2.example.net")).await;
-    browser.until("form.action", "to the machine SHA256:").await;
+    browser.until("form.action", "to the machine with the host key SHA256:").await;
     assert_eq!(browser.barriers(&axe).await, [""; 0]);
     assert_eq!(
         browser.value("document.documentElement.scrollWidth").await,
@@ -197,6 +197,6 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     browser.click("button[name='field.id']").await;
     browser.until("h1", "Cancel 1 invitation?").await;
     browser.click("main button.danger").await;
-    browser.until("main", "No invitation is valid").await;
+    browser.until("main", "There are no valid invitations").await;
     browser.quit().await;
 }

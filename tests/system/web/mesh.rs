@@ -27,7 +27,7 @@ async fn the_page_follows_the_machines_and_says_when_it_is_out_of_date() {
     eventually("all have their file", || others.count("first good") + last.count("first good") == 4).await;
     let browser = Browser::start(browsers).await;
     browser.go(&format!("http://127.0.0.1:{port}/")).await;
-    browser.until("#verdict", "all 4 machines have what is declared").await;
+    browser.until("#verdict", "all 4 machines are in the declared state").await;
 
     browser.value("document.querySelector('.brand').focus()").await;
     drop(last);

@@ -33,7 +33,7 @@ async fn an_admin_reprovisions_after_a_rehearsal() {
     browser.until("#outdated", "up to date").await;
     browser.until(".headline", "✓").await;
     scene.write("rules.yaml", "rules: [{defer: it is not in the <b>inventory}]");
-    browser.until("#outdated", "call would fail").await;
+    browser.until("#outdated", "reprovisioning would fail").await;
     browser.until(".headline", "✗").await;
     examine(&browser, &axe, "outdated").await;
 
@@ -52,7 +52,7 @@ async fn an_admin_reprovisions_after_a_rehearsal() {
     examine(&browser, &axe, "unrenewable").await;
 
     browser.click("button[name=reprovision]").await;
-    browser.until("[role=alert]", "Its call would fail").await;
+    browser.until("[role=alert]", "shows that reprovisioning would fail").await;
     browser.until("#rehearsal", "it is not in the <b>inventory").await;
     browser.until("#rehearsal", "correct the rules").await;
     assert_eq!(browser.value("document.querySelector('main button') === null").await, json!(true));
@@ -60,7 +60,7 @@ async fn an_admin_reprovisions_after_a_rehearsal() {
 
     scene.write("rules.yaml", &format!("all: {{configuration: {{loglevel: debug}}}}\n{GOOD_RULES}"));
     browser.go(&page("/hosts")).await;
-    browser.until("#list .state", "out of date").await;
+    browser.until("#list .state", "outdated").await;
     browser.save_every_look("list-outdated").await;
     browser.go(&page(&format!("/hosts/{}", machine.name))).await;
     browser.until("#now", "loglevel: ").await;
