@@ -16,8 +16,8 @@ tests:
               instance: prov1
               job: quartermaster
             exp_annotations:
-              summary: 'prov1 does not answer'
-              description: 'No servers are provisioned, unless another member of its cluster does it.'
+              summary: 'Quartermaster on prov1 is not responding'
+              description: 'Prometheus cannot scrape this instance. No servers are provisioned or renewed unless another instance of the cluster takes over.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterdown'
   - interval: 1m
     input_series:
@@ -42,7 +42,7 @@ tests:
               site: lab
             exp_annotations:
               summary: 'prov1 is not connected to a broker'
-              description: 'No broker answers, or the broker refuses the login. /readyz shows the reason.'
+              description: 'No broker is reachable, or the broker refuses the credentials of this instance. /readyz shows the reason.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasternotconnected'
   - interval: 1m
     input_series:
@@ -62,8 +62,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'prov1 provisions no servers although 7 servers wait'
-              description: 'Helpers, signing or the servers themselves are stuck.'
+              summary: 'prov1 is not provisioning any servers, although 7 are waiting'
+              description: 'No server has been provisioned for at least 15 minutes. The helper, signing or the servers themselves are stuck. `quartermaster status` shows why servers fail.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterstalled'
   - interval: 1m
     input_series:
@@ -158,8 +158,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'prov1 provisions no servers although 5 servers wait'
-              description: 'Helpers, signing or the servers themselves are stuck.'
+              summary: 'prov1 is not provisioning any servers, although 5 are waiting'
+              description: 'No server has been provisioned for at least 15 minutes. The helper, signing or the servers themselves are stuck. `quartermaster status` shows why servers fail.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterstalled'
   # One attempt hangs, and another server is queued behind it.
   - interval: 1m
@@ -188,8 +188,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'prov1 provisions no servers although 2 servers wait'
-              description: 'Helpers, signing or the servers themselves are stuck.'
+              summary: 'prov1 is not provisioning any servers, although 2 are waiting'
+              description: 'No server has been provisioned for at least 15 minutes. The helper, signing or the servers themselves are stuck. `quartermaster status` shows why servers fail.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterstalled'
   - interval: 1m
     input_series:
@@ -209,8 +209,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'Servers of prov1 wait 29m 15s for their turn'
-              description: 'More servers arrive than are provisioned, usually because of slow helpers.'
+              summary: 'Servers wait 29m 15s in the provisioning queue of prov1'
+              description: 'Servers arrive faster than they are provisioned, usually because the helper is slow. The time shown is the 95th percentile.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterqueueisold'
   - interval: 1m
     input_series:
@@ -240,8 +240,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: '25% of the attempts of prov1 fail'
-              description: 'quartermaster_cycle_ends_total shows the causes.'
+              summary: '25% of provisioning attempts on prov1 are failing'
+              description: '`quartermaster status` and the metric quartermaster_cycle_ends_total show the causes.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermanyfailures'
   - interval: 1m
     input_series:
@@ -271,8 +271,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: '75% of the helper runs of prov1 fail'
-              description: 'The helper exits with an error, returns invalid output or takes too long. The log has its error messages.'
+              summary: '75% of helper runs on prov1 are failing'
+              description: 'The helper exits with an error, returns invalid output or times out. Its error messages are in the Quartermaster log.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterhelperfails'
   - interval: 1m
     input_series:
@@ -316,8 +316,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: '100% of the helper runs of prov1 fail'
-              description: 'The helper exits with an error, returns invalid output or takes too long. The log has its error messages.'
+              summary: '100% of helper runs on prov1 are failing'
+              description: 'The helper exits with an error, returns invalid output or times out. Its error messages are in the Quartermaster log.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterhelperfails'
   - interval: 1m
     input_series:
@@ -337,8 +337,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'One of twenty helper runs of prov1 takes longer than 9.75s'
-              description: 'Runs that exceed helper_timeout (default 10 s) are killed and fail.'
+              summary: '5% of helper runs on prov1 take longer than 9.75s'
+              description: 'Helper runs that exceed helper_timeout (default 10 s) are killed, and the provisioning attempt fails.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterhelperisslow'
   - interval: 1m
     input_series:
@@ -368,8 +368,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: '50% of the calls of prov1 to servers fail'
-              description: 'Servers disappear or refuse the token, or the network loses messages.'
+              summary: '50% of RPC calls from prov1 to servers are failing'
+              description: 'Servers are disconnecting or rejecting the provisioning token, or the network is losing messages.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastercallsfail'
   - interval: 1m
     input_series:
@@ -386,8 +386,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'Configured servers of prov1 return in provisioning mode'
-              description: 'The configuration from the helper does not end provisioning mode, or the servers cannot write it.'
+              summary: 'Servers configured by prov1 restart in provisioning mode again'
+              description: 'The configuration from the rules or helper does not turn off provisioning mode, or the servers cannot write it to disk.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserverscomeback'
   - interval: 1m
     input_series:
@@ -417,8 +417,8 @@ tests:
               site: lab
               state: unconfirmed
             exp_annotations:
-              summary: '3 servers of prov1 did not come up after their restart'
-              description: 'They were configured and told to restart, and have not been seen since, while others have.'
+              summary: '3 servers provisioned by prov1 did not come back after restarting'
+              description: 'These servers received their configuration and were told to restart, but have not been seen since, although other servers are in service. List them with `quartermaster hosts --state unconfirmed`.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserversunconfirmed'
   - interval: 1m
     input_series:
@@ -442,8 +442,8 @@ tests:
               site: lab
               state: unconfirmed
             exp_annotations:
-              summary: '3 servers of prov1 did not come up after their restart'
-              description: 'They were configured and told to restart, and have not been seen since, while others have.'
+              summary: '3 servers provisioned by prov1 did not come back after restarting'
+              description: 'These servers received their configuration and were told to restart, but have not been seen since, although other servers are in service. List them with `quartermaster hosts --state unconfirmed`.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserversunconfirmed'
   - interval: 1m
     input_series:
@@ -470,8 +470,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'prov1 refuses servers: key_proof'
-              description: 'Their token is invalid, they do not hold the key they claim, or they request a forbidden name. Many at once may be an attack.'
+              summary: 'prov1 is refusing to provision servers: key_proof'
+              description: 'These servers have an invalid provisioning.jwt, cannot prove that they hold their private key, or request a certificate for a forbidden name. Many refusals at once may indicate an attack.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserversrefused'
   - interval: 1m
     input_series:
@@ -495,8 +495,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'Two machines answer prov1 under one name'
-              description: 'Two different valid replies to one request: most often a cloned machine, otherwise a forged reply. The attempt was ended before anything was configured.'
+              summary: 'Two machines replied to prov1 with the same identity'
+              description: 'One request received two different valid replies. The usual cause is a cloned machine; otherwise one reply was forged. The provisioning attempt was aborted before anything was configured.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterreplyconflict'
   - interval: 1m
     input_series:
@@ -521,7 +521,7 @@ tests:
               site: lab
             exp_annotations:
               summary: 'prov1 cannot discover servers'
-              description: 'Only servers that send a startup event are found.'
+              description: 'Discovery of servers in provisioning mode is failing, so only servers that send a startup event are found.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterdiscoveryfails'
   - interval: 1m
     input_series:
@@ -537,8 +537,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'prov1 drops discovered servers'
-              description: 'A queue is full, by default at 50,000 waiting servers. The next discovery finds the servers again. If this persists, the queue is too small, or somebody is inventing servers.'
+              summary: 'prov1 is dropping discovered servers'
+              description: 'A queue is full (by default at 50,000 waiting servers). The next discovery finds the dropped servers again. If this persists, the queue is too small, or somebody is announcing fake servers.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastersightingsdropped'
   - interval: 1m
     input_series:
@@ -554,8 +554,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'prov1 has been paused for hours'
-              description: 'The status shows who paused it, when and why.'
+              summary: 'Provisioning on prov1 has been paused for hours'
+              description: '`quartermaster status` shows who paused provisioning, when and why. Continue with `quartermaster resume`.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpausedforlong'
   - interval: 1m
     input_series:
@@ -592,8 +592,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'No instance leads the election provisioner'
-              description: 'No member of the cluster provisions. The bucket of the election may be missing or full.'
+              summary: 'The election provisioner has no leader'
+              description: 'No instance of the cluster is provisioning servers. The key-value bucket for the leader election may be missing or full.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasternoleader'
   - interval: 1m
     input_series:
@@ -637,8 +637,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: '2 members lead the election provisioner'
-              description: 'Members are connected to brokers that do not see each other, or one of them hangs.'
+              summary: '2 instances claim to be the leader of the election provisioner'
+              description: 'The instances are connected to brokers that cannot reach each other (split brain), or one instance is hung.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastertwoleaders'
   - interval: 1m
     input_series:
@@ -672,8 +672,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'prov1 lost claims on servers'
-              description: 'It was frozen for longer than cluster.ttl, cannot reach the bucket, or another instance has the same identity.'
+              summary: 'prov1 lost its claims on servers that it was provisioning'
+              description: 'A claim is a lease that lets one instance of a cluster provision a server. This instance was frozen for longer than cluster.ttl, cannot reach the key-value bucket, or has the same identity as another instance.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterclaimslost'
   - interval: 1m
     input_series:
@@ -698,8 +698,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'The part link of prov1 failed and was restarted'
-              description: 'No server is lost. The log shows the reason; please report it.'
+              summary: 'The internal component link of prov1 failed and was restarted'
+              description: 'The instance still knows all of its servers. The log shows why the component failed; please report it as a bug.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpartended'
   - interval: 1m
     input_series:
@@ -723,8 +723,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'The state of prov1 is in memory only'
-              description: 'state_dir is not set, the disk is full, or the journal is unusable. Attempts, waits and a pause would be lost at a restart.'
+              summary: 'prov1 is not saving its state to disk'
+              description: 'state_dir is not set, the disk is full, or the journal (the state database) is unusable. Attempt history, retry delays and a pause would be lost at a restart.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasternotdurable'
   - interval: 1m
     input_series:
@@ -749,8 +749,8 @@ tests:
               instance: prov1
               job: quartermaster
             exp_annotations:
-              summary: 'prov1 has 90% of its open files in use'
-              description: 'At the limit, no helpers can be started and no connections opened.'
+              summary: 'prov1 is using 90% of its file descriptors'
+              description: 'At the limit, the instance cannot start helpers or open connections.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterfilesrunout'
   - interval: 1m
     input_series:
@@ -772,8 +772,8 @@ tests:
               site: lab
               result: unknown
             exp_annotations:
-              summary: 'Provider steps could not be undone at prov1 (unknown)'
-              description: 'left: an undo failed and is retried, and the server waits for it. unknown: the outcome of a step is unknown, and the server waits for retry or forget.'
+              summary: 'prov1 could not undo provider steps (unknown)'
+              description: 'If the result is `left`, undoing a step failed and is being retried, and the server waits until that succeeds. If it is `unknown`, the outcome of a step is not known, and the server waits until you run `quartermaster retry` or `quartermaster forget`.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterstepsleft'
       - eval_time: 100m
         alertname: QuartermasterStepsLeft
@@ -796,8 +796,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'prov1 has paused because servers do not come up'
-              description: 'No new server is configured. `quartermaster status` names the servers, and says how the pause ends.'
+              summary: 'prov1 paused provisioning because servers did not come back after restarting'
+              description: 'The canary rollout reached its limit, so no more servers are configured. `quartermaster status` lists the affected servers and shows how to resume.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpausedautomatically'
   - interval: 1m
     input_series:
@@ -816,8 +816,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'Servers of prov1 should have been renewed by now'
-              description: 'Renewal is disabled, too slow or not possible for them. They are refused once their credentials expire.'
+              summary: 'Credential renewal is overdue for servers managed by prov1'
+              description: 'Renewal is disabled, too slow, or blocked for these servers. The broker will refuse them once their credentials expire.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalislate'
   - interval: 1m
     input_series:
@@ -837,8 +837,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'The signer of prov1 expires within 30 days'
-              description: 'A login is refused from then on, and what a signer or CA has signed expires with it. Replace it early enough to renew the whole fleet.'
+              summary: 'A token or certificate of prov1 expires within 30 days: signer'
+              description: 'When client credentials expire, the broker refuses the connection. When a signing token or CA expires, all server credentials that it signed expire too, so replace it early enough to renew the whole fleet.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterissuerexpires'
   - interval: 1m
     input_series:
@@ -857,8 +857,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'Servers of prov1 are stranded'
-              description: 'Their credentials have expired, or they are not serving since they were configured or called back.'
+              summary: 'Servers managed by prov1 are out of service'
+              description: 'Their credentials have expired, or they did not come back after being provisioned or reprovisioned. `quartermaster status` shows the cause and the fix.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserversstranded'
   - interval: 1m
     input_series:
@@ -877,8 +877,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'Servers return to prov1 without being called back'
-              description: 'They were reinstalled, or somebody else calls `reprovision` or uses their names.'
+              summary: 'Servers managed by prov1 re-entered provisioning mode unexpectedly'
+              description: 'Quartermaster did not send these servers a reprovision request. They were reinstalled, another client sent the request, or other machines are using their names.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterunexpectedreturns'
   - interval: 1m
     input_series:
@@ -897,8 +897,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'prov1 cannot provision or confirm servers'
-              description: 'The login fleet, JetStream or the signing token does not work. `quartermaster status` names the cause.'
+              summary: 'prov1 cannot provision servers or confirm their restarts'
+              description: 'The fleet connection (to servers in service), JetStream or the signing token is not working. `quartermaster status` shows the cause.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterblocked'
   - interval: 1m
     input_series:
@@ -917,8 +917,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'prov1 does not know when some running servers expire'
-              description: 'They are not renewed until they have been called back once.'
+              summary: 'prov1 does not know when the credentials of some running servers expire'
+              description: 'These servers are not renewed automatically until they have been reprovisioned once. Use `quartermaster reprovision --expiry-unknown`.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterexpiryunknown'
   - interval: 1m
     input_series:
@@ -938,7 +938,7 @@ tests:
               site: lab
             exp_annotations:
               summary: 'prov1 is still draining'
-              description: 'It starts and renews no servers until those in flight have finished.'
+              description: 'The instance does not start provisioning or renewing any more servers, and is waiting for those in progress to finish.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterdrainingforlong'
   - interval: 1m
     input_series:
@@ -957,8 +957,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'prov1 has slowed down or stopped renewal'
-              description: 'Servers have failed or were rolled back, or the helper fails. `quartermaster status` names the cause.'
+              summary: 'prov1 has slowed down or stopped credential renewal'
+              description: 'Renewals have failed or were rolled back, or the helper is failing. `quartermaster status` shows the cause.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalheld'
   - interval: 1m
     input_series:
@@ -977,8 +977,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'prov1 has stopped renewal'
-              description: 'Too many servers have failed after reprovisioning. `quartermaster status` names them.'
+              summary: 'prov1 has stopped credential renewal'
+              description: 'Too many servers did not come back in working order after reprovisioning (limit: renewal.max_failures). `quartermaster status` lists them.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalstopped'
   - interval: 1m
     input_series:
@@ -998,8 +998,8 @@ tests:
               site: lab
               reason: would_defer
             exp_annotations:
-              summary: 'Servers of prov1 cannot be renewed: would_defer'
-              description: 'They keep serving, but are not called back because that would fail. `quartermaster diff` lists them with the remedy.'
+              summary: 'Renewal is blocked for servers managed by prov1: would_defer'
+              description: 'These servers are still in service, but their credentials are not renewed, because a preflight check shows that reprovisioning would fail. `quartermaster diff` lists them with the fix.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterrenewalwouldfail'
       - eval_time: 60m
         alertname: QuartermasterRenewalWouldFail
@@ -1021,8 +1021,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'Certificates of absent servers of prov1 have expired'
-              description: 'These servers cannot connect when they are switched on.'
+              summary: 'The certificates of offline servers managed by prov1 have expired'
+              description: 'The broker will refuse these servers when they start again. List them with `quartermaster hosts --expires-within 0`.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterserverslockedout'
       - eval_time: 60m
         alertname: QuartermasterServersLockedOut
@@ -1044,8 +1044,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'prov1 has called back a server that is now pending'
-              description: 'The server is out of service, because it has not shown the host key to which its name is bound. It counts against the failure limit of renewal.'
+              summary: 'A server that prov1 is reprovisioning was not admitted again'
+              description: 'The server is out of service, in the state `pending`, because it did not attest the SSH host key to which its name is bound. It counts toward renewal.max_failures.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterpendingaftercall'
   - interval: 1m
     input_series:
@@ -1064,8 +1064,8 @@ tests:
               job: quartermaster
               site: lab
             exp_annotations:
-              summary: 'Two machines of prov1 have the same name'
-              description: 'Another machine has the name of a running server. Most often it is a clone.'
+              summary: 'prov1 found two machines with the same name'
+              description: 'A second machine is using the identity of a running server. Usually it is a clone.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterduplicates'
   - interval: 1m
     input_series:
@@ -1083,8 +1083,8 @@ tests:
               instance: m1
               job: quartermaster-mesh
             exp_annotations:
-              summary: '`serve` on m1 does not answer'
-              description: 'If no other one runs, no machine can join or renew its login, and rollouts wait.'
+              summary: '`quartermaster-mesh serve` on m1 is not responding'
+              description: 'Unless another instance of `serve` is running, no machine can join the mesh or renew its credentials, and rollouts do not progress.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshservedown'
   - interval: 1m
     input_series:
@@ -1102,8 +1102,8 @@ tests:
               instance: m1
               job: quartermaster-mesh
             exp_annotations:
-              summary: 'm1 does not know the state of the mesh'
-              description: 'It cannot reach a broker, or the brokers cannot store anything.'
+              summary: 'm1 cannot read the state of the mesh'
+              description: '`quartermaster-mesh serve` cannot reach a broker, or JetStream storage on the brokers is unavailable.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshunknown'
   - interval: 1m
     input_series:
@@ -1122,8 +1122,8 @@ tests:
               job: quartermaster-mesh
               part: vault
             exp_annotations:
-              summary: 'The mesh has a problem with vault'
-              description: '`quartermaster-mesh status` names the cause.'
+              summary: 'A component of the mesh has a problem: vault'
+              description: '`quartermaster-mesh status` shows the cause.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshserviceproblem'
   - interval: 1m
     input_series:
@@ -1142,8 +1142,8 @@ tests:
               job: quartermaster-mesh
               state: failed
             exp_annotations:
-              summary: 'Modules have failed on machines of the mesh'
-              description: '`quartermaster-mesh status` names the machines and the reasons.'
+              summary: 'Modules could not be applied on some machines in the mesh'
+              description: '`quartermaster-mesh status` shows the machines and the reasons.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshmodulesfailed'
   - interval: 1m
     input_series:
@@ -1162,8 +1162,8 @@ tests:
               job: quartermaster-mesh
               state: behind
             exp_annotations:
-              summary: 'Modules on machines of the mesh are behind'
-              description: 'They do not have what is declared, and no rollout is about to change them.'
+              summary: 'Modules are not applied on some machines in the mesh (state: behind)'
+              description: 'These machines do not match the declared state, and no rollout is about to update them. `quartermaster-mesh status` shows the reasons.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshmodulesnotapplied'
   - interval: 1m
     input_series:
@@ -1182,8 +1182,8 @@ tests:
               job: quartermaster-mesh
               state: offline
             exp_annotations:
-              summary: 'Machines of the mesh are offline'
-              description: 'They get no changes. `quartermaster-mesh machine list` shows when they were last seen.'
+              summary: 'Machines in the mesh are offline'
+              description: 'Offline machines receive no changes. `quartermaster-mesh machine list` shows when they were last seen.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshmachinesoffline'
   - interval: 1m
     input_series:
@@ -1202,8 +1202,8 @@ tests:
               job: quartermaster-mesh
               state: pending
             exp_annotations:
-              summary: 'Machines wait to be accepted into the mesh'
-              description: 'They have new keys for a name that is taken.'
+              summary: 'Machines are waiting to be accepted into the mesh'
+              description: 'These machines tried to join with new keys under a name that is already in use, for example after a reinstallation. `quartermaster-mesh machine list` shows them.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshmachinespending'
   - interval: 1m
     input_series:
@@ -1222,6 +1222,6 @@ tests:
               job: quartermaster-mesh
               state: paused
             exp_annotations:
-              summary: 'A rollout in the mesh is paused for an hour'
-              description: '`quartermaster-mesh rollout status` shows what it waits for.'
+              summary: 'A rollout in the mesh has been in the state paused for an hour'
+              description: '`quartermaster-mesh rollout status` shows what the rollout is waiting for.'
               runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshrolloutstuck'
