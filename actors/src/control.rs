@@ -249,7 +249,7 @@ impl ControlHandle {
         let what = if pause.is_some() { "the pause" } else { "the resume" };
         let is_saved = timeout(STORE_TIMEOUT, self.journal.pause(pause)).await.unwrap_or(false);
         if !is_saved {
-            tracing::warn!("{what} is not saved on disk and will be lost at a restart");
+            tracing::warn!("{what} could not be saved to disk, and will be lost when this instance restarts");
         }
         is_saved
     }

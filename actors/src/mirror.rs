@@ -112,7 +112,7 @@ impl MirroredBucket<'_> {
             }
         }
 
-        Err(self.failed(&format_args!("key {key} keeps being changed by somebody else")).into())
+        Err(self.failed(&format_args!("could not update key {key}, because another client keeps changing it")).into())
     }
 
     /// Removes the values of a key up to this sequence number. No watch reports that.

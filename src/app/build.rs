@@ -335,8 +335,8 @@ fn recorder(config: &Config, elected: bool) -> Result<Recorder, MetricsError> {
 fn open_journal(config: &Config) -> Result<(JournalHandle, RestoredState), StateDirError> {
     let Some(path) = &config.state_dir else {
         tracing::warn!(
-            "state_dir is not set: the list of servers, a pause and the history are in memory only and will \
-             be lost at a restart"
+            "state_dir is not set: the list of servers, their history and any pause are only in memory, and will \
+             be lost when this instance restarts"
         );
         return Ok((JournalHandle::in_memory(), RestoredState::default()));
     };
@@ -356,7 +356,7 @@ fn open_journal(config: &Config) -> Result<(JournalHandle, RestoredState), State
 /// Restores an operator's pause from before the restart.
 fn restored_pause(stored: Option<PausedBy>) -> Option<Arc<PausedBy>> {
     let PausedBy { who, why, since, .. } = stored.as_ref()?;
-    tracing::warn!(who, why, since, "still paused");
+    tracing::warn!(who, why, since, "provisioning is still paused from before the restart");
     stored.map(Arc::new)
 }
 

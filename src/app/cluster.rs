@@ -135,13 +135,14 @@ impl ClusterActors {
             && !claims.leave(timeout).await
         {
             tracing::warn!(
-                "could not tell the other instances that this one is stopping; its claims will expire"
+                "could not notify the other instances that this one is stopping; they take over its servers when \
+                 its claims expire"
             );
         }
 
         let Some(election) = &self.election else { return };
         if !election.hand_over(timeout).await {
-            tracing::warn!("could not hand over leadership; the other instances wait until the key expires");
+            tracing::warn!("could not hand over leadership; another instance takes over when the leader's lease expires");
         }
     }
 }

@@ -121,7 +121,7 @@ async fn check_network(network: &NetworkLinks) -> Result<(ConnectReport, LoginFi
     let reports = try_join_all(network.links.iter().map(|link| connected(link, network.hints))).await?;
     let report = reports.into_iter().next().ok_or_else(|| ConnectError {
         key: network.section,
-        what: "it has no collective".to_owned(),
+        what: "no collective is configured for this network".to_owned(),
         help: "set `collectives`".to_owned(),
     })?;
 
@@ -171,7 +171,7 @@ async fn log_in(
     if let Some((link, fleet)) = fleet.zip(config.fleet.as_ref()) {
         connected(link, settings::fleet_hints(config, fleet))
             .await
-            .map_err(|error| ConnectError { what: format!("login `fleet`: {}", error.what), ..error })?;
+            .map_err(|error| ConnectError { what: format!("fleet connection: {}", error.what), ..error })?;
     }
 
     if let Some(control) = control {
@@ -198,7 +198,7 @@ async fn log_in(
     if config.staging.shared {
         rollout::shared_store(config, store_link).check().await.map_err(|what| ConnectError {
             key: "staging.shared",
-            what: format!("no server could be configured: {what}"),
+            what: format!("the shared state in JetStream is unusable, so provisioning would be blocked: {what}"),
             help: "see docs/clusters.md#what-the-broker-must-allow".to_owned(),
         })?;
     }

@@ -87,7 +87,7 @@ impl Daemon {
         if let Some(abandoned) = overseer.stop(STOP_WITHIN).await
             && !abandoned.is_empty()
         {
-            tracing::warn!(?abandoned, "some internal parts did not stop in time");
+            tracing::warn!(?abandoned, "some internal components did not stop in time");
         }
 
         // This process adopts the *orphans* that its child programs leave behind, and kills them. Those of

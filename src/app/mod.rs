@@ -216,7 +216,7 @@ fn start_watchdog(
         heartbeats.overseer_every,
         heartbeats.overseer_patience,
         move |why| {
-            fatal(&log, &format!("{why}; ending the process"));
+            fatal(&log, &format!("{why}; exiting"));
             std::process::exit(i32::from(Exit::Failure.code()));
         },
     )

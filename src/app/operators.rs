@@ -78,7 +78,7 @@ impl TryFrom<&str> for OperatorKey {
 
     fn try_from(text: &str) -> Result<Self, Self::Error> {
         let bytes = zeroize::Zeroizing::new(hex::decode(text.trim()).unwrap_or_default());
-        Seal::new(&bytes).map(Self).ok_or("a key has 64 hexadecimal digits")
+        Seal::new(&bytes).map(Self).ok_or("the key must have 64 hexadecimal digits")
     }
 }
 
@@ -178,7 +178,7 @@ impl OperatorGate {
             Box::pin(async move {
                 let reply = gate.respond(request).await;
                 reply.unwrap_or_else(|| {
-                    gate.refusal("the request is not from a known operator, or was sent before")
+                    gate.refusal("the request is not from a known operator, or is a replay of an earlier request")
                 })
             })
         })
@@ -225,13 +225,14 @@ impl OperatorGate {
 
         let reply = if is_stale {
             self.refusal(
-                "the time of the request is wrong: correct the clock of this machine or of the instance",
+                "the request's timestamp is outside the accepted range: synchronize the clocks of this machine and \
+                 the instance",
             )
         } else if is_command && operator.role == OperatorRole::Reader {
             let verb = request.endpoint;
-            tracing::warn!(component = "control", "Refused the command `{verb}` of the reader {name}");
+            tracing::warn!(component = "control", "Refused the command `{verb}` from {name}, who has read-only access");
             self.responder.note_refusal(verb, &fields, &name).await;
-            self.refusal(&format!("{name} may only read: ask an admin to run `{verb}`"))
+            self.refusal(&format!("{name} has read-only access: ask an admin to run `{verb}`"))
         } else {
             // The audit log gets the authenticated name, whatever the request says.
             if is_command {

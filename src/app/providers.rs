@@ -66,7 +66,7 @@ fn masked(frame: &str, mask: fn(&mut Value)) -> String {
             value.to_string()
         }
         // Not JSON, so it may contain anything.
-        Err(_) => format!("({} bytes that are not a frame)", frame.len()),
+        Err(_) => format!("({} bytes that are not valid JSON)", frame.len()),
     }
 }
 

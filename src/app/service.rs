@@ -128,10 +128,10 @@ fn service_settings(config: &Config, link: &LinkHandle, responder: &ControlRespo
 pub(super) fn log_changes(component: &'static str) -> LinkObserver {
     Arc::new(move |event| match event {
         LinkEvent::ConnectionChanged { connected: true, detail } => {
-            tracing::info!(component, "Login `{component}`: {detail}");
+            tracing::info!(component, "Connection `{component}`: {detail}");
         }
         LinkEvent::ConnectionChanged { detail, .. } => {
-            tracing::warn!(component, "Login `{component}`: {detail}");
+            tracing::warn!(component, "Connection `{component}`: {detail}");
         }
         _ => {}
     })

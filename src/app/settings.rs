@@ -477,7 +477,7 @@ pub(super) fn fleet_hints(config: &Config, fleet: &FleetConfig) -> ConnectHints 
         Some(_) => {
             hint("fleet.token_file", "`fleet.token_file` must be a valid client token of the broker's issuer")
         }
-        None => hint("fleet", "the broker must accept the certificate of choria.cfg for clients"),
+        None => hint("fleet", "the broker must accept the certificate in choria.cfg as a client certificate"),
     };
     hints
 }
@@ -489,7 +489,7 @@ pub(super) const fn control_hints(control: &ControlConfig) -> ConnectHints {
         tls: hint("control.ca", "`control.ca` must be the CA of the broker's certificate"),
         no_tls: hint("control.server", "enable TLS in the broker, or remove `tls://` and `control.ca`"),
         login: if control.credentials.is_some() {
-            hint("control.credentials", "set `control.credentials` to those of a valid broker user")
+            hint("control.credentials", "set `control.credentials` to the credentials file of a valid broker user")
         } else {
             hint("control.user", "correct `control.user` and `control.password`")
         },
@@ -502,6 +502,6 @@ pub(super) const fn command_line_hints() -> ConnectHints {
         address: hint("--server", "check --server, the network and the firewall"),
         tls: hint("--tls-ca", "set the CA of the broker's certificate with --tls-ca"),
         no_tls: hint("--server", "connect without TLS: use nats:// and no --tls-ca"),
-        login: hint("--creds", "log in with --creds, or with --user and --password-file"),
+        login: hint("--creds", "authenticate with --creds, or with --user and --password-file"),
     }
 }

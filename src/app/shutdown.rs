@@ -177,7 +177,7 @@ impl Shutdown<'_> {
 
     /// An operator's drain: finishes all cycles in flight without a time limit. A signal shortens it.
     async fn drain(&self, signals: &mut impl SignalSource) -> ShutdownMode {
-        tracing::info!(component = "control", "Draining: no new servers, finishing those in progress");
+        tracing::info!(component = "control", "Draining: accepting no new servers, finishing those in progress");
         tokio::select! {
             () = self.wait_and_log_progress() => ShutdownMode::Orderly(Exit::Success),
             signal = signals.next() => self.stop(signal, signals).await,
@@ -206,7 +206,7 @@ impl Shutdown<'_> {
         // notification.
         notify::stopping();
         self.parts.control.drain();
-        tracing::info!(signal, "stopping: no new servers, finishing those in progress");
+        tracing::info!(signal, "stopping: accepting no new servers, finishing those in progress");
 
         tokio::select! {
             () = self.finish() => ShutdownMode::Orderly(Exit::Success),
@@ -230,7 +230,7 @@ impl Shutdown<'_> {
 
         tracing::info!(
             in_flight = fleet.snapshot().counts.provisioning,
-            "ending cycles at their next safe point"
+            "stopping provisioning attempts at their next safe point"
         );
         // Before the cycles are told to end, so that no queued host takes the place of a cycle that gives up.
         control.end();
@@ -246,7 +246,7 @@ impl Shutdown<'_> {
 
             tracing::info!(
                 in_flight = fleet.snapshot().counts.provisioning,
-                "waiting for servers between configure and restart; a second signal stops immediately"
+                "waiting for servers that are configured but not yet restarted; a second signal stops immediately"
             );
         }
     }

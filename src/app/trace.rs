@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 /// The trace file can't be opened.
 #[derive(Debug, thiserror::Error)]
-#[error("could not write the trace of providers to {}", path.display())]
+#[error("could not write the provider trace to {}", path.display())]
 pub struct TraceError {
     path: PathBuf,
     source: io::Error,
@@ -92,7 +92,7 @@ impl TraceFile {
         let mut file = self.file.lock();
         let Some(open) = file.as_mut() else { return };
         if let Err(error) = open.write_all(line.as_bytes()) {
-            tracing::warn!(component = "provider", "stopped writing the trace of providers: {error}");
+            tracing::warn!(component = "provider", "stopped writing the provider trace: {error}");
             *file = None;
         }
     }

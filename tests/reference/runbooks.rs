@@ -11,20 +11,20 @@ use super::check_file;
 
 const REASONS: &str = "# Why a server needs attention
 
-`quartermaster status` and the web page group servers by the reasons below. `quartermaster host NAME` shows
-every attempt of one server.
+`quartermaster status` and the web UI group servers by the reasons below. Each runbook says what happened and
+how to fix it. `quartermaster host NAME` shows all provisioning attempts of one server.
 
-Failed servers are retried with growing delays. Once you have removed the cause,
-`quartermaster retry --cause helper --reason TEXT` retries all servers with that reason at once. `hosts` and
-`forget` take `--cause` too.
+Failed servers are retried with exponential backoff. After you have fixed the cause, you can retry all servers
+with one reason at once, for example with `quartermaster retry --cause helper --reason TEXT`. `--cause` selects
+a reason from this page, also for `hosts` and `forget`. `--reason` is your comment for the audit log.
 
-The reasons from [broker_silent](#broker_silent) on come from rehearsals, and `quartermaster diff` lists
-their servers. A server whose call would fail keeps serving, and is renewed once the cause is gone.
-Quartermaster can't see what you repair on the server itself, so such a repair ends with
-`reprovision --force`.
+The reasons from [broker_silent](#broker_silent) on concern the renewal of servers that are in service. They
+come from preflight checks, and `quartermaster diff` lists the affected servers. A server that fails its
+preflight check stays in service, and is renewed once the cause is fixed. Quartermaster can't detect every
+repair that you make on the server itself, so some of these runbooks end with `reprovision --force`.
 
-Restart Quartermaster after you change a setting. Rules, their table and signing keys are read again by
-themselves.
+Restart Quartermaster after you change a setting. The rules, their lookup table and the signing keys are
+reloaded automatically.
 ";
 /// The rest of troubleshooting.md is written by hand.
 const ALERTS: &str = "\n## Alerts\n";

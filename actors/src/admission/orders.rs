@@ -29,7 +29,7 @@ const ID_LENGTH: usize = 12;
 pub enum OrderError {
     #[error("unable to use JetStream: {0}")]
     Bucket(#[from] BucketError),
-    #[error("at its limit of {MAX_ENTRIES} names and invitations")]
+    #[error("at its limit of {MAX_ENTRIES} admitted names and invitations")]
     Full,
 }
 

@@ -145,7 +145,7 @@ impl Admissions {
         let removal = match self.store.get(&host_key(key)) {
             Some(AdmissionValue::Key { removal: Some(removal) }) => removal,
             Some(AdmissionValue::UnreadableKey) => {
-                let reason = "its host key may be revoked: the entry in the journal cannot be read";
+                let reason = "this machine's host key may be revoked, because its entry in the journal cannot be read";
                 return Err(Refusal::Removed(reason.to_owned()));
             }
             _ => return Ok(()),
@@ -161,7 +161,7 @@ impl Admissions {
             return Ok(());
         }
 
-        Err(removal.refusal("this machine has its host key and no newer invitation"))
+        Err(removal.refusal("this machine has the same host key, and no invitation that was created after the removal"))
     }
 
     /// Refuses a machine that may be the one that was removed from this name. It must not lock the store,
@@ -191,7 +191,8 @@ impl Admissions {
             return Ok(());
         }
 
-        Err(removal.refusal("this may be the same machine: it needs evidence and a newer invitation"))
+        Err(removal.refusal("this may be the same machine: to be admitted, it needs host key attestation and an \
+            invitation that was created after the removal"))
     }
 
     /// Removes the machine that has this name. Returns false if the name was free.
@@ -203,7 +204,7 @@ impl Admissions {
 
         let order = RemovalOrder {
             by: "a program".to_owned(),
-            why: "no reason".to_owned(),
+            why: "no reason given".to_owned(),
             ..RemovalOrder::default()
         };
         self.remove_machine(name, order).await

@@ -286,7 +286,7 @@ impl AdmissionStore {
         if is_unreadable {
             tracing::warn!(
                 key,
-                "replaced an entry that could not be read, by what this instance knew before"
+                "replaced an unreadable admission entry in the bucket with this instance's last known value"
             );
             self.refresh(key).await?;
         }

@@ -75,27 +75,28 @@ pub(super) enum AdmittedAs {
 /// Why a machine waits for an operator.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PendingReason {
-    #[error("the name belongs to the machine {0}, and this one has another host key")]
+    #[error("the name is bound to the host key {0}, but this machine has a different host key")]
     OtherKey(MachineKey),
-    #[error("the name belongs to the machine {0}, and {1}")]
+    #[error("the name is bound to the host key {0}, and {1}")]
     Unproven(MachineKey, EvidenceError),
-    #[error("it would serve as {0}, which belongs to another machine: accept or remove that name too")]
+    #[error("this machine would be given the identity {0}, which is bound to another machine: run `accept` or \
+        `remove` for that name too")]
     ServesAsOther(Identity),
     #[error("the name is new, and {0}")]
     NoEvidence(EvidenceError),
-    #[error("the name is new, and it shows no invitation")]
+    #[error("the name is new, and this machine presented no invitation (join token)")]
     NotInvited,
-    #[error("its invitation is unknown, or has expired long ago")]
+    #[error("this machine's invitation is unknown, or expired long ago")]
     UnknownInvitation,
-    #[error("its invitation was cancelled")]
+    #[error("this machine's invitation was canceled")]
     Cancelled,
-    #[error("its invitation expired at {}", rfc3339(*.0))]
+    #[error("this machine's invitation expired at {}", rfc3339(*.0))]
     Expired(i64),
-    #[error("its invitation is used up")]
+    #[error("this machine's invitation has no uses left")]
     UsedUp,
-    #[error("its invitation is only valid for {0}")]
+    #[error("this machine's invitation is only valid for {0}")]
     OtherNames(String),
-    #[error("the list of names is full")]
+    #[error("the limit on the number of admitted names has been reached")]
     Full,
 }
 

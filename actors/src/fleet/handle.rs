@@ -217,7 +217,7 @@ where
             }
             Err(error) if all.hosts > 0 => {
                 tracing::warn!(
-                    "only {} servers are being retried, others may be missing: {error}",
+                    "the retry request is incomplete; only {} servers are being retried: {error}",
                     all.hosts
                 );
                 return Ok(RetriedHosts { unfinished: true, ..all });

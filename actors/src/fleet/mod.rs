@@ -372,7 +372,7 @@ impl FleetKeeper {
         if !lost.is_empty() {
             tracing::warn!(
                 hosts = lost.len(),
-                "provisioning was interrupted by an internal error and starts again"
+                "provisioning was interrupted by an internal error, and is being restarted"
             );
         }
 

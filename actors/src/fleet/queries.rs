@@ -96,11 +96,11 @@ impl FleetKeeper {
 
     /// The failure of a server in service that still owes this step.
     fn debt(&self, host: &Identity, step: &str, ago_ms: u64) -> FailureView {
-        let error = format!("step {step} is not done");
+        let error = format!("step {step} is still outstanding");
         let remedy = if self.rollout().sees_servers() {
-            format!("repair the step, then: quartermaster reprovision {host} --reason owed")
+            format!("fix the step, then run: quartermaster reprovision {host} --reason owed")
         } else {
-            format!("do it by hand, then: quartermaster forget {host} --reason done")
+            format!("perform the step manually, then run: quartermaster forget {host} --reason done")
         };
 
         let advice = Advice { remedy, ..Advice::about(FailureReason::Step, error.clone(), host) };
@@ -129,11 +129,11 @@ impl FleetKeeper {
                 return Some(self.shutdown_note(message.as_deref()));
             }
             ServerState::Left { how: Departure::Reported, .. } => {
-                "it reported that it is no longer in provisioning mode"
+                "the server reported that it is no longer in provisioning mode"
             }
             ServerState::Left { .. } if state != HostState::Unconfirmed => return None,
             ServerState::Left { how: Departure::Told(LastCommand::Update), .. } => {
-                "not seen since its update started"
+                "not seen since its Choria upgrade started"
             }
             // Not seeing a server only means something if we have seen others after their restarts.
             ServerState::Left { .. } if self.recount.sees_restarts => crate::rollout::NOT_SEEN,
@@ -248,7 +248,8 @@ impl FleetKeeper {
         // The roster doesn't list the server, so an empty entry stands in for it.
         let record = self.rollout().records.record(identity)?;
 
-        let unwatched = "only its credentials are known; it is not monitored";
+        let unwatched = "Quartermaster only tracks when this server's credentials expire, and does not monitor \
+            whether it is running";
         let is_unwatched = record.state == HostState::Unconfirmed;
         Some(HostView {
             result: None,

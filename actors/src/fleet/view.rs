@@ -24,9 +24,9 @@ use crate::model::{AttemptResult, Counts, CredentialView, HostState};
 pub(crate) const MAX_PAGE: usize = 1000;
 
 /// Explains why a server is unconfirmed if no server has ever been seen after its restart.
-pub const CANNOT_CONFIRM: &str = "its restart cannot be confirmed, because no server has been seen after a \
-    restart so far. This is normal on a Choria broker with accounts, where the provisioner cannot see \
-    running servers without the login `fleet`; otherwise check that the server runs";
+pub const CANNOT_CONFIRM: &str = "the server's restart cannot be confirmed, because no server has been seen after \
+    a restart so far. This is normal on a Choria broker with accounts, where Quartermaster cannot see running \
+    servers without the fleet connection (section `fleet`). Otherwise, check that the server is running";
 
 /// Selects one page of hosts, ordered by name. All filters have to match.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -46,7 +46,7 @@ pub struct HostQuery {
     /// Only the server with this name, in this case.
     #[serde(skip)]
     pub exact_name: Option<Identity>,
-    /// Only servers that fail with this cause or reason, or whose rehearsal has this reason. `shut_down` selects those that
+    /// Only servers that fail with this cause or reason, or whose preflight check has this reason. `shut_down` selects those that
     /// were shut down in the last day.
     #[schema(max_length = 255)]
     pub cause: Option<String>,
@@ -56,7 +56,7 @@ pub struct HostQuery {
     /// Only servers whose name contains this text, in any case.
     #[schema(max_length = 255)]
     pub text: Option<String>,
-    /// Only servers whose token or certificate expires within this time, such as `30d`, and stranded servers.
+    /// Only servers whose token or certificate expires within this time, such as `30d`, and servers that are out of service.
     #[schema(max_length = 40)]
     pub expires_within: Option<String>,
     /// Only servers whose name sorts after this one, such as `next` of the previous page.
@@ -292,7 +292,7 @@ pub struct BindingView {
     pub key: Option<String>,
     /// Labels of the invitation with which the name was admitted.
     pub labels: BTreeMap<String, String>,
-    /// Key of the machine that is pending, for `accept`. Null if there is none, or it shows no valid evidence.
+    /// Key of the machine that is pending, for `accept`. Null if there is none, or it has no valid attestation.
     pub pending_key: Option<String>,
 }
 
@@ -434,7 +434,7 @@ pub struct FleetOverview {
     /// Hosts that were shut down within the last day.
     #[serde(default)]
     pub shutdowns: RecentShutdowns,
-    /// Whether rules decide what servers get. The cause `helper` then stands for them.
+    /// Whether rules produce the configuration of servers. The cause `helper` then stands for them.
     #[serde(default)]
     pub has_rules: bool,
     /// True if hosts may be counted twice or not at all, because an instance of a cluster could not name all of its own.

@@ -193,11 +193,13 @@ impl Cycle {
             Err(CycleStop::Failed(error, failure)) => (CycleOutcome::Failed(error), failure),
             Err(CycleStop::KeyReplaced) => (CycleOutcome::Failed(CycleError::KeyReplaced), None),
             Err(CycleStop::NotOurs) => {
-                tracing::info!(host = %self.identity, "another instance may have claimed the server; this cycle is ending");
+                tracing::info!(host = %self.identity, "abandoning this provisioning attempt, because another \
+                    instance may have claimed the server");
                 return self.finish(CycleOutcome::Interrupted);
             }
             Err(CycleStop::Replaced) => {
-                tracing::debug!(host = %self.identity, "this cycle was replaced and is ending");
+                tracing::debug!(host = %self.identity, "abandoning this provisioning attempt, because a newer one \
+                    has replaced it");
                 return;
             }
         };

@@ -27,9 +27,9 @@ const MIN_TICKS: u32 = 5;
 /// Why a wait for the site is given up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 enum Overdue {
-    #[error("it had not finished after {} (`renewal.put_back_within`)", rounded(*.0))]
+    #[error("still running after {} (`renewal.put_back_within`)", rounded(*.0))]
     Deadline(Duration),
-    #[error("it had not finished when the instance stopped")]
+    #[error("still running when this instance stopped")]
     Stop,
 }
 

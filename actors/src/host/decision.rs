@@ -63,10 +63,10 @@ pub fn update_request<'a>(
     }
 
     Some(match repository {
-        None => Err("upgrades_repository is not configured"),
-        Some(_) if !is_known => Err("its inventory has no version"),
+        None => Err("`upgrades_repository` is not configured"),
+        Some(_) if !is_known => Err("the server did not report its Choria version"),
         Some(_) if !server.is_upgradable => {
-            Err("its provisioning.jwt does not allow upgrades; see docs/helpers.md#upgrade-choria")
+            Err("the server's provisioning.jwt does not allow upgrades; see docs/helpers.md#upgrade-choria")
         }
         Some(repository) => {
             Ok(UpdateInput { token: token.into(), repository: repository.into(), version: wanted.into() })

@@ -153,7 +153,7 @@ impl Cycle {
                 StepsOutcome::Failed { step, error, .. }
                     if runs_once && (!is_new || self.is_in_renewal()) =>
                 {
-                    tracing::warn!(host = %self.identity, "step {step} failed, and stays owed: {error}");
+                    tracing::warn!(host = %self.identity, "step {step} failed, and remains outstanding: {error}");
                     self.progress.note_owed(&step, &error, Instant::now().into_std());
                     is_postponing = true;
                 }

@@ -170,8 +170,8 @@ fn failure_of(error: &HelperError) -> Option<Failure> {
     let (what, foreign) = match error {
         HelperError::Exited { code, .. } => (format!("exited with status {code}"), last_line),
         HelperError::Killed { signal, .. } => (format!("was killed by signal {signal}"), last_line),
-        HelperError::Silent { .. } => ("wrote no reply".to_owned(), last_line),
-        HelperError::Provider { source, .. } => ("returned no decision".to_owned(), Some(chain(source))),
+        HelperError::Silent { .. } => ("wrote no response".to_owned(), last_line),
+        HelperError::Provider { source, .. } => ("returned no response".to_owned(), Some(chain(source))),
         // Its last line is from before the trouble, and the attempt shows it.
         HelperError::TimedOut { after, .. } => {
             (format!("was stopped: it did not finish within {}", rounded(*after)), None)
@@ -196,10 +196,10 @@ fn failed_run(error: &HelperError, took: Duration) -> Option<HelperRecord> {
         HelperError::TimedOut { after, .. } => (None, format!("stopped after {}", rounded(*after))),
         HelperError::TooMuchOutput { .. } => (None, "stopped: too much output".to_owned()),
         HelperError::Silent { .. } => (Some(0), "exited with status 0 without output".to_owned()),
-        HelperError::Reply { .. } => (Some(0), "exited with status 0 and an invalid reply".to_owned()),
-        HelperError::Rules(_) => (None, "gave no decision".to_owned()),
+        HelperError::Reply { .. } => (Some(0), "exited with status 0 and an invalid response".to_owned()),
+        HelperError::Rules(_) => (None, "produced no result".to_owned()),
         HelperError::Start { .. } => (None, "could not be started".to_owned()),
-        HelperError::Follow { .. } | HelperError::Lost => (None, "was lost".to_owned()),
+        HelperError::Follow { .. } | HelperError::Lost => (None, "ended with an unknown result".to_owned()),
     };
 
     Some(HelperRecord { exit, ending, took_ms: whole_ms(took), stderr: error.stderr().to_vec() })
@@ -246,7 +246,7 @@ pub trait VaultPort: Send + Sync {
     /// Like [`Self::issue`], for a token that ends no later than this Unix time in seconds. Without it, no server
     /// is put back.
     fn issue_until(&self, _order: ServerTokenOrder, _until: i64) -> Boxed<Result<SecretString, String>> {
-        Box::pin(async { Err("this signer cannot set the end of a token".to_owned()) })
+        Box::pin(async { Err("this signing backend cannot issue a token with a given expiry time".to_owned()) })
     }
 
     /// The same for [`Self::certify`].
@@ -256,7 +256,7 @@ pub trait VaultPort: Send + Sync {
         _csr: String,
         _until: i64,
     ) -> Boxed<Result<IssuedCertificate, String>> {
-        Box::pin(async { Err("this signer cannot set the end of a certificate".to_owned()) })
+        Box::pin(async { Err("this signing backend cannot issue a certificate with a given expiry time".to_owned()) })
     }
 
     /// Encrypts a private key, so that only the server can read it.
@@ -314,7 +314,7 @@ async fn certify(
     until: Option<i64>,
 ) -> Result<IssuedCertificate, String> {
     let verdict = vault.certify_or_refuse(name, csr, until).await.map_err(|error| chain(&error))?;
-    verdict.map_err(|refusal| format!("the broker would refuse it: {refusal}"))
+    verdict.map_err(|refusal| format!("the broker would refuse the certificate: {refusal}"))
 }
 
 /// What other instances may do with a server after its cycle.

@@ -31,11 +31,11 @@ pub(super) enum Setback {
 /// Why only the machine with the server's host key may be put back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ProofNeed {
-    #[error("it was deferred")]
+    #[error("the server was deferred")]
     Deferred,
-    #[error("its facts cannot be read")]
+    #[error("the server's facts cannot be read")]
     UnreadableFacts,
-    #[error("the failure may come from facts that have changed")]
+    #[error("changed facts may have caused the failure")]
     ChangedFacts,
 }
 

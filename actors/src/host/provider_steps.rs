@@ -220,7 +220,7 @@ impl Cycle {
         let context = self.step_context(StepDirection::Undo, Mask::default());
         let Some(context) = context.filter(|_| !self.steps.look(Ledger::is_empty)) else { return true };
 
-        tracing::info!(host = %self.identity, "its steps are not undone, because it may rely on them");
+        tracing::info!(host = %self.identity, "not undoing the provider steps, because the server may rely on them");
         context.write(LedgerRecord::Began { run: String::new(), scope: Some(Members::new()) }).await
     }
 

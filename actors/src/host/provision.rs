@@ -242,7 +242,7 @@ impl Cycle {
         let input = |cycle: &Self| JwtInput { token: cycle.token().into() }.to_json();
         let reply: JwtReply = self.call_with_token(JWT, input, None).await?;
         if reply.jwt.is_empty() {
-            return Err(CycleError::Token("it sent no token".to_owned()).into());
+            return Err(CycleError::Token("the server sent no provisioning.jwt".to_owned()).into());
         }
 
         self.server.ecdh_public = reply.ecdh_public;
@@ -256,7 +256,8 @@ impl Cycle {
         // `chpd` says that the server enters provisioning mode by default.
         if !claims.chpd {
             static WARNED: std::sync::Once = std::sync::Once::new();
-            WARNED.call_once(|| tracing::warn!("provisioning.jwt was made without --default, so servers with it may not start after they are called back"));
+            WARNED.call_once(|| tracing::warn!("provisioning.jwt was created without --default, so servers that \
+                use it may fail to start when they are reprovisioned"));
         }
         self.server.claims = Some(claims);
         Ok(())
@@ -388,7 +389,7 @@ impl Cycle {
             DuplicateAction::Provision => Ok(()),
             DuplicateAction::Wait => Err(CycleError::Duplicate.into()),
             DuplicateAction::Unknown => {
-                let reason = "`fleet` cannot ask whether a running server has the same name".to_owned();
+                let reason = "the fleet connection cannot check whether a running server has the same name".to_owned();
                 Err(CycleError::Connection { step: Step::Helper, reason, may_have_arrived: false }.into())
             }
             DuplicateAction::ShutDown => {
@@ -581,7 +582,7 @@ impl Cycle {
         if rollout.renewal.should_keep_waiting(&self.identity, &credential) {
             let (kind, signer) =
                 if token.is_some() { ("token", "`jwt_signing_token`") } else { ("certificate", "the CA") };
-            let message = format!("its new {kind} would expire as soon as the old one: renew {signer}");
+            let message = format!("the server's new {kind} would expire no later than its current one: renew {signer}");
             return Err(CycleOutcome::Deferred { message }.into());
         }
 
@@ -703,7 +704,8 @@ impl Cycle {
     /// Sends the configuration to the server.
     async fn configure(&mut self, material: Material) -> Result<(), CycleStop> {
         let input: ConfigureInput<'_> = serde_json::from_str(material.expose()).map_err(|error| {
-            let reason = format!("the attempt failed: its saved decision cannot be read: {error}");
+            let reason = format!("the interrupted attempt cannot be resumed, because its saved configuration \
+                cannot be read: {error}");
             CycleError::Helper { reason, retry: RetryRule::Backoff }
         })?;
 
@@ -751,7 +753,7 @@ fn with_size_of_facts(stop: CycleStop) -> CycleStop {
     };
 
     let reason = format!(
-        "{reason}; it has answered before, so its facts may be too large for the broker's maximum payload"
+        "{reason}; the server answered earlier requests, so its facts may exceed the broker's maximum payload"
     );
     CycleError::Call { step, tries, reason, kind }.into()
 }

@@ -24,27 +24,27 @@ use crate::vault::KnownNetwork;
 /// Why a server is not put back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 enum PutBackRefusal {
-    #[error("no reply is stored for it")]
+    #[error("no previous configuration is stored for the server")]
     NoReply,
-    #[error("its reply is from before a restore")]
+    #[error("the stored configuration predates a restore from backup, and may be out of date")]
     Restored,
-    #[error("its credentials have ended")]
+    #[error("the server's credentials have expired")]
     Expired,
-    #[error("the reply was for another name")]
+    #[error("the stored configuration is for a different identity")]
     OtherName,
-    #[error("it has not been admitted with the labels that it had")]
+    #[error("the machine was not admitted with the same labels as before")]
     NotAdmitted,
-    #[error("it has not proven its earlier host key")]
+    #[error("the machine has not attested the SSH host key that the server had before")]
     OtherMachine,
-    #[error("{0}, and it has not proven an earlier host key")]
+    #[error("{0}, and the machine has not attested a previously verified SSH host key")]
     Unproven(ProofNeed),
     #[error("a running server has the same name")]
     Duplicate,
-    #[error("its reply names none of today's brokers")]
+    #[error("the stored configuration lists none of the current brokers")]
     OtherBrokers,
-    #[error("its reply no longer fits this network")]
+    #[error("the stored configuration is no longer valid for this Choria network")]
     Unfit,
-    #[error("its network is unreachable")]
+    #[error("the server's network is unreachable")]
     NetworkUnreachable,
 }
 
@@ -163,7 +163,7 @@ impl Cycle {
         })?;
         Some(CycleError::ProviderStepUnknown {
             step,
-            error: "the instance ended before its result".to_owned(),
+            error: "the instance stopped before the step returned a result".to_owned(),
         })
     }
 
@@ -225,7 +225,7 @@ impl Cycle {
         let last = match last {
             Some(Ok(last)) => last,
             Some(Err(refusal)) => {
-                tracing::warn!(host = %self.identity, "it cannot be put back: {refusal}");
+                tracing::warn!(host = %self.identity, "cannot roll back the server: {refusal}");
                 return Err(stop);
             }
             None => return Err(stop),
@@ -235,15 +235,15 @@ impl Cycle {
         let (reply, token) = match self.sign_again(&kept).await {
             Ok(signed) => signed,
             Err(CycleStop::Failed(error, _)) if error.is_ours() => {
-                tracing::warn!(host = %self.identity, "it cannot be put back: {}", error.message());
+                tracing::warn!(host = %self.identity, "cannot roll back the server: {}", error.message());
                 return Err(stop);
             }
             Err(other) => return Err(other),
         };
 
         let message = failure.message().unwrap_or_default();
-        let cause = if is_deferred { format!("it was deferred: {message}") } else { message };
-        tracing::warn!(host = %self.identity, "putting it back with its last configuration, because {cause}");
+        let cause = if is_deferred { format!("the server was deferred: {message}") } else { message };
+        tracing::warn!(host = %self.identity, "rolling the server back to its previous configuration, because {cause}");
         self.record_put_back(last, &reply, token.as_ref(), cause).await?;
         self.progress.note_put_back(failure);
 

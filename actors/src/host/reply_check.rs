@@ -62,10 +62,11 @@ impl ReplyCheck {
         let (name, SentUnfitReply { problem, .. }) = unfit.iter().max_by_key(|(_, reply)| reply.at)?;
         let others = match unfit.len() {
             1 => String::new(),
-            count => format!(" ({count} servers in all)"),
+            count => format!(" ({count} servers in total)"),
         };
         Some(format!(
-            "{name} got a reply with which it will probably not come into service{others}: {problem}. `strict: true` refuses such replies"
+            "{name} was sent a configuration that will probably keep it out of service{others}: {problem}. Set \
+             `strict: true` to reject such configurations"
         ))
     }
 }
@@ -140,7 +141,7 @@ impl CycleSettings {
     ) -> Result<(), CycleError> {
         let fitness = self.fitness(reply, server, now)?;
         if let Fitness::Doubtful(doubt) = &fitness {
-            tracing::info!(host = %server.identity, "if it does not come into service, this may be why: {doubt}");
+            tracing::info!(host = %server.identity, "possible cause if the server does not come into service: {doubt}");
         }
         if let Some(problem) = self.renewal_obstacle(reply) {
             tracing::warn!(host = %server.identity, "{problem}");
@@ -153,7 +154,8 @@ impl CycleSettings {
             }
             Fitness::Unfit(problem) if self.replies.is_strict => return Err(CycleError::UnfitReply(problem)),
             Fitness::Unfit(problem) => {
-                tracing::warn!(host = %server.identity, "it will probably not come into service: {problem}");
+                tracing::warn!(host = %server.identity, "the server will probably not come into service with this \
+                    configuration: {problem}");
                 if unfit.len() >= MAX_UNFIT {
                     unfit.pop_first();
                 }

@@ -74,7 +74,7 @@ impl CycleSettings {
         match &self.certified_names {
             None => Ok(false),
             Some(names) if names.iter().any(|pattern| name.matches(pattern)) => Ok(true),
-            Some(_) => Err(CycleError::Csr(format!("{name} matches none of `certificates.names`"))),
+            Some(_) => Err(CycleError::Csr(format!("{name} matches no pattern in `certificates.names`"))),
         }
     }
 

@@ -62,7 +62,7 @@ impl Cycle {
         let has_facts = snapshot.has_facts();
         let sealed = self.seal(&mut snapshot)?;
         if snapshot.has_oversized_facts {
-            tracing::warn!(host = %self.identity, "its facts are not stored, because they exceed {FACTS_LIMIT}");
+            tracing::warn!(host = %self.identity, "the server's facts are not stored, because they exceed {FACTS_LIMIT}");
         }
 
         let is_for_journal = self.context.rollout.records.prepare_journal(&self.identity, &sealed);

@@ -35,7 +35,7 @@ impl fmt::Display for ClockSkew {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             out,
-            "the clock of {} is {} according to its startup event, so Choria ignores our requests",
+            "the clock of {} is {} according to its startup event, so Choria ignores Quartermaster's requests",
             self.host,
             self.amount()
         )

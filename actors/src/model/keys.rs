@@ -12,7 +12,7 @@ use super::HostState;
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct KeySet {
-    /// The signer of the token or certificate. Null if it is unknown.
+    /// The key or CA that signed the token or certificate. Null if it is unknown.
     pub signer: Option<String>,
     /// The trusted CAs, separated by commas. Null if there are none, or if they are unknown.
     pub roots: Option<String>,
@@ -25,11 +25,11 @@ pub struct KeySet {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct InstanceKeys {
-    /// Its signer, the CAs with which it verifies brokers, and `token`.
+    /// Its signing key or CA, the CAs with which it verifies brokers, and `token`.
     pub keys: KeySet,
     /// Fingerprint of `previous_token`. Null if it is not set.
     pub previous_token: Option<String>,
-    /// The signer of its own certificate. Null if it has none.
+    /// The CA that signed its own certificate. Null if it has none.
     pub login_signer: Option<String>,
     /// Why it cannot sign or log in with these keys.
     pub problems: Vec<String>,
@@ -49,9 +49,9 @@ pub struct HostKeys {
     pub provisioned: Option<i64>,
     /// True if its provisioning.jwt is unknown, as for the hosts of another provisioner.
     pub is_foreign: bool,
-    /// True if an operator has asked for it to be called back.
+    /// True if an operator has asked for it to be reprovisioned.
     pub is_requested: bool,
-    /// Why it is not called back. Null if nothing is known to prevent that.
+    /// Why it is not reprovisioned. Null if nothing is known to prevent that.
     pub obstacle: Option<String>,
     /// True if it did not answer when it was last asked.
     #[serde(default)]

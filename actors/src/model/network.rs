@@ -253,8 +253,8 @@ impl NetworkDirectory {
     pub fn warning(&self, settings: BrokerSettings<'_>) -> Option<String> {
         if let Some(brokers) = self.place(settings).undeclared_brokers {
             return Some(format!(
-                "no declared network has the broker {brokers}, so the server is only confirmed if that address \
-                 leads to the network of `fleet`; {}",
+                "no configured network has the broker {brokers}, so Quartermaster can only confirm that the server \
+                 is in service if the fleet connection reaches the same network; {}",
                 how_to_declare(&brokers)
             ));
         }
@@ -263,8 +263,8 @@ impl NetworkDirectory {
         let first = networks.next()?;
         let other = networks.find(|other| *other != first)?;
         Some(format!(
-            "`{BROKERS}` has brokers of the networks `{first}` and `{other}`, but the server is only confirmed in \
-             `{first}`; list the brokers of one network"
+            "`{BROKERS}` lists brokers of two networks, `{first}` and `{other}`, but Quartermaster only looks for \
+             the server in `{first}`; list the brokers of one network"
         ))
     }
 }
@@ -272,8 +272,8 @@ impl NetworkDirectory {
 /// The fix for a configuration with these undeclared brokers.
 pub fn how_to_declare(brokers: &str) -> String {
     format!(
-        "correct the address if it is wrong, or set `fleet.networks.NAME.server: {brokers}` for another network, or \
-         add it to `fleet.server` if it belongs there"
+        "correct the address if it is wrong, set `fleet.networks.NAME.server: {brokers}` if it belongs to another \
+         network, or add it to `fleet.server` if it belongs to the default network"
     )
 }
 

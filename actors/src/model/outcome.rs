@@ -193,32 +193,32 @@ pub enum CycleError {
     /// The reply can't be used.
     #[error("{} returned an invalid reply: {reason}", step.name())]
     InvalidReply { step: Step, reason: String },
-    #[error("its provisioning token was refused: {0}")]
+    #[error("the server's provisioning.jwt was rejected: {0}")]
     Token(String),
     /// The server did not prove that it owns the key it sent.
-    #[error("it could not prove possession of its Ed25519 key: {0}")]
+    #[error("the server could not prove possession of its Ed25519 key: {0}")]
     KeyProof(String),
     /// The server created a new key after the one that this cycle uses.
-    #[error("a delayed request replaced its Ed25519 key; the next attempt starts over")]
+    #[error("a delayed request replaced the server's Ed25519 key; the next attempt starts over")]
     KeyReplaced,
-    #[error("its certificate request was refused: {0}")]
+    #[error("the server's certificate request was refused: {0}")]
     Csr(String),
     /// `reason` begins with who has failed: the helper or the rules.
     #[error("{reason}")]
     Helper { reason: String, retry: RetryRule },
-    #[error("the reply has an empty configuration")]
+    #[error("the rules or the helper produced an empty configuration")]
     EmptyConfiguration,
-    #[error("could not issue its server token: {0}")]
+    #[error("could not issue the server's token: {0}")]
     ServerToken(String),
-    #[error("could not issue its certificate: {0}")]
+    #[error("could not issue the server's certificate: {0}")]
     Certificate(String),
     /// The server would not come up with the helper's reply. That is an error with the setting `strict`, or
     /// after the reply has locked the server out twice.
-    #[error("it would not come into service with this reply: {0}")]
+    #[error("the server would not come into service with this configuration: {0}")]
     UnfitReply(String),
-    #[error("could not encrypt its private key: {0}")]
+    #[error("could not encrypt the server's private key: {0}")]
     SealKey(String),
-    #[error("could not update it to version {version}: {reason}")]
+    #[error("could not upgrade Choria to version {version}: {reason}")]
     Update {
         /// The requested version.
         version: String,
@@ -241,7 +241,7 @@ pub enum CycleError {
     },
     /// Between `configure` and the restart, this instance lost leadership or its claim, the lock that keeps
     /// other instances off the server.
-    #[error("this instance lost leadership or its claim before it could restart the server")]
+    #[error("this instance lost leadership, or its claim on the server, before it could restart the server")]
     AuthorityLost,
     /// A request got two different replies.
     #[error(
@@ -249,17 +249,17 @@ pub enum CycleError {
     )]
     Conflict,
     /// A running server has the same name.
-    #[error("a running server has the same name; rename one of them, or reject this one")]
+    #[error("a running server has the same name; rename one of the two machines, or shut this one down with `reject`")]
     Duplicate,
     /// The server was provisioned, but did not leave provisioning mode.
-    #[error("it is still in provisioning mode after its restart")]
+    #[error("the server is still in provisioning mode after its restart")]
     CameBack,
-    #[error("its actor ended unexpectedly ({0})")]
+    #[error("internal error: the provisioning task ended unexpectedly ({0})")]
     ActorEnded(ExitCause),
-    #[error("its actor made no progress and was replaced")]
+    #[error("internal error: the provisioning task made no progress and was replaced")]
     ActorStuck,
     /// The cycle was lost after `configure` may have been sent.
-    #[error("an internal error interrupted its configuration")]
+    #[error("an internal error interrupted the attempt while the server was being configured")]
     RestartLost,
 }
 

@@ -15,7 +15,7 @@ use utoipa::ToSchema;
 use super::conditions::{ConditionGap, FactsVersion, RehearsalChecks};
 
 named_enum! {
-    /// What a host would get if it were called back now, compared with what it has.
+    /// What a host would get if it were reprovisioned now, compared with what it has.
     #[derive(PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
     #[serde(rename_all = "snake_case")]
     pub enum RehearsalResult {
@@ -23,7 +23,7 @@ named_enum! {
         Same = "same",
         /// It would get something else.
         Differs = "differs",
-        /// It would refuse the call, or not come back into service.
+        /// It would refuse the reprovision request, or not come back into service.
         WouldFail = "would_fail",
         /// Too little is known.
         Unknown = "unknown",
@@ -33,7 +33,7 @@ named_enum! {
 /// Like `named_enum!`, with `EVERY` in place of `ALL`, whose length is released.
 macro_rules! rehearsal_reasons {
     ( $( $(#[$attribute:meta])* $variant:ident = $text:expr, )+ ) => {
-        /// Why a call would fail, or why its result is unknown.
+        /// Why reprovisioning would fail, or why its result is unknown.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
         #[serde(rename_all = "snake_case")]
         #[non_exhaustive]
@@ -61,138 +61,224 @@ macro_rules! rehearsal_reasons {
 }
 
 rehearsal_reasons! {
-    /// A server that is called back dials the brokers in its provisioning.jwt. Quartermaster has reached
-    /// one of them before, and none of them answers now, so the server might not return. Start that
-    /// broker, or let the instance reach it. Calls then continue by themselves.
+    /// None of the brokers in the server's provisioning.jwt answers, although Quartermaster has reached one
+    /// of them before. A server connects to those brokers when it is reprovisioned, so it might not come
+    /// back.
+    ///
+    /// **Likely cause:** The broker is down, or this instance can't reach it.
+    ///
+    /// **Fix:** Start the broker, or restore connectivity to it. Renewal then continues automatically.
     BrokerSilent = "broker_silent",
-    /// The helper fails in a [dry run](helpers.md#dry-runs), and the message has its error.
-    /// `quartermaster helper test --identity NAME` makes a real run, with all side effects, and `--dry-run` a
-    /// dry one. If only that fails, correct how the helper treats `dry_run`.
+    /// The helper failed in a [dry run](helpers.md#dry-runs) for this server. The message includes the
+    /// helper's error.
+    ///
+    /// **Fix:** Reproduce the error with `quartermaster helper test --identity NAME --dry-run`, and correct
+    /// the helper. Without `--dry-run`, that command makes a real run, with all side effects. If only the dry
+    /// run fails, correct how the helper handles `dry_run`.
     HelperFails = "helper_fails",
-    /// The rules read the labels of the server's machine, and Quartermaster has lost them, for example
-    /// with its disk. Give them back with
-    /// `quartermaster accept NAME --key KEY --label NAME=VALUE --reason restored`. To call the server
+    /// The rules read the server's admission labels, but Quartermaster no longer has them.
+    ///
+    /// **Likely cause:** Quartermaster has lost its state, for example in a disk failure.
+    ///
+    /// **Fix:** Restore the labels with
+    /// `quartermaster accept NAME --key KEY --label NAME=VALUE --reason restored`. To reprovision the server
     /// without labels, run `quartermaster reprovision NAME --force --reason unlabelled`.
     LabelsUnknown = "labels_unknown",
-    /// The inventory can't be reached, limits requests, or gives an answer that can't be used. So nothing
-    /// is known about what the server would get. `quartermaster helper test --identity NAME` shows the
-    /// error. The inventory is asked again by itself, and at once by `quartermaster diff NAME`. While it only
-    /// [limits requests](inventories.md#quotas-and-outages), `status` counts the server as not rehearsed.
+    /// The inventory lookup failed, so Quartermaster can't tell which configuration the server would get.
+    ///
+    /// **Likely cause:** The inventory service is unreachable, is rate-limiting requests, or returns an
+    /// unusable response.
+    ///
+    /// **Fix:** Run `quartermaster helper test --identity NAME` to see the error, and repair the inventory.
+    /// The lookup is retried automatically, or at once if you run `quartermaster diff NAME`.
+    ///
+    /// While the inventory is only [rate-limiting](inventories.md#quotas-and-outages), `status` counts the
+    /// server as not checked yet.
     LookupFailed = "lookup_failed",
-    /// A step that each renewal runs needs a provider that can't be started. `quartermaster check` tests
-    /// it. Repair the provider, or put its earlier version back. It is started again within ten minutes,
-    /// or when you restart Quartermaster. A schema that was meant to change needs that restart.
+    /// A step that runs at every renewal needs a provider that can't be started.
+    ///
+    /// **Likely cause:** The provider's executable is missing or broken, or an upgrade has changed its
+    /// schema.
+    ///
+    /// **Fix:** Run `quartermaster check` to see the error. Repair the provider, or reinstall its previous
+    /// version. Quartermaster starts the provider again within ten minutes, or when you restart
+    /// Quartermaster. If the schema change was intended, that restart is required.
     ProviderDown = "provider_down",
-    /// The server's last renewal had no usable reply, so it was [put back](renewal.md#put-a-server-back).
-    /// It serves, but its credentials end when they did before. The message has the cause. Correct it,
-    /// and run `quartermaster reprovision NAME --reason corrected` unless you want to wait for the next
-    /// attempt.
+    /// The server's last renewal failed, so it was [rolled back](renewal.md#put-a-server-back) to its
+    /// previous configuration. It is in service, but its credentials were not extended.
+    ///
+    /// **Likely cause:** The rules, the helper or a provider step failed during the renewal, or produced no
+    /// usable configuration. `quartermaster host NAME` shows the cause.
+    ///
+    /// **Fix:** Correct the cause. Then run `quartermaster reprovision NAME --reason corrected`, or wait for
+    /// the next automatic attempt.
     PutBack = "put_back",
-    /// The provisioning.jwt that the server last showed expires before its renewal, or `jwt_verify_cert`
-    /// no longer verifies it. If the server were called back then, it would not be provisioned again.
+    /// Quartermaster would reject the server's provisioning.jwt at its renewal, so the server would be stuck
+    /// in provisioning mode. This is based on the file that the server presented when it was last
+    /// provisioned.
     ///
-    /// If you have changed `jwt_verify_cert` by mistake, set it back. Otherwise, replace the file on the
-    /// server, and run `quartermaster reprovision NAME --force --reason replaced`.
+    /// **Likely cause:** The provisioning.jwt expires before the renewal is due, or `jwt_verify_cert` no
+    /// longer verifies it.
+    ///
+    /// **Fix:** If `jwt_verify_cert` was changed by mistake, revert it. Otherwise, replace provisioning.jwt
+    /// on the server, and run `quartermaster reprovision NAME --force --reason replaced`.
     ProvisioningJwt = "provisioning_jwt",
-    /// A server that is called back dials the brokers in its provisioning.jwt, not those in its
-    /// configuration. None of them leads to a broker where Quartermaster listens.
+    /// None of the addresses in the server's provisioning.jwt leads to a broker that Quartermaster uses. When
+    /// a server is reprovisioned, it connects to those addresses and not to the ones in its configuration, so
+    /// it would not come back.
     ///
-    /// Let the old address lead to the broker again, for example with an alias in DNS. Or replace the
-    /// file on the server, and run `quartermaster reprovision NAME --force --reason replaced`.
+    /// **Likely cause:** The broker has moved, or its DNS record was removed.
+    ///
+    /// **Fix:** Point the old address at the broker again, for example with a DNS alias. Or replace
+    /// provisioning.jwt on the server, and run `quartermaster reprovision NAME --force --reason replaced`.
     BrokerGone = "broker_gone",
-    /// The setting `token` differs from the token in the server's provisioning.jwt, so the server would
-    /// refuse its call. Set `token` back, or add the old one as `previous_token` and restart
-    /// Quartermaster. [`rotate token`](rotation.md#the-provisioning-token) replaces the token without
-    /// this gap.
+    /// The server would refuse a reprovision request, because the setting `token` differs from the token in
+    /// its provisioning.jwt.
     ///
-    /// To keep the new token, replace the provisioning.jwt of each server and restart Choria there. Then
-    /// run `quartermaster reprovision NAME --force --reason replaced`.
+    /// **Likely cause:** `token` was changed after the server was provisioned.
+    /// [`rotate token`](rotation.md#the-provisioning-token) replaces the token without causing this problem.
+    ///
+    /// **Fix:** Revert `token`, or add the old value as `previous_token`, and restart Quartermaster.
+    ///
+    /// To use only the new token, replace provisioning.jwt on each server and restart Choria on it. Then run
+    /// `quartermaster reprovision NAME --force --reason replaced`.
     OtherToken = "other_token",
-    /// The policy that the server was sent does not allow the login `fleet` to call `reprovision`. If
-    /// that login has changed, give Quartermaster one with the earlier name. If another instance still
-    /// has that name, it can [introduce the new one](clusters.md#logins-with-different-names).
+    /// The server would refuse a reprovision request, because the policy that it was sent does not allow
+    /// `reprovision` for the client identity of the fleet connection (section `fleet`).
     ///
-    /// A server with `rpcauthprovider = aaasvc` reads the login's token instead. Make that again, with
-    /// `--agents choria_provision.reprovision`, as [for a switch](switching.md#3-let-it-see-running-servers).
+    /// **Fix:** Choose the case that applies:
     ///
-    /// Otherwise, correct `choria_provision.policy` in the rules or the helper, and on the server. Then
-    /// run `quartermaster reprovision NAME --force --reason corrected`.
+    /// - **The client identity has changed.** Give Quartermaster credentials with the previous name. If
+    ///   another instance still has that name, it can
+    ///   [roll out a policy for the new one](clusters.md#logins-with-different-names).
+    /// - **The server has `rpcauthprovider = aaasvc`**, so it reads permissions from the client's token.
+    ///   Create that token again with `--agents choria_provision.reprovision`, as
+    ///   [when migrating](switching.md#3-let-it-see-running-servers).
+    /// - **The policy is wrong.** Correct `choria_provision.policy` in the rules or the helper, and on the
+    ///   server. Then run `quartermaster reprovision NAME --force --reason corrected`.
     CallerDenied = "caller_denied",
-    /// The server has refused its last call, and the message has its answer. Most often its
-    /// provisioning.jwt or its policy was changed on the machine. Correct that file and restart Choria
-    /// there. Then run `quartermaster reprovision NAME --reason corrected`.
-    CallRefused = "call_refused",
-    /// The running machine would be pending after its call, for example because its name was given to
-    /// another host key. `quartermaster host NAME` shows the key to which the name belongs.
+    /// The server refused its last reprovision request. The message includes the server's error.
     ///
-    /// If the running machine is the right one, read its key with
-    /// `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub`, and run
+    /// **Likely cause:** Somebody changed provisioning.jwt or the action policy on the server.
+    ///
+    /// **Fix:** Correct that file, and restart Choria on the server. Then run
+    /// `quartermaster reprovision NAME --reason corrected`.
+    CallRefused = "call_refused",
+    /// The running machine would not be admitted if it were reprovisioned, so it would stay `pending` and out
+    /// of service.
+    ///
+    /// **Likely cause:** The server's name is now bound to a different SSH host key.
+    /// `quartermaster host NAME` shows that key.
+    ///
+    /// **Fix:** If the running machine is the right one, read its key there with
+    /// `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub`. Then run
     /// `quartermaster accept NAME --key KEY --reason checked`.
     NotAdmitted = "not_admitted",
-    /// The server's name may no longer get a certificate. Change the setting that the message names:
-    /// `certificates.names`, `cert_deny_list` or `allow_reserved_names`. If it names the constraints of
-    /// the CA, or Vault has refused a trial certificate, [let these allow the name](certificates.md).
+    /// Certificates may no longer be issued for the server's name.
+    ///
+    /// **Fix:** Change the setting that the message names: `certificates.names`, `cert_deny_list` or
+    /// `allow_reserved_names`. If the message names the CA's name constraints, or Vault has refused a test
+    /// certificate, [allow the name in the CA or in Vault](certificates.md).
     NameRefused = "name_refused",
-    /// A rule fails for this server, for example because a column or a fact is missing.
-    /// `quartermaster helper test --identity NAME` shows the error. Correct the rules or their table.
+    /// A rule can't be evaluated for this server, so the rules produce no configuration.
+    ///
+    /// **Likely cause:** The rule reads a fact, or a column of the lookup table, that is missing.
+    ///
+    /// **Fix:** Run `quartermaster helper test --identity NAME` to see the error, and correct the rules or
+    /// their lookup table.
     RulesFail = "rules_fail",
-    /// The rules or the helper would defer the server, so it would wait in provisioning mode. Most often
-    /// its row is missing from the table. `quartermaster helper test --identity NAME` shows which rule
-    /// matches. Correct the rules or their table.
+    /// The rules or the helper would defer the server, so it would wait in provisioning mode, out of service.
+    ///
+    /// **Likely cause:** The server's row is missing from the lookup table.
+    ///
+    /// **Fix:** Run `quartermaster helper test --identity NAME` to see which rule matches, and correct the
+    /// rules or their lookup table.
     WouldDefer = "would_defer",
-    /// The server would not come into service with what it would get now, or Quartermaster could not
-    /// reach or call it afterwards. `quartermaster helper test --identity NAME` says what is wrong.
-    /// Correct the rules, their table or the helper. To hand the server over all the same, run
+    /// The rules or the helper now produce an unusable configuration for this server. Either the server would
+    /// not come into service with it, or Quartermaster could not reach or reprovision the server afterwards.
+    ///
+    /// **Fix:** Run `quartermaster helper test --identity NAME` to see the problem, and correct the rules,
+    /// their lookup table or the helper. If you intend to move the server out of Quartermaster's reach, run
     /// `quartermaster reprovision NAME --force --reason moved`.
     ReplyUnfit = "reply_unfit",
-    /// Quartermaster can't issue a token or certificate now. Its signing token or CA has expired, a key
-    /// can't be read, Vault refuses, or the broker would refuse what the CA signs.
-    /// `quartermaster check --connect` names the cause. Replace the file that it names, or repair the
-    /// access to Vault.
+    /// Quartermaster can't issue tokens or certificates at the moment.
+    ///
+    /// **Likely cause:** The signing token or the CA has expired, a key can't be read, Vault refuses the
+    /// request, or the broker would reject certificates from this CA.
+    ///
+    /// **Fix:** Run `quartermaster check --connect` to see the cause. Replace the file that it names, or
+    /// restore access to Vault.
     CannotSign = "cannot_sign",
-    /// Quartermaster has no facts of this server that it can read, so it can't rehearse the call. That is
-    /// normal if an earlier release or another provisioner configured the server. Such servers are
-    /// renewed one at a time, and are known afterwards. To do that now, run
-    /// `quartermaster reprovision NAME --reason check`.
+    /// Quartermaster has no readable facts for this server, so the preflight check is inconclusive. This is
+    /// not a failure. Such servers are renewed one at a time, and their facts are stored then.
     ///
-    /// If the facts exceed the limit for one server, 36 KiB compressed or 1 MiB uncompressed,
-    /// `quartermaster diff NAME` says so. Reduce them first, because reprovisioning alone changes nothing.
+    /// **Fix:** Choose the case that applies:
     ///
-    /// If only some instances of a cluster report this, give all of them the same `facts_key_file`.
+    /// - **An earlier release or another provisioner configured the server.** Wait for its renewal, or run
+    ///   `quartermaster reprovision NAME --reason check`.
+    /// - **The facts exceed the limit** of 36 KiB compressed or 1 MiB uncompressed, which
+    ///   `quartermaster diff NAME` reports. Reduce them first, because reprovisioning alone changes nothing.
+    /// - **Only some instances of a cluster report this reason.** Give all instances the same
+    ///   `facts_key_file`.
     FactsUnknown = "facts_unknown",
-    /// Quartermaster can't tell where the addresses in the server's provisioning.jwt lead. The server may
-    /// see other names or networks, so this is no failure, and such servers are renewed one at a time.
-    /// Check on the server that it reaches one of these addresses. To try it, run
-    /// `quartermaster reprovision NAME --reason check`.
+    /// Quartermaster can't verify that the addresses in the server's provisioning.jwt lead to its brokers.
+    /// This is not a failure, and such servers are renewed one at a time.
+    ///
+    /// **Likely cause:** The server uses different DNS names or networks than Quartermaster does.
+    ///
+    /// **Fix:** Check on the server that it can reach one of these addresses. To test that by reprovisioning
+    /// it, run `quartermaster reprovision NAME --reason check`.
     RouteUnknown = "route_unknown",
-    /// The other checks have passed, and the rest depends on the helper. A helper may have side effects,
-    /// so rehearsals only run it if you [allow dry runs](helpers.md#dry-runs). A provider must also
-    /// declare the attribute `dry_run`.
-    /// `quartermaster helper test --identity NAME` makes a real run with this server's input.
+    /// The preflight check did not run the helper, so the server's new configuration is unknown. All other
+    /// checks have passed, and this is not a failure.
+    ///
+    /// **Likely cause:** A helper may have side effects, so preflight checks only run it if you
+    /// [allow dry runs](helpers.md#dry-runs). A provider that acts as the helper must also declare the
+    /// attribute `dry_run`.
+    ///
+    /// **Fix:** Allow dry runs, or test one server with `quartermaster helper test --identity NAME`. That
+    /// command makes a real run with the server's input.
     HelperDecides = "helper_decides",
-    /// A step that each renewal runs can't be filled in for this server. Most often it reads a fact or a
-    /// column that is missing, or the outputs of a step with `once`, which a renewal skips. Correct the
-    /// step, for example with `try` or `once: true`, and restart Quartermaster. `quartermaster diff NAME`
-    /// shows whether that has worked.
+    /// The input of a provider step that runs at every renewal can't be evaluated for this server.
+    ///
+    /// **Likely cause:** The step reads a missing fact or column, or the outputs of a `once` step, which
+    /// renewals skip.
+    ///
+    /// **Fix:** Correct the step, for example with `try` or `once: true`, and restart Quartermaster. Then
+    /// verify the result with `quartermaster diff NAME`.
     StepFails = "step_fails",
-    /// The server [was asked](reference/renewal.md#the-question) whether it would obey a call, and has refused. Most
-    /// often its policy was changed on the machine, and Choria's log there says which. Let it allow
-    /// `reprovision` to the login `fleet`. With `rpcauthprovider = aaasvc`, make that login with
-    /// `--agents choria_provision.reprovision`. `quartermaster diff NAME` asks again. Calls are still tried.
+    /// The server refused an [authorization check](reference/renewal.md#the-question), so it would probably
+    /// refuse a reprovision request too. Quartermaster still tries to renew it.
+    ///
+    /// **Likely cause:** Somebody changed the action policy on the server. Choria's log there names the
+    /// policy.
+    ///
+    /// **Fix:** Allow `reprovision` in that policy for the client identity of the fleet connection (section
+    /// `fleet`). With `rpcauthprovider = aaasvc`, create that client's token with
+    /// `--agents choria_provision.reprovision`. Then run `quartermaster diff NAME` to repeat the check.
     WouldRefuse = "would_refuse",
-    /// The running server reports [other facts](diff.md#current-facts) than when it was provisioned, and with
-    /// these the rules or the helper give it no usable configuration, or shut it down. Only this server is
-    /// affected. Correct its facts, or change the rules or the helper to accept them. Renewal then continues by
-    /// itself, and `quartermaster diff NAME` checks the server again at once. To reprovision it regardless, run
-    /// `quartermaster reprovision NAME --force --reason facts`.
+    /// The server's [facts have changed](diff.md#current-facts) since it was provisioned. With the new facts,
+    /// the rules or the helper produce no usable configuration, or would shut the server down. Only this
+    /// server is affected.
+    ///
+    /// **Fix:** Correct the server's facts, or change the rules or the helper to accept them. Renewal then
+    /// continues automatically, and `quartermaster diff NAME` checks the server again at once. To reprovision
+    /// it regardless, run `quartermaster reprovision NAME --force --reason facts`.
     FactsChanged = "facts_changed",
-    /// Several running machines answer to the server's name, for example because one is a copy of the other's
-    /// disk. All of them would accept the reprovision request, and the copy could take the original's place.
-    /// Switch the copy off, or give it a name of its own. Renewal continues after the next fleet scan.
+    /// Several running machines answer to the server's name. All of them would accept the reprovision
+    /// request, and a clone could take the original's place.
+    ///
+    /// **Likely cause:** One machine was created from a copy of the other's disk.
+    ///
+    /// **Fix:** Switch the clone off, or rename it. Renewal continues after the next fleet scan.
     /// `quartermaster reprovision NAME --force --reason cloned` and emergency renewal don't wait for that.
     Cloned = "cloned",
-    /// The server has not been rehearsed yet, the inventory's quota is used up, or a later version has found a
-    /// reason that this one doesn't know. `quartermaster diff NAME` rehearses it now.
+    /// There is no preflight check result for this server. This is not a failure.
+    ///
+    /// **Likely cause:** The check has not run yet, the inventory's quota is used up, or a newer version of
+    /// Quartermaster has reported a reason that this version doesn't know.
+    ///
+    /// **Fix:** Wait, or run `quartermaster diff NAME` to check the server now.
     #[serde(other)]
     NotRehearsed = "not_rehearsed",
 }
@@ -231,63 +317,77 @@ impl RehearsalReason {
     pub fn remedy(self, host: &str) -> String {
         let text = match self {
             Self::ProvisioningJwt => {
-                "replace its provisioning.jwt, then: quartermaster reprovision {host} --force --reason replaced"
+                "replace the server's provisioning.jwt, then run: quartermaster reprovision {host} --force \
+                 --reason replaced"
             }
             Self::BrokerGone => {
-                "let that address lead to the broker again, or replace its provisioning.jwt, then: \
+                "point the old address at the broker again, or replace the server's provisioning.jwt and run: \
                  quartermaster reprovision {host} --force --reason replaced"
             }
-            Self::BrokerSilent => "start that broker, or let this instance reach it; calls then continue",
+            Self::BrokerSilent => "start that broker, or make it reachable from this instance; renewal then \
+                continues automatically",
             Self::LabelsUnknown => {
-                "give it its labels again: quartermaster accept {host} --key KEY --label NAME=VALUE --reason restored"
+                "restore the server's labels: quartermaster accept {host} --key KEY --label NAME=VALUE --reason restored"
             }
-            Self::LookupFailed => "check the inventory; see: quartermaster helper test --identity {host}",
-            Self::HelperFails => "correct the helper; see: quartermaster helper test --identity {host}",
+            Self::LookupFailed => "check the inventory service; to see the error, run: quartermaster helper test \
+                --identity {host}",
+            Self::HelperFails => "correct the helper; to see the error, run: quartermaster helper test --identity {host}",
             Self::ProviderDown => {
-                "repair the provider unless its schema was meant to change, and restart Quartermaster; see: quartermaster check"
+                "repair the provider and restart Quartermaster (after an intended schema change, only restart); to \
+                 see the error, run: quartermaster check"
             }
-            Self::PutBack => "correct the cause, then: quartermaster reprovision {host} --reason corrected",
+            Self::PutBack => "correct the cause, then run: quartermaster reprovision {host} --reason corrected",
             Self::OtherToken => {
-                "set `token` back, add the old one as `previous_token`, or replace its provisioning.jwt and \
-                 restart Choria there, then: quartermaster reprovision {host} --force --reason replaced"
+                "revert `token`, or add the old value as `previous_token`; or replace the server's \
+                 provisioning.jwt, restart Choria on it, and run: quartermaster reprovision {host} --force \
+                 --reason replaced"
             }
             Self::CallerDenied => {
-                "give this instance the login that the policy names, or add it to `fleet.callers` as in docs/clusters.md#logins-with-different-names; \
-                 with `aaasvc`, make that login with `--agents choria_provision.reprovision`; \
-                 or correct the policy on the server, then: quartermaster reprovision {host} --force --reason corrected"
+                "give the fleet connection the client identity that the server's policy allows, or add its \
+                 identity to `fleet.callers` as in docs/clusters.md#logins-with-different-names; with `aaasvc`, \
+                 create its token with `--agents choria_provision.reprovision`; or correct the policy on the \
+                 server and run: quartermaster reprovision {host} --force --reason corrected"
             }
             Self::CallRefused => {
-                "correct its provisioning.jwt or its policy and restart Choria there, then: \
+                "correct the server's provisioning.jwt or action policy and restart Choria on it, then run: \
                  quartermaster reprovision {host} --reason corrected"
             }
-            Self::NotAdmitted => "accept the key of the running machine; see: quartermaster host {host}",
+            Self::NotAdmitted => "accept the host key of the running machine; for details, run: quartermaster host \
+                {host}",
             Self::NameRefused => {
-                "change `certificates.names`, `cert_deny_list` or `allow_reserved_names`, or let the CA sign this name"
+                "change `certificates.names`, `cert_deny_list` or `allow_reserved_names`, or allow the CA to sign \
+                 this name"
             }
             Self::RulesFail | Self::WouldDefer | Self::ReplyUnfit => {
-                "correct the rules, their table or the helper; see: quartermaster helper test --identity {host}"
+                "correct the rules, their lookup table or the helper; to see the result, run: quartermaster helper \
+                 test --identity {host}"
             }
-            Self::StepFails => "correct the step and restart Quartermaster, then: quartermaster diff {host}",
+            Self::StepFails => "correct the step and restart Quartermaster, then run: quartermaster diff {host}",
             Self::WouldRefuse => {
-                "let its policy allow `reprovision` to the login `fleet`, or with `aaasvc`, make that login with \
-                 `--agents choria_provision.reprovision`; then: quartermaster diff {host}"
+                "allow `reprovision` for the fleet connection in the server's action policy (with `aaasvc`, create \
+                 the connection's token with `--agents choria_provision.reprovision`), then run: quartermaster \
+                 diff {host}"
             }
             Self::FactsChanged => {
-                "correct the server's facts, or let the rules or the helper accept them, then: quartermaster diff {host}"
+                "correct the server's facts, or change the rules or the helper to accept them, then run: \
+                 quartermaster diff {host}"
             }
             Self::Cloned => {
-                "switch the clones off and wait for the next fleet scan, or: quartermaster reprovision {host} --force --reason cloned"
+                "switch the clones off and wait for the next fleet scan, or run: quartermaster reprovision {host} \
+                 --force --reason cloned"
             }
             Self::CannotSign => "quartermaster check --connect",
             Self::FactsUnknown => {
-                "if its facts exceed the size limit, reduce them first; its next renewal stores them, or: \
-                 quartermaster reprovision {host} --reason check"
+                "if the server's facts exceed the size limit, reduce them first; the next renewal stores them, or \
+                 to do that now, run: quartermaster reprovision {host} --reason check"
             }
             Self::RouteUnknown => {
-                "its next renewal shows it, or: quartermaster reprovision {host} --reason check"
+                "wait for the server's next renewal, or to test it now, run: quartermaster reprovision {host} \
+                 --reason check"
             }
             Self::HelperDecides => {
-                "set `helper_dry_run` as docs/helpers.md#dry-runs says; or make a real run: quartermaster helper test --identity {host}"
+                "set `helper_dry_run` as described in docs/helpers.md#dry-runs; or run the helper with its side \
+                 effects: quartermaster helper test --identity {host}"
             }
             Self::NotRehearsed => "quartermaster diff {host}",
         };
@@ -337,13 +437,13 @@ impl fmt::Display for PartChange {
     }
 }
 
-/// What a rehearsal has found.
+/// The result of a preflight check.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Rehearsal {
     /// The result.
     pub result: RehearsalResult,
-    /// Why the call would fail, or what is unknown. Null if there is neither.
+    /// Why reprovisioning would fail, or what is unknown. Null if there is neither.
     pub reason: Option<RehearsalReason>,
     /// The same in words, with `NAME` for the name of the host. Empty without a reason.
     pub detail: String,
@@ -453,7 +553,7 @@ impl Rehearsal {
     }
 
     pub(crate) fn not_yet() -> Self {
-        Self::new(Some((RehearsalReason::NotRehearsed, "not rehearsed yet".to_owned())), Vec::new())
+        Self::new(Some((RehearsalReason::NotRehearsed, "no preflight check has run yet".to_owned())), Vec::new())
     }
 
     pub fn shuts_down(&self) -> bool {
@@ -521,7 +621,7 @@ pub fn detail_for(rehearsal: &Rehearsal, host: &str) -> String {
     detail
 }
 
-/// Hosts whose rehearsals have found the same.
+/// Hosts whose preflight checks have the same result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct RehearsalGroup {
@@ -570,7 +670,7 @@ impl RehearsalGroup {
     }
 }
 
-/// What the latest rehearsals say about the hosts that this instance has records of.
+/// What the latest preflight checks say about the hosts that this instance has records of.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct FleetOutlook {
@@ -578,16 +678,16 @@ pub struct FleetOutlook {
     pub same: usize,
     /// Number of hosts that would get something else, including those that are switched off.
     pub outdated: usize,
-    /// Number of hosts that are not absent, and are not called back because that would fail.
+    /// Number of hosts that are not absent, and are not reprovisioned because that would fail.
     pub would_fail: usize,
-    /// Number of hosts for which the result of a call is unknown.
+    /// Number of hosts for which the result of reprovisioning is unknown.
     pub unknown: usize,
-    /// Number of hosts that have not been rehearsed since the last change. Their earlier results still count above.
+    /// Number of hosts that have not been checked since the last change. Their earlier results still count above.
     pub unrehearsed: usize,
     /// Of `same`, the number of hosts whose result is older than the last change of the rules, their table or the keys.
     #[serde(default)]
     pub same_before_change: usize,
-    /// One group for each reason why a call would fail or its result is unknown, with the details of its first host.
+    /// One group for each reason why reprovisioning would fail or its result is unknown, with the details of its first host.
     pub reasons: Vec<RehearsalGroup>,
     /// Number of serving hosts whose renewal is due within 30 days, and would not extend their credentials.
     pub blocked: usize,
@@ -595,7 +695,7 @@ pub struct FleetOutlook {
     pub blocked_by: Option<String>,
     /// Number of absent hosts whose certificate has expired. They cannot connect when they are switched on.
     pub locked_out: usize,
-    /// Number of hosts that were called back and shut down by the rules or the helper.
+    /// Number of hosts that were reprovisioned and shut down by the rules or the helper.
     pub retired: usize,
     /// Number of hosts that the rules would shut down at their renewal, although nobody has asked for that.
     #[serde(default)]
@@ -611,13 +711,13 @@ pub struct FleetOutlook {
     pub limited_rollback_example: Option<String>,
     /// Number of hosts that count as serving, but did not answer when they were last asked.
     pub silent: usize,
-    /// True if this instance has the login `fleet`, with which it sees running hosts and calls them back.
+    /// True if this instance has the fleet connection, with which it sees and reprovisions running hosts.
     pub sees_servers: bool,
     /// True once it has asked all running hosts to answer.
     pub has_census: bool,
     /// True if `renewal.enabled` is set.
     pub renews: bool,
-    /// Whether rules decide what servers get, and not a helper.
+    /// Whether rules, and not a helper, produce the configuration of servers.
     #[serde(default)]
     pub has_rules: bool,
     /// Number of hosts that count against `renewal.max_failures`, because they failed after reprovisioning.
@@ -629,7 +729,7 @@ pub struct FleetOutlook {
     /// Number of new hosts that have waited on this instance for the canary rollout for longer than `staging.confirm_within`.
     #[serde(default)]
     pub awaiting_canary: usize,
-    /// The serving hosts with a condition that is not true, unless a member above counts them for it. Null for versions before 0.5.0.
+    /// The serving hosts with a condition that is not true, unless a field above counts them for it. Null for versions before 0.5.0.
     #[serde(default)]
     pub(crate) gaps: Option<Vec<ConditionGap>>,
 }

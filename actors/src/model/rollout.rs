@@ -7,18 +7,18 @@ use utoipa::ToSchema;
 /// The periods of [`CredentialsView::expiring`].
 pub(crate) const EXPIRY_DAYS: [i64; 3] = [1, 7, 30];
 
-/// State of staged provisioning and of the hosts' credentials.
+/// State of the canary rollout and of the hosts' credentials.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RolloutView {
     /// Digest of helper and configuration, followed by the helper's own `revision` if it returns one.
     pub revision: String,
-    /// Number of hosts that may be unconfirmed at once. Null if staging is disabled.
+    /// Number of hosts that may be unconfirmed at once. Null if the canary rollout is disabled.
     pub limit: Option<usize>,
     /// Number of hosts that count against the limit, on all instances that share it.
     pub unconfirmed: usize,
     /// During an automatic pause, the latest hosts that are not serving. Empty otherwise.
     pub not_serving: Vec<String>,
-    /// Number of hosts that are still to be called back at an operator's request.
+    /// Number of hosts that are still to be reprovisioned at an operator's request.
     pub requested: usize,
     /// Why renewal is slowed down or stopped. Null if it is not.
     #[serde(default)]
@@ -31,7 +31,7 @@ pub struct RolloutView {
     /// True if names are bound to machines, because the configuration has a section `admission`.
     #[serde(default)]
     pub has_admission: bool,
-    /// Number of hosts that were called back and are pending. Each counts against `renewal.max_failures`.
+    /// Number of hosts that are pending after a reprovision request. Each counts against `renewal.max_failures`.
     #[serde(default)]
     pub pending_after_call: usize,
 }
@@ -43,9 +43,9 @@ pub struct CredentialsView {
     pub known: usize,
     /// The earliest expiry in the future. Null if there is none.
     pub next_expiry: Option<i64>,
-    /// Number of hosts that are past the end of `renewal.between` and not stranded.
+    /// Number of hosts that are past the end of `renewal.between` and still in service.
     pub overdue: usize,
-    /// Number of hosts whose credentials have expired, or that are not serving since they were configured or called back.
+    /// Number of hosts whose credentials have expired, or that have not come back since they were configured or reprovisioned.
     pub stranded: usize,
     /// Number of hosts that expire within 1, 7 and 30 days.
     pub expiring: Vec<usize>,
@@ -84,7 +84,7 @@ pub struct CredentialView {
     pub expires: i64,
     /// When its renewal is due. Null if renewal is disabled.
     pub renews: Option<i64>,
-    /// True if it has expired, or the host is not serving since it was configured or called back.
+    /// True if it has expired, or the host has not come back since it was configured or reprovisioned.
     pub stranded: bool,
     /// Why it is not renewed. Null if no problem is known.
     pub problem: Option<String>,
@@ -104,7 +104,7 @@ named_enum! {
 }
 
 /// What to do about a login or signer that expires.
-pub(crate) const RENEW_LOGIN: &str = "renew it (`quartermaster init --renew` if `init` made it)";
+pub(crate) const RENEW_LOGIN: &str = "renew it (`quartermaster init --renew` if `init` created it)";
 
 /// What to do when the credential of this configuration key expires. `init --renew` doesn't extend a root CA.
 pub(crate) fn expiry_remedy(key: &str) -> &'static str {

@@ -62,7 +62,7 @@ pub struct Counts {
     pub waiting: usize,
     /// Hosts being provisioned.
     pub provisioning: usize,
-    /// Hosts included in `provisioning` that have not answered yet and are overdue, or whose evidence is awaited.
+    /// Hosts included in `provisioning` that have not answered yet and are overdue, or whose attestation is awaited.
     pub silent: usize,
     /// Hosts that were told to restart or to update themselves, and have not been seen since.
     pub restarting: usize,

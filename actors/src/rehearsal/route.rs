@@ -86,22 +86,22 @@ impl Routes {
         let (reason, what) = match destination {
             Destination::Ours => return None,
             Destination::NoAddress if was_visible => {
-                (RehearsalReason::BrokerGone, "no longer has an address")
+                (RehearsalReason::BrokerGone, "no longer resolves")
             }
             Destination::OtherBroker if was_visible => {
-                (RehearsalReason::BrokerGone, "is no longer our broker")
+                (RehearsalReason::BrokerGone, "now leads to a broker that Quartermaster does not use")
             }
             // Silence may be an outage. It only counts if we have moved to other brokers too.
             Destination::NoAnswer if was_visible && have_moved => {
-                (RehearsalReason::BrokerGone, "we have left, and which no longer answers")
+                (RehearsalReason::BrokerGone, "Quartermaster no longer uses, and which does not answer")
             }
             Destination::NoAnswer if was_visible => (RehearsalReason::BrokerSilent, "does not answer"),
             _ if was_visible => {
-                (RehearsalReason::BrokerSilent, "can no longer be seen to lead to our brokers")
+                (RehearsalReason::BrokerSilent, "can no longer be verified as one of Quartermaster's brokers")
             }
-            _ => (RehearsalReason::RouteUnknown, "cannot be seen to lead to our brokers"),
+            _ => (RehearsalReason::RouteUnknown, "cannot be verified as one of Quartermaster's brokers"),
         };
-        Some((reason, format!("its provisioning.jwt names {names}, which {what}")))
+        Some((reason, format!("the server's provisioning.jwt points to {names}, which {what}")))
     }
 
     fn watch(&self, names: &str, brokers: Servers, destination: Destination) {

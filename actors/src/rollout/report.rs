@@ -115,7 +115,7 @@ impl Rollout {
             return None;
         }
         if let Some(error) = state.signer_error() {
-            return Some(format!("renewal calls no server while no token can be issued: {error}"));
+            return Some(format!("renewal is suspended, because server tokens cannot be issued: {error}"));
         }
 
         let holds = state.fleet_state(digest, false, 0, self.records.now_ms()).pace.holds;
@@ -234,7 +234,7 @@ impl Rollout {
         if self.settings.staging.has_brake() {
             if let Some(error) = login_problem {
                 obstacles.push(format!(
-                    "no server can be confirmed or renewed, because `fleet` is not connected: {error}"
+                    "no server can be confirmed or renewed, because the fleet connection is down: {error}"
                 ));
             }
             if let Some(error) = state.bucket.error() {
@@ -245,14 +245,14 @@ impl Rollout {
         if let Some(name) = state.bucket.unreadable.first() {
             let records = counted(state.bucket.unreadable.len(), "record", "records");
             obstacles.push(format!(
-                "the shared record of {name} cannot be read ({records} in all): upgrade this instance, \
-                 or run `quartermaster forget {name} --reason unreadable`"
+                "the record of {name} in JetStream cannot be read ({records} in total): upgrade this instance, or \
+                 run `quartermaster forget {name} --reason unreadable`"
             ));
         }
 
         let issues_tokens = self.settings.token_validity.is_some();
         if issues_tokens && let Some(error) = state.signer_error() {
-            obstacles.push(format!("no token can be issued: {error}"));
+            obstacles.push(format!("server tokens cannot be issued: {error}"));
         }
         obstacles
     }
@@ -280,7 +280,8 @@ impl Rollout {
         warnings.extend(self.records.facts_warnings());
         if view.has_admission && !self.records.is_shared() && !self.settings.journal.is_durable() {
             warnings.push(
-                "the bindings of names are in memory only, so a restart frees all names: check `state_dir`"
+                "host key bindings are only in memory, so after a restart any machine could claim any name: check \
+                 `state_dir`"
                     .to_owned(),
             );
         }
@@ -289,7 +290,8 @@ impl Rollout {
         if only_warns
             && let Some(AppliedBrake { finding, .. }) = state.applied_brake(&digest, self.records.now_ms())
         {
-            warnings.push(format!("{finding}. With a section `staging`, this would pause provisioning"));
+            warnings.push(format!("{finding}. If the configuration had a `staging` section, this would pause \
+                provisioning"));
         }
 
         warnings.extend(self.census.incomplete_scan_warnings());
@@ -299,19 +301,21 @@ impl Rollout {
             && !self.records.has_several_networks()
             && let Some(error) = &state.census.error
         {
-            warnings.push(format!("running servers cannot be counted: {error}"));
+            warnings.push(format!("the fleet scan failed: {error}"));
         }
         if let Some(name) = state.census.cloned.first() {
             let names = counted(state.census.cloned.len(), "name", "names");
             warnings.push(format!(
-                "several running machines answer to one name, such as {name} ({names} in all): switch the clones off"
+                "several running machines answer to the same name, such as {name} ({names} in total): switch the \
+                 clones off"
             ));
         }
 
         if let Some(name) = state.records.questions.obeyed() {
             warnings.push(format!(
-                "{name} took the question for a call, so no server is asked any more: set `renewal.ask_servers: false`, \
-                 or upgrade its Choria and run `quartermaster forget {name} --reason upgraded`"
+                "authorization checks are suspended, because {name} treated one as a real reprovision request: set \
+                 `renewal.ask_servers: false`, or upgrade Choria on that server and run \
+                 `quartermaster forget {name} --reason upgraded`"
             ));
         }
         warnings.extend(unreadable_debts(&state).filter(|_| self.records.has_once_steps()));
@@ -332,24 +336,27 @@ impl Rollout {
                 record.phase() == RecordPhase::Serving && state.may_be_outdated(record)
             };
             let consequence = if state.records.all().values().map(Box::as_ref).any(is_outdated) {
-                "because the state is from a backup or a full disk".to_owned()
+                "because this instance's state was restored from a backup, or its disk was full".to_owned()
             } else {
                 format!("so {they_are} not renewed")
             };
             warnings.push(format!(
-                "expiry unknown for {servers}, {consequence}: run `quartermaster reprovision --expiry-unknown --reason REASON`"
+                "credential expiry is unknown for {servers}, {consequence}: run \
+                 `quartermaster reprovision --expiry-unknown --reason REASON`"
             ));
         }
         if token_unknown > 0 && self.settings.renewal.enabled {
             let servers_are = counted(token_unknown, "server is", "servers are");
             let them = if token_unknown == 1 { "it" } else { "them" };
             warnings.push(format!(
-                "{servers_are} not renewed, because somebody else provisioned {them}: run `quartermaster reprovision --expiry-unknown --reason REASON`"
+                "{servers_are} not renewed, because another provisioner configured {them}: run \
+                 `quartermaster reprovision --expiry-unknown --reason REASON`"
             ));
         }
         if state.records.is_full() {
             warnings
-                .push("the list of servers is full, so new ones are not renewed: forget old ones".to_owned());
+                .push("the limit on server records is reached, so new servers are not renewed: delete old records \
+                    with `forget`".to_owned());
         }
 
         if state.records.schedule().signer_expires.is_some_and(|expires| expires <= self.records.now()) {
@@ -371,13 +378,14 @@ impl Rollout {
         let mut advice = Vec::new();
 
         if self.settings.is_partial {
-            advice.push("this instance only knows its own part of the fleet; with `fleet`, instances share what they know".to_owned());
+            advice.push("this instance only knows the servers that it provisioned itself; add the section `fleet`, \
+                so that instances share their server records".to_owned());
         }
         if let Some(name) = state.census.ousted.first() {
             let names = counted(state.census.ousted.len(), "name", "names");
             advice.push(format!(
-                "a machine that was removed or replaced still answers as {name} ({names} in all). It is not renewed, \
-                 but Choria cannot disconnect it: see docs/admission.md#remove-machines"
+                "a machine that was removed or replaced still answers as {name} ({names} in total). Its \
+                 credentials are not renewed, but Choria cannot revoke them: see docs/admission.md#remove-machines"
             ));
         }
 
@@ -489,7 +497,8 @@ fn unreadable_debts(state: &RolloutState) -> Option<String> {
 
     let servers = counted(hosts.count() + 1, "server", "servers");
     Some(format!(
-        "{name} owes a step that is sealed with another key ({servers} in all): give all instances that \
-         `facts_key_file`, or do the step yourself and run `quartermaster forget {name} --reason done`"
+        "{name} has an outstanding step whose data is encrypted with a different key ({servers} in total): give \
+         all instances the `facts_key_file` with that key, or perform the step manually and run \
+         `quartermaster forget {name} --reason done`"
     ))
 }

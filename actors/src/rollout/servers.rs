@@ -143,7 +143,7 @@ impl RunningServers for FleetLogin {
         route: ServerRoute,
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
-            let link = route.link.clone().ok_or("its collective is unknown")?;
+            let link = route.link.clone().ok_or("the server's collective is unknown")?;
             self.order(&link, host, "reprovision", route).await
         })
     }
@@ -210,7 +210,7 @@ impl FleetLogin {
         if may_have_obeyed {
             return Ok(());
         }
-        Err(format!("it refused `{action}`: {refusal}; check its action policy and `token`"))
+        Err(format!("the server refused `{action}`: {refusal}; check its action policy and `token`"))
     }
 }
 

@@ -117,7 +117,7 @@ impl SettingType for Percent {
         }
 
         let help = "use a whole number from 0% to 100%, with the percent sign";
-        faults.reject(key, "it is not a percentage", help)
+        faults.reject(key, "the value is not a percentage", help)
     }
 
     fn show(&self) -> Json {
@@ -138,8 +138,8 @@ impl SettingType for PercentRange {
             return Some(Self([first, last]));
         }
 
-        let help = "write its start and end, such as [50%, 80%]";
-        faults.reject(key, "it is not a range between 1% and 99%", help)
+        let help = "write the start and end of the range, such as [50%, 80%]";
+        faults.reject(key, "the value is not a range between 1% and 99%", help)
     }
 
     fn show(&self) -> Json {

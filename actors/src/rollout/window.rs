@@ -89,7 +89,7 @@ impl SettingType for WindowDays {
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         let text = String::read(key, node, faults)?;
         let help = "write a day such as `sat`, or a range such as `mon-fri`";
-        Self::parse(&text).or_else(|| faults.reject(key, "it is not a day of the week", help))
+        Self::parse(&text).or_else(|| faults.reject(key, "the value is not a day of the week", help))
     }
 
     fn show(&self) -> Json {
@@ -130,7 +130,7 @@ impl SettingType for WindowHours {
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         let text = String::read(key, node, faults)?;
         let help = "write two different times of day, such as 22:00-04:30";
-        Self::parse(&text).or_else(|| faults.reject(key, "it is not a range of hours", help))
+        Self::parse(&text).or_else(|| faults.reject(key, "the value is not a range of hours", help))
     }
 
     fn show(&self) -> Json {
@@ -157,7 +157,8 @@ impl SettingType for WindowZone {
         match TimeZone::get(name.trim()) {
             Ok(zone) => Some(Self(zone)),
             Err(_) => {
-                faults.reject(key, "it is not a time zone", "write its name, such as Europe/Berlin or UTC")
+                faults.reject(key, "the value is not a time zone", "write an IANA time zone name, such as \
+                    Europe/Berlin or UTC")
             }
         }
     }

@@ -166,7 +166,7 @@ impl Roster {
             // The machine was refused its name, and waits for an operator to accept it.
             CycleOutcome::Pending(machine) => self.hold_pending(&identity, machine, helper, now, random),
             CycleOutcome::Busy => {
-                let error = "another provisioner holds its lock".to_owned();
+                let error = "another provisioner holds the server's lock".to_owned();
                 let failure = AttemptFailure::new("busy", Some(FailureReason::Busy), error, now);
                 entry.note_failure(AttemptFailure { helper, ..failure });
 

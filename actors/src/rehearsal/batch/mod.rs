@@ -99,9 +99,10 @@ impl RehearsedServer<'_> {
         let gets_some = self.reply.as_ref().map(|reply| !reply.action_policies.is_empty());
         match (has_ours, gets_some) {
             (None | Some(false), Some(true)) => warnings
-                .push("its present policies are unknown, and a call would replace all of them".to_owned()),
+                .push("the server's current policies are unknown, and reprovisioning would replace all of them".to_owned()),
             (None, None) => warnings.push(
-                "its present policies are unknown, and a call would replace all of them if the reply has any"
+                "the server's current policies are unknown, and reprovisioning would replace all of them if the \
+                 new configuration has any policies"
                     .to_owned(),
             ),
             _ => {}
@@ -172,7 +173,7 @@ impl<'a> RehearsalBatch<'a> {
 
     fn load_server<'c>(&self, case: &'c RehearsalCase) -> RehearsedServer<'c> {
         let (snapshot, why_unknown) = match self.open_snapshot(case) {
-            Ok(snapshot) => (Some(snapshot), "the decision needs more than was stored"),
+            Ok(snapshot) => (Some(snapshot), "the rules or the helper need more data than was stored"),
             Err(why) => (None, why),
         };
         RehearsedServer {
@@ -189,9 +190,9 @@ impl<'a> RehearsalBatch<'a> {
 
     /// The error tells operators why the server's facts are unknown.
     fn open_snapshot(&self, case: &RehearsalCase) -> Result<ServerSnapshot, &'static str> {
-        let sealed = case.snapshot.as_ref().ok_or("none were stored when it was provisioned")?;
+        let sealed = case.snapshot.as_ref().ok_or("none were stored when the server was provisioned")?;
         let Some(snapshot) = self.site.keys.open(&case.host, sealed) else {
-            return Err("they are encrypted with another key; see `facts_key_file`");
+            return Err("the stored facts are encrypted with a different key; see `facts_key_file`");
         };
 
         let features = self.site.cycle.features;
@@ -200,7 +201,7 @@ impl<'a> RehearsalBatch<'a> {
             && snapshot.input.ed25519_pubkey.is_some() == features.ed25519
             && has_jwt == features.jwt;
         if !has_same_features {
-            return Err("it was provisioned with other `features`");
+            return Err("the server was provisioned with different `features`");
         }
 
         Ok(snapshot)
@@ -257,7 +258,8 @@ impl<'a> RehearsalBatch<'a> {
         let is_checked =
             !expected.is_empty() || (self.site.cycle.jwt_verify_token && server.claims.is_some());
         if is_checked && !self.site.cycle.knows_token(expected) {
-            let detail = "would refuse its call: `token` differs from the one in its provisioning.jwt";
+            let detail = "would refuse reprovision requests: `token` differs from the token in the server's \
+                provisioning.jwt";
             return Some((Reason::OtherToken, detail.to_owned()));
         }
 
@@ -276,7 +278,7 @@ impl<'a> RehearsalBatch<'a> {
         }
 
         let refusal = authority.refusal(&caller)?;
-        Some((Reason::CallerDenied, format!("would refuse its call: {refusal}")))
+        Some((Reason::CallerDenied, format!("would refuse reprovision requests: {refusal}")))
     }
 
     fn check_name(&self, server: &RehearsedServer<'_>) -> Option<Finding> {
@@ -295,7 +297,7 @@ impl<'a> RehearsalBatch<'a> {
                 (_, DryRun::Withheld(why)) => return self.sign_for_helper(server, why).await,
             },
             (None, None) => {
-                let why = "a helper decides, and `helper_dry_run` is not set";
+                let why = "the helper is not run in preflight checks, because `helper_dry_run` is not set";
                 return self.sign_for_helper(server, why).await;
             }
         };
@@ -341,7 +343,7 @@ impl<'a> RehearsalBatch<'a> {
             // With its new version, it may get another reply.
             if self.rules.as_ref().is_none_or(|rules| rules.reads_facts) {
                 signed?;
-                return Err((Reason::FactsUnknown, "facts unknown after its upgrade".to_owned()));
+                return Err((Reason::FactsUnknown, "facts unknown: Choria would be upgraded first, which may change them".to_owned()));
             }
         }
 
@@ -377,7 +379,7 @@ impl<'a> RehearsalBatch<'a> {
         if self.has_lost_labels(server) && rules.reads_labels(server.name) {
             return Err((
                 Reason::LabelsUnknown,
-                "its rules read labels, and its own are not known".to_owned(),
+                "the rules read admission labels, but this server's labels are unknown".to_owned(),
             ));
         }
 
@@ -578,7 +580,7 @@ impl<'a> RehearsalBatch<'a> {
         let sign = || async {
             let trial = self.site.vault.trial_certificate().await.map_err(|error| cannot_sign(&error))?;
             match trial.limits.defect() {
-                Some(defect) => Err((Reason::CannotSign, format!("nothing can be signed: {defect}"))),
+                Some(defect) => Err((Reason::CannotSign, format!("credentials cannot be signed: {defect}"))),
                 None => Ok(trial),
             }
         };
@@ -591,7 +593,7 @@ impl<'a> RehearsalBatch<'a> {
         match trial.ask_vault(name, self.is_before_call).await {
             None => Ok(trial),
             Some(refusal) if refusal.is_bad_request() => Err(failure(&CycleError::Csr(refusal.to_string()))),
-            Some(refusal) => Err((Reason::CannotSign, format!("nothing can be signed: {refusal}"))),
+            Some(refusal) => Err((Reason::CannotSign, format!("credentials cannot be signed: {refusal}"))),
         }
     }
 }
@@ -599,7 +601,7 @@ impl<'a> RehearsalBatch<'a> {
 fn jwt_failure(error: VaultError) -> Finding {
     match error {
         VaultError::Verify(why) => {
-            (Reason::ProvisioningJwt, format!("its provisioning.jwt is refused: {why}"))
+            (Reason::ProvisioningJwt, format!("the server's provisioning.jwt would be rejected: {why}"))
         }
         // The fault is with our own keys, and not with the server's token.
         other => cannot_sign(&other),
@@ -607,12 +609,12 @@ fn jwt_failure(error: VaultError) -> Finding {
 }
 
 fn cannot_sign(error: &VaultError) -> Finding {
-    (Reason::CannotSign, format!("nothing can be signed: {}", chain(error)))
+    (Reason::CannotSign, format!("credentials cannot be signed: {}", chain(error)))
 }
 
 fn failure(error: &CycleError) -> Finding {
     match error {
-        CycleError::Csr(why) => (Reason::NameRefused, format!("would get no certificate: {why}")),
+        CycleError::Csr(why) => (Reason::NameRefused, format!("would be refused a certificate: {why}")),
         other => (Reason::ReplyUnfit, other.to_string()),
     }
 }

@@ -204,7 +204,7 @@ impl CensusTaker {
                 if is_deferred && record.placement.network.is_some() && self.records.is_cut_off(record) => {}
             // `Returned` is the phase of a server that has arrived in provisioning mode, and stays there.
             RecordPhase::Expected | RecordPhase::Lost if is_deferred || is_refused => {
-                let why = outcome.message().unwrap_or_else(|| "it is deferred".to_owned());
+                let why = outcome.message().unwrap_or_else(|| "the server is deferred".to_owned());
                 self.records.apply(state, host, RecordEvent::Returned(RecordFailure::other(why)));
             }
             _ => {}
@@ -490,7 +490,8 @@ impl CensusTaker {
             (_, RecordPhase::Expected) if !is_late => {}
             (_, RecordPhase::Configuring) if !is_late && record.is_in_cycle() => {}
             (_, RecordPhase::Expected) if is_serving && record.is_called() => {
-                self.records.call_refused(state, host, RenewalResult::Unreachable, "the call had no effect");
+                self.records.call_refused(state, host, RenewalResult::Unreachable, "the reprovision request had no \
+                    effect");
             }
             _ if is_serving => self.confirm(state, host),
             // The news of its return was wrong, so one ping is enough.

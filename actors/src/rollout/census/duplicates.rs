@@ -99,13 +99,14 @@ impl DuplicateCheck {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RejectError {
     #[error(
-        "without a login for running servers, so it cannot tell a duplicate from its original: add `fleet` to its configuration"
+        "running without a fleet connection, so it cannot tell a duplicate from the original server: add the \
+         section `fleet` to its configuration"
     )]
     NoLogin,
-    #[error("waiting for the original, which was called back and would be shut down too")]
+    #[error("waiting for the original server, which is being reprovisioned and would be shut down too")]
     CalledBack,
     #[error(
-        "unable to reach the original, so the machine in provisioning mode may be the only one with this name"
+        "unable to reach the original server, so the machine in provisioning mode may be the only one with this name"
     )]
     NoOriginal,
     #[error("unable to shut the duplicate down: {0}")]
@@ -116,12 +117,13 @@ pub enum RejectError {
 #[derive(Debug, thiserror::Error)]
 pub enum DuplicateRemains {
     #[error(
-        "another machine with its name is in provisioning mode: run `quartermaster reject {host} --reason duplicate`"
+        "another machine with the same name is in provisioning mode: run \
+         `quartermaster reject {host} --reason duplicate`"
     )]
     Allowed { host: Identity },
     #[error("this instance is {error}")]
     NotRejected { error: RejectError },
-    #[error("another machine with its name is in provisioning mode, and has not shut down")]
+    #[error("another machine with the same name is in provisioning mode, and has not shut down")]
     StillRunning,
 }
 

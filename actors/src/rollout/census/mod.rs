@@ -43,7 +43,7 @@ use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::rollout::time::{UnixMillis, UnixSeconds};
 use crate::rollout::wiring::RolloutSettings;
 
-const NOBODY_ANSWERS: &str = "none of them answers";
+const NOBODY_ANSWERS: &str = "no server answered the fleet scan";
 const RETRY_EVERY: Duration = Duration::from_secs(10);
 /// After a broker was away, servers need this long to connect again. A second census follows then.
 const RECONNECT_TIME: Duration = Duration::from_secs(30);
@@ -181,7 +181,8 @@ impl CensusTaker {
             && self.scan_loss().is_none()
             && let Err(error) = self.share_census(began, &coverage).await
         {
-            tracing::debug!(component = "rollout", "each instance has to take its own census: {error}");
+            tracing::debug!(component = "rollout", "could not share the fleet scan, so each instance has to run \
+                its own: {error}");
         }
     }
 

@@ -57,7 +57,7 @@ impl CensusTaker {
 
         let report = encode(&self.report(began, coverage)).map_err(|error| error.to_string())?;
         if report.len() > MAX_REPORT_BYTES {
-            return Err("too many servers are silent or have no record".to_owned());
+            return Err("too many servers did not answer or have no record".to_owned());
         }
 
         // The report only makes sense with the records that this census has changed.

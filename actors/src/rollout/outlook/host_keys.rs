@@ -57,7 +57,8 @@ impl Outlook {
 
         let is_new = self.records.change().note_renaming(missing, name);
         if is_new {
-            tracing::warn!(host = %name, "it has the host key of {missing}, which was called back and is missing");
+            tracing::warn!(host = %name, "this machine has the SSH host key of {missing}, which did not come back \
+                after a reprovision request; it may have been renamed");
         }
     }
 
@@ -71,10 +72,13 @@ impl Outlook {
         let snapshot = self.decided_snapshot(host)?;
         let key = snapshot.input.machine.as_ref().and_then(|machine| machine.key.as_ref());
         Some(match key {
-            _ if snapshot.reply.is_none() => "it cannot be put back, because no reply is stored for it".to_owned(),
-            Some(key) => format!("with its host key {key}, it is put back even if it is deferred or its facts change"),
-            None => "it has proven no host key, so it is not put back if it is deferred or its facts change; install \
-                     quartermaster-evidence on it and reprovision it, see docs/reference/renewal.md#the-host-key"
+            _ if snapshot.reply.is_none() => "rollback is not possible, because no previous configuration is \
+                stored for this server".to_owned(),
+            Some(key) => format!("this server has the verified SSH host key {key}, so it is rolled back even if it \
+                is deferred or its facts change"),
+            None => "rollback is limited, because this server has no verified SSH host key: it is not rolled back \
+                if it is deferred or its facts change. Install quartermaster-evidence on it and reprovision it; \
+                see docs/reference/renewal.md#the-host-key"
                 .to_owned(),
         })
     }

@@ -184,6 +184,6 @@ fn without_comparison(mut found: Rehearsal) -> Rehearsal {
         return found;
     }
 
-    let detail = "facts unknown: its record may be older than the server".to_owned();
+    let detail = "facts unknown: the stored record may predate the server's last provisioning".to_owned();
     Rehearsal::new(Some((RehearsalReason::FactsUnknown, detail)), Vec::new())
 }

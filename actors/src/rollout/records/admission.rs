@@ -108,7 +108,8 @@ impl Records {
         }
 
         Some(format!(
-            "a removed machine with its name could return in its place: give it the evidence script, and run \
+            "a removed machine with the same name could take this server's place during reprovisioning: install \
+             quartermaster-evidence on the server, and run \
              `quartermaster accept {running} --key KEY --reason checked`"
         ))
     }

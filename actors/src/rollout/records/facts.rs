@@ -86,7 +86,7 @@ impl Records {
     pub fn facts_warnings(&self) -> Vec<String> {
         let recent = self.facts_read_error.lock().clone().filter(|(_, at)| at.elapsed() < ERROR_LASTS);
         let unreadable = recent.map(|(error, _)| {
-            format!("{error}; servers whose preflight check needs them are not reprovisioned until that is repaired")
+            format!("{error}; servers whose preflight check needs stored facts are not reprovisioned until this is fixed")
         });
         self.shared_facts.warning().into_iter().chain(unreadable).collect()
     }

@@ -219,10 +219,11 @@ impl Records {
 
         let network = placement.network.as_ref()?;
         if record.is_out_of_sight() {
-            return Some(format!("its network `{network}` is not monitored"));
+            return Some(format!("the server's network `{network}` is not monitored"));
         }
         let is_waiting = record.phase().is_under_way() && self.is_cut_off(record);
-        is_waiting.then(|| format!("it cannot be confirmed while its network `{network}` is unreachable"))
+        is_waiting.then(|| format!("the server cannot be confirmed as in service while its network `{network}` is \
+            unreachable"))
     }
 
     /// Explains the server's state to operators.
@@ -234,29 +235,30 @@ impl Records {
             return Some(note);
         }
         if record.phase() == RecordPhase::Serving && state.census.silent.contains(host) {
-            return Some("it did not answer when it was last asked".to_owned());
+            return Some("the server did not answer the last fleet scan or ping".to_owned());
         }
 
         let note = match (record.phase(), record.failure_kind) {
             _ if record.is_only_for_steps() => {
-                Some("its provisioning was interrupted after some of its steps")
+                Some("provisioning was interrupted after some provider steps had run")
             }
             (_, Some(RecordFailureKind::Retired)) => record.failure.as_deref(),
-            (RecordPhase::Absent, _) => Some("it has not answered for long"),
-            (RecordPhase::Expected, _) if record.is_called() => Some("called back into provisioning mode"),
-            (RecordPhase::Expected, _) => Some("updating itself; it will return with the new version"),
+            (RecordPhase::Absent, _) => Some("the server has not responded for a long time"),
+            (RecordPhase::Expected, _) if record.is_called() => Some("sent back to provisioning mode by a \
+                reprovision request"),
+            (RecordPhase::Expected, _) => Some("upgrading Choria; the server will return with the new version"),
             (RecordPhase::Restarting, _) => Some("configured and restarting"),
             (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer)) => Some(NOT_SEEN),
             (RecordPhase::Lost, Some(RecordFailureKind::NoReturn)) if record.away != Away::Updating => {
-                Some("not seen since it was called back: check its provisioning.jwt")
+                Some("not seen since the reprovision request: check the server's provisioning.jwt")
             }
             (RecordPhase::Lost, Some(RecordFailureKind::NoReturn)) => {
-                Some("not seen since its update started")
+                Some("not seen since its Choria upgrade started")
             }
             (RecordPhase::Lost | RecordPhase::Returned, _) => record.failure.as_deref(),
             _ if record.is_put_back() => return record.put_back_failure(),
             _ if self.has_unknown_expiry(state, record) => {
-                Some("it is running, but the expiry of its credentials is unknown")
+                Some("the server is running, but the expiry of its credentials is unknown")
             }
             // A rescued server was locked out, and has returned to provisioning mode without a call.
             _ => record.rescue().map(|rescue| rescue.cause.note()),
@@ -265,7 +267,7 @@ impl Records {
         match (note, &record.serves_as) {
             (Some(note), _) => Some(note.to_owned()),
             (None, Some(name)) if record.phase() == RecordPhase::Serving => {
-                Some(format!("it serves as {name}"))
+                Some(format!("in service under the identity {name}"))
             }
             (None, _) => None,
         }

@@ -78,7 +78,7 @@ impl Records {
         while self.network_problem(network).is_some() && self.opened_at.elapsed() < CONNECT_WITHIN {
             sleep(WATCH_EVERY).await;
         }
-        self.network_problem(network).map(|_| format!("its network `{network}` is unreachable"))
+        self.network_problem(network).map(|_| format!("the server's network `{network}` is unreachable"))
     }
 
     pub fn coverage(&self, networks: BTreeSet<NetworkName>) -> ScanCoverage {

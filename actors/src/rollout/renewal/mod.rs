@@ -265,7 +265,7 @@ impl Renewal {
         if state.records.get(host).is_none() {
             return;
         }
-        self.records.call_failed(state, host, RenewalResult::Unreachable, "it does not answer");
+        self.records.call_failed(state, host, RenewalResult::Unreachable, "the server is not responding");
 
         let since = state.census.silent.note(host, now);
         state.rest(host, now.seconds(), (now.since(since) / 4).clamp(MIN_REST, MAX_REST));

@@ -32,7 +32,7 @@ const MAX_PINGED: usize = 2048;
 /// The time for each of the two slow parts of a request. Both are shorter together than the timeout of the command line.
 const PART_WITHIN: Duration = Duration::from_millis(1200);
 
-/// Hosts that `reprovision` calls back.
+/// Hosts that `reprovision` selects.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ReprovisionPlan {
     /// True if nothing was changed.
@@ -41,13 +41,13 @@ pub struct ReprovisionPlan {
     pub hosts: usize,
     /// Number of these whose provisioning.jwt is unknown. One of them goes first, and the others follow if it returns.
     pub unknown: usize,
-    /// Time that the calls take at least, in seconds.
+    /// Minimum time that reprovisioning takes, in seconds.
     pub seconds: u64,
-    /// Hosts that are not called back, grouped by reason.
+    /// Hosts that are not reprovisioned, grouped by reason.
     pub left_out: Vec<LeftOut>,
 }
 
-/// Hosts that are not called back for the same reason.
+/// Hosts that are not reprovisioned for the same reason.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeftOut {
     /// The reason, and what to do about it.
@@ -66,11 +66,11 @@ pub struct CallOptions {
     pub is_forced: bool,
 }
 
-/// What `reprovision` does, and what its rehearsal has found.
+/// What `reprovision` does, and what its preflight checks have found.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct CallPlan {
-    /// Hosts that are called back.
+    /// Hosts that are reprovisioned.
     #[serde(flatten)]
     pub plan: ReprovisionPlan,
     /// ID of the request, for `progress`. Null after a dry run.
@@ -82,13 +82,13 @@ pub struct CallPlan {
     /// Number of hosts in `left_out` that get no new decision, now or later.
     #[serde(default)]
     pub refused: usize,
-    /// The latest rehearsals of the hosts, in at most 50 groups.
+    /// The latest preflight checks of the hosts, in at most 50 groups.
     #[serde(default)]
     pub rehearsal: Vec<RehearsalGroup>,
     /// Names and patterns that match no host.
     #[serde(default)]
     pub missing: Vec<String>,
-    /// What the rehearsals have found about policies, such as that unknown ones would be replaced.
+    /// What the preflight checks have found about policies, such as that unknown ones would be replaced.
     #[serde(default)]
     pub(crate) policy_warnings: Vec<String>,
     /// Why a failover may lose the request.
@@ -100,9 +100,9 @@ pub struct CallPlan {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct CallProgress {
-    /// Number of hosts that wait for their call.
+    /// Number of hosts that wait for their reprovision request.
     pub waiting: usize,
-    /// Number of hosts that were called, and are expected to serve soon.
+    /// Number of hosts that are being reprovisioned, and are expected back in service soon.
     pub away: usize,
     /// Number of hosts that were provisioned and seen serving.
     pub done: usize,
@@ -110,9 +110,9 @@ pub struct CallProgress {
     pub retired: usize,
     /// All other hosts, grouped by reason.
     pub stuck: Vec<LeftOut>,
-    /// True if no further host is called until an operator acts.
+    /// True if no further host is reprovisioned until an operator acts.
     pub is_stopped: bool,
-    /// True while no call can be made, such as without a connection or without JetStream.
+    /// True while no reprovision request can be sent, such as without a connection or without JetStream.
     pub is_blocked: bool,
 }
 
@@ -142,11 +142,13 @@ impl Renewal {
     /// is …".
     pub async fn takes_requests(&self) -> Result<bool, String> {
         if self.settings.servers.is_none() {
-            return Err("without a login for running servers: add `fleet` to its configuration".to_owned());
+            return Err("running without a fleet connection, which it needs to reach servers in service: add the \
+                section `fleet` to its configuration".to_owned());
         }
         if !self.settings.staging.enabled {
             return Err(
-                "without staging, which stops the calls if servers don't return: set `staging.enabled`"
+                "running without the canary rollout, which stops reprovisioning if servers don't come back: set \
+                 `staging.enabled`"
                     .to_owned(),
             );
         }
@@ -243,7 +245,7 @@ impl Renewal {
     pub async fn store_requests(&self) -> Result<(), String> {
         self.settings.journal.flushed().await;
         let written = timeout(PART_WITHIN, self.records.write_records()).await;
-        written.unwrap_or_else(|_| Err("JetStream has not stored all of it yet".to_owned()))
+        written.unwrap_or_else(|_| Err("JetStream has not stored all changes yet".to_owned()))
     }
 
     /// For each name, the one in the record of its server. Names without a record are pinged first.
@@ -302,11 +304,12 @@ impl Renewal {
             if record.phase().is_under_way() || owes_answer {
                 progress.away += 1;
             } else if record.phase().is_stranded() {
-                stuck.add(host, &format!("it is not serving: {failure}"));
+                stuck.add(host, &format!("the server is out of service: {failure}"));
             } else if is_met && record.is_retired() {
                 progress.retired += 1;
             } else if must_agree && says == Some(CallAnswer::Refuses) {
-                stuck.add(host, "it serves again, but would refuse its next call; see `quartermaster diff`");
+                stuck.add(host, "the server is back in service, but would refuse the next reprovision request; see \
+                    `quartermaster diff`");
             } else if is_met {
                 progress.done += 1;
             } else if let Some(why) = state.assess(host, record, now).why_not_reprovisioned(&fleet, now) {

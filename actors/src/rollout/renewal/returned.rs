@@ -14,7 +14,7 @@ use crate::snapshot::SentParts;
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeRefusal {
     /// Each new change has its own slow start, also for servers that have been waiting in provisioning mode.
-    #[error("it waits for the result of another server that is trying {0}")]
+    #[error("the server waits until another server has come back with {0}")]
     SlowStart(ReplyDiff),
     #[error(transparent)]
     KnownBad(KnownBadChange),

@@ -20,8 +20,8 @@ const WITHHELD_FOR: Duration = Duration::from_hours(24);
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "it had to be rescued from this reply twice. Correct the rules or the helper, or if the cause lay \
-     elsewhere, run `quartermaster resume --reason REASON`"
+    "this configuration has locked the server out twice, and the rescue script had to recover it. Correct the \
+     rules or the helper or, if the cause was elsewhere, run `quartermaster resume --reason REASON`"
 )]
 pub struct ReplyWithheld;
 

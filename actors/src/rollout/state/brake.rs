@@ -215,7 +215,8 @@ impl Brake {
         let (_, why) = self.lost().next()?;
         let names = self.lost().take(NAMED).map(|(host, _)| host.as_str()).collect::<Vec<_>>().join(", ");
         Some(format!(
-            "{lost} of the last {all} servers with revision {revision} are not serving, such as {names} ({why})"
+            "{lost} of the last {all} servers provisioned with revision {revision} are not in service, such as \
+             {names} ({why})"
         ))
     }
 
@@ -225,13 +226,14 @@ impl Brake {
             let evidence = if self.is_proven {
                 "This revision has worked before"
             } else {
-                "The machines seem to be the cause"
+                "The fault seems to be with those machines"
             };
             let wait = rounded(settings.confirm_within);
-            let good_ones_end = counted(settings.canary, "good one ends", "good ones end");
-            format!("{evidence}, so single servers are tried again after {wait}; {good_ones_end} the pause")
+            let good_ones_end = counted(settings.canary, "success in a row ends", "successes in a row end");
+            format!("{evidence}, so provisioning is retried after {wait}, one server at a time; {good_ones_end} \
+                the pause")
         } else {
-            "Correct what servers get, or run `quartermaster resume --reason REASON`".to_owned()
+            "Correct the rules or the helper, or run `quartermaster resume --reason REASON`".to_owned()
         }
     }
 }

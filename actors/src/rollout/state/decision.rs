@@ -31,25 +31,26 @@ pub enum CallDecision<'a> {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WaitReason {
-    #[error("it is being provisioned")]
+    #[error("the server is being provisioned")]
     InProgress,
-    #[error("its renewal is not due")]
+    #[error("the server's renewal is not due")]
     NotDue,
-    #[error("it was put back, and is tried again later")]
+    #[error("the server was rolled back, and its renewal will be retried later")]
     PutBack,
-    #[error("it waits for `renewal.window`")]
+    #[error("the server is waiting for the maintenance window (`renewal.window`)")]
     Window,
-    #[error("it does not answer, and is called when it is back")]
+    #[error("the server is not responding, and will be reprovisioned when it is back")]
     Silent,
-    #[error("its last call had no effect")]
+    #[error("the last reprovision request had no effect")]
     Refused,
     #[error("provisioning is paused")]
     Paused,
-    #[error("another server of which little is known goes first")]
+    #[error("servers with an inconclusive preflight check are reprovisioned one at a time, and another one is in \
+        progress")]
     UnknownIsAway,
     #[error(transparent)]
     Hold(RenewalHold),
-    #[error("it waits for its turn")]
+    #[error("the server is queued for reprovisioning")]
     Turn,
 }
 

@@ -50,8 +50,8 @@ pub struct RenewalStop {
 /// A change that a failed server received, and with which no server came back in that server's revision.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{change} is known bad, because {failed_server} failed with it. Correct the rules or the helper, and run \
-     `quartermaster resume --reason REASON`"
+    "{change} is blocked, because {failed_server} failed after receiving it. Correct the rules or the helper, and \
+     run `quartermaster resume --reason REASON`"
 )]
 pub struct KnownBadChange {
     change: ReplyDiff,

@@ -10,7 +10,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::rollout::time::UnixMillis;
 
-// limit: the outputs of steps with `once` that are kept for an outstanding step: {bytes}
+// limit: the outputs of `once` steps that are kept for an outstanding step: {bytes}
 const MAX_OUTPUTS: usize = 4 * 1024;
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -55,9 +55,9 @@ pub enum RenewalHold {
     Stopped(RenewalStop),
     #[error("renewal is backing off while provisioning fails: {0}")]
     Failing(String),
-    #[error("renewal waits while this revision is paused")]
+    #[error("renewal is waiting, because the canary rollout of this configuration revision is paused")]
     RevisionPaused,
-    #[error("renewal is backing off, because {host} had to be put back: {cause}")]
+    #[error("renewal is backing off, because {host} had to be rolled back: {cause}")]
     RolledBack { host: Identity, cause: String, at: UnixMillis, is_repeated: bool },
 }
 

@@ -20,7 +20,7 @@ impl Renaming {
     fn remedy(&self) -> String {
         let Self { old, new, .. } = self;
         format!(
-            "restore its host name and restart Choria there, or let it serve as {new} and then: \
+            "restore the machine's old host name and restart Choria on it, or keep it as {new} and run: \
              quartermaster forget {old} --reason renamed"
         )
     }
@@ -42,13 +42,13 @@ impl RolloutState {
     /// What operators read about a called server whose machine has another name now.
     pub fn note_on_old_name(&self, host: &Identity) -> Option<String> {
         let renaming = self.open_renamings().find(|renaming| renaming.old == *host)?;
-        Some(format!("its machine has returned as {}; {}", renaming.new, renaming.remedy()))
+        Some(format!("this server came back under the name {}; {}", renaming.new, renaming.remedy()))
     }
 
     /// What they read about that machine.
     pub fn note_on_new_name(&self, host: &Identity) -> Option<String> {
         let renaming = self.open_renamings().find(|renaming| renaming.new == *host)?;
-        Some(format!("it has the host key of the missing server {}; {}", renaming.old, renaming.remedy()))
+        Some(format!("this machine has the SSH host key of the missing server {}; {}", renaming.old, renaming.remedy()))
     }
 
     fn open_renamings(&self) -> impl Iterator<Item = &Renaming> {

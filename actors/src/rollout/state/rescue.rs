@@ -36,8 +36,9 @@ named_enum! {
 impl RescueCause {
     pub const fn note(self) -> &'static str {
         match self {
-            Self::Configuration => "it was rescued from a configuration with which it did not serve",
-            Self::Expired => "it was rescued after its credentials had expired",
+            Self::Configuration => "the rescue script recovered the server from a configuration that kept it out \
+                of service",
+            Self::Expired => "the rescue script recovered the server after its credentials had expired",
         }
     }
 }

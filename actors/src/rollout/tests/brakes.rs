@@ -154,7 +154,7 @@ fn a_jump_of_the_clock_causes_no_storm_and_stranded_servers_are_listed() {
         let view = site.rollout().records.record(&host(0)).unwrap().credential.unwrap();
         assert_eq!(
             (view.expires, view.stranded, view.problem.as_deref()),
-            (START + YEAR, true, Some("it does not answer"))
+            (START + YEAR, true, Some("the server is not responding"))
         );
     });
 }

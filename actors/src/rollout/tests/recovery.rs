@@ -116,7 +116,7 @@ fn census_finds_unknown_and_absent_servers() {
         site.count_servers();
         sleep(60 * MINUTE).await;
         assert_eq!(site.rollout().with_unknown_expiry(), [host(77)].into());
-        assert!(site.rollout().warnings().iter().any(|warning| warning.contains("expiry unknown for 1 ")));
+        assert!(site.rollout().warnings().iter().any(|warning| warning.contains("expiry is unknown for 1 ")));
         assert_eq!(site.rollout().records.record(&host(3)).unwrap().state, crate::model::HostState::Absent);
         assert_eq!(site.rollout().view().credentials.stranded, 0);
     });
@@ -319,7 +319,7 @@ fn silent_servers_are_not_serving() {
         );
         site.world().serving.clear();
         sleep(20 * MINUTE).await;
-        assert!(site.rollout().warnings().iter().any(|warning| warning.contains("none of them answers")));
+        assert!(site.rollout().warnings().iter().any(|warning| warning.contains("no server answered")));
     });
 }
 

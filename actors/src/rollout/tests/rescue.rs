@@ -54,7 +54,7 @@ fn new_revision_ends_withholding() {
 
             let record = site.rollout().records.record(&host(0)).unwrap();
             assert_eq!(record.state, HostState::Serving);
-            assert!(record.note.unwrap().contains("rescued"));
+            assert!(record.note.unwrap().contains("the rescue script recovered"));
         });
     }
 }

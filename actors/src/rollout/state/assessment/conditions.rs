@@ -110,7 +110,7 @@ impl<'a> Observations<'a> {
     fn preflight(&self, kind: Kind) -> Condition<'a> {
         let not_yet = ConditionState::Unknown(MissingEvidence::Preflight(
             RehearsalReason::NotRehearsed,
-            "not rehearsed since the last change",
+            "no preflight check has run since the last change",
         ));
         let Some(found) = self.server.rehearsal else {
             return Condition { kind, state: not_yet, observed: None };

@@ -102,15 +102,16 @@ impl Obstacle<'_> {
             Self::CaEndsFirst => "replace the CA, see docs/rotation.md".to_owned(),
             Self::LoginEnds(key) => expiry_remedy(key).to_owned(),
             Self::ChangeIsKnownBad => {
-                "correct the rules or the helper, then: quartermaster resume --reason corrected".to_owned()
+                "correct the rules or the helper, then run: quartermaster resume --reason corrected".to_owned()
             }
             Self::NetworkUnreachable(_) | Self::DestinationUnreachable(_) => {
-                "restore the connection, and renewal continues; see: quartermaster check --connect".to_owned()
+                "restore the connection to that network, and renewal continues; to test it, run: quartermaster \
+                 check --connect".to_owned()
             }
             Self::WouldShutDown => {
-                format!("correct the rules or their table; see: quartermaster diff {host}")
+                format!("correct the rules or their lookup table; for details, run: quartermaster diff {host}")
             }
-            _ => format!("correct the cause, then: quartermaster reprovision {host} --reason corrected"),
+            _ => format!("correct the cause, then run: quartermaster reprovision {host} --reason corrected"),
         }
     }
 }
@@ -120,42 +121,51 @@ impl fmt::Display for Obstacle<'_> {
         let text = match *self {
             Self::Preflight(_, text) | Self::Refused(text) | Self::Failed(text) => text,
             Self::ProvisioningJwtEnds { is_now: true } => {
-                "its provisioning.jwt has expired or is about to, so it could not return; replace the file on the server"
+                "the server's provisioning.jwt has expired or is about to, so it could not be provisioned again; \
+                 replace the file on the server"
             }
-            Self::ProvisioningJwtEnds { is_now: false } => "its provisioning.jwt expires before its renewal",
+            Self::ProvisioningJwtEnds { is_now: false } => "the server's provisioning.jwt expires before its \
+                renewal is due",
             Self::ProvisioningJwtUnknown => {
-                "the expiry of its provisioning.jwt is unknown; run `quartermaster reprovision NAME --reason REASON` once"
+                "the expiry of the server's provisioning.jwt is unknown; run \
+                 `quartermaster reprovision NAME --reason REASON` once"
             }
             Self::SignerEndsFirst => {
-                "a new token would not last longer; check the expiry of `jwt_signing_token`, and `server_jwt_validity`"
+                "a new token would not last longer than the current one; check the expiry of `jwt_signing_token`, \
+                 and `server_jwt_validity`"
             }
             Self::CaEndsFirst => {
-                "a new certificate would not last longer, because the CA expires; replace the CA, see docs/rotation.md"
+                "a new certificate would not last longer than the current one, because the CA expires; replace the \
+                 CA, see docs/rotation.md"
             }
             Self::NotExtended => {
-                "its last renewal did not extend its credentials; correct its validity, then run `quartermaster reprovision NAME --reason REASON`"
+                "the last renewal did not extend the server's credentials; correct the validity period that they \
+                 are issued with, then run `quartermaster reprovision NAME --reason REASON`"
             }
             Self::WouldShutDown => {
-                "the rules would shut it down; if that is intended, run `quartermaster reprovision NAME --reason REASON`"
+                "the rules would shut the server down; if that is intended, run \
+                 `quartermaster reprovision NAME --reason REASON`"
             }
             Self::ChangeIsKnownBad => {
-                "renewal is stopped, and other servers failed with the change that it would get; see `quartermaster status`"
+                "renewal is stopped, and other servers failed with the configuration change that this server would \
+                 get; see `quartermaster status`"
             }
-            Self::Cloned => "several running machines answer to its name",
-            Self::WouldRefuse => "it says that it would refuse its call",
-            Self::NotMonitored(network) => return write!(f, "its network `{network}` is not monitored"),
-            Self::NetworkUnreachable(network) => return write!(f, "its network `{network}` is unreachable"),
+            Self::Cloned => "several running machines answer to this server's name",
+            Self::WouldRefuse => "the server refused the authorization check, so it would refuse a reprovision request",
+            Self::NotMonitored(network) => return write!(f, "the server's network `{network}` is not monitored"),
+            Self::NetworkUnreachable(network) => return write!(f, "the server's network `{network}` is unreachable"),
             Self::DestinationUnreachable(network) => {
-                return write!(f, "it would move to the network `{network}`, which is unreachable");
+                return write!(f, "the server would move to the network `{network}`, which is unreachable");
             }
-            Self::LoginEnds(key) => return write!(f, "`{key}` expires before its renewal"),
-            Self::RolledBack(cause) => return write!(f, "it was put back without being renewed: {cause}"),
+            Self::LoginEnds(key) => return write!(f, "`{key}` expires before the server's renewal is due"),
+            Self::RolledBack(cause) => return write!(f, "the server was rolled back instead of renewed: {cause}"),
             Self::OutOfService(why) => {
-                return write!(f, "it is not serving since it was configured or called back: {why}");
+                return write!(f, "the server has been out of service since it was last configured or sent a \
+                    reprovision request: {why}");
             }
             Self::LockedOut { has_token } => {
                 let credential = if has_token { "token" } else { "certificate" };
-                return write!(f, "its {credential} expired while it was absent, so it cannot connect again");
+                return write!(f, "the server's {credential} expired while it was offline, so it cannot reconnect");
             }
         };
         f.write_str(text)

@@ -13,7 +13,8 @@ use crate::rollout::state::pace::RenewalHold;
 use crate::rollout::state::record::{CallRequest, RecordPhase};
 use crate::rollout::time::{UnixMillis, UnixSeconds};
 
-const PREFLIGHT_FAILS: &str = "the call would fail, so it is made when the cause is gone, or with --force";
+const PREFLIGHT_FAILS: &str = "the preflight check failed, so the request waits until the cause is fixed; use \
+    --force to override";
 const RENEWAL_STOPPED: &str = "renewal is stopped; see `quartermaster status`";
 
 /// What `reprovision` does with a server.
@@ -65,7 +66,7 @@ impl<'a> Assessment<'a> {
             return Some(("provisioning.jwt", stored_at));
         }
         checks.reads_facts.contains(&condition.kind).then(|| match checks.current_facts {
-            Some(facts) => ("its facts", UnixMillis(facts.fetched_ms).seconds()),
+            Some(facts) => ("current facts", UnixMillis(facts.fetched_ms).seconds()),
             None => ("stored facts", stored_at),
         })
     }
@@ -217,10 +218,10 @@ impl Evidence {
 
     const fn detail(self) -> &'static str {
         match self {
-            Self::Answered => "it has said so",
-            Self::SentPolicy => "the policy that it was sent allows that",
-            Self::Preflight => "rehearsed",
-            Self::Confirmed => "seen serving",
+            Self::Answered => "passed the authorization check",
+            Self::SentPolicy => "allowed by the action policy that the server was sent",
+            Self::Preflight => "passed the preflight check",
+            Self::Confirmed => "confirmed in service",
         }
     }
 }
@@ -239,9 +240,9 @@ impl<'a> MissingEvidence<'a> {
     const fn detail(self, kind: Kind) -> &'a str {
         match self {
             Self::Preflight(_, detail) => detail,
-            Self::NotAsked => "it has not been asked lately whether it would obey a call",
-            Self::NoAnswer => "it runs, but does not say whether it would obey a call",
-            Self::DidNotAgree => "it did not agree to a call when it was last asked, and is no longer asked",
+            Self::NotAsked => "no recent authorization check shows whether the server accepts reprovision requests",
+            Self::NoAnswer => "the server is running, but does not answer authorization checks",
+            Self::DidNotAgree => "the server did not pass its last authorization check, and these checks are now off",
             Self::NotObserved => not_observed(kind).0,
         }
     }
@@ -249,12 +250,13 @@ impl<'a> MissingEvidence<'a> {
     fn remedy(self, kind: Kind, host: &Identity) -> String {
         let text = match self {
             Self::Preflight(reason, _) => return reason.remedy(host.as_str()),
-            Self::NotAsked => "end any pause and switch off any clone, then: quartermaster diff {host}",
+            Self::NotAsked => "resume provisioning if it is paused, switch off any clone of the server, then run: \
+                quartermaster diff {host}",
             Self::NoAnswer => {
-                "give it its provisioning.jwt back and restart Choria there, then: quartermaster diff {host}"
+                "restore the server's provisioning.jwt and restart Choria on it, then run: quartermaster diff {host}"
             }
             Self::DidNotAgree => {
-                "correct the cause, then: quartermaster reprovision {host} --reason corrected"
+                "correct the cause, then run: quartermaster reprovision {host} --reason corrected"
             }
             Self::NotObserved => not_observed(kind).1,
         };
@@ -266,25 +268,26 @@ impl<'a> MissingEvidence<'a> {
 const fn not_observed(kind: Kind) -> (&'static str, &'static str) {
     match kind {
         Kind::Obeys => (
-            "it cannot be asked, and its policy or its token is unknown",
+            "no authorization check can be sent to the server, and its action policy or provisioning token is unknown",
             "see docs/reference/renewal.md#the-question",
         ),
         Kind::Returns => (
-            "its provisioning.jwt is unknown, or was made without --default",
-            "give it one that was, then: quartermaster reprovision {host} --reason replaced",
+            "the server's provisioning.jwt is unknown, or was created without --default",
+            "install a provisioning.jwt that was created with --default, then run: quartermaster reprovision \
+             {host} --reason replaced",
         ),
         Kind::Signed => (
-            "no rehearsal has signed for it",
-            "let the helper sign in dry runs too, then: quartermaster diff {host}",
+            "no preflight check has tested signing for this server",
+            "make the helper sign certificates in dry runs too, then run: quartermaster diff {host}",
         ),
         Kind::Steps => {
-            ("a step depends on a value that only a real run has", "see docs/renewal.md#can-it-be-renewed")
+            ("a provider step depends on a value that is only known during real provisioning", "see docs/renewal.md#can-it-be-renewed")
         }
         Kind::Decided => (
-            "its reply, or the upgrade that comes first, could not be checked",
-            "its next renewal shows it, or: quartermaster reprovision {host} --reason check",
+            "the server's new configuration, or the Choria upgrade that precedes it, could not be checked",
+            "wait for the server's next renewal, or to test it now, run: quartermaster reprovision {host} --reason check",
         ),
-        Kind::Other => ("its reply could not be checked", "quartermaster diff {host}"),
-        Kind::LastAttempt => ("it has not been seen serving since", "quartermaster host {host}"),
+        Kind::Other => ("the server's new configuration could not be checked", "quartermaster diff {host}"),
+        Kind::LastAttempt => ("the server has not been seen in service since its last provisioning", "quartermaster host {host}"),
     }
 }

@@ -365,7 +365,7 @@ impl ServerRecord {
     /// What operators read about a server that was put back.
     pub fn put_back_failure(&self) -> Option<String> {
         let put_back = self.put_back.as_ref().filter(|_| !self.is_called())?;
-        Some(format!("it was put back without being renewed: {}", put_back.cause))
+        Some(format!("the server was rolled back instead of renewed: {}", put_back.cause))
     }
 
     /// The record as it was before the cycle that is configuring its server, if there is one.
