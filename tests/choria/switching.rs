@@ -134,7 +134,7 @@ fn ends_with_a_renewed_server(kind: Kind, language: &str, caller: &str, credenti
 
     let checked = machine.follow(copy);
     for lacking in
-        ["to confirm servers, add `fleet: {", "`renewal: {enabled: true}`", "`helper_dry_run: true`"]
+        ["after provisioning, add `fleet: {", "`renewal: {enabled: true}`", "`helper_dry_run: true`"]
     {
         assert!(checked.contains(lacking), "{checked}");
     }
