@@ -42,7 +42,8 @@ pub(crate) fn how_to_read(file: &Path) -> Option<String> {
     folders.reverse();
     if let Some(folder) = folders.into_iter().find(|folder| denied(folder, Access::EXEC_OK)) {
         return Some(format!(
-            "the user `{}` cannot access the folder `{}`: allow this user to access it, or move the file",
+            "the user `{}` cannot access the directory `{}`: grant this user access to the \
+             directory, or move the file",
             user_name(),
             folder.display()
         ));
@@ -50,7 +51,7 @@ pub(crate) fn how_to_read(file: &Path) -> Option<String> {
 
     denied(file, Access::READ_OK).then(|| {
         let file = file.display();
-        format!("let the user `{}` read it: chgrp {} {file} && chmod 0640 {file}", user_name(), group_name())
+        format!("let the user `{}` read the file: chgrp {} {file} && chmod 0640 {file}", user_name(), group_name())
     })
 }
 
@@ -76,10 +77,10 @@ mod tests {
         open(folder.path(), 0o700);
         let nobody = UnixAccount::find("nobody", None, &[]).unwrap();
         let told = || nobody.act(CapabilitySet::empty(), || how_to_read(&file)).unwrap().unwrap_or_default();
-        let closed = format!("cannot access the folder `{}`", folder.path().display());
+        let closed = format!("cannot access the directory `{}`", folder.path().display());
         assert!(told().contains(&closed), "{}", told());
         open(folder.path(), 0o755);
-        assert!(told().starts_with("let the user `nobody` read it: chgrp "), "{}", told());
+        assert!(told().starts_with("let the user `nobody` read the file: chgrp "), "{}", told());
         open(&file, 0o644);
         assert_eq!(told(), "");
         assert!(geteuid().is_root(), "this thread is who it was");

@@ -46,17 +46,17 @@ pub(crate) const CHORIA_NAME: &str = "choria-provisioner";
 
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Create a network: keys, logins, configuration and rules
+    /// Create a deployment: keys, credentials and configuration
     Init(Box<InitArgs>),
-    /// Change a network: its brokers, instances, admins and readers
+    /// Change a deployment's brokers, instances, admins and readers
     Site(Box<site::SiteArgs>),
-    /// Replace the signer, the CA or the provisioning token of a running network
+    /// Rotate the signing key, the CA or the provisioning token
     Rotate(Box<rotate::RotateArgs>),
-    /// Provision servers: the fleet provisioner
+    /// Run the provisioner
     Run(RunArgs),
     /// Check the configuration and show all errors
     Check(CheckArgs),
-    /// Test the site's helper or rules
+    /// Test your rules or helper
     Helper {
         /// What to do with it.
         #[command(subcommand)]
@@ -65,7 +65,7 @@ pub enum Command {
     /// Control running instances
     #[command(flatten)]
     Control(Box<control::VerbCommand>),
-    /// Follow one server, or what instances are doing, until Ctrl-C
+    /// Show `status`, or one server, and refresh until Ctrl-C
     Watch(Box<control::WatchArgs>),
     /// Test, inspect and run providers
     Provider {
@@ -73,7 +73,7 @@ pub enum Command {
         #[command(subcommand)]
         command: ProviderCommand,
     },
-    /// Run the provider steps of a configuration without the fleet
+    /// Run provider steps locally, without provisioning a server
     Steps {
         /// What to do with them.
         #[command(subcommand)]
@@ -86,11 +86,11 @@ pub enum Command {
 
 #[derive(Debug, Subcommand)]
 pub enum HelperSubcommand {
-    /// Run the helper once and show what would be sent to the server
+    /// Run the rules or helper once and show what would be sent
     Test(HelperTestArgs),
 }
 
-/// The Choria Provisioning Framework: provisions Choria servers as the site's helper decides.
+/// The Choria Provisioning Framework: provisions Choria servers with the configuration that your helper returns.
 #[derive(Debug, Parser)]
 #[command(name = "choria-provisioner", version, disable_help_subcommand = true)]
 #[command(mut_arg("config", |arg| arg.required(true).help("YAML configuration file")))]
@@ -111,9 +111,10 @@ enum ChoriaCommand {
 
 impl Program for Command {
     const NAME: &'static str = "quartermaster";
-    const ABOUT: &'static str = "Provisions Choria servers as the site's helper decides";
-    const NOTES: &'static str = "Exit codes: 0 success, 1 failure, 2 wrong command line, 78 `run` cannot start with this configuration.\n\
-Started under the name choria-provisioner, it takes the command line of the Choria Provisioner.";
+    const ABOUT: &'static str = "Enrolls servers into a Choria network and renews their credentials";
+    const NOTES: &'static str = "Exit codes: 0 success, 1 failure, 2 usage error, 78 invalid configuration for \
+        `run`.\n\
+When invoked as choria-provisioner, this binary accepts the command line of Choria Provisioner.";
     const EXAMPLES: &'static str = include_str!("examples.txt");
 
     fn run(&self, log: &LogArgs) -> Exit {
@@ -157,13 +158,13 @@ Started under the name choria-provisioner, it takes the command line of the Chor
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct RunArgs {
-    /// YAML configuration file [default: that of `init` in this folder]
+    /// YAML configuration file [default: the one that `init` created in the current directory]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Choria client configuration file [default: the user's or the system's]
     #[arg(long, value_name = "FILE")]
     pub choria_config: Option<PathBuf>,
-    /// Write the process id to this file after the start; it is removed at the end
+    /// Write the process ID to this file at startup, and remove the file on exit
     #[arg(long, value_name = "FILE")]
     pub pid: Option<PathBuf>,
     /// Write all messages between this instance and its providers to this file, with secrets masked
@@ -176,7 +177,9 @@ fn run_provisioner(args: &RunArgs, log: &LogArgs) -> Exit {
     let system = machine::system_context();
     let Some(file) = args.config.clone().or_else(|| initialised_file(&system)) else {
         say(&format!(
-            "error: no configuration is given, and this folder has no {INITIALISED_FILE} that belongs to you: use --config <FILE>, or run `quartermaster init --broker HOST --names PATTERN` first\n"
+            "error: no configuration file was specified, and the current directory has no {INITIALISED_FILE} \
+             that is owned by you: use --config <FILE>, or run `quartermaster init --broker HOST --names \
+             PATTERN` first\n"
         ));
         return Exit::Usage;
     };

@@ -64,12 +64,12 @@ pub fn run_moved() -> Option<Exit> {
     // `exec` only returns if it fails.
     let error = command.exec();
     let problem = if error.kind() == io::ErrorKind::NotFound && path.is_relative() {
-        "which is neither in the folder of this program nor in the PATH; install it from the same package"
+        "which was not found next to `quartermaster` or in the PATH; install it from the same package"
             .to_owned()
     } else {
         format!("but `{}` could not be started: {error}", path.display())
     };
-    say(&format!("error: `quartermaster {old}` needs the program `{program}`, {problem}\n"));
+    say(&format!("error: `quartermaster {old}` needs the binary `{program}`, {problem}\n"));
     Some(Exit::Failure)
 }
 

@@ -33,14 +33,14 @@ pub(super) fn verbs() -> [Verb; 4] {
     [
         Verb::change(
             "invite",
-            "Create an invitation with which machines get new names, and print its file",
+            "Create and print an invitation (join token) for new machines",
             &["/invite"],
             button(ButtonPlace::Invitations, "Create invitation", "primary", false),
             invite,
         ),
         Verb::query(
             "invitations",
-            "Show the invitations that are still valid",
+            "List the invitations that are still valid",
             &["/invitations"],
             invitations,
         ),
@@ -48,7 +48,7 @@ pub(super) fn verbs() -> [Verb; 4] {
             one_of: &["id", "all"],
             ..Verb::change(
                 "uninvite",
-                "Cancel an invitation; the machines that it has admitted stay",
+                "Cancel an invitation; enrolled machines are not affected",
                 &["/invitations/{id}/uninvite", "/uninvite"],
                 button(ButtonPlace::Invitations, "Cancel", "danger", false),
                 uninvite,
@@ -56,10 +56,10 @@ pub(super) fn verbs() -> [Verb; 4] {
         },
         Verb::change(
             "accept",
-            "Give a name to the machine with this host key, such as a pending one",
+            "Admit a machine, and bind a server name to its host key",
             &["/hosts/{name}/accept"],
             button(
-                ButtonPlace::Pending { done: "The name now belongs to this machine." },
+                ButtonPlace::Pending { done: "The name is now bound to this machine's host key." },
                 "Accept",
                 "primary",
                 true,
@@ -72,23 +72,23 @@ pub(super) fn verbs() -> [Verb; 4] {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct InviteRequest {
-    /// The names for which it is valid. `*` stands for any text.
+    /// Server names that the invitation is valid for. `*` is a wildcard.
     #[schema(max_length = 255)]
     name: String,
-    /// Number of machines that it may admit. Default: 1, or 1,000,000 if it is ephemeral.
+    /// Number of machines that the invitation can admit. Default: 1, or 1,000,000 if it is ephemeral.
     #[schema(minimum = 1, maximum = 1_000_000)]
     uses: Option<u32>,
-    /// How long it is valid. Default: `1h`.
+    /// How long the invitation is valid. Default: `1h`.
     #[schema(max_length = 40)]
     valid_for: Option<String>,
-    /// Values that rules and helpers can trust, each as `NAME=VALUE`.
+    /// Trusted labels to pass to the rules or the helper, each as `NAME=VALUE`.
     #[serde(default)]
     labels: Vec<String>,
-    /// For autoscaling: a machine that stays away loses its name, and is forgotten.
+    /// For autoscaling: forget a machine that stays offline, and release its name.
     #[serde(default)]
     ephemeral: bool,
-    /// SHA-256 of a random secret that you have made, in hexadecimal digits. Then the secret is never sent. Default: the
-    /// instance makes one.
+    /// SHA-256 of a random secret that you generated, in hexadecimal, so that the secret itself is never sent.
+    /// Default: the instance generates a secret.
     #[schema(max_length = 64)]
     digest: Option<String>,
 }
@@ -99,7 +99,7 @@ struct UninviteRequest {
     /// ID of the invitation, as `invitations` shows it.
     #[schema(max_length = 64)]
     id: Option<String>,
-    /// All invitations, such as after a theft or a restore.
+    /// Cancel all invitations, for example after a leak or a restore from backup.
     #[serde(default)]
     all: bool,
 }
@@ -113,10 +113,10 @@ struct AcceptRequest {
     /// Fingerprint of the machine's SSH host key, as `ssh-keygen -l` prints it.
     #[schema(max_length = 255)]
     key: Option<String>,
-    /// Admit the next machine that claims the name within an hour, even without evidence.
+    /// Admit the next machine that claims the name within an hour, even without host key attestation.
     #[serde(default)]
     without_key: bool,
-    /// Replace the labels of the name by these, each as `NAME=VALUE`.
+    /// Replace the server's labels with these, each as `NAME=VALUE`.
     #[serde(default)]
     labels: Vec<String>,
 }
@@ -127,7 +127,8 @@ pub struct NewInvitation {
     /// The invitation.
     #[serde(flatten)]
     pub invitation: InvitationView,
-    /// Content of /etc/choria/invitation.json for its machines. It is a secret. Missing if the request has a `digest`.
+    /// Content of /etc/choria/invitation.json for the invited machines. It is a secret. Missing if the request has
+    /// a `digest`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file: Option<String>,
 }
@@ -143,7 +144,7 @@ impl std::fmt::Debug for NewInvitation {
 pub struct InvitationsReport {
     /// Identity of the instance.
     pub instance: String,
-    /// The 100 that expire last.
+    /// The 100 invitations that expire last.
     pub invitations: Vec<ListedInvitation>,
     /// Number of all valid invitations.
     pub total: usize,
@@ -157,7 +158,7 @@ pub fn invitation_file() -> (Zeroizing<String>, InvitationDigest) {
 
 impl Operator {
     fn admissions(&self) -> Result<&Admissions, OperateError> {
-        let state = "without a section `admission` in its configuration, see docs/admission.md";
+        let state = "running without an `admission` section in its configuration; see docs/admission.md";
         self.rollout.admissions().ok_or_else(|| OperateError::not_now(state))
     }
 }
@@ -172,7 +173,7 @@ impl From<OrderError> for OperateError {
 pub(super) async fn saved(admissions: &Admissions, changed: bool) -> ChangeEffect {
     let is_saved = admissions.saved().await;
     let warning =
-        (!is_saved).then(|| "it is not saved on disk, and is lost when this instance restarts".to_owned());
+        (!is_saved).then(|| "the change could not be saved to disk, and will be lost when this instance restarts".to_owned());
     ChangeEffect { warning, ..changed.into() }
 }
 
@@ -180,13 +181,13 @@ pub(super) fn check_pattern(pattern: &str) -> Result<(), OperateError> {
     if Identity::is_pattern(pattern) {
         return Ok(());
     }
-    bad("/name", "no server can match it: write a host name in which `*` stands for any text")
+    bad("/name", "invalid name pattern: use a host name, with `*` as a wildcard")
 }
 
 pub(super) fn machine_key(text: &str) -> Result<MachineKey, OperateError> {
     match MachineKey::parse(text) {
         Some(key) => Ok(key),
-        None => bad("/key", "it must be a whole fingerprint: `SHA256:` and 43 characters"),
+        None => bad("/key", "the key must be a complete fingerprint: `SHA256:` followed by 43 characters"),
     }
 }
 
@@ -202,7 +203,8 @@ fn parse_label(text: &str) -> Option<(&str, &str)> {
 
 fn parse_labels(texts: &[String]) -> Result<Labels, OperateError> {
     let usage = format!(
-        "write up to {MAX_LABELS} labels as NAME=VALUE, each of up to {MAX_LABEL} bytes; a name has letters, digits and `_`"
+        "specify up to {MAX_LABELS} labels as NAME=VALUE, each at most {MAX_LABEL} bytes long; a name may only \
+         contain letters, digits and `_`"
     );
     if texts.len() > MAX_LABELS {
         return bad("/labels", usage);
@@ -212,7 +214,7 @@ fn parse_labels(texts: &[String]) -> Result<Labels, OperateError> {
     for text in texts {
         let Some((name, value)) = parse_label(text) else { return bad("/labels", usage) };
         if labels.insert(name.to_owned(), value.to_owned()).is_some() {
-            return bad("/labels", format!("`{name}` is given twice"));
+            return bad("/labels", format!("the label `{name}` is set twice"));
         }
     }
     Ok(labels)
@@ -226,7 +228,7 @@ async fn invite(
     let InviteRequest { name: pattern, uses, valid_for, labels: texts, ephemeral, digest } = request;
     check_pattern(&pattern)?;
     let seconds = match parse_duration(valid_for.as_deref().unwrap_or("1h")).map(|time| time.as_secs()) {
-        Ok(0) => return bad("/valid_for", "it must be at least a second"),
+        Ok(0) => return bad("/valid_for", "the duration must be at least one second"),
         Ok(seconds) => i64::try_from(seconds).unwrap_or(i64::MAX),
         Err(error) => return bad("/valid_for", error.to_string()),
     };
@@ -234,7 +236,7 @@ async fn invite(
     // A requester who sends a digest has made the secret, and needs no file from us.
     let (file, digest) = match digest.as_deref().map(InvitationDigest::parse) {
         Some(Some(digest)) => (None, digest),
-        Some(None) => return bad("/digest", "it must be 64 hexadecimal digits"),
+        Some(None) => return bad("/digest", "the digest must be 64 hexadecimal digits"),
         None => {
             let (file, digest) = invitation_file();
             (Some(file), digest)
@@ -253,7 +255,8 @@ async fn invite(
     let admissions = operator.admissions()?;
     // An ephemeral name is freed when its machine stays away, which only the login for running servers sees.
     if ephemeral && !operator.rollout.sees_servers() {
-        let state = "unable to see that a machine is gone: add `fleet` to its configuration";
+        let state = "unable to detect when an ephemeral machine is gone: add the `fleet` section to \
+            its configuration";
         return Err(OperateError::not_now(state));
     }
 
@@ -293,13 +296,13 @@ async fn uninvite(
             operator.rollout.wait_for_records().await.map_err(OperateError::not_now)?;
             admissions.invitations().into_iter().map(|invitation| invitation.id).collect()
         }
-        _ => return bad("/id", "give either `id` or `all`"),
+        _ => return bad("/id", "specify either `id` or `all`"),
     };
 
     let mut has_changed = false;
     for id in ids {
         let Some(was_valid) = admissions.uninvite(&id).await? else {
-            return bad("/id", "no invitation has it: `quartermaster invitations` shows them");
+            return bad("/id", "no invitation has this ID: list them with `quartermaster invitations`");
         };
         has_changed |= was_valid;
     }
@@ -324,7 +327,7 @@ async fn accept(
     if has_both_or_neither {
         return bad(
             "/key",
-            format!("give either `key` or `without_key`: `quartermaster host {name}` shows the key"),
+            format!("specify either `key` or `without_key`: `quartermaster host {name}` shows the key"),
         );
     }
 
@@ -352,10 +355,11 @@ async fn accept(
 fn risk_without_key(admissions: &Admissions, name: &Identity) -> Option<String> {
     if let Some(old) = admissions.binding(name).key {
         Some(format!(
-            "the name no longer belongs to the machine {old}, and any machine can take it for an hour"
+            "the name is no longer bound to the host key {old}, and any machine can claim it \
+             within the next hour"
         ))
     } else if admissions.is_removed(name) {
-        Some("any machine can take the name for an hour, even the one that was removed".to_owned())
+        Some("any machine can claim the name within the next hour, even the one that was removed".to_owned())
     } else {
         None
     }
@@ -379,12 +383,12 @@ async fn retry_accepted(
     let pending = operator.fleet.retry_pending(name).await?;
     let warning = match pending.map(|machine| machine.pending_key) {
         Some(shown) if accepted_key.is_some() && shown.as_deref() != accepted_key => Some(match shown {
-            Some(shown) => format!("the pending machine has shown the key {shown}, so it stays pending"),
-            None => "the pending machine has shown no key, so it stays pending".to_owned(),
+            Some(shown) => format!("the pending machine presented a different host key, {shown}, so it stays pending"),
+            None => "the pending machine presented no host key, so it stays pending".to_owned(),
         }),
         // In a cluster, the machine may be pending on another instance.
         None if operator.cluster_mode == "off" && !is_contested => {
-            Some("no machine with this name is pending; it is admitted when it comes".to_owned())
+            Some("no machine with this name is pending; the machine will be admitted when it appears".to_owned())
         }
         _ => None,
     };

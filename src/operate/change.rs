@@ -59,7 +59,7 @@ impl Via {
 /// Who requests a change, and why.
 #[derive(Debug, Clone, PartialEq, Eq, ToSchema)]
 pub struct Reason {
-    /// Person or program that requests the change, in one line. Logged and audited.
+    /// Person or tool that requests the change, in one line. Logged and audited.
     #[schema(min_length = 1, max_length = 200)]
     pub who: String,
     /// Reason for the change, in one line. Logged and audited.
@@ -87,10 +87,10 @@ fn take_line(fields: &mut RequestFields, name: &str) -> Result<String, OperateEr
     let text = value.as_str().unwrap_or_default().trim();
 
     if text.is_empty() {
-        return bad(&at, "it is required, because every change is logged with a name and a reason");
+        return bad(&at, "this field is required, because every change is logged with a name and a reason");
     }
     if text.chars().any(char::is_control) {
-        return bad(&at, "it contains a line break or another control character");
+        return bad(&at, "the value must not contain a line break or another control character");
     }
     Ok(text.to_owned())
 }
@@ -130,7 +130,7 @@ pub struct ChangeReport {
     /// Result of retrying all hosts that fail with one cause. Missing for other changes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retried: Option<RetriedHosts>,
-    /// Result of `reprovision`. Missing for other changes, and if another instance calls the hosts back.
+    /// Result of `reprovision`. Missing for other changes, and if another instance reprovisions the hosts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reprovision: Option<CallPlan>,
     /// Number of hosts that `forget` has removed by a pattern or a filter. Missing for other changes.
@@ -139,7 +139,7 @@ pub struct ChangeReport {
     /// Result of a dry run of `forget`. Missing otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub would_forget: Option<ForgetPreview>,
-    /// The hosts that match, but that `forget` leaves out because they are between `configure` and their restart.
+    /// The hosts that match, but that `forget` skips because they are between `configure` and their restart.
     /// Missing if there are none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub left_out: Option<ForgetPreview>,
@@ -149,7 +149,7 @@ pub struct ChangeReport {
     /// Result of a dry run of `remove`. Missing otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub would_remove: Option<ForgetPreview>,
-    /// Result of `invite`. Missing for other changes, and if another instance makes the secret.
+    /// Result of `invite`. Missing for other changes, and if another instance generates the secret.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub invited: Option<NewInvitation>,
     /// Why the change may not last. Missing if it is stored.
@@ -372,8 +372,8 @@ fn flags(fields: &RequestFields) -> Option<String> {
 pub(crate) fn retry_summary(retried: RetriedHosts) -> String {
     let RetriedHosts { hosts, undecided, unfinished } = retried;
     let tried = match hosts {
-        0 if undecided == 0 => return "no server fails for this cause".to_owned(),
-        0 => "no server is retried".to_owned(),
+        0 if undecided == 0 => return "no server is failing with this cause".to_owned(),
+        0 => "no server is being retried".to_owned(),
         1 => "1 server is being retried".to_owned(),
         many => format!("{many} servers are being retried"),
     };
@@ -410,7 +410,7 @@ pub struct AuditRecord {
     pub id: String,
     /// Identity of the instance.
     pub instance: String,
-    /// Site of the instance. May be empty.
+    /// Deployment name (`site`) of the instance. May be empty.
     pub site: String,
     /// How the change was requested: `message` (control service) or `web`.
     pub via: &'static str,
@@ -425,7 +425,7 @@ pub struct AuditRecord {
     /// The key, labels, invitation and flags of the change, and the names that it has removed. Missing if it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
-    /// Person or program that requested the change.
+    /// Person or tool that requested the change.
     pub who: String,
     /// Reason for the change.
     pub why: String,
@@ -468,16 +468,17 @@ impl Audit {
                 Ok(Ok(Ok(()))) => return,
                 Ok(Ok(Err(error))) => error.to_string(),
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("it took longer than {WRITE_LIMIT:?}"),
+                Err(_) => format!("the write took longer than {WRITE_LIMIT:?}"),
             };
-            tracing::error!(component = "control", id, "A change could not be written to {path}: {why}");
+            tracing::error!(component = "control", id, "An audit record could not be written to {path}: {why}");
         }
     }
 
     /// Publishes in the background, so that a change never waits for the broker.
     fn publish(&self, publisher: &AuditPublisher, json: Bytes, id: &str) {
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
-            tracing::warn!(component = "control", id, "A change was not published: too many are being sent");
+            tracing::warn!(component = "control", id, "An audit record was not published: too many records are \
+                waiting to be sent");
             return;
         };
 
@@ -485,7 +486,7 @@ impl Audit {
         let id = id.to_owned();
         spawn(async move {
             if let Err(error) = publishing.await {
-                tracing::warn!(component = "control", id, "A change could not be published: {error}");
+                tracing::warn!(component = "control", id, "An audit record could not be published: {error}");
             }
             drop(permit);
         });

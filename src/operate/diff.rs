@@ -37,14 +37,15 @@ pub(super) const MAX_PAGE_BYTES: usize = 512 << 10;
 
 /// Failures of another program that leave a server without a reply to compare.
 pub(super) const UNCOMPARED: [(RehearsalReason, &str); 2] = [
-    (RehearsalReason::LookupFailed, "the look-up has failed"),
-    (RehearsalReason::HelperFails, "the helper has failed"),
+    (RehearsalReason::LookupFailed, "the inventory lookup failed"),
+    (RehearsalReason::HelperFails, "the helper failed"),
 ];
 const WITHOUT_DRY_RUNS: (RehearsalReason, &str) =
-    (RehearsalReason::HelperDecides, "a helper decides, and `helper_dry_run` is not set or has no effect");
+    (RehearsalReason::HelperDecides, "the configuration comes from a helper, and `helper_dry_run` is not set or \
+        has no effect");
 
 pub(super) fn verbs() -> [Verb; 2] {
-    let of_diff = "Show what running servers would get now, and whose call back would fail";
+    let of_diff = "Show configuration drift, and where reprovisioning would fail";
     let of_snapshots = "Return the encrypted facts of servers, for `diff --rules` and `helper test`";
     [
         Verb::query("diff", of_diff, &["/diff"], diff),
@@ -56,7 +57,7 @@ pub(super) fn verbs() -> [Verb; 2] {
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 struct DiffRequest {
-    /// Only these servers. `*` stands for any text.
+    /// Only these servers. `*` is a wildcard.
     names: Vec<String>,
     /// Only servers whose name sorts after this one, such as `next` of the previous page.
     #[schema(max_length = 255)]
@@ -66,12 +67,12 @@ struct DiffRequest {
     most: Option<usize>,
 }
 
-/// One page of rehearsals.
+/// One page of preflight check results.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct DiffPage {
     /// Identity of the instance.
     pub instance: String,
-    /// True if this is the instance that calls hosts back.
+    /// True if this is the instance that reprovisions hosts.
     pub is_responsible: bool,
     /// True if other instances have hosts that this one does not know.
     pub is_partial: bool,
@@ -81,7 +82,7 @@ pub struct DiffPage {
     pub missing: Vec<String>,
     /// What is wrong with the instance's files, such as changed rules that are not in use because of errors.
     pub warnings: Vec<String>,
-    /// Why the files of the instance say something else than it does. No host is then known to be up to date.
+    /// Changed files that the instance has not loaded. While there are any, no host is known to be up to date.
     #[serde(default)]
     pub unapplied: Vec<String>,
     /// The results on this and all further pages are later than this Unix time in milliseconds.
@@ -99,7 +100,7 @@ pub struct DiffPage {
 struct SnapshotsRequest {
     /// The latest attempt of this server, even if it has failed.
     name: Option<String>,
-    /// Only these servers. `*` stands for any text.
+    /// Only these servers. `*` is a wildcard.
     names: Vec<String>,
     /// Only servers whose name sorts after this one.
     #[schema(max_length = 255)]
@@ -111,7 +112,7 @@ struct SnapshotsRequest {
 pub struct SnapshotsPage {
     /// Identity of the instance.
     pub instance: String,
-    /// Its state folder, which has the key if the configuration has none.
+    /// The instance's state directory, which contains the decryption key unless the configuration names one.
     #[schema(value_type = Option<String>)]
     pub state_dir: Option<PathBuf>,
     /// Hosts on this page.
@@ -120,16 +121,16 @@ pub struct SnapshotsPage {
     pub next: Option<String>,
 }
 
-/// What a rehearsal needs to know of a host.
+/// The input of a host's preflight check.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct HostSnapshot {
     /// Name of the host.
     #[schema(value_type = String)]
     pub name: Identity,
-    /// Its facts and what it was sent, encrypted. Null if the instance does not have them.
+    /// The host's facts and the configuration it received, encrypted. Null if the instance does not have them.
     #[schema(value_type = Option<String>)]
     pub snapshot: Option<SealedSnapshot>,
-    /// The machine to which its name is bound.
+    /// The host key binding of the name.
     #[schema(value_type = Object)]
     pub binding: NameBinding,
 }
@@ -252,7 +253,7 @@ async fn snapshots(
     request: SnapshotsRequest,
 ) -> Result<SnapshotsPage, OperateError> {
     let began = tokio::time::Instant::now();
-    let unreadable = |error: String| OperateError::not_now(format!("unable to return snapshots: {error}"));
+    let unreadable = |error: String| OperateError::not_now(format!("unable to return the stored server facts: {error}"));
     let entry = |name: &Identity, snapshot| HostSnapshot {
         name: name.clone(),
         snapshot,
@@ -319,12 +320,13 @@ pub(super) async fn require_applied(operator: &Operator) -> Result<(), OperateEr
 }
 
 fn unable_to_tell(why: &str) -> OperateError {
-    OperateError::not_now(format!("unable to tell who is out of date: {why}"))
+    OperateError::not_now(format!("unable to determine which servers are outdated: {why}"))
 }
 
 pub(super) fn still_rehearsing(left: usize) -> OperateError {
     let servers = super::servers(left);
     OperateError::not_now(format!(
-        "still rehearsing {servers} after a change: run `quartermaster diff` first"
+        "still running preflight checks for {servers} after a configuration change: run \
+         `quartermaster diff` first"
     ))
 }

@@ -28,15 +28,15 @@ pub(super) const FLEET_PAGE: usize = 1000;
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ForgetRequest {
-    /// Name of the server. `*` stands for any text.
+    /// Name of the server. `*` is a wildcard.
     #[schema(max_length = 255)]
     name: Option<String>,
     /// Only servers in this state, such as `absent`.
     state: Option<HostState>,
-    /// Only servers that fail with this cause or reason, or whose rehearsal has this reason.
+    /// Only servers that fail with this cause or reason, or whose preflight check reports this reason.
     #[schema(max_length = 255)]
     cause: Option<String>,
-    /// With `state` or `cause`, a `name` without `*` also selects servers that have it in another case, unless this is set.
+    /// Match a `name` without `*` case-sensitively. By default, case is ignored if `state` or `cause` is set.
     #[serde(default)]
     match_case: bool,
     /// Only show which servers would be forgotten.
@@ -83,7 +83,7 @@ pub(super) async fn forget(
     let ForgetRequest { name, state, cause, match_case, dry_run } = request;
     let has_filter = state.is_some() || cause.is_some();
     if name.is_none() && !has_filter {
-        return bad("/name", "it is missing: name a server, or give a `state` or a `cause`");
+        return bad("/name", "this field is missing: specify a server name, a `state` or a `cause`");
     }
     check_cause(cause.as_deref(), &[])?;
 

@@ -33,8 +33,8 @@ const IN_PROVISIONING_MODE: &[HostState] = &[
 ];
 
 pub(super) fn verbs() -> [Verb; 2] {
-    let of_keys = "Show the fingerprints of the signer, the CAs and the provisioning tokens in use";
-    let of_holders = "Show which signer, CAs and provisioning token each server has";
+    let of_keys = "Show the fingerprints of the signing key, the CAs and the provisioning tokens in use";
+    let of_holders = "Show which signing key, CAs and provisioning token each server has";
     [
         Verb { is_command: false, ..Verb::query("keys", of_keys, &[], keys) },
         Verb { is_command: false, ..Verb::query("holders", of_holders, &[], holders) },
@@ -46,11 +46,11 @@ pub(super) fn verbs() -> [Verb; 2] {
 pub struct KeysReport {
     /// Identity of the instance.
     pub instance: String,
-    /// Its keys.
+    /// The keys that the instance uses.
     pub own: InstanceKeys,
-    /// True if this is the instance that calls hosts back.
+    /// True if this is the instance that reprovisions hosts.
     pub is_responsible: bool,
-    /// True if it has taken a census, and has the records of the other instances.
+    /// True if the instance has completed a fleet scan, and has the records of the other instances.
     pub knows_all_hosts: bool,
     /// Instances that have taken part in the cluster within the last day, and no longer do.
     pub missing: Vec<String>,
@@ -64,7 +64,7 @@ struct HoldersRequest {
     /// Only servers whose name sorts after this one, such as `next` of the previous page.
     #[schema(max_length = 255)]
     after: Option<String>,
-    /// First ask all running servers to answer, which takes some seconds.
+    /// Run a fleet scan first, which takes a few seconds.
     fresh: bool,
 }
 
@@ -131,7 +131,7 @@ async fn holders(operator: Arc<Operator>, request: HoldersRequest) -> Result<Hol
     if request.fresh {
         let counted = operator.running().count_running().await;
         counted
-            .map_err(|why| OperateError::not_now(format!("unable to count the running servers: {why}")))?;
+            .map_err(|why| OperateError::not_now(format!("unable to scan the fleet: {why}")))?;
     }
 
     let began = Instant::now();

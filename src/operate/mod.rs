@@ -217,7 +217,7 @@ pub enum OperateError {
     #[error("unknown server `{name}`")]
     UnknownHost { name: String },
     /// The host may be configured already and will restart soon, so it can't be dropped now.
-    #[error("`{name}` is between configure and restart: try again in a moment")]
+    #[error("`{name}` is being configured and has not restarted yet: try again in a moment")]
     Committed { name: String },
     /// The current run state doesn't allow this.
     #[error("not possible while this instance is {state}")]
@@ -226,13 +226,13 @@ pub enum OperateError {
         state: String,
     },
     /// The queue of the responsible actor is full.
-    #[error("too many requests at the moment: try again")]
+    #[error("the instance is busy with other requests: try again")]
     Busy,
     /// The responsible actor isn't running or doesn't respond.
-    #[error("the responsible part of this instance does not respond")]
+    #[error("the internal component that handles this request is not responding")]
     Unavailable(#[source] AskError),
     /// The responsible actor isn't running, so it didn't get the message.
-    #[error("the responsible part of this instance is not running")]
+    #[error("the internal component that handles this request is not running")]
     Unheard(#[source] SendRefused),
 }
 

@@ -25,7 +25,8 @@ const MAX_OTHER_SPELLINGS: usize = 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the name `{name}` is ambiguous, because several servers have it in another case. Use one of these: {}",
+    "the name `{name}` is ambiguous, because it matches several servers whose names differ only in case. Use \
+     one of these: {}",
     candidates.join(", ")
 )]
 pub(crate) struct AmbiguousName {

@@ -15,8 +15,8 @@ pub(crate) const SENT_MS: &str = "sent_ms";
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct PauseRequest {
-    /// When the request was sent, in Unix milliseconds. It is refused if a later one with the same `who` has
-    /// arrived before it.
+    /// When the request was sent, in Unix milliseconds. The request is rejected if a newer one with the same
+    /// `who` has already arrived.
     sent_ms: Option<u64>,
 }
 
@@ -28,8 +28,9 @@ impl PauseRequest {
         }
 
         Err(OperateError::not_now(format!(
-            "following a later command of {who}; if this one is new, the clocks of their machines differ: \
-             use the machine of that command or the web page, or wait five minutes"
+            "following a more recent pause or resume from {who}. If this command is the newer one, there is \
+             clock skew between the machines that sent them: use the same machine or the web UI, or wait five \
+             minutes"
         )))
     }
 }
@@ -51,7 +52,7 @@ pub(super) async fn pause(
         let is_saved = operator.control.pause(who, why, quartermaster_runtime::clock::now().seconds()).await;
         operator.running().note_pause();
         if !is_saved {
-            warning = Some("the pause is not saved on disk and ends when this instance restarts".to_owned());
+            warning = Some("the pause could not be saved to disk, and will end when this instance restarts".to_owned());
         }
     }
 
@@ -74,7 +75,7 @@ pub(super) async fn resume(
     let (changed, stored) = operator.running().resume(reason.is_for_all, request.sent_ms).await;
     let warning = stored
         .err()
-        .map(|error| format!("other instances only learn of this when JetStream can be used: {error}"));
+        .map(|error| format!("other instances will only see this change once JetStream is available: {error}"));
     Ok(ChangeEffect { warning, ..changed.into() })
 }
 

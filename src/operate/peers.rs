@@ -37,7 +37,7 @@ const MISSED_FOR: Duration = Duration::from_mins(1);
 const MAX_PEERS: usize = 64;
 /// The beginning of the warnings about incomplete answers. Only the instance that works on a waiting server
 /// lists it.
-const INCOMPLETE: &str = "servers in provisioning mode may be missing here, because";
+const INCOMPLETE: &str = "servers in provisioning mode may be missing from this view, because";
 
 /// What the pings and requests so far have shown.
 #[derive(Default)]
@@ -120,7 +120,8 @@ impl Peers {
     pub(super) fn refusal(&self) -> Option<String> {
         let prefix = &self.prefix;
         is_recent(self.known.borrow().refused).then(|| {
-            format!("{INCOMPLETE} this instance cannot ask the others: let its login publish on `{prefix}.>`")
+            format!("{INCOMPLETE} this instance cannot query the other instances: allow its broker user to \
+                publish on `{prefix}.>`")
         })
     }
 
@@ -132,8 +133,8 @@ impl Peers {
         }
 
         if known.unanswered.is_some_and(|since| since.elapsed() >= QUERY_LIMIT) {
-            let finding = Finding::bad(FindingKind::BrokerSilent, "the broker does not deliver messages")
-                .text(format!("{INCOMPLETE} the broker did not answer"));
+            let finding = Finding::bad(FindingKind::BrokerSilent, "the broker is not delivering messages")
+                .text(format!("{INCOMPLETE} the broker did not respond"));
             return Some(finding.remedy("check the broker and the network: quartermaster check --connect"));
         }
 

@@ -35,35 +35,36 @@ const MAX_WHY: usize = 100;
 const BATCH: usize = 64;
 /// Stands for the key of a machine whose name was not bound.
 const UNKNOWN_KEY: &str = "unknown";
-const WITHOUT_ADMISSION: &str = "without a section `admission`, so nothing would keep the machine out. Add \
+const WITHOUT_ADMISSION: &str = "running without an `admission` section, so nothing would stop the machine from \
+    enrolling again. Add \
     `admission: {new: anyone, machine_keys: optional}` to its configuration and restart it; the servers need no \
     change, see docs/admission.md#remove-machines. For a machine that no longer exists, `forget` is enough";
 
 pub(super) fn verbs() -> [Verb; 2] {
     let place =
-        ButtonPlace::Bound { done: "The server was removed, and its name is free for another machine." };
+        ButtonPlace::Bound { done: "The server was removed, and another machine can now use its name." };
     [
         Verb::change(
             "remove",
-            "Forget servers, keep their machines out, and free their names for others",
+            "Decommission servers: block their machines, free their names",
             &["/hosts/{name}/remove"],
             Some(Button { place, label: "Remove", class: "danger", needs_reason: true }),
             remove,
         ),
-        Verb::query("removed", "Show the machines that were removed", &["/removed"], removed),
+        Verb::query("removed", "List the machines that were removed", &["/removed"], removed),
     ]
 }
 
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct RemoveRequest {
-    /// Name of the server. `*` stands for any text.
+    /// Name of the server. `*` is a wildcard.
     name: String,
-    /// Also bar the machine's host key under all names, until `accept`.
+    /// Also block the machine's host key under any name, until you `accept` it again.
     #[serde(default)]
     revoke: bool,
-    /// Remove the machine with this host key, or `unknown` for one that was not bound, even if it is not listed.
-    /// If the name is bound to another key, that machine stays.
+    /// Remove the machine with this host key, even if it is not listed; `unknown` means a machine without a bound
+    /// key. If the name is bound to another key, that machine is not removed.
     #[schema(max_length = 255)]
     key: Option<String>,
     /// Only show which servers would be removed.
@@ -74,7 +75,7 @@ struct RemoveRequest {
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct RemovedRequest {
-    /// Only machines that had this name. `*` stands for any text.
+    /// Only machines that had this name. `*` is a wildcard.
     #[schema(max_length = 255)]
     name: Option<String>,
 }
@@ -84,9 +85,9 @@ struct RemovedRequest {
 pub struct RemovedReport {
     /// Identity of the instance.
     pub instance: String,
-    /// The 1,000 that were removed last.
+    /// The 1,000 most recently removed machines.
     pub machines: Vec<RemovedMachine>,
-    /// Number of all that match.
+    /// Number of all matching machines.
     pub total: usize,
 }
 
@@ -146,7 +147,7 @@ async fn remove(
         Some(text) => Some(machine_key(text)?),
     };
     if is_pattern && request.key.is_some() {
-        return bad("/key", "it stands for one machine, so give its name instead of a pattern");
+        return bad("/key", "a host key identifies one machine, so specify an exact name instead of a pattern");
     }
     let Some(admissions) = operator.rollout.admissions() else {
         return Err(OperateError::not_now(WITHOUT_ADMISSION));
@@ -206,7 +207,7 @@ async fn remove_all(
     let effect = saved(admissions, names.hosts > 0).await;
     let mut warnings = Vec::from_iter(effect.warning.clone());
     if let Some(name) = being_configured {
-        warnings.push(format!("{name} was being configured, and may just have got new credentials"));
+        warnings.push(format!("{name} was being configured, and may have just received new credentials"));
     }
     if order.revokes {
         warnings.extend(ways_back(admissions, targets));
@@ -332,7 +333,7 @@ fn left_by_steps(operator: &Operator) -> Option<String> {
     };
     let steps: Vec<_> = steps.filter_map(describe).collect();
     (!steps.is_empty())
-        .then(|| format!("what these steps have made stays until you delete it: {}", steps.join(", ")))
+        .then(|| format!("resources created by these provider steps remain until you delete them: {}", steps.join(", ")))
 }
 
 /// Stores the removal before it forgets the server. Otherwise the regular search for running servers could
@@ -365,7 +366,7 @@ async fn remove_one(
 fn ways_back(admissions: &Admissions, targets: &[Target]) -> Vec<String> {
     let mut ways = Vec::new();
     if let Some(Target { name, .. }) = targets.iter().find(|target| target.key.is_none()) {
-        ways.push(format!("the host key of {name} is unknown, so only its name is barred"));
+        ways.push(format!("the host key of {name} is unknown, so only its name is blocked"));
     }
 
     let invitations = admissions.invitations();

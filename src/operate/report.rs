@@ -98,11 +98,11 @@ pub struct ClaimsView {
 pub struct StatusReport {
     /// Identity of the instance.
     pub instance: String,
-    /// Site of the instance. May be empty.
+    /// Deployment name (`site`) of the instance. May be empty.
     pub site: String,
     /// Cluster mode: `off`, `election` or `shared`.
     pub cluster: String,
-    /// Version of the program.
+    /// Version of Quartermaster.
     pub version: String,
     /// Time since the instance started, in seconds.
     pub uptime_seconds: u64,
@@ -119,7 +119,7 @@ pub struct StatusReport {
     /// Instances that have taken part in the cluster within the last day, and no longer do.
     #[serde(default)]
     pub missing: Vec<String>,
-    /// Why the first deferred host is deferred, and its name. Null if there is none.
+    /// Name of the first deferred host, and why it was deferred. Null if there is none.
     #[serde(default)]
     pub deferral: Option<String>,
     /// Servers whose startup event shows a wrong clock.
@@ -135,9 +135,9 @@ pub struct StatusReport {
     pub claims: Option<ClaimsView>,
     /// Number of hosts by state, and totals.
     pub fleet: FleetView,
-    /// Staged provisioning, and expiry of the hosts' credentials.
+    /// Canary rollout, and expiry of the hosts' credentials.
     pub rollout: RolloutView,
-    /// What would happen if the hosts were called back. Null for instances of version 0.2.0 and earlier.
+    /// What would happen if the hosts were reprovisioned. Null for instances of version 0.2.0 and earlier.
     #[serde(default)]
     pub outlook: Option<FleetOutlook>,
     /// Internal components (actors), in start order.
@@ -181,10 +181,10 @@ impl RunStateView {
     }
 }
 
-/// Pause by an operator or by staged provisioning.
+/// Pause by an operator or by the canary rollout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PauseView {
-    /// Person or program that requested the pause.
+    /// Person or tool that requested the pause.
     pub who: String,
     /// Reason for the pause.
     pub why: String,
@@ -195,19 +195,19 @@ pub struct PauseView {
 /// Connection to the broker. Counters start at zero when the instance starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LinkView {
-    /// True if the instance is connected and logged in.
+    /// True if the instance is connected and authenticated.
     pub connected: bool,
     /// Address of the broker. Null if not connected.
     pub server: Option<String>,
     /// Error of the last connection attempt; empty before the first one. Null if connected.
     pub last_error: Option<String>,
-    /// True if the broker refused the login in the last connection attempt.
+    /// True if the broker rejected the credentials in the last connection attempt.
     pub login_refused: bool,
     /// Time since the connection was established or lost, in seconds.
     pub since_seconds: u64,
     /// Number of successful connections.
     pub connects: u64,
-    /// Number of refused logins.
+    /// Number of times the broker rejected the credentials.
     pub refused_logins: u64,
     /// Number of requests that are currently waiting for a reply.
     pub pending: u64,
@@ -289,7 +289,7 @@ pub(crate) fn run_state_view(state: &RunState) -> RunStateView {
 fn describe_run_state(state: &RunState) -> String {
     let mut parts = Vec::new();
     if state.draining {
-        parts.push("draining, no new servers are started".to_owned());
+        parts.push("draining, no new provisioning attempts are started".to_owned());
     }
     if let Some(paused) = &state.paused {
         parts.push(format!(
@@ -408,12 +408,12 @@ pub(super) fn readiness(
 
     let mut reasons = health.reasons.clone();
     if run.draining {
-        reasons.push("draining: no new servers are started".to_owned());
+        reasons.push("draining: no new provisioning attempts are started".to_owned());
     }
     if let LinkState::Connecting { last_error, refused, .. } = link {
         reasons.push(match (last_error.as_str(), refused) {
             ("", _) => "not connected to a broker yet".to_owned(),
-            (error, true) => format!("the broker refused the login: {error}"),
+            (error, true) => format!("the broker rejected the credentials: {error}"),
             (error, false) => format!("not connected to a broker: {error}"),
         });
     }
@@ -421,10 +421,10 @@ pub(super) fn readiness(
     // Without a connection, neither election nor claims can work, and the cause is already reported.
     if link.is_connected() {
         if let Some(ElectionView { trouble: Some(trouble), .. }) = &cluster.election {
-            reasons.push(format!("the leader election does not work: {trouble}"));
+            reasons.push(format!("leader election is failing: {trouble}"));
         }
         if let Some(ClaimsView { trouble: Some(trouble), .. }) = &cluster.claims {
-            reasons.push(format!("cannot claim servers: {trouble}"));
+            reasons.push(format!("cannot claim servers for provisioning in the cluster: {trouble}"));
         }
     }
 
@@ -469,7 +469,7 @@ mod tests {
     #[test]
     fn a_standby_that_could_not_take_over_is_not_ready() {
         let ready = ready(Some("nobody answers for bucket B"));
-        assert_eq!(ready.reasons, ["the leader election does not work: nobody answers for bucket B"]);
+        assert_eq!(ready.reasons, ["leader election is failing: nobody answers for bucket B"]);
         assert!(!ready.ready);
     }
 }

@@ -34,24 +34,25 @@ const SLOW_REHEARSAL_MS: i64 = 125;
 #[derive(Debug, Default, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct ReprovisionRequest {
-    /// Names of the servers. `*` stands for any text.
+    /// Names of the servers. `*` is a wildcard.
     names: Vec<String>,
-    /// All servers that would get something else now, as `diff` shows, and those for which the rules give no configuration.
+    /// All servers with configuration drift, as shown by `diff`, and those for which the rules produce no
+    /// configuration.
     outdated: bool,
     /// With `outdated`: `since_ms` of the first page of a `diff`, whose results are then used. Default: a minute ago.
     since_ms: Option<i64>,
-    /// All servers, including those that are switched off.
+    /// All servers, including those that are offline.
     all: bool,
     /// All servers whose token or certificate expires within this time, such as `7d`.
     #[schema(max_length = 40)]
     expires_within: Option<String>,
     /// All running servers whose expiry date or provisioning.jwt is unknown, such as those of another provisioner.
     expiry_unknown: bool,
-    /// Call servers even if the rehearsal says that they would fail. Their stored facts may be stale.
+    /// Reprovision servers even if their preflight check fails, for example because their stored facts are stale.
     force: bool,
-    /// Only show what the servers would get, how long it takes, and which are left out.
+    /// Only show what would change, how long it would take, and which servers would be skipped.
     dry_run: bool,
-    /// Cancel earlier requests for all servers that have not been called yet.
+    /// Cancel earlier requests for all servers that are still queued.
     cancel: bool,
 }
 
@@ -66,7 +67,8 @@ pub(super) async fn reprovision(
     if choices.into_iter().filter(|is_chosen| *is_chosen).count() != 1 {
         return bad(
             "/names",
-            "give exactly one of `names`, `outdated`, `all`, `expires_within`, `expiry_unknown` and `cancel`",
+            "specify exactly one of `names`, `outdated`, `all`, `expires_within`, \
+             `expiry_unknown` and `cancel`",
         );
     }
 
@@ -128,7 +130,7 @@ fn leave_out_uncompared(operator: &Operator, calls: &mut CallPlan) {
 
         calls.refused += hosts.len();
         calls.plan.left_out.push(LeftOut {
-            reason: format!("{why}, so nothing was compared; see `quartermaster diff`"),
+            reason: format!("{why}, so the configuration could not be compared; see `quartermaster diff`"),
             hosts: hosts.len(),
             examples: hosts.iter().take(MAX_NAMED).map(Identity::to_string).collect(),
         });
@@ -164,7 +166,7 @@ fn reprovision_warning(
 ) -> Option<String> {
     let mut warnings = Vec::new();
     if lacks_census {
-        let warning = "the running servers have not been counted yet, so some may be left out: run this \
+        let warning = "the first fleet scan has not finished, so some servers may be missed: run this \
                        command again later";
         warnings.push(warning.to_owned());
     }
@@ -176,13 +178,14 @@ fn reprovision_warning(
     }
     if unknown > 0 {
         warnings.push(format!(
-            "left out {} for which the result is unknown; see `quartermaster diff`",
+            "skipped {} whose configuration could not be compared; see `quartermaster diff`",
             servers(unknown)
         ));
     }
     if unrehearsed > 0 {
         warnings.push(format!(
-            "{unrehearsed} of the servers are only rehearsed before their call; `quartermaster diff` does it now"
+            "the preflight check for {unrehearsed} of the servers will only run just before reprovisioning; to \
+             run it now, use `quartermaster diff`"
         ));
     }
 
@@ -194,7 +197,7 @@ fn reprovision_warning(
 fn count_unknown(operator: &Operator, selected: usize) -> Result<usize, OperateError> {
     let summary = operator.rollout.outlook.summary();
     if summary.unknown > 0 && summary.same + selected == 0 {
-        let state = "unable to tell who is out of date, because no server could be compared: see \
+        let state = "unable to determine which servers are outdated, because no server could be compared: see \
                      `quartermaster diff`, or use --all";
         return Err(OperateError::not_now(state));
     }
@@ -202,7 +205,7 @@ fn count_unknown(operator: &Operator, selected: usize) -> Result<usize, OperateE
 }
 
 fn may_be_lost(why: &str) -> String {
-    format!("a failover may lose this request: {why}")
+    format!("this request may be lost in a failover: {why}")
 }
 
 async fn select(operator: &Operator, request: ReprovisionRequest) -> Result<Selection, OperateError> {
@@ -239,12 +242,12 @@ pub(super) struct ProgressRequest {
     request: i64,
 }
 
-/// How far the hosts of one `reprovision` are.
+/// Progress of one reprovision request.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub struct ProgressReport {
     /// Identity of the instance.
     pub instance: String,
-    /// Null if another instance calls the hosts back.
+    /// Null if another instance reprovisions the hosts.
     pub progress: Option<CallProgress>,
 }
 
@@ -294,7 +297,8 @@ fn not_known(names: &[String]) -> String {
     let quoted: Vec<_> = names.iter().take(MAX_NAMED).map(|name| format!("`{name}`")).collect();
     let more = if names.len() > MAX_NAMED { ", …" } else { "" };
     format!(
-        "no server is known as {}{more}. Use the full names of running servers, as `quartermaster hosts` shows them",
+        "no known server matches {}{more}. Use the full names of running servers, as `quartermaster \
+         hosts` shows them",
         quoted.join(", ")
     )
 }

@@ -191,21 +191,21 @@ impl RequestField {
         match (&self.kind, value) {
             (FieldKind::Number { least, most }, value) => match value.as_u64() {
                 Some(number) if (*least..=*most).contains(&number) => Ok(()),
-                _ => Err(format!("it must be a whole number from {least} to {most}")),
+                _ => Err(format!("the value must be a whole number from {least} to {most}")),
             },
             (FieldKind::Text { most }, Value::String(text)) if text.chars().count() > *most => {
-                Err(format!("it has more than {most} characters"))
+                Err(format!("the value has more than {most} characters"))
             }
             (FieldKind::Text { .. }, Value::String(_)) | (FieldKind::Flag, Value::Bool(_)) => Ok(()),
-            (FieldKind::Flag, other) => Err(format!("it must be true or false but is {}", kind(other))),
+            (FieldKind::Flag, other) => Err(format!("the value must be true or false but is {}", kind(other))),
             (FieldKind::List, Value::Array(items)) if items.iter().all(Value::is_string) => Ok(()),
-            (FieldKind::List, _) => Err("it must be a list of strings".to_owned()),
+            (FieldKind::List, _) => Err("the value must be a list of strings".to_owned()),
             (FieldKind::Choice(values), Value::String(text)) => {
                 // Values of earlier releases are still accepted, although the schema doesn't list them.
                 let is_valid = values.contains(text) || hidden_values(&self.name).any(|old| old == text);
-                if is_valid { Ok(()) } else { Err(format!("it must be one of {}", values.join(", "))) }
+                if is_valid { Ok(()) } else { Err(format!("the value must be one of {}", values.join(", "))) }
             }
-            (_, other) => Err(format!("it must be a string but is {}", kind(other))),
+            (_, other) => Err(format!("the value must be a string but is {}", kind(other))),
         }
     }
 }

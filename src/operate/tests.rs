@@ -210,8 +210,8 @@ fn what_a_retry_by_cause_did_is_said_in_numbers() {
     let says = |hosts, undecided| retry_summary(RetriedHosts { hosts, undecided, unfinished: false });
     assert_eq!(says(12, 0), "12 servers are being retried");
     assert_eq!(says(1, 1), "1 server is being retried; 1 needs your decision: retry or forget it by name");
-    assert_eq!(says(0, 3), "no server is retried; 3 need your decision: retry or forget each by name");
-    assert_eq!(says(0, 0), "no server fails for this cause");
+    assert_eq!(says(0, 3), "no server is being retried; 3 need your decision: retry or forget each by name");
+    assert_eq!(says(0, 0), "no server is failing with this cause");
     assert_eq!(
         retry_summary(RetriedHosts { hosts: 1000, undecided: 0, unfinished: true }),
         "1000 servers are being retried; there may be more, because the instance was too busy: try again"

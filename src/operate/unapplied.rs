@@ -47,11 +47,11 @@ fn changed_provider(provider: &ProviderHandle, instance: &str) -> Option<(String
     let name = provider.name();
     let who =
         if name == HELPER_PROVIDER { "the helper".to_owned() } else { format!("the provider `{name}` in") };
-    let summary = format!("{who} {path} has changed, and is not loaded on {instance}");
+    let summary = format!("{who} {path} has changed, but {instance} has not loaded the new version");
 
     Some(match reload_error(provider) {
         Some(error) => (format!("{summary}: {error}"), format!("run `quartermaster check`, and {RESTART}")),
-        None => (summary, format!("{RESTART}; a `retry` or a `reprovision` of any server also loads it")),
+        None => (summary, format!("{RESTART}; a `retry` or a `reprovision` of any server also loads the new version")),
     })
 }
 

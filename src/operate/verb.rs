@@ -243,7 +243,7 @@ impl Verb {
         for field in &self.fields {
             let checked = match fields.get(&field.name) {
                 Some(value) => field.check(value),
-                None if field.is_required => Err("it is missing".to_owned()),
+                None if field.is_required => Err("this field is missing".to_owned()),
                 None => Ok(()),
             };
             if let Err(what) = checked {
@@ -258,7 +258,7 @@ impl Verb {
         let what = match near(name, names.clone().rev()) {
             Some(known) => format!("unknown field: did you mean `{known}`?"),
             None if self.fields.is_empty() => "unknown field: this request has no fields".to_owned(),
-            None => format!("unknown field; known: {}", names.collect::<Vec<_>>().join(", ")),
+            None => format!("unknown field; valid fields: {}", names.collect::<Vec<_>>().join(", ")),
         };
 
         let name: String = name.chars().take(MAX_QUOTED_NAME).collect();

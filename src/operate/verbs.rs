@@ -47,7 +47,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
         Verb { is_command: false, ..Verb::query("ping", "Show name and version of the instance", &[], ping) },
         Verb::query(
             "status",
-            "Show run state, broker connection, servers by state, failures and internal parts",
+            "Show the health of the fleet, its problems and their fixes",
             &["/status"],
             status,
         ),
@@ -61,19 +61,19 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
                 overview,
             )
         },
-        Verb::query("hosts", "Show servers, ordered by name", &["/hosts"], hosts),
+        Verb::query("hosts", "List servers, ordered by name", &["/hosts"], hosts),
         Verb::query("host", "Show the state and history of one server", &["/hosts/{name}"], host),
         Verb::query("config", "Show the active configuration, without secrets", &[], config),
         Verb::change(
             "pause",
-            "Stop provisioning until `resume`; steps under way end at the next safe point",
+            "Pause provisioning and renewal until `resume`",
             &["/pause"],
             Some(Button { place: ButtonPlace::Running, label: "Pause", class: "danger", needs_reason: true }),
             pause,
         ),
         Verb::change(
             "resume",
-            "End an operator's pause, or else an automatic one, and look for new servers",
+            "End a manual pause or, if there is none, an automatic one",
             &["/resume"],
             Some(Button {
                 place: ButtonPlace::Paused,
@@ -88,7 +88,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
             one_of: &["instance", "all"],
             ..Verb::change(
                 "drain",
-                "Finish the servers in progress, then stop the process with exit code 0",
+                "Finish the servers in progress, then exit with code 0",
                 &[],
                 None,
                 drain,
@@ -96,11 +96,11 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
         },
         Verb::change(
             "discover",
-            "Start a discovery now",
+            "Discover servers in provisioning mode now",
             &["/discover"],
             Some(Button {
                 place: ButtonPlace::Running,
-                label: "Look for servers now",
+                label: "Discover servers now",
                 class: "",
                 needs_reason: false,
             }),
@@ -110,7 +110,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
             one_of: &["name", "cause"],
             ..Verb::change(
                 "retry",
-                "Retry one server now, whatever it waits for, or all that fail with one cause",
+                "Retry one server now, or all that fail with the same cause",
                 &["/hosts/{name}/retry", "/failures/{cause}/retry"],
                 Some(Button {
                     place: ButtonPlace::NotServing { done: "The server is being retried." },
@@ -125,11 +125,11 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
             one_of: &["names", "outdated", "all", "expires_within", "expiry_unknown", "cancel"],
             ..Verb::change(
                 "reprovision",
-                "Call running servers back and provision them again, at the rate of `renewal.rate`",
+                "Provision running servers again, limited by `renewal.rate`",
                 &["/reprovision"],
                 Some(Button {
                     place: ButtonPlace::InService {
-                        done: "The server will be called back and provisioned again.",
+                        done: "The server will be reprovisioned.",
                     },
                     label: "Reprovision…",
                     class: "primary",
@@ -142,25 +142,26 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
             is_command: false,
             ..Verb::query(
                 "progress",
-                "Show how far the servers of one `reprovision` are",
+                "Show the progress of a reprovision request",
                 &["/progress"],
                 progress,
             )
         },
         Verb::change(
             "reject",
-            "Shut down the machine in provisioning mode that has the name of a running server",
+            "Shut down a new machine that uses a running server's name",
             &["/hosts/{name}/reject"],
             None,
             reject,
         ),
         Verb::change(
             "forget",
-            "Forget a server and its history, or all servers that match a pattern, a state and a cause",
+            "Delete the records and history of one or more servers",
             &["/hosts/{name}/forget"],
             Some(Button {
                 place: ButtonPlace::Host {
-                    done: "The server and its history were removed. If it still waits, the next discovery adds it again.",
+                    done: "The server and its history were removed. If the server is still in provisioning \
+                        mode, the next discovery adds it again.",
                 },
                 label: "Forget",
                 class: "danger",
@@ -208,9 +209,9 @@ struct RetryRequest {
 struct PingReply {
     /// Identity of the instance.
     instance: String,
-    /// Site of the instance. May be empty.
+    /// Deployment name (`site`) of the instance. May be empty.
     site: String,
-    /// Version of the program.
+    /// Version of Quartermaster.
     version: &'static str,
     /// `leading`, `sharing` (works together with other instances), `standby`, `paused` or `draining`.
     role: String,
@@ -222,13 +223,13 @@ pub struct StatusReply {
     /// Status of the instance.
     #[serde(flatten)]
     pub status: StatusReport,
-    /// Longest waiting host, slowest step, and failures by cause. Null if the responsible part of the instance does not
-    /// respond.
+    /// Longest waiting host, slowest step, and failures by cause. Null if the internal component that tracks hosts
+    /// does not respond.
     pub overview: Option<FleetOverview>,
     /// Status of the other instances that have answered. Only in the HTTP API of a cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<StatusReport>,
-    /// The verdict on this instance and `others`. Null for instances of version 0.2.0 and earlier.
+    /// The health summary of this instance and `others`. Null for instances of version 0.2.0 and earlier.
     #[serde(default)]
     pub verdict: Option<FleetVerdict>,
 }
@@ -258,7 +259,7 @@ pub struct HostsReport {
     /// select. Missing if `names` has only patterns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spellings: Option<Vec<String>>,
-    /// Whether rules decide what servers get. The cause and the step `helper` then stand for them.
+    /// True if rules produce the configuration. The cause and the step `helper` then refer to the rules.
     #[serde(default)]
     pub has_rules: bool,
 }
@@ -276,28 +277,29 @@ pub struct HostReport {
     pub running: Option<ExplainedAttempt>,
     /// Finished attempts, oldest first. Old attempts are deleted.
     pub history: Vec<ExplainedAttempt>,
-    /// Its version and facts, and what it was sent. Null if they are not known.
+    /// The server's version and facts, and the configuration it received. Null if they are not known.
     #[serde(default)]
     pub details: Option<ServerDetails>,
-    /// What it would get if it were called back, as last rehearsed. Null unless it has been configured.
+    /// Result of the last preflight check. Null unless the server has been provisioned.
     #[serde(default)]
     pub rehearsal: Option<Rehearsal>,
-    /// It can be renewed if all of these are true. Empty unless it has been configured, and the instance has the login `fleet`.
+    /// The server can be renewed if all of these are true. Empty unless the server has been provisioned and the
+    /// instance has a fleet connection.
     #[serde(default)]
     pub conditions: Vec<RenewalCondition>,
-    /// Fingerprint of the SSH host key that it proved when it was last provisioned. Null if it proved none.
+    /// Fingerprint of the SSH host key that was verified at the last provisioning. Null if none was verified.
     #[serde(default)]
     pub proven_key: Option<String>,
-    /// After which failures it can be put back, and what it lacks for that. Null without `renewal.put_back`.
+    /// Which failed renewals can be rolled back, and what limits the rollback. Null without `renewal.put_back`.
     #[serde(default)]
     pub protection: Option<String>,
-    /// Null unless it has started with a wrong clock within the last day, and has not answered since.
+    /// Null unless the server started with clock skew within the last day, and has not responded since.
     #[serde(default)]
     pub clock_skew: Option<ClockSkew>,
     /// True if the machine that is pending under this name was removed, or may have been.
     #[serde(default)]
     pub removed: bool,
-    /// Whether rules decide what servers get. The cause and the step `helper` then stand for them.
+    /// True if rules produce the configuration. The cause and the step `helper` then refer to the rules.
     #[serde(default)]
     pub has_rules: bool,
 }
@@ -342,7 +344,7 @@ fn with_conditions(operator: &Operator, query: HostQuery) -> HostQuery {
 /// Refuses names and patterns that no server can match, as `diff` does.
 fn check_names(names: &[String]) -> Result<(), OperateError> {
     if names.len() > MAX_NAMES {
-        return bad("/names", format!("it has more than {MAX_NAMES} names: use a pattern such as `web*`"));
+        return bad("/names", format!("the list has more than {MAX_NAMES} names: use a pattern such as `web*`"));
     }
     Selection::among(&BTreeSet::new(), names).map(drop)
 }
@@ -504,17 +506,18 @@ async fn retry(
             let is_of_running = retried.hosts == 0 && RehearsalReason::from_name(&cause).is_some();
             let warning = is_of_running.then(|| {
                 format!(
-                    "`{cause}` is a reason of running servers, and a retry only reaches servers in provisioning \
-                     mode. To rehearse them again, run `quartermaster diff`"
+                    "`{cause}` is a preflight check result of running servers, but `retry` only applies to \
+                     servers in provisioning mode. To repeat the preflight checks, run `quartermaster diff`"
                 )
             });
             Ok(ChangeEffect { warning, retried: Some(retried), ..(retried.hosts > 0).into() })
         }
-        (None, Some(_)) => bad("/cause", "it is empty"),
+        (None, Some(_)) => bad("/cause", "the value is empty"),
         (None, None) => {
-            bad("/name", "it is missing: name a server, or give a `cause` for all that fail with it")
+            bad("/name", "this field is missing: specify a server name, or a `cause` to retry all servers that \
+                fail with it")
         }
-        (Some(_), Some(_)) => bad("/cause", "give either `name` or `cause`"),
+        (Some(_), Some(_)) => bad("/cause", "specify either `name` or `cause`"),
     }
 }
 
@@ -534,7 +537,7 @@ async fn retry_host(operator: &Operator, name: String) -> Result<ChangeEffect, O
 
     let warning = serves.then(|| {
         format!(
-            "{name} was last seen serving, and a retry only reaches servers in provisioning mode. \
+            "{name} was last seen in service, but `retry` only applies to servers in provisioning mode. \
              To provision it again, run `quartermaster reprovision {name} --reason REASON`"
         )
     });

@@ -28,19 +28,19 @@ pub const CONDITION_REASONS: [&str; 15] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ConditionKind {
-    /// The host would obey the call.
+    /// The server accepts reprovision requests.
     Obeys,
-    /// It can return to provisioning mode.
+    /// The server can reach the provisioning broker with its provisioning.jwt.
     Returns,
-    /// The site has a usable reply for it.
+    /// The rules or the helper produce a usable configuration for the server.
     Decided,
-    /// It can get credentials that last longer.
+    /// Credentials with a later expiry can be signed for the server.
     Signed,
-    /// Its steps resolve.
+    /// The provider steps are valid for the server.
     Steps,
-    /// Its last attempt did not fail.
+    /// The server's last provisioning attempt succeeded.
     LastAttempt,
-    /// A condition of a later version.
+    /// A condition from a newer release.
     #[serde(other)]
     Other,
 }
@@ -48,13 +48,13 @@ pub enum ConditionKind {
 impl ConditionKind {
     pub const fn statement(self) -> &'static str {
         match self {
-            Self::Obeys => "it would obey the call",
-            Self::Returns => "it can return",
-            Self::Decided => "the site decides for it",
-            Self::Signed => "its credentials can be signed",
-            Self::Steps => "its steps resolve",
-            Self::LastAttempt => "its last attempt did not fail",
-            Self::Other => "a condition of a later version holds",
+            Self::Obeys => "Accepts reprovision requests",
+            Self::Returns => "Can reach the provisioning broker",
+            Self::Decided => "Rules produce a configuration",
+            Self::Signed => "Credentials can be signed",
+            Self::Steps => "Provider steps are valid",
+            Self::LastAttempt => "Last provisioning succeeded",
+            Self::Other => "Condition from a newer release",
         }
     }
 
@@ -84,15 +84,15 @@ impl ConditionKind {
     }
 }
 
-/// Whether a condition holds.
+/// Whether a condition is met.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ConditionStatus {
     /// There is a known obstacle.
     False,
-    /// Evidence is missing.
+    /// The condition could not be checked.
     Unknown,
-    /// There is evidence for it.
+    /// The condition was checked and is met.
     True,
 }
 
@@ -109,15 +109,15 @@ impl ConditionStatus {
 /// One condition for the renewal of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RenewalCondition {
-    /// What it is about.
+    /// Which condition this is.
     pub kind: ConditionKind,
-    /// Whether it holds.
+    /// Whether the condition is met.
     pub status: ConditionStatus,
-    /// Name of the evidence, of the obstacle, or of what is missing.
+    /// Machine-readable reason for the status.
     pub reason: String,
-    /// The same in words.
+    /// The reason as text.
     pub detail: String,
-    /// What to do. Empty if it holds.
+    /// The fix. Empty if the condition is met.
     pub remedy: String,
     /// Time of the observation, Unix time in seconds. Null if there is none.
     pub observed: Option<i64>,
@@ -128,9 +128,9 @@ pub struct RenewalCondition {
 pub struct ConditionGap {
     /// Number of hosts.
     pub hosts: usize,
-    /// Name of the first of them.
+    /// Name of the first of these hosts.
     pub example: String,
-    /// Its condition.
+    /// The condition of that host.
     pub condition: RenewalCondition,
 }
 

@@ -85,7 +85,7 @@ fn arguments_of(line: &str, width: usize) -> Vec<String> {
 /// The program's commands under the headings of its examples.
 fn groups<'a>(command: &Command, examples: &'a str) -> Vec<(&'a str, Vec<Command>)> {
     let mut left: Vec<Command> = command.get_subcommands().cloned().collect();
-    left.push(Command::new("help").about("Explain a command"));
+    left.push(Command::new("help").about("Print the help of a command"));
 
     let mut groups = Vec::new();
     let mut sections = examples.trim_start_matches("# ").split("\n# ").peekable();

@@ -71,13 +71,13 @@ pub enum AnyCommand<P: Subcommand> {
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(next_help_heading = "Global options")]
 pub struct LogArgs {
-    /// Log everything useful when looking for a fault
+    /// Enable debug logging
     #[arg(long, global = true, overrides_with = "no_debug")]
     pub debug: bool,
     /// Undo --debug
     #[arg(long, global = true, overrides_with = "debug", hide = true)]
     pub no_debug: bool,
-    /// Log as text or json [default: json in a file, text elsewhere]
+    /// Log format: text or json [default: json in a file, text elsewhere]
     #[arg(long, global = true, value_name = "FORMAT", hide_possible_values = true)]
     pub log_format: Option<LogFormat>,
 }
@@ -111,10 +111,10 @@ pub fn start<P: Program>() -> ExitCode {
 fn forbid_core_files() {
     let limit = Rlimit { current: Some(1), maximum: Some(1) };
     if let Err(error) = setrlimit(Resource::Core, limit) {
-        tracing::warn!(%error, "could not limit core files");
+        tracing::warn!(%error, "could not limit the size of core dumps");
     }
     if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
-        tracing::warn!(%error, "could not disable core files");
+        tracing::warn!(%error, "could not disable core dumps");
     }
 }
 
@@ -208,13 +208,13 @@ pub fn definition<P: Program>() -> clap::Command {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct CompletionsArgs {
-    /// The shell
+    /// Shell to generate the script for
     pub shell: Shell,
 }
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ManArgs {
-    /// Write one page for each command into this folder instead of printing the main one
+    /// Write one page per command to this directory instead of printing the main page
     #[arg(long, value_name = "DIR")]
     pub dir: Option<PathBuf>,
     /// Print the help of all commands as one Markdown page
@@ -230,7 +230,7 @@ fn completions(args: &CompletionsArgs, program: &str, out: &mut Out) -> Exit {
         .map(|shell| shell.write_registration("COMPLETE", program, program, program, &mut script));
 
     if !matches!(written, Some(Ok(()))) {
-        say(&format!("error: there is no completion for {shell}\n"));
+        say(&format!("error: completion is not available for the shell {shell}\n"));
         return Exit::Failure;
     }
 

@@ -84,7 +84,8 @@ fn invite_remarks(replies: &InstanceReplies) -> Vec<String> {
         let InvitationView { id, name, uses, expires, .. } = invitation;
         let machines = if uses == 1 { "1 machine".to_owned() } else { format!("{uses} machines") };
         lines.push(format!(
-            "invitation {id} admits {machines} as {name} until {}; they need it as /etc/choria/invitation.json",
+            "invitation {id} admits {machines} as {name} until {}; install this join token as \
+             /etc/choria/invitation.json on each machine",
             rfc3339(expires)
         ));
     }
@@ -98,8 +99,8 @@ fn invite_remarks(replies: &InstanceReplies) -> Vec<String> {
 fn invitations_remarks(replies: &InstanceReplies) -> Vec<String> {
     let sizes = readable::<InvitationsReport>(replies).map(|report| (report.total, report.invitations.len()));
     match sizes.max() {
-        Some((0, _)) => vec!["no invitation is valid".to_owned()],
-        Some((total, shown)) if shown < total => vec![format!("{shown} of {total} invitations")],
+        Some((0, _)) => vec!["there are no valid invitations".to_owned()],
+        Some((total, shown)) if shown < total => vec![format!("showing {shown} of {total} invitations")],
         _ => Vec::new(),
     }
 }
@@ -108,9 +109,10 @@ fn invitations_remarks(replies: &InstanceReplies) -> Vec<String> {
 fn removed_remarks(replies: &InstanceReplies) -> Vec<String> {
     let sizes = readable::<RemovedReport>(replies).map(|report| (report.total, report.machines.len()));
     match sizes.max() {
-        Some((0, _)) => vec!["no removed machine matches".to_owned()],
+        Some((0, _)) => vec!["no removed machines found".to_owned()],
         Some((total, shown)) if shown < total => {
-            vec![format!("the latest {shown} of {total} machines; a pattern shows others")]
+            vec![format!("showing the latest {shown} of {total} removed machines; pass a name \
+                pattern to find others")]
         }
         _ => Vec::new(),
     }
@@ -132,8 +134,8 @@ pub(super) fn machine(out: &mut String, host: &HostView, is_removed: bool) {
     let Some(machine) = &host.machine else { return };
 
     let _ = match &machine.key {
-        Some(key) => writeln!(out, "  the name belongs to the machine {key}"),
-        None => writeln!(out, "  the name is not bound to a machine"),
+        Some(key) => writeln!(out, "  the name is bound to the host key {key}"),
+        None => writeln!(out, "  the name is not bound to a host key"),
     };
     if !machine.labels.is_empty() {
         let _ = writeln!(out, "  labels: {}", labels(&machine.labels));
@@ -144,7 +146,8 @@ pub(super) fn machine(out: &mut String, host: &HostView, is_removed: bool) {
         let _ = writeln!(out, "  key of the pending machine: {key}");
         let _ = writeln!(
             out,
-            "  it may be a machine that was removed: read docs/admission.md#remove-machines before you accept it"
+            "  the pending machine may have been removed earlier: read docs/admission.md#remove-machines before \
+             you accept it"
         );
     } else if let Some(command) = host.accept_command() {
         let _ = writeln!(out, "  if the pending machine is yours: {command}");

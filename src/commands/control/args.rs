@@ -33,41 +33,41 @@ use crate::operate::{
 #[derive(Debug, Clone, Default, clap::Args)]
 #[command(
     next_help_heading = "Connection options",
-    after_help = "It succeeds if every instance that was asked did it."
+    after_help = "The command succeeds only if it succeeds on every instance that it was sent to."
 )]
 pub struct AccessArgs {
     /// Broker to connect to: nats://host:port or tls://host:port, several separated by commas
     #[arg(long, value_name = "URL", env = "QUARTERMASTER_SERVER")]
     pub server: Option<String>,
-    /// NATS credentials file to log in with
+    /// NATS credentials file for the broker
     #[arg(long, value_name = "FILE", requires = "server", env = "QUARTERMASTER_CREDS")]
     pub creds: Option<PathBuf>,
-    /// User name to log in with
+    /// User name for the broker
     #[arg(long, value_name = "NAME", requires = "server", requires = "password_file")]
     pub user: Option<String>,
-    /// File with the password of that user
+    /// File that contains the password for --user
     #[arg(long, value_name = "FILE", requires = "user")]
     pub password_file: Option<PathBuf>,
-    /// CA certificates to verify the broker, PEM [default: those of this machine]
+    /// CA certificates to verify the broker, PEM [default: the system's CAs]
     #[arg(long, value_name = "FILE", requires = "server")]
     pub tls_ca: Option<PathBuf>,
     /// Client certificate, PEM
     #[arg(long, value_name = "FILE", requires = "tls_key", requires = "tls_ca")]
     pub tls_cert: Option<PathBuf>,
-    /// Its private key, PEM
+    /// Private key for --tls-cert, PEM
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     pub tls_key: Option<PathBuf>,
-    /// Use the login of the instance with this YAML configuration file [default, without --server: that of
-    /// `init` in this folder, else the packaged service's]
+    /// Connect with the credentials in this YAML configuration file [default, without --server: the file that
+    /// `init` created in the current directory, else the packaged service's]
     #[arg(long, value_name = "FILE", conflicts_with = "server")]
     pub config: Option<PathBuf>,
-    /// Its Choria client configuration file [default: the user's or the system's]
+    /// Choria client configuration file for --config [default: the user's or the system's]
     #[arg(long, value_name = "FILE", requires = "config")]
     pub choria_config: Option<PathBuf>,
-    /// Prefix of the subjects [default: quartermaster, or the one in the configuration]
+    /// NATS subject prefix [default: quartermaster, or the one in the configuration]
     #[arg(long, value_name = "SUBJECT")]
     pub prefix: Option<String>,
-    /// Only this instance, by its identity [default: all]
+    /// Send the command only to the instance with this identity [default: all]
     #[arg(long, value_name = "NAME", help_heading = Resettable::Reset, add = ArgValueCompleter::new(complete_instances))]
     pub instance: Option<String>,
     /// Timeout for the connection, and for responses
@@ -80,7 +80,7 @@ pub struct AccessArgs {
 
 fn time(text: &str) -> Result<Duration, String> {
     match parse_duration(text) {
-        Ok(Duration::ZERO) => Err("it must be greater than zero".to_owned()),
+        Ok(Duration::ZERO) => Err("the duration must be greater than zero".to_owned()),
         Ok(time) => Ok(time),
         Err(error) => Err(error.to_string()),
     }
@@ -89,10 +89,10 @@ fn time(text: &str) -> Result<Duration, String> {
 /// Arguments of `watch`.
 #[derive(Debug, Clone, clap::Args)]
 pub struct WatchArgs {
-    /// Name of the server [default: show what instances are doing]
+    /// Name of the server [default: show the status of all instances]
     #[arg(add = ArgValueCompleter::new(complete_servers))]
     pub name: Option<String>,
-    /// Time between two looks
+    /// Refresh interval
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = time)]
     pub every: Duration,
     /// The connection.
@@ -251,7 +251,7 @@ fn argument(field: &'static RequestField) -> Arg {
 
     match name {
         "who" => {
-            let help = "Your name, for the log and the audit file [default: user name and host name]";
+            let help = "Your name, for the log and the audit log [default: user name and host name]";
             arg.long(name).help(help).required(false)
         }
         // The command asks for as many pages as needed.
@@ -259,7 +259,7 @@ fn argument(field: &'static RequestField) -> Arg {
             .long("limit")
             .alias(name)
             .value_name("NUMBER")
-            .help("Maximum number of servers of each instance; 0 = all [default: 100]"),
+            .help("Maximum number of servers per instance; 0 = all [default: 100]"),
         "why" => arg.long("reason").alias(name).value_name("TEXT"),
         "expires_within" | "valid_for" => arg.long(field.option.as_str()).value_name("TIME"),
         _ => arg.long(field.option.as_str()),

@@ -52,7 +52,8 @@ impl InstanceReply {
     /// The error for a reply that this program can't read.
     pub fn unreadable(instance: &str, why: impl std::fmt::Display) -> Self {
         let message = format!(
-            "its reply cannot be read: {why}; use the same version of `quartermaster` as the instance"
+            "the instance's reply cannot be parsed: {why}; use the same version of `quartermaster` \
+             as the instance"
         );
         let error = ErrorBody { code: UNREADABLE.to_owned(), status: 502, message, at: None };
         Self { instance: instance.to_owned(), body: Err(error) }
@@ -101,8 +102,9 @@ impl InstanceReplies {
         }
         let Some(first) = self.replies.first() else { return };
 
-        let message = "the request was not accepted, because the instance that calls servers back did not answer. \
-                       Repeat it for all instances; after a failure, another one takes over in about a minute";
+        let message = "the request was not accepted, because the instance that reprovisions servers did not \
+            respond. Run the command again without --instance; if that instance has failed, another one takes \
+            over in about a minute";
         let error =
             ErrorBody { code: "not_now".to_owned(), status: 409, message: message.to_owned(), at: None };
         self.replies.push(InstanceReply { instance: first.instance.clone(), body: Err(error) });
@@ -185,7 +187,7 @@ impl<'a> Instances<'a> {
             Some(key) => {
                 let inbox = format!("{REPLIES}.{}", uuid::Uuid::new_v4().simple());
                 let sealed = key.seal_request(&inbox, verb, instance, fields);
-                let body = sealed.ok_or_else(|| AskFault::Broker("it could not be encrypted".to_owned()))?;
+                let body = sealed.ok_or_else(|| AskFault::Broker("the request could not be encrypted".to_owned()))?;
                 (inbox, body)
             }
             None => (client.new_inbox(), Value::from(fields).to_string().into_bytes()),
@@ -259,9 +261,9 @@ impl<'a> Instances<'a> {
         let replies = self.request(Some(instance), verb, fields.clone(), self.access.timeout + extra).await;
         let reply = replies.map_err(|fault| failed(fault.to_string()))?.replies.pop();
 
-        let body = reply.ok_or_else(|| failed("it did not answer".to_owned()))?.body;
+        let body = reply.ok_or_else(|| failed("the instance did not respond".to_owned()))?.body;
         let body = body.map_err(|error| failed(error.message))?;
-        serde_json::from_value(body).map_err(|error| failed(format!("its reply cannot be read: {error}")))
+        serde_json::from_value(body).map_err(|error| failed(format!("the instance's reply cannot be parsed: {error}")))
     }
 
     /// Sends a request to one instance, or to all, and collects the replies. A request to all instances is
@@ -302,7 +304,7 @@ impl<'a> Instances<'a> {
         let mut last_heard = Instant::now();
         let mut replies: Vec<InstanceReply> = Vec::new();
         let mut present: BTreeSet<String> = BTreeSet::new();
-        let mut why_nobody = "no response in time";
+        let mut why_nobody = "the request timed out";
 
         loop {
             let all_known_replied = present.iter().all(|name| has_replied(&replies, name));
@@ -315,10 +317,11 @@ impl<'a> Instances<'a> {
                 () = tokio::time::sleep_until(until) => break,
                 Some(message) = messages.next() => {
                     if message.status == Some(StatusCode::NO_RESPONDERS) {
-                        return Err(AskFault::Nobody("no instance is running with this prefix or name"));
+                        return Err(AskFault::Nobody("no instance is running with this subject prefix or instance name"));
                     }
                     let Some(reply) = self.open(&message) else {
-                        why_nobody = "none accepts your control.key; you were removed, or their operators.json is outdated";
+                        why_nobody = "your control.key was not accepted, because your access was removed or \
+                            operators.json on the instances is outdated";
                         continue;
                     };
                     replies.push(reply.unwrap_or_else(|why| {
@@ -425,9 +428,9 @@ pub(super) fn has_replied(replies: &[InstanceReply], instance: &str) -> bool {
 
 /// Parses a reply. The error says why it is not a reply of an instance.
 fn read(payload: &[u8], is_error: bool) -> Result<InstanceReply, String> {
-    let body: Value = serde_json::from_slice(payload).map_err(|error| format!("it is not JSON: {error}"))?;
+    let body: Value = serde_json::from_slice(payload).map_err(|error| format!("invalid JSON: {error}"))?;
     let instance =
-        body.get("instance").and_then(Value::as_str).ok_or("it has no member `instance`")?.to_owned();
+        body.get("instance").and_then(Value::as_str).ok_or("the field `instance` is missing")?.to_owned();
 
     if !is_error {
         return Ok(InstanceReply { instance, body: Ok(body) });

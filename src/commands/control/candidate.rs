@@ -29,9 +29,10 @@ use crate::config::{HelperProtocol, SystemContext};
 /// Bytes that Linux reads of a program's first line.
 const FIRST_LINE: u64 = 256;
 
-const PROVIDER_NEEDS_CONFIG: &str = "the helper failed for every server that it was tried for. Like the helper in \
-    use, it was run once for each server, and not as a provider. If it is a provider, copy provisioner.yaml, name it \
-    in `helper` without a wrapper, set `helper_protocol: provider`, and repeat this command with `--config COPY`";
+const PROVIDER_NEEDS_CONFIG: &str = "the new helper failed for every server. Like the current helper, it was \
+    run once per server, and not as a provider. If the new helper is a provider, copy provisioner.yaml, set \
+    `helper` to its command without a wrapper, set `helper_protocol: provider`, and repeat this command with \
+    `--config COPY`";
 
 pub(super) struct Candidate {
     pub config: Arc<Config>,
@@ -52,9 +53,10 @@ impl Candidate {
         table: Option<&Path>,
         system: &SystemContext<'_>,
     ) -> Result<Self, String> {
-        let config = valid(config, "other rules need", system)?;
+        let config = valid(config, "--rules and --table need", system)?;
         let path =
-            path.or(config.rules.as_deref()).ok_or("this site has a helper, so --table needs --rules")?;
+            path.or(config.rules.as_deref()).ok_or("--table needs --rules, because this deployment uses a \
+                helper instead of rules")?;
         let table = table.map(|table| system.cwd.join(table));
 
         let (rules, faults) = settings::open_rules(&config, path, table.as_deref());
@@ -63,7 +65,7 @@ impl Candidate {
         }
 
         let rules =
-            rules.ok_or_else(|| format!("the rules in {} or their table have errors", path.display()))?;
+            rules.ok_or_else(|| format!("the rules in {} or their lookup table have errors", path.display()))?;
         Ok(Self {
             config,
             rules: Some(Arc::new(rules)),
@@ -80,14 +82,14 @@ impl Candidate {
         command: &str,
         system: &SystemContext<'_>,
     ) -> Result<Self, String> {
-        let config = valid(config, "another helper needs", system)?;
+        let config = valid(config, "--helper needs", system)?;
         if !config.helper_dry_run {
-            return Err("--helper runs it for each server, so the configuration must allow that with \
+            return Err("--helper runs the helper once for every server, which the configuration must allow with \
                         `helper_dry_run: true`; see docs/helpers.md#dry-runs"
                 .to_owned());
         }
 
-        let words = shell::split(command).map_err(|error| format!("--helper cannot be read: {error}"))?;
+        let words = shell::split(command).map_err(|error| format!("the command in --helper cannot be parsed: {error}"))?;
         let given = HelperWords(words);
         let names_wrapper = given.wrapper().is_some();
         let (whole, protocol) = as_on_site(given, &config);
@@ -95,7 +97,7 @@ impl Candidate {
             !names_wrapper && (protocol == HelperProtocol::Exec || whole.wrapper().is_some());
 
         let HelperWords(words) = whole;
-        let (program, arguments) = words.split_first().ok_or("--helper has no program")?;
+        let (program, arguments) = words.split_first().ok_or("--helper is empty: specify the command to run")?;
 
         let mut runs = settings::helper(&config);
         runs.program.clone_from(program);
@@ -198,7 +200,7 @@ fn valid(
     needs: &str,
     system: &SystemContext<'_>,
 ) -> Result<Arc<Config>, String> {
-    let config = config.ok_or_else(|| format!("{needs} the site's configuration: use --config"))?;
+    let config = config.ok_or_else(|| format!("{needs} the provisioner's configuration file: pass it with --config"))?;
 
     match load(&config.yaml_file, Some(&config.choria_file), system).faults.errors().next() {
         Some(error) => Err(format!("{needs} a valid configuration: {error}")),

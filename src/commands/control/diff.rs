@@ -39,16 +39,16 @@ const BATCH_SIZE: usize = 1024;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct DiffArgs {
-    /// Try these rules instead of those in use
+    /// Preview these rules instead of the active ones
     #[arg(long, value_name = "FILE", conflicts_with = "server")]
     rules: Option<PathBuf>,
-    /// Try this table instead of the one in `lookup.file`
+    /// Preview this lookup table instead of the one in `lookup.file`
     #[arg(long, value_name = "FILE", conflicts_with = "server")]
     table: Option<PathBuf>,
-    /// Try this helper, with its arguments, instead of the one in use, in the same wrapper; needs `helper_dry_run`
+    /// Preview this helper command instead of the active one, in the same wrapper; needs `helper_dry_run`
     #[arg(long, value_name = "COMMAND", conflicts_with_all = ["server", "rules", "table"])]
     helper: Option<String>,
-    /// Exit with 1 if a server differs or would fail, if none can be compared, or if changed files are not in use
+    /// Exit with 1 if a server is outdated or would fail, none can be compared, or changed files are not loaded
     #[arg(long)]
     exit_code: bool,
 }
@@ -132,7 +132,7 @@ pub(super) async fn prepare_reprovision(
     let everything = RequestFields::new();
     let Ok(mut diff) = FleetDiff::begin(&everything, instances).await else { return Ok(()) };
     if let Some(why) = diff.take_unapplied(instances, system).first() {
-        return Err(format!("unable to tell who is out of date: {why}"));
+        return Err(format!("unable to determine which servers are outdated: {why}"));
     }
 
     for instance in diff.instances.clone() {
@@ -150,7 +150,7 @@ pub(super) fn uninstalled(access: &AccessArgs, system: &SystemContext<'_>) -> Op
 
     let file = initialised_file(system)?;
     let name = not_installed(file.parent()?)?;
-    let summary = format!("provisioner/{name} has changed, and is not installed");
+    let summary = format!("provisioner/{name} has changed, but is not installed yet");
     Some(
         Finding::new(FindingLevel::Unproven, FindingKind::Outdated, summary)
             .remedy("quartermaster site install"),
@@ -291,8 +291,8 @@ impl FleetDiff {
         let first = cases.iter().find_map(|case| Some((&case.host, case.snapshot.as_ref()?)));
         if first.is_some_and(|(host, sealed)| rehearser.keys().open(host, sealed).is_none()) {
             return Err(format!(
-                "the facts from {instance} cannot be decrypted: run this as a user who can read its `state_dir`, \
-                 or give both the same `facts_key_file`"
+                "the server facts from {instance} cannot be decrypted: run this command as a user who can read \
+                 that instance's `state_dir`, or use the same `facts_key_file` as the instance"
             ));
         }
 
@@ -310,11 +310,11 @@ impl FleetDiff {
         }
         for name in &self.missing {
             say(&format!(
-                "error: no configured server matches `{name}`; `quartermaster hosts` shows names and states\n"
+                "error: no provisioned server matches `{name}`; `quartermaster hosts` shows names and states\n"
             ));
         }
         if self.found.is_empty() && self.missing.is_empty() {
-            say("no server has been configured yet\n");
+            say("no server has been provisioned yet\n");
         }
     }
 }
@@ -326,14 +326,14 @@ pub(super) fn text(groups: &[RehearsalGroup], is_unapplied: bool) -> String {
         let mut lines = group.rehearsal.lines();
         if lines.is_empty() {
             let same =
-                if is_unapplied { "no change, but the latest files are not in use" } else { "up to date" };
+                if is_unapplied { "no change, but the latest configuration files are not loaded yet" } else { "up to date" };
             lines.push(same.to_owned());
         } else {
             let more = if group.hosts > NAMED { ", …" } else { "" };
             lines.push(group.names.iter().take(NAMED).cloned().collect::<Vec<_>>().join(", ") + more);
         }
         if group.rehearsal.would_fail() {
-            lines.push(format!("what to do: {}", group.remedy));
+            lines.push(format!("{}: {}", show::fix_label(), group.remedy));
         }
 
         let mark = match group.rehearsal.result {

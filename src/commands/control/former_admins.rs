@@ -53,7 +53,7 @@ impl FoundInvitations {
         }
 
         if !has_all_reports {
-            found.gap = Some("an instance has not sent its list".to_owned());
+            found.gap = Some("an instance did not return its invitations".to_owned());
         }
         found
     }
@@ -74,7 +74,7 @@ fn describe(admins: &[String], found: &FoundInvitations) -> String {
     let mut lines = Vec::new();
     if !by_id.is_empty() {
         lines.push(format!(
-            "These invitations of {who} still admit machines. Cancel those that you don't need:"
+            "These invitations created by {who} can still admit machines. Cancel those that you don't need:"
         ));
     }
     for InvitationView { id, name, uses, used, expires, by, .. } in by_id.into_values() {
@@ -84,10 +84,11 @@ fn describe(admins: &[String], found: &FoundInvitations) -> String {
 
     match &found.gap {
         Some(why) => lines.push(format!(
-            "Could not check all invitations of {who}: {why}. They stay valid. Look for them with \
+            "Could not check all invitations created by {who}: {why}. Any such invitations stay valid. List \
+             them with \
              `quartermaster invitations`, and cancel them with `quartermaster uninvite ID --reason TEXT`."
         )),
-        None if lines.is_empty() => lines.push(format!("No invitation of {who} is valid.")),
+        None if lines.is_empty() => lines.push(format!("No valid invitations were created by {who}.")),
         None => {}
     }
     lines.join("\n")
@@ -124,9 +125,10 @@ mod tests {
     #[test]
     fn incomplete_list_is_not_an_empty_one() {
         for (total, has_all_reports, expected) in [
-            (1, true, "No invitation of ann is valid."),
-            (2, true, "Could not check all invitations of ann: p1 lists only 1 of 2."),
-            (1, false, "Could not check all invitations of ann: an instance has not sent its list."),
+            (1, true, "No valid invitations were created by ann."),
+            (2, true, "Could not check all invitations created by ann: p1 lists only 1 of 2."),
+            (1, false, "Could not check all invitations created by ann: an instance did not return \
+                its invitations."),
         ] {
             let text = about_ann(vec![report(&["bob"], total)], has_all_reports);
             assert!(text.starts_with(expected), "{text}");

@@ -5,16 +5,19 @@
 use std::fmt::Write as _;
 
 use comfy_table::{Cell, Color, ColumnConstraint};
-use quartermaster_actors::internal::{ClockSkew, ExplainedAttempt, HostView, shown_cause};
-use quartermaster_actors::model::{AttemptResult, CredentialView, HostState, Step};
-use quartermaster_runtime::cli::screen::Terminal;
+use quartermaster_actors::internal::{
+    ClockSkew, ConditionStatus, ExplainedAttempt, HostView, RenewalCondition, shown_cause,
+};
+use quartermaster_actors::model::{AttemptResult, CredentialView, HostState, RehearsalResult, Step};
+use quartermaster_runtime::cli::screen::{Mark, Terminal};
 use quartermaster_runtime::cli::{self, table};
 use quartermaster_runtime::clock::rfc3339;
-use quartermaster_runtime::internal::{fitted, wrap};
+use quartermaster_runtime::internal::{fitted, fold_for_stdout, wrap};
+use quartermaster_runtime::page;
 
 use super::admission;
 use super::ask::InstanceReplies;
-use super::show::{readable, span};
+use super::show::{fix_label, readable, span};
 use crate::operate::repeats::ShownTexts;
 use crate::operate::{HostReport, HostsReport};
 
@@ -25,6 +28,11 @@ const INSTANCE_COLUMN: usize = 7;
 const NETWORK_COLUMN: usize = 9;
 /// On a terminal, a server's failure follows its row, on at most this many lines.
 const MAX_FAILURE_LINES: usize = 2;
+
+/// On a terminal, the details of the renewal conditions start at this column.
+const DETAIL_COLUMN: usize = 41;
+/// On a narrower terminal, they follow their labels directly.
+const MIN_WIDTH_FOR_DETAIL_COLUMN: usize = 80;
 
 /// `in 29 d 4 h` or `expired 3 h 4 min ago`.
 fn expiry(credential: &CredentialView) -> String {
@@ -169,27 +177,28 @@ fn coloured(state: HostState) -> Cell {
 
 /// The text of `host`: the server's present state, its last rehearsal, and the attempts to provision it.
 pub(super) fn host(report: &HostReport) -> String {
+    let fix = fix_label();
     let mut out = format!("{} on {}: ", report.host, report.instance);
     match &report.now {
-        None => out.push_str("not in the fleet now\n"),
+        None => out.push_str("no longer in the fleet; only its history is known\n"),
         Some(now) => now_in_fleet(&mut out, now, report.removed),
     }
 
     if let Some(skew) = &report.clock_skew {
-        let _ = writeln!(out, "  {skew}\n  what to do: {}", ClockSkew::FIX);
+        let _ = writeln!(out, "  {skew}\n  {fix}: {}", ClockSkew::FIX);
     }
 
     if let Some(details) = report.details.as_ref().filter(|details| !details.version.is_empty()) {
-        let _ = writeln!(out, "  Choria {}; --json shows its facts and what it was sent", details.version);
+        let _ = writeln!(out, "  Choria {}; --json shows the server's facts and configuration", details.version);
     }
 
     if let Some(rehearsal) = &report.rehearsal {
-        let _ = writeln!(out, "  last rehearsal: {}", rehearsal.result.name().replace('_', " "));
+        let _ = writeln!(out, "  {}", preflight_heading(rehearsal.result));
         for line in rehearsal.lines() {
             let _ = writeln!(out, "    {line}");
         }
         if let Some(reason) = rehearsal.reason.filter(|reason| reason.is_failure()) {
-            let _ = writeln!(out, "    what to do: {}", reason.remedy(&report.host));
+            let _ = writeln!(out, "    {fix}: {}", reason.remedy(&report.host));
         }
     }
 
@@ -214,24 +223,64 @@ pub(super) fn host(report: &HostReport) -> String {
     out
 }
 
+/// The result of the last preflight check. Piped output keeps the label and the values that scripts may search for.
+fn preflight_heading(result: RehearsalResult) -> String {
+    if Terminal::of_stdout().is_none() {
+        return format!("last rehearsal: {}", result.name().replace('_', " "));
+    }
+
+    let meaning = match result {
+        RehearsalResult::Same => "the configuration is up to date",
+        RehearsalResult::Differs => "reprovisioning would change the server",
+        RehearsalResult::WouldFail => "reprovisioning would fail",
+        RehearsalResult::Unknown => "the result is unknown",
+    };
+    format!("last preflight check: {meaning}")
+}
+
 fn conditions(out: &mut String, report: &HostReport) {
     if report.conditions.is_empty() {
         return;
     }
 
+    let terminal = Terminal::of_stdout();
     out.push_str("  conditions for its renewal:\n");
     for condition in &report.clone().without_repeats().conditions {
-        let observed = condition.observed.map(|at| format!(" ({})", rfc3339(at))).unwrap_or_default();
-        let _ = writeln!(
-            out,
-            "    {:8}{}: {}{observed}",
-            condition.status.word(),
-            condition.kind.statement(),
-            condition.detail
-        );
+        let line = match terminal {
+            Some(terminal) => condition_for_terminal(condition, terminal),
+            None => condition_for_pipe(condition),
+        };
+        let _ = writeln!(out, "{line}");
     }
     if let Some(remedy) = report.remedy_of_conditions() {
-        let _ = writeln!(out, "    what to do: {remedy}");
+        let _ = writeln!(out, "    {}: {remedy}", fix_label());
+    }
+}
+
+fn condition_for_pipe(condition: &RenewalCondition) -> String {
+    let observed = condition.observed.map(|at| format!(" ({})", rfc3339(at))).unwrap_or_default();
+    format!("    {:8}{}: {}{observed}", condition.status.word(), condition.kind.statement(), condition.detail)
+}
+
+/// One line of a checklist: the mark, the condition, and its details in a column of their own if there is room.
+fn condition_for_terminal(condition: &RenewalCondition, terminal: Terminal) -> String {
+    let mark = match condition.status {
+        ConditionStatus::True => Mark::Good,
+        ConditionStatus::Unknown => Mark::Unproven,
+        ConditionStatus::False => Mark::Bad,
+    };
+    let label = format!("    {} {}", mark.sign(), condition.kind.statement());
+
+    let now = quartermaster_runtime::clock::now().seconds();
+    let age = |at: i64| format!(" ({} ago)", page::span(now.saturating_sub(at).max(1).unsigned_abs()));
+    let detail = format!("{}{}", condition.detail, condition.observed.map(age).unwrap_or_default());
+
+    // The detail is folded without the label, so that it continues in its own column.
+    let margin = " ".repeat(DETAIL_COLUMN);
+    let folded = fold_for_stdout(&format!("{margin}{detail}"));
+    match folded.strip_prefix(&margin).filter(|_| terminal.width >= MIN_WIDTH_FOR_DETAIL_COLUMN) {
+        Some(text) => format!("{label:DETAIL_COLUMN$}{text}"),
+        None => format!("{label}: {detail}"),
     }
 }
 
@@ -247,7 +296,7 @@ fn without_repeats(text: &str) -> String {
 
 /// Appends the present state of a server. It continues the line with the server's name.
 fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
-    let again = now.retry_in_ms.map(|wait| format!(", again in {}", span(wait))).unwrap_or_default();
+    let again = now.retry_in_ms.map(|wait| format!(", next attempt in {}", span(wait))).unwrap_or_default();
     let _ = writeln!(out, "{} for {}{again}", now.state.name(), span(now.in_state_ms));
 
     let unsuccessful = match now.attempt.saturating_sub(1) {
@@ -256,7 +305,7 @@ fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
         count => format!("; {count} unsuccessful attempts"),
     };
     let [first, last, waited] = [now.first_seen_ms, now.last_seen_ms, now.waited_ms].map(span);
-    let _ = writeln!(out, "  first seen {first} ago, last seen {last} ago; waited {waited}{unsuccessful}");
+    let _ = writeln!(out, "  first seen {first} ago, last seen {last} ago; queued for {waited}{unsuccessful}");
 
     if let Some(network) = &now.network {
         let _ = writeln!(out, "  network: {network}");
@@ -283,11 +332,8 @@ fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
     if let Some(failure) = &now.failure {
         let _ = writeln!(out, "  failed {} ago: {}", span(failure.ago_ms), failure.error);
         if !failure.advice.remedy.is_empty() {
-            let _ = writeln!(
-                out,
-                "  what to do: {}\n  runbook: {}",
-                failure.advice.remedy, failure.advice.runbook
-            );
+            let advice = &failure.advice;
+            let _ = writeln!(out, "  {}: {}\n  runbook: {}", fix_label(), advice.remedy, advice.runbook);
         }
     }
 }
@@ -297,7 +343,7 @@ fn attempt(out: &mut String, explained: &ExplainedAttempt, report: &HostReport) 
     let attempt = &explained.record;
     let _ = writeln!(
         out,
-        "\nattempt {} (cycle {}) of {}: {} after {}",
+        "\nattempt {} (cycle {}) at {}: {} after {}",
         attempt.attempt,
         attempt.cycle,
         rfc3339(attempt.began_ms.div_euclid(1000)),
@@ -306,7 +352,7 @@ fn attempt(out: &mut String, explained: &ExplainedAttempt, report: &HostReport) 
     );
 
     if report.came_back_before(attempt) {
-        out.push_str("  it came back to provisioning mode after the attempt before\n");
+        out.push_str("  the server returned to provisioning mode after the previous attempt\n");
     }
     if let Some(error) = &attempt.error {
         // The error of this step says by itself whether the rules or a helper have failed.

@@ -38,7 +38,7 @@ fn unavailable(why: &str) -> NoInput {
 pub(crate) fn real_input(config: &Config, name: &Identity) -> Result<(HelperInput, String), NoInput> {
     let pages = actix_rt::System::new().block_on(fetch(config, name))?;
 
-    let mut why = "no instance has the input of this server";
+    let mut why = "no instance has stored the helper input of this server";
     let mut found = Vec::new();
     for page in &pages {
         let Some(host) = page.hosts.first() else { continue };
@@ -46,7 +46,8 @@ pub(crate) fn real_input(config: &Config, name: &Identity) -> Result<(HelperInpu
         match snapshot_keys(config, page.state_dir.as_deref()).open(&host.name, sealed) {
             Some(snapshot) => found.push((snapshot, &page.instance)),
             None => {
-                why = "its real input cannot be decrypted without the instance's `state_dir` or `facts_key_file`";
+                why = "the server's stored input cannot be decrypted without the instance's `state_dir` or \
+                    `facts_key_file`";
             }
         }
     }
@@ -54,9 +55,9 @@ pub(crate) fn real_input(config: &Config, name: &Identity) -> Result<(HelperInpu
     let (snapshot, instance) =
         found.into_iter().max_by_key(|(snapshot, _)| snapshot.taken).ok_or_else(|| unavailable(why))?;
     let input = snapshot.helper_input().ok_or_else(|| {
-        unavailable("its facts exceed the limit for one server, or are missing from the store")
+        unavailable("the server's facts exceed the size limit or are missing from the store")
     })?;
-    Ok((input, format!("its real input of {}, from {instance}", rfc3339(snapshot.taken))))
+    Ok((input, format!("the server's real input from {}, stored by {instance}", rfc3339(snapshot.taken))))
 }
 
 /// Asks all instances for their snapshot of this server.
@@ -65,7 +66,7 @@ async fn fetch(config: &Config, name: &Identity) -> Result<Vec<SnapshotsPage>, N
     let route = Route::Instance(Arc::new(config.clone()));
     let connected = Instances::connect(&access, &route, config.control.subject_prefix.clone()).await;
     let instances =
-        connected.map_err(|why| NoInput::Unavailable(format!("no instance can be asked: {why}")))?;
+        connected.map_err(|why| NoInput::Unavailable(format!("cannot connect to the instances: {why}")))?;
 
     let mut fields = RequestFields::from_iter([("name".to_owned(), name.as_str().into())]);
     let replies = match instances.resolve_names("snapshots", &mut fields).await {

@@ -94,7 +94,8 @@ fn listener_hint(route: &Route) -> String {
     };
 
     let scheme = if config.listen_tls.is_some() { "https" } else { "http" };
-    format!("; if the instance runs, {scheme}://{address}/ shows its state without the broker")
+    format!("; if the instance is running, the web UI at {scheme}://{address}/ shows its state \
+        without the broker")
 }
 
 /// Sends the request of a command to running instances and prints their replies.
@@ -166,7 +167,7 @@ pub async fn run_over(
             && let Some(finding) = diff::uninstalled(access, system)
         {
             let why =
-                format!("unable to tell who is out of date: {}: run `{}`", finding.text, finding.remedy);
+                format!("unable to determine which servers are outdated: {}: run `{}`", finding.text, finding.remedy);
             return failed(access, verb.name, &why, out);
         }
 

@@ -27,8 +27,7 @@ const BLOCKED_FOR: Duration = Duration::from_mins(3);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ReprovisionArgs {
-    /// Follow the servers until they serve again; the exit code is 1 unless all do. Ctrl-C leaves the request
-    /// in place
+    /// Wait until the servers are back in service, and exit with 1 if any is not. Ctrl-C does not cancel the request
     #[arg(long, conflicts_with_all = ["dry_run", "cancel"])]
     wait: bool,
 }
@@ -94,7 +93,7 @@ async fn wait(
     instances: &Instances<'_>,
 ) -> Result<CallProgress, &'static str> {
     let request =
-        calls.request.ok_or("there is nothing to wait for, because no instance has returned a request")?;
+        calls.request.ok_or("there is nothing to wait for, because no instance returned a request ID")?;
     let fields = RequestFields::from_iter([("request".to_owned(), request.into())]);
 
     // It is only drawn on a terminal, and cleared when it is dropped.
@@ -122,32 +121,34 @@ async fn wait(
             bar.set_position((progress.done + progress.retired) as u64);
             bar.set_message(format!("done, {} restarting, {} waiting", progress.away, progress.waiting));
         } else {
-            bar.set_message("done; no instance answers");
+            bar.set_message("done; no instance is responding");
         }
 
         sleep(POLL).await;
     }
 
     Err(
-        "no instance has been able to make calls for three minutes. The request stays; see `quartermaster status`",
+        "stopped waiting, because no instance has been able to reprovision servers for three minutes. The \
+         request stays queued; see `quartermaster status`",
     )
 }
 
 /// The summary after `--wait`: what has become of the `total` servers.
 fn ending(end: &CallProgress, total: usize) -> String {
-    let mut text = format!("{} of {} provisioned again and serving", end.done, servers(total));
+    let mut text = format!("{} of {} reprovisioned and back in service", end.done, servers(total));
     let counted = end.done + end.retired + end.waiting + count(&end.stuck);
 
     for (hosts, what) in [
         (end.retired, "shut down by the rules or the helper"),
-        (end.waiting, "not called yet, because calls are paused or stopped; see `quartermaster status`"),
-        (total.saturating_sub(counted), "cancelled, forgotten or requested again"),
+        (end.waiting, "not reprovisioned yet, because provisioning is paused or renewal is stopped; see \
+            `quartermaster status`"),
+        (total.saturating_sub(counted), "canceled, forgotten or included in a newer request"),
     ] {
         if hosts > 0 {
             let _ = write!(text, "\n  {} {what}", servers(hosts));
         }
     }
-    list(&mut text, &end.stuck, "not done");
+    list(&mut text, &end.stuck, "not completed");
     text + "\n"
 }
 
@@ -161,21 +162,22 @@ fn list(text: &mut String, groups: &[LeftOut], what: &str) {
 /// working at the moment.
 pub(super) fn plan(calls: &CallPlan, state: &str) -> String {
     let plan = &calls.plan;
-    let verb = if plan.dry_run { "would call" } else { "calling" };
+    let verb = if plan.dry_run { "would reprovision" } else { "reprovisioning" };
     let time = show::span(plan.seconds.saturating_mul(1000));
     let mut text = match plan.hosts {
-        0 => format!("no server to call back{state}"),
-        hosts => format!("{verb} back {}, which takes at least {time}{state}", servers(hosts)),
+        0 => format!("no servers to reprovision{state}"),
+        hosts => format!("{verb} {}, which takes at least {time}{state}", servers(hosts)),
     };
 
     if plan.unknown > 0 {
         let _ = write!(
             text,
-            "\n  the provisioning.jwt of {} is unknown. Quartermaster tries one such server first, and continues when it has returned",
+            "\n  the provisioning.jwt of {} is unknown. Quartermaster reprovisions one of these first, and \
+             continues with the others once it has come back",
             servers(plan.unknown)
         );
     }
-    list(&mut text, &plan.left_out, "left out");
+    list(&mut text, &plan.left_out, "skipped");
     for warning in policy_warnings_in(calls) {
         let _ = write!(text, "\n  warning: {}", plain_text(warning, false));
     }

@@ -69,7 +69,8 @@ pub(crate) fn route(
             if other_errors > 0 {
                 let file = file.display();
                 warn(&format!(
-                    "warning: an instance would not start with {file}: see `quartermaster check`\n"
+                    "warning: {file} has errors that would prevent an instance from starting: run \
+                     `quartermaster check`\n"
                 ));
             }
             let prefix = prefix_or(&config.control.subject_prefix);

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use quartermaster_kit::time::rounded;
+use quartermaster_runtime::cli::screen::Terminal;
 use quartermaster_runtime::exit::Exit;
 use quartermaster_runtime::internal::fold_for_stdout;
 use quartermaster_runtime::telemetry::plain_text;
@@ -60,7 +61,7 @@ pub fn problems(replies: &InstanceReplies) -> Vec<String> {
     }
 
     for name in &replies.silent {
-        lines.push(format!("error: {}: it did not answer in time", plain_text(name, false)));
+        lines.push(format!("error: {}: the instance did not respond in time", plain_text(name, false)));
     }
     lines
 }
@@ -150,7 +151,7 @@ fn left_out(body: &Value) -> Option<String> {
         (0, _) => Some("no servers found".to_owned()),
         (_, None) => None,
         (shown, Some(next)) => {
-            Some(format!("{shown} of {} servers; more with --after {next} or --limit 0", page.total))
+            Some(format!("showing {shown} of {} servers; for more, use --after {next} or --limit 0", page.total))
         }
     }
 }
@@ -160,7 +161,7 @@ fn forgotten(replies: &InstanceReplies) -> String {
     let preview = selection(replies, "would forget", |report| report.would_forget);
     let done = preview.unwrap_or_else(|| each(replies, change));
 
-    match selection(replies, "left out", |report| report.left_out) {
+    match selection(replies, "skipped", |report| report.left_out) {
         Some(names) => format!(
             "{done}{names}a server cannot be forgotten while it is being configured; try again later\n"
         ),
@@ -231,6 +232,11 @@ fn change(report: &ChangeReport) -> String {
     };
 
     format!("{instance}: {}{host}: {done}; now {says}{in_flight}\n{warning}", report.verb)
+}
+
+/// The label of a fix. Piped output keeps the label that scripts may search for.
+pub(super) fn fix_label() -> &'static str {
+    if Terminal::of_stdout().is_some() { "fix" } else { "what to do" }
 }
 
 /// A number of milliseconds as a rounded duration, such as `3 h 4 min`.

@@ -106,7 +106,7 @@ fn screen(JudgedSite { replies, overview, verdict, .. }: &JudgedSite) -> Screen 
     let active = instances.iter().find(|instance| instance.run_state.leading).unwrap_or(first);
     lines.extend(notes(&active.rollout));
     if let Some(oldest) = &overview.oldest_waiting {
-        lines.push(("queue", format!("{} has waited longest, {}", oldest.identity, span(oldest.waited_ms))));
+        lines.push(("queue", format!("{} has waited longest ({})", oldest.identity, span(oldest.waited_ms))));
     }
     if let Some(problem) = overview.problems.first() {
         lines.push(("runbook", problem.advice.runbook.clone()));
@@ -175,14 +175,14 @@ fn notes(view: &RolloutView) -> Vec<(&'static str, String)> {
         let overdue =
             if credentials.overdue == 0 { "none".to_owned() } else { credentials.overdue.to_string() };
         let called =
-            if *requested > 0 { format!(" · {requested} to be called back") } else { String::new() };
+            if *requested > 0 { format!(" · {requested} queued for reprovisioning") } else { String::new() };
         notes.push(("renewal", format!("next expiry in {left} · {overdue} overdue{called}")));
     }
 
     if let Some(limit) = view.limit {
         notes.push((
-            "staging",
-            format!("revision {revision}, limit {limit}, {unconfirmed} not confirmed yet"),
+            "canary",
+            format!("revision {revision}: {unconfirmed} not yet confirmed in service (limit: {limit})"),
         ));
     }
     notes
@@ -264,7 +264,7 @@ fn rollout(view: &RolloutView) -> Vec<String> {
             .push(format!("staging: {unconfirmed} not confirmed yet, limit {limit} for revision {revision}"));
     }
     if *requested > 0 {
-        lines.push(format!("reprovision: {} still to be called back", servers(*requested)));
+        lines.push(format!("reprovision: {} still queued", servers(*requested)));
     }
 
     if credentials.known > 0 {
@@ -275,10 +275,10 @@ fn rollout(view: &RolloutView) -> Vec<String> {
         let overdue = credentials.overdue;
         // Stranded servers have expired credentials, or have not served since they were configured or called.
         let stranded = credentials.stranded;
-        lines.push(format!("credentials: {known}{next}, {overdue} overdue, {stranded} stranded"));
+        lines.push(format!("credentials: {known}{next}, {overdue} overdue, {stranded} out of service"));
     }
     if credentials.stranded > 0 {
-        lines.push("`quartermaster hosts --expires-within 0` lists the stranded servers".to_owned());
+        lines.push("`quartermaster hosts --expires-within 0` lists the servers that are out of service".to_owned());
     }
     lines
 }
@@ -290,18 +290,18 @@ fn attention(overview: &FleetOverview) -> Vec<String> {
         lines.push(format!("{} has been waiting longest, {}", oldest.identity, span(oldest.waited_ms)));
     }
     if let Some(slowest) = &overview.slowest_step {
-        lines.push(format!("{} is at step {} for {}", slowest.identity, slowest.step, span(slowest.took_ms)));
+        lines.push(format!("{} has been at step {} for {}", slowest.identity, slowest.step, span(slowest.took_ms)));
     }
 
     for group in &overview.failures {
         let servers = if group.hosts == 1 {
-            "1 server fails".to_owned()
+            "1 server is failing".to_owned()
         } else {
-            format!("{} servers fail", group.hosts)
+            format!("{} servers are failing", group.hosts)
         };
         let error = group.example.failure.as_ref().map(|failure| failure.error.as_str());
         lines.push(format!(
-            "{servers} with cause `{}`, the first {} ago, for example {}: {}",
+            "{servers} with cause `{}`, first seen {} ago, for example {}: {}",
             group.cause,
             span(group.since_ms),
             group.example.identity,

@@ -62,7 +62,7 @@ pub(super) fn sites(replies: &InstanceReplies) -> Vec<JudgedSite> {
 /// The output of `status --json`: the replies, the worst verdict, and that of each site if there are several.
 pub(super) fn json(replies: &InstanceReplies, exit: Exit) -> String {
     let sites = sites(replies);
-    let unanswered = FleetVerdict::unanswered("no instance has sent a status that can be read");
+    let unanswered = FleetVerdict::unanswered("no instance returned a readable status");
     let worst = sites.first().map_or(&unanswered, |site| &site.verdict);
 
     let mut output = json_members(replies);
@@ -115,7 +115,8 @@ impl FailOn {
             .value_delimiter(',')
             .action(ArgAction::Append)
             .value_parser(value_parser!(Self))
-            .help("Exit with 1 if the verdict names one of these, if it is `bad`, or on `any` verdict that is not good")
+            .help("Exit with 1 if the health summary reports one of these problems; `bad` matches any failure, \
+                and `any` also matches an unknown state")
     }
 
     fn is_met(self, verdict: &FleetVerdict) -> bool {

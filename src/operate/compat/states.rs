@@ -36,7 +36,7 @@ pub fn notice(fields: &RequestFields) -> Option<String> {
 
     Some(if states.is_empty() {
         format!(
-            "warning: no server has the state `{name}` any more; `quartermaster status` counts dropped servers\n"
+            "warning: the state `{name}` no longer exists; `quartermaster status` counts dropped servers\n"
         )
     } else {
         format!("warning: `--state {name}` is deprecated: use {}\n", states.join(" and "))

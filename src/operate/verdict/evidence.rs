@@ -11,7 +11,7 @@ use quartermaster_actors::model::{Counts, RehearsalReason, RehearsalResult};
 use super::servers::{ServerFigures, blocked_renewal};
 use super::{Finding, FindingKind, FindingLevel, by_number, servers};
 
-const ADD_FLEET: &str = "add the login `fleet`, see docs/renewal.md";
+const ADD_FLEET: &str = "add the `fleet` section to the configuration; see docs/renewal.md";
 
 /// A finding for each piece of evidence that is missing.
 pub(super) fn gaps(figures: &ServerFigures<'_>, clock_skew: Option<&Finding>) -> Vec<Finding> {
@@ -20,21 +20,22 @@ pub(super) fn gaps(figures: &ServerFigures<'_>, clock_skew: Option<&Finding>) ->
     }
 
     if !figures.has_outlook() {
-        let finding = Finding::note(FindingKind::Unknown, "renewal unknown")
-            .text("instances of this version do not rehearse renewals");
+        let finding = Finding::note(FindingKind::Unknown, "renewal readiness unknown")
+            .text("the instances run an older release that has no preflight checks");
         return vec![finding.remedy("upgrade the instances")];
     }
 
     if !figures.any(|outlook| outlook.sees_servers) {
-        let finding = Finding::note(FindingKind::Unknown, "not checked or renewed without `fleet`")
-            .text("whether servers still serve is unknown, and they are not renewed");
+        let finding = Finding::note(FindingKind::Unknown, "no monitoring or renewal without a fleet connection")
+            .text("Quartermaster cannot check whether servers are still in service, and cannot \
+                renew their credentials");
         return vec![finding.remedy(ADD_FLEET)];
     }
 
     let mut gaps = renewal_gaps(figures);
     // Stored records only say what was true before the instance started.
     if !figures.any(|outlook| outlook.has_census) {
-        gaps.push(unproven("the running servers have not been counted yet").remedy("wait a moment"));
+        gaps.push(unproven("the first fleet scan has not finished yet").remedy("wait a moment"));
     }
     gaps
 }
@@ -55,8 +56,10 @@ pub(super) fn summary(figures: &ServerFigures<'_>, findings: &[Finding]) -> Stri
             FindingKind::Unknown | FindingKind::NotRenewed | FindingKind::Renewal | FindingKind::WouldFail
         )
     };
-    let renewal = if findings.iter().any(limits_renewal) { "" } else { " and can be renewed" };
-    format!("{who} {}{renewal}", by_number(count, "serves", "serve"))
+    let ready = by_number(count, ", ready for renewal", ", all ready for renewal");
+    let renewal = if findings.iter().any(limits_renewal) { "" } else { ready };
+    let healthy = if findings.is_empty() { "Healthy: " } else { "" };
+    format!("{healthy}{who} in service{renewal}")
 }
 
 fn unproven(summary: impl Into<String>) -> Finding {
@@ -70,17 +73,17 @@ fn none_serves(figures: &ServerFigures<'_>, clock_skew: Option<&Finding>) -> Fin
 
     if figures.all() == 0 && figures.shut_down().is_none() {
         match clock_skew {
-            Some(note) => unproven("no server has answered yet").remedy(&note.remedy),
+            Some(note) => unproven("no server has responded yet").remedy(&note.remedy),
             None => {
-                unproven("no server has been seen yet").remedy("start a server that has a provisioning.jwt")
+                unproven("no server has been discovered yet").remedy("start a server that has a provisioning.jwt")
             }
         }
     } else if unconfirmed > 0 && !figures.any(|outlook| outlook.sees_servers) {
-        unproven(format!("no server fails, but the restart of {} is not confirmed", servers(unconfirmed)))
+        unproven(format!("no server is failing, but the restart of {} is not confirmed", servers(unconfirmed)))
             .text(format!("unconfirmed servers: {CANNOT_CONFIRM}"))
             .remedy(ADD_FLEET)
     } else {
-        unproven("no server is known to serve").remedy("quartermaster hosts")
+        unproven("no server is known to be in service").remedy("quartermaster hosts")
     }
 }
 
@@ -88,7 +91,7 @@ fn none_serves(figures: &ServerFigures<'_>, clock_skew: Option<&Finding>) -> Fin
 fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
     if !figures.any(|outlook| outlook.renews) {
         return vec![
-            Finding::note(FindingKind::NotRenewed, "renewal is off").remedy("set `renewal.enabled`"),
+            Finding::note(FindingKind::NotRenewed, "renewal is disabled").remedy("set `renewal.enabled: true`"),
         ];
     }
 
@@ -98,11 +101,11 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
     let conditions = figures.gaps();
     let unobserved = conditions.iter().filter(|gap| gap.condition.status == ConditionStatus::Unknown);
     let total: usize = unknown.iter().map(|group| group.hosts).chain(unobserved.map(|gap| gap.hosts)).sum();
-    let summary = format!("renewal unknown for {}", total.min(figures.all()));
+    let summary = format!("renewal readiness unknown for {}", servers(total.min(figures.all())));
 
     let mut gaps = Vec::new();
     for group in unknown {
-        let text = format!("renewal is unknown for {}: {}", servers(group.hosts), group.rehearsal.detail);
+        let text = format!("renewal readiness is unknown for {}: {}", servers(group.hosts), group.rehearsal.detail);
         let reason = group.rehearsal.reason.map(RehearsalReason::name);
         gaps.push(
             Finding::note(FindingKind::Unknown, &summary).reason(reason).text(text).remedy(group.remedy),
@@ -112,12 +115,13 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
     gaps.extend(conditions.into_iter().map(|gap| of_condition(gap, &summary)));
     // Any of them may be the one that makes the calls.
     if figures.any(|outlook| !outlook.renews || !outlook.sees_servers) {
-        let finding = Finding::note(FindingKind::NotRenewed, "renewal is off on some instances");
-        gaps.push(finding.remedy("give all instances the same `renewal` and `fleet`"));
+        let finding = Finding::note(FindingKind::NotRenewed, "renewal is disabled on some instances");
+        gaps.push(finding.remedy("give all instances the same `renewal` and `fleet` sections"));
     }
     if figures.any(|outlook| outlook.renews && gaps_of(outlook).is_none()) {
-        let finding = Finding::note(FindingKind::Unknown, "renewal unknown")
-            .text("an instance of an earlier version does not ask servers");
+        let finding = Finding::note(FindingKind::Unknown, "renewal readiness unknown")
+            .text("an instance runs an older release that does not check whether servers accept \
+                reprovision requests");
         gaps.push(finding.remedy("upgrade the instances"));
     }
 
@@ -131,7 +135,7 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
     if waiting > 0 {
         // With some results there is evidence, so the missing ones are only worth a note.
         let level = if rehearsed == 0 { FindingLevel::Unproven } else { FindingLevel::Note };
-        let summary = format!("renewal is not rehearsed yet for {}", servers(waiting));
+        let summary = format!("the preflight check has not run yet for {}", servers(waiting));
         gaps.push(Finding::new(level, FindingKind::Unknown, summary).remedy("quartermaster diff"));
     }
     gaps
@@ -145,7 +149,7 @@ fn of_condition(ConditionGap { hosts, example, condition }: ConditionGap, unknow
         Finding::note(FindingKind::WouldFail, &summary).text(format!("{summary}, {such_as}"))
     } else {
         Finding::note(FindingKind::Unknown, unknown)
-            .text(format!("renewal is unknown for {}, {such_as}", servers(hosts)))
+            .text(format!("renewal readiness is unknown for {}, {such_as}", servers(hosts)))
     };
     finding.remedy(condition.remedy)
 }

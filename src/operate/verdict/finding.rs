@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 /// A cause is cut to this many characters for the headline.
 const MAX_CAUSE: usize = 110;
 
-/// What a finding means for the verdict: `bad` and `unproven` keep it from being good, and a `note` does not.
+/// Severity of a problem: `bad` and `unproven` make the health summary not good, while a `note` does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FindingLevel {
@@ -19,7 +19,7 @@ pub enum FindingLevel {
     Note,
 }
 
-/// What a finding is about. Causes come before their consequences.
+/// What a problem is about. Causes come before their consequences.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FindingKind {
@@ -69,22 +69,22 @@ pub enum FindingKind {
     Unknown,
 }
 
-/// Something that is wrong, not known or worth knowing.
+/// One entry of the health summary: a problem, something that could not be checked, or a note.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Finding {
-    /// What it means for the verdict.
+    /// Effect on the health summary.
     pub level: FindingLevel,
-    /// What it is about.
+    /// What the entry is about.
     pub kind: FindingKind,
-    /// The reason of the servers that it is about, such as `expired_jwt`. The filter `cause` selects them with it. Null
-    /// for other findings.
+    /// The reason that the affected servers share, such as `expired_jwt`. Pass it to the filter `cause` to list
+    /// them. Null for other entries.
     #[serde(default)]
     pub reason: Option<String>,
-    /// Its part of the headline.
+    /// Short form, for the headline.
     pub summary: String,
     /// The whole message.
     pub text: String,
-    /// What to do.
+    /// The fix.
     pub remedy: String,
 }
 

@@ -9,7 +9,7 @@ use super::finding::shortened;
 use super::{Finding, FindingKind, FindingLevel, SiteReports, StatusReport, by_number};
 
 const CHECK: &str = "quartermaster check --connect";
-const LOOK_THERE: &str = "on its machine: systemctl status quartermaster";
+const LOOK_THERE: &str = "on that instance's machine, run: systemctl status quartermaster";
 
 pub(super) fn findings(site: &SiteReports<'_>) -> Vec<Finding> {
     let is_all_paused = site.instances.iter().all(|status| status.run_state.paused.is_some());
@@ -31,8 +31,9 @@ impl Finding {
     /// These instances were asked, and have not answered.
     pub(crate) fn silent(names: &[String]) -> Self {
         let names = names.join(", ");
-        Self::bad(FindingKind::Missing, format!("{names} did not answer"))
-            .text(format!("servers in provisioning mode may be missing here, because {names} did not answer"))
+        Self::bad(FindingKind::Missing, format!("{names} did not respond"))
+            .text(format!("servers in provisioning mode may be missing from this view, because \
+                {names} did not respond"))
             .remedy(LOOK_THERE)
     }
 }
@@ -44,9 +45,9 @@ fn not_ready(status: &StatusReport) -> Option<Finding> {
     let finding = if status.link.connected {
         Finding::bad(FindingKind::NotReady, &what).because(cause)
     } else {
-        Finding::bad(FindingKind::NotConnected, "the broker is not connected")
+        Finding::bad(FindingKind::NotConnected, "not connected to the broker")
     };
-    let remedy = if status.run_state.draining { "wait until it has stopped" } else { CHECK };
+    let remedy = if status.run_state.draining { "wait until the instance has finished draining and exited" } else { CHECK };
     Some(finding.text(format!("{what}: {}", status.ready.reasons.join("; "))).remedy(remedy))
 }
 
@@ -61,12 +62,12 @@ fn pause(status: &StatusReport, is_all_paused: bool) -> Option<Finding> {
 
     let finding = match status.rollout.credentials.next_expiry {
         Some(expires) => {
-            let text = format!("{}; the first server expires at {}", finding.text, rfc3339(expires));
+            let text = format!("{}; the first server credentials expire at {}", finding.text, rfc3339(expires));
             finding.text(text)
         }
         None => finding,
     };
-    Some(finding.remedy("when the cause is gone: quartermaster resume --reason REASON"))
+    Some(finding.remedy("once the cause is resolved, run: quartermaster resume --reason REASON"))
 }
 
 /// A bad finding for each warning of an instance, except those that its report also lists elsewhere: they are
@@ -80,7 +81,8 @@ fn warnings(status: &StatusReport) -> impl Iterator<Item = Finding> {
     status.warnings.iter().filter(move |warning| !covered.contains(warning)).map(|warning| {
         Finding::bad(FindingKind::Warning, shortened(warning))
             .text(warning)
-            .remedy("follow this warning; it ends with its cause")
+            .remedy("fix the cause that the warning names; to check the configuration and connections, run: \
+                quartermaster check --connect")
     })
 }
 
@@ -95,13 +97,13 @@ fn leadership(site: &SiteReports<'_>) -> Option<Finding> {
     // election. So that alone is not a fault.
     Some(match site.instances.iter().find_map(|status| status.ready.leader.as_ref()) {
         Some(leader) => {
-            let summary = format!("on standby; only the leader {} knows whether servers fail", leader.name);
+            let summary = format!("this instance is on standby; only the leader {} knows whether servers are failing", leader.name);
             Finding::new(FindingLevel::Unproven, FindingKind::Missing, summary)
                 .remedy(format!("quartermaster status --instance {}", leader.name))
         }
-        None => Finding::bad(FindingKind::NoLeader, "no instance leads")
-            .text("No instance leads, so no server is provisioned. A takeover can take a minute")
-            .remedy(format!("if it lasts: {CHECK}")),
+        None => Finding::bad(FindingKind::NoLeader, "the cluster has no leader")
+            .text("No server is provisioned until a leader is elected. A failover can take a minute")
+            .remedy(format!("if this persists, run: {CHECK}")),
     })
 }
 
@@ -123,9 +125,9 @@ fn unanswered(site: &SiteReports<'_>) -> Vec<Finding> {
     if site.asked_all {
         silent.extend(&unseen);
     } else if !unseen.is_empty() {
-        let summary = format!("this view lacks the servers of {}", unseen.join(", "));
+        let summary = format!("this view does not include the servers handled by {}", unseen.join(", "));
         let finding = Finding::new(FindingLevel::Unproven, FindingKind::Missing, summary);
-        findings.push(finding.remedy("to ask all instances: quartermaster status"));
+        findings.push(finding.remedy("to query all instances, run: quartermaster status"));
     }
 
     if !silent.is_empty() {

@@ -45,13 +45,13 @@ impl BrokerLogins {
 
         let summary = format!("the broker refuses the subscription to `{subject}`");
         let others = if refused.len() > 1 { " and others" } else { "" };
-        let text = format!("{summary}{others} for the login `{login}`");
+        let text = format!("{summary}{others} on the `{login}` connection");
 
         let finding = match needed {
             Some(_) => Finding::bad(FindingKind::Subscription, summary),
-            None => Finding::note(FindingKind::Subscription, "a subscription is refused"),
+            None => Finding::note(FindingKind::Subscription, "the broker refuses a subscription"),
         };
-        Some(finding.text(text).remedy("allow it in the broker's permissions, then restart the instance"))
+        Some(finding.text(text).remedy("allow the subscription in the broker's permissions, then restart the instance"))
     }
 }
 
@@ -72,6 +72,7 @@ pub(super) fn certificate(broker: &str, presented: PresentedCertificate, now: i6
     let end = format!("{} at {}", if left < 0 { "expired" } else { "expires" }, rfc3339(expires));
     let finding =
         Finding::new(level, FindingKind::BrokerCertificate, format!("the broker's certificate {end}"))
-            .text(format!("the certificate that the broker {broker} presents {end}"));
-    Some(finding.remedy("renew it (`quartermaster init --renew` if `init` made it), then restart the broker"))
+            .text(format!("the TLS certificate of the broker {broker} {end}"));
+    Some(finding.remedy("renew the certificate (`quartermaster init --renew` if `init` created it), then \
+        restart the broker"))
 }

@@ -40,16 +40,16 @@ pub struct SiteReports<'a> {
     pub asked_all: bool,
 }
 
-/// Whether all is right with a site.
+/// The health summary of a deployment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FleetVerdict {
-    /// True if servers are known to serve, and nothing is wrong.
+    /// True if servers are known to be in service, and nothing is wrong.
     pub is_good: bool,
-    /// True if something is wrong. If neither is true, evidence is missing.
+    /// True if something is wrong. If neither is true, something could not be checked.
     pub is_bad: bool,
-    /// The verdict in one line, with its cause.
+    /// The health summary in one line, with its cause.
     pub headline: String,
-    /// All that it names. The root cause comes first.
+    /// All problems and notes. The root cause comes first.
     pub findings: Vec<Finding>,
     /// The advice of the instances that `findings` does not repeat, and advice about the whole fleet.
     pub advice: Vec<String>,

@@ -12,7 +12,8 @@ impl Finding {
             NetworkFinding::Unreachable { network, error } => {
                 let summary = format!("the network `{network}` is unreachable");
                 let text = format!(
-                    "{summary}, so no server is sent there, and none there is confirmed or renewed: {error}"
+                    "{summary}, so no server is provisioned into it, and its servers cannot be confirmed or \
+                     renewed: {error}"
                 );
                 Self::bad(FindingKind::NotConnected, summary).text(text).remedy(CHECK)
             }
@@ -21,31 +22,32 @@ impl Finding {
                 format!("the servers in the network `{network}` cannot be scanned"),
             )
             .because(&error)
-            .remedy(format!("check that they run, and `{}.collectives`; see: {CHECK}", network.section())),
+            .remedy(format!("check that the servers are running and that `{}.collectives` is correct; see: {CHECK}", network.section())),
             NetworkFinding::Removed { network, servers: count } => {
                 let are = by_number(count, "is", "are");
                 let summary = format!(
-                    "{} {are} in the network `{network}`, which is no longer declared",
+                    "{} {are} in the network `{network}`, which is no longer in the configuration",
                     servers(count)
                 );
                 let remedy = format!(
-                    "restore `{}`, with `monitored: false` if it is not yours any more",
+                    "restore `{}`, with `monitored: false` if you no longer manage that network",
                     network.section()
                 );
                 Self::bad(FindingKind::Warning, summary).remedy(remedy)
             }
             NetworkFinding::ForeignName { host, found_in, recorded_in } => {
                 let summary =
-                    format!("{host} answers in the network `{found_in}`, but belongs to `{recorded_in}`");
+                    format!("{host} responds in the network `{found_in}`, but belongs to `{recorded_in}`");
                 let remedy = format!(
-                    "switch that machine off or rename it; if the server has moved: quartermaster forget {host} --reason moved"
+                    "shut that machine down or rename it; if the server has moved: quartermaster forget {host} \
+                     --reason moved"
                 );
                 Self::bad(FindingKind::Warning, summary).remedy(remedy)
             }
             NetworkFinding::Undeclared { brokers, servers: count, example } => {
-                let summary = format!("no declared network has the broker {brokers}");
+                let summary = format!("no configured network includes the broker {brokers}");
                 let text = format!(
-                    "{summary}, and {} did not come into service with it, such as {example}",
+                    "{summary}, and {} did not come into service on that broker, such as {example}",
                     servers(count)
                 );
                 Self::bad(FindingKind::Warning, summary).text(text).remedy(how_to_declare(&brokers))
@@ -56,7 +58,8 @@ impl Finding {
                     format!("{} {are} in the network `{network}`, which is not monitored", servers(count));
                 Self::note(FindingKind::Absent, format!("{count} not monitored in `{network}`"))
                     .text(text)
-                    .remedy("Quartermaster neither confirms nor renews servers there; see docs/networks.md")
+                    .remedy("Quartermaster neither confirms nor renews servers in an unmonitored network; see \
+                        docs/networks.md")
             }
         }
     }

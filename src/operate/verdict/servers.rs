@@ -15,7 +15,7 @@ const LIST_EXPIRED: &str = "quartermaster hosts --expires-within 0";
 
 /// The summary for servers whose renewal has an obstacle, but is not late yet.
 pub(super) fn blocked_renewal(count: usize) -> String {
-    format!("a later renewal is blocked for {}", servers(count))
+    format!("the next renewal is blocked for {}", servers(count))
 }
 
 /// The figures of all instances, with each server counted once.
@@ -220,7 +220,7 @@ impl<'a> ServerFigures<'a> {
         let finding =
             Finding::bad(FindingKind::WouldFail, format!("renewal would shut down {}", servers(count)));
         Some(finding.remedy(
-            "correct the rules or their table, or `reprovision` these servers; see: quartermaster diff",
+            "correct the rules or their lookup table, or `reprovision` these servers; see: quartermaster diff",
         ))
     }
 
@@ -235,7 +235,7 @@ impl<'a> ServerFigures<'a> {
             return None;
         }
 
-        let summary = format!("{} must be provisioned once to be renewed", servers(count));
+        let summary = format!("{} must be reprovisioned once before automatic renewal can start", servers(count));
         let finding = Finding::note(FindingKind::Renewal, summary);
         Some(finding.remedy("quartermaster reprovision --expiry-unknown --reason REASON"))
     }
@@ -253,7 +253,7 @@ impl<'a> ServerFigures<'a> {
             format!("{} {were} shut down in the last day, such as {}{message}", servers(count), latest.name);
 
         let finding = Finding::note(FindingKind::ShutDown, format!("{count} shut down in the last day"));
-        Some(finding.text(text).remedy("check that this was meant: quartermaster hosts --cause shut_down"))
+        Some(finding.text(text).remedy("check that the shutdowns were intended: quartermaster hosts --cause shut_down"))
     }
 
     /// Servers that the site's rules or helper program have told to wait. That is normal, unless no server
@@ -265,16 +265,16 @@ impl<'a> ServerFigures<'a> {
         }
 
         let example = self.site.instances.iter().filter_map(|status| status.deferral.as_deref()).min();
-        let example = example.unwrap_or("the rules or the helper have decided so");
+        let example = example.unwrap_or("the rules or the helper deferred provisioning");
         let text = format!("{} {} deferred", servers(deferred), by_number(deferred, "is", "are"));
 
         let has_provisioned_any = serving + restarting + unconfirmed > 0;
         let finding = if has_provisioned_any {
             Finding::note(FindingKind::Deferred, format!("{deferred} deferred"))
         } else if self.any(|outlook| outlook.sees_servers) {
-            Finding::bad(FindingKind::Deferred, format!("{text}, and none serves")).because(example)
+            Finding::bad(FindingKind::Deferred, format!("{text}, and none is in service")).because(example)
         } else {
-            let summary = format!("{text}, and none is known to serve");
+            let summary = format!("{text}, and none is known to be in service");
             Finding::new(FindingLevel::Unproven, FindingKind::Deferred, summary).because(example)
         };
         Some(finding.text(format!("{text}: {example}")).remedy("quartermaster hosts --state deferred"))
@@ -291,7 +291,8 @@ impl<'a> ServerFigures<'a> {
             );
             Finding::note(FindingKind::Deferred, format!("{count} waiting for the canary rollout"))
                 .text(text)
-                .remedy("check the servers that are ahead: quartermaster hosts --state restarting")
+                .remedy("check the servers that the rollout is waiting for: quartermaster hosts \
+                    --state restarting")
         })
     }
 
@@ -303,14 +304,15 @@ impl<'a> ServerFigures<'a> {
             return None;
         }
 
-        let text = format!("{silent} of {} went silent", servers(self.all()));
+        let text = format!("{silent} of {} stopped responding", servers(self.all()));
         let finding = if silent > self.all() / 2 {
             Finding::bad(FindingKind::Absent, text)
         } else {
-            Finding::note(FindingKind::Absent, format!("{silent} silent")).text(text)
+            Finding::note(FindingKind::Absent, format!("{silent} not responding")).text(text)
         };
         let filter = if absent > 0 { " --state absent" } else { "" };
-        Some(finding.remedy(format!("switch them on, or forget them; see: quartermaster hosts{filter}")))
+        Some(finding.remedy(format!("start these servers, or `forget` them if they were decommissioned; see: \
+            quartermaster hosts{filter}")))
     }
 
     /// Absent servers whose certificate has expired, so that they can't connect. In a *rescue*, a script on
@@ -323,8 +325,9 @@ impl<'a> ServerFigures<'a> {
 
         let summary = format!("{} {} locked out", servers(count), by_number(count, "is", "are"));
         let finding = Finding::bad(FindingKind::LockedOut, summary)
-            .because("the token or certificate expired while the machine was off");
-        Some(finding.remedy(format!("start each and await its rescue, or forget it; see: {LIST_EXPIRED}")))
+            .because("the token or certificate expired while the machine was offline");
+        Some(finding.remedy(format!("start each machine and wait for the rescue script to return it to \
+            provisioning mode, or `forget` it; see: {LIST_EXPIRED}")))
     }
 
     /// Servers that would get something else if they were provisioned now.
@@ -332,7 +335,7 @@ impl<'a> ServerFigures<'a> {
         let count = self.count(|outlook| outlook.outdated);
         (count > 0).then(|| {
             Finding::note(FindingKind::Outdated, format!("{count} outdated"))
-                .text(format!("{} {} out of date", servers(count), by_number(count, "is", "are")))
+                .text(format!("{} {} outdated (configuration drift)", servers(count), by_number(count, "is", "are")))
                 .remedy("quartermaster diff")
         })
     }
@@ -341,7 +344,8 @@ impl<'a> ServerFigures<'a> {
     fn uncompared(&self) -> Option<Finding> {
         let count = self.count(|outlook| outlook.same_before_change);
         (count > 0).then(|| {
-            Finding::note(FindingKind::Outdated, format!("{count} not compared since the last change"))
+            Finding::note(FindingKind::Outdated, format!("{count} not checked for drift since the last \
+                configuration change"))
                 .remedy("quartermaster diff")
         })
     }
@@ -350,9 +354,10 @@ impl<'a> ServerFigures<'a> {
     fn unbound(&self) -> Option<Finding> {
         let count = self.count(|outlook| outlook.unbound);
         (count > 0).then(|| {
-            Finding::note(FindingKind::Unbound, format!("{count} unbound"))
-                .text(format!("no machine key is bound to the name of {}", servers(count)))
-                .remedy("its next renewal binds a server that shows its key; see docs/admission.md")
+            Finding::note(FindingKind::Unbound, format!("{count} not bound to a host key"))
+                .text(format!("no host key is bound to the name of {}", servers(count)))
+                .remedy("a server's name is bound at its next renewal if the server attests its host key; see \
+                    docs/admission.md")
         })
     }
 
@@ -377,17 +382,18 @@ impl<'a> ServerFigures<'a> {
 
         let stranded = self.total(|status| status.rollout.credentials.stranded);
         if stranded > 0 {
-            let summary = format!("{} {} stranded", servers(stranded), by_number(stranded, "is", "are"));
+            let summary = format!("{} {} out of service", servers(stranded), by_number(stranded, "is", "are"));
             let finding = Finding::bad(FindingKind::Stranded, summary);
-            findings.push(finding.because("expired, or not back from a restart").remedy(LIST_EXPIRED));
+            findings.push(finding.because("credentials expired, or did not come back after a restart").remedy(LIST_EXPIRED));
         }
 
         for status in &self.site.instances {
             let Some(why) = &status.rollout.renewal_held else { continue };
             let remedy = if status.outlook.as_ref().is_some_and(|outlook| outlook.is_stopped) {
-                "correct the cause, and repair or forget the failed servers, or: quartermaster resume --reason corrected"
+                "fix the cause, then repair or `forget` the failed servers, or run: quartermaster resume \
+                 --reason corrected"
             } else {
-                "correct the cause; renewal then continues"
+                "fix the cause; renewal then continues automatically"
             };
             // Each hold is a whole sentence, which begins with what is held.
             findings.push(Finding::bad(FindingKind::Renewal, shortened(why)).text(why).remedy(remedy));

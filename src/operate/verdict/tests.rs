@@ -113,46 +113,48 @@ async fn findings_about_servers_have_their_reason() {
 
 #[actix::test]
 async fn good_needs_evidence() {
-    check(&json!({}), "✓ 9 servers serve and can be renewed");
-    check(&json!({"fleet": {"serving": 0}}), "? no server has been seen yet");
-    check(&json!({"fleet": {"serving": 0, "waiting": 3}}), "? no server is known to serve");
-    check(&json!({"outlook": {"has_census": false}}), "? the running servers have not been counted yet");
+    check(&json!({}), "✓ Healthy: 9 servers in service, all ready for renewal");
+    check(&json!({"fleet": {"serving": 0}}), "? no server has been discovered yet");
+    check(&json!({"fleet": {"serving": 0, "waiting": 3}}), "? no server is known to be in service");
+    check(&json!({"outlook": {"has_census": false}}), "? the first fleet scan has not finished yet");
     check(
         &json!({"outlook": {"same_before_change": 8}}),
-        "✓ 9 servers serve and can be renewed; 8 not compared since the last change",
+        "✓ 9 servers in service, all ready for renewal; 8 not checked for drift since the last \
+         configuration change",
     );
-    check(&json!({"outlook": {"same": 0}}), "? renewal is not rehearsed yet for 9 servers");
+    check(&json!({"outlook": {"same": 0}}), "? the preflight check has not run yet for 9 servers");
     check(
         &json!({"outlook": {"unrehearsed": 1}}),
-        "✓ 9 servers serve; renewal is not rehearsed yet for 1 server",
+        "✓ 9 servers in service; the preflight check has not run yet for 1 server",
     );
 }
 
 #[actix::test]
 async fn unknown_is_named_and_not_bad() {
     for reason in ["helper_decides", "facts_unknown", "route_unknown"] {
-        check(&json!({"outlook": found("unknown", reason, 4)}), "✓ 9 servers serve; renewal unknown for 4");
+        check(&json!({"outlook": found("unknown", reason, 4)}), "✓ 9 servers in service; renewal readiness \
+            unknown for 4 servers");
     }
     check(
         &json!({"rollout": {"credentials": {"token_unknown": 2}}}),
-        "✓ 9 servers serve; 2 servers must be provisioned once to be renewed",
+        "✓ 9 servers in service; 2 servers must be reprovisioned once before automatic renewal can start",
     );
-    check(&json!({"outlook": null}), "✓ 9 servers came into service; renewal unknown");
-    check(&json!({"outlook": {"renews": false}}), "✓ 9 servers serve; renewal is off");
+    check(&json!({"outlook": null}), "✓ 9 servers came into service; renewal readiness unknown");
+    check(&json!({"outlook": {"renews": false}}), "✓ 9 servers in service; renewal is disabled");
     check(
         &json!({"outlook": {"sees_servers": false, "has_census": false}}),
-        "✓ 9 servers came into service; not checked or renewed without `fleet`",
+        "✓ 9 servers came into service; no monitoring or renewal without a fleet connection",
     );
     check(
         &json!({"outlook": {"sees_servers": false}, "fleet": {"serving": 0, "unconfirmed": 2, "deferred": 1}}),
-        "? no server fails, but the restart of 2 servers is not confirmed; 1 deferred",
+        "? no server is failing, but the restart of 2 servers is not confirmed; 1 deferred",
     );
 }
 
 #[actix::test]
 async fn blocked_renewal_is_named_early() {
     let outlook = json!({"blocked": 2, "blocked_by": "the CA expires"});
-    check(&json!({"outlook": outlook}), "✓ 9 servers serve; a later renewal is blocked for 2 servers");
+    check(&json!({"outlook": outlook}), "✓ 9 servers in service; the next renewal is blocked for 2 servers");
     check(
         &json!({"outlook": outlook, "rollout": {"credentials": {"overdue": 1}}}),
         "✗ 2 servers cannot be renewed: the CA expires",
@@ -163,20 +165,21 @@ async fn blocked_renewal_is_named_early() {
 async fn good_names_its_limits() {
     check(
         &json!({"fleet": {"deferred": 2}, "outlook": {"same": 6, "outdated": 3, "unbound": 4}, "missing": ["p2"]}),
-        "✓ 9 of 11 servers serve and can be renewed; p2 is missing from the cluster, 2 deferred, 3 outdated, 4 unbound",
+        "✓ 9 of 11 servers in service, all ready for renewal; p2 is missing from the cluster, 2 deferred, 3 \
+         outdated, 4 not bound to a host key",
     );
 }
 
 #[actix::test]
 async fn counts_alone_make_it_bad() {
-    check(&json!({"fleet": {"absent": 1}}), "✓ 9 of 10 servers serve and can be renewed; 1 silent");
+    check(&json!({"fleet": {"absent": 1}}), "✓ 9 of 10 servers in service, all ready for renewal; 1 not responding");
     check(&json!({"fleet": {"retrying": 1}}), "✗ 1 of 10 servers needs attention");
-    check(&json!({"fleet": {"serving": 0, "absent": 9}}), "✗ 9 of 9 servers went silent");
-    check(&json!({"fleet": {"serving": 4, "absent": 5}}), "✗ 5 of 9 servers went silent");
-    check(&json!({"outlook": {"silent": 9}}), "✗ 9 of 9 servers went silent");
+    check(&json!({"fleet": {"serving": 0, "absent": 9}}), "✗ 9 of 9 servers stopped responding");
+    check(&json!({"fleet": {"serving": 4, "absent": 5}}), "✗ 5 of 9 servers stopped responding");
+    check(&json!({"outlook": {"silent": 9}}), "✗ 9 of 9 servers stopped responding");
     check(
         &json!({"fleet": {"absent": 20}, "outlook": {"retired": 20}}),
-        "✓ 9 servers serve and can be renewed",
+        "✓ Healthy: 9 servers in service, all ready for renewal",
     );
 }
 
@@ -186,7 +189,7 @@ async fn headline_names_the_cause() {
 
     check(
         &json!({"rollout": late, "outlook": found("would_fail", "call_refused", 2)}),
-        "✗ 2 servers cannot be renewed: the last call was refused",
+        "✗ 2 servers cannot be renewed: the last reprovision request was refused",
     );
     check(
         &json!({"rollout": late, "warnings": ["cycles fail", "the signer has expired"]}),
@@ -195,7 +198,7 @@ async fn headline_names_the_cause() {
     check(&json!({"rollout": late, "fleet": {"failed": 1}}), "✗ 1 of 10 servers needs attention");
     check(
         &json!({"rollout": late, "outlook": {"locked_out": 1}}),
-        "✗ 1 server is locked out: the token or certificate expired while the machine was off",
+        "✗ 1 server is locked out: the token or certificate expired while the machine was offline",
     );
 }
 
@@ -208,7 +211,8 @@ async fn headline_names_a_stop_of_renewal_once() {
     };
 
     check(&stopped(0), "✗ renewal is stopped, because …");
-    check(&stopped(5), "✗ 5 servers are stranded: expired, or not back from a restart; renewal is stopped");
+    check(&stopped(5), "✗ 5 servers are out of service: credentials expired, or did not come back after a \
+        restart; renewal is stopped");
 }
 
 #[actix::test]
@@ -216,8 +220,8 @@ async fn shutdowns_are_named_and_keep_the_mark() {
     let latest = json!([{"name": "db7", "at_ms": 0, "message": "not on the list"}]);
 
     for (changes, expected) in [
-        (json!({}), "✓ 9 servers serve and can be renewed"),
-        (json!({"fleet": {"serving": 0}}), "? no server is known to serve"),
+        (json!({}), "✓ 9 servers in service, all ready for renewal"),
+        (json!({"fleet": {"serving": 0}}), "? no server is known to be in service"),
         (json!({"fleet": {"retrying": 1}}), "✗ 1 of 10 servers needs attention"),
         (json!({"warnings": ["the signer has expired"]}), "✗ the signer has expired"),
     ] {
@@ -240,7 +244,7 @@ async fn shutdowns_are_named_and_keep_the_mark() {
 async fn wording_decides_nothing() {
     let warnings = json!(["the lease expires in May"]);
     check(&json!({"warnings": warnings}), "✗ the lease expires in May");
-    check(&json!({"warnings": warnings, "advice": warnings}), "✓ 9 servers serve and can be renewed");
+    check(&json!({"warnings": warnings, "advice": warnings}), "✓ Healthy: 9 servers in service, all ready for renewal");
 
     let status =
         report(&json!({"ready": {"reasons": ["draining.example.net is full"]}, "warnings": ["is full"]}));
@@ -254,16 +258,18 @@ async fn standbys_need_a_leader() {
     let mut changes = json!({"cluster": "election", "election": {"state": "candidate", "campaigns": 1}});
     let leader = report(&changes);
     merge(&mut changes, &json!({"instance": "p2", "run_state": {"leading": false}}));
-    assert_eq!(line(&[&report(&changes)]), "✗ no instance leads");
+    assert_eq!(line(&[&report(&changes)]), "✗ the cluster has no leader");
 
     changes["ready"]["leader"] = json!({"name": "p1", "own": false, "for_seconds": 9, "silent_seconds": 1});
-    assert_eq!(line(&[&report(&changes)]), "? on standby; only the leader p1 knows whether servers fail");
-    assert_eq!(line(&[&report(&changes), &leader]), "✓ 9 servers serve and can be renewed");
+    assert_eq!(line(&[&report(&changes)]), "? this instance is on standby; only the leader p1 knows whether \
+        servers are failing");
+    assert_eq!(line(&[&report(&changes), &leader]), "✓ Healthy: 9 servers in service, all ready for renewal");
 
     changes["outlook"] = found("would_fail", "caller_denied", 9);
     assert_eq!(
         line(&[&leader, &report(&changes)]),
-        "✗ 9 servers cannot be renewed: the policy does not allow this instance to call"
+        "✗ 9 servers cannot be renewed: the server's policy does not allow reprovision requests \
+         from this instance"
     );
 }
 
@@ -273,7 +279,7 @@ async fn promise_needs_renewal_on_every_instance() {
 
     for outlook in [json!({"renews": false}), json!({"sees_servers": false})] {
         let other = report(&json!({"cluster": "shared", "instance": "p2", "outlook": outlook}));
-        assert_eq!(line(&[&renewing, &other]), "✓ 9 servers serve; renewal is off on some instances");
+        assert_eq!(line(&[&renewing, &other]), "✓ 9 servers in service; renewal is disabled on some instances");
     }
 }
 
@@ -281,7 +287,7 @@ async fn promise_needs_renewal_on_every_instance() {
 async fn partial_view_is_not_good() {
     let status = report(&json!({"claims": {"members": ["p1", "p2"], "held": 0, "elsewhere": 0}}));
 
-    assert_eq!(line(&[&status]), "✗ p2 did not answer");
+    assert_eq!(line(&[&status]), "✗ p2 did not respond");
     assert_eq!(judge(&[&status], false).mark(), Mark::Unproven);
 }
 
@@ -382,6 +388,6 @@ async fn clock_skew_is_one_note_for_a_cluster() {
     let verdict = judge(&[&instance("p1", 256), &instance("p2", 200)], true);
 
     assert!(verdict.is_good && verdict.findings.len() == 1, "{verdict:?}");
-    assert_eq!(verdict.headline, "9 servers serve and can be renewed; clock skew on at least 256 servers");
+    assert_eq!(verdict.headline, "9 servers in service, all ready for renewal; clock skew on at least 256 servers");
     assert!(verdict.findings[0].text.contains("web2 (1 h behind), web1 (2 min ahead)"), "{verdict:?}");
 }
