@@ -77,7 +77,7 @@ async fn enter_runs_its_own_action_and_updates_lose_no_input() {
 
     browser.click("footer a[href='/docs/contents.md']").await;
     browser.click("main a[href='/docs/control.md']").await;
-    browser.until("h1", "Watch and control").await;
+    browser.until("h1", "Monitor and control provisioning").await;
     browser.save_every_look("manual").await;
     assert_eq!(browser.complaints().await, [""; 0]);
     browser.quit().await;
