@@ -85,7 +85,7 @@ impl Cluster {
 async fn documented_permissions_suffice() {
     let mut publish = vec!["quartermaster.audit".to_owned()];
     publish.extend(documented("docs/clusters.md", "| for | subjects |"));
-    publish.extend(documented("docs/clusters.md", "The web page of an instance"));
+    publish.extend(documented("docs/clusters.md", "The web UI of an instance"));
     let mut cluster = Cluster::new(&json!(publish), true);
     cluster.share_a_batch().await;
 
