@@ -20,11 +20,12 @@ const SHORT: usize = 3;
 section! {
     #[derive(Debug)]
     pub struct RenewalWindow {
-        /// The days on which it opens, such as `sat` or `mon-fri`. Default: every day.
+        /// The days on which the maintenance window opens, such as `sat` or `mon-fri`. Default: every day.
         days: Vec<WindowDays> = Vec::new(), example "[mon-thu, sun]";
-        /// When it opens and closes. If the second time is the earlier one, it closes on the next day.
+        /// The times at which the window opens and closes. If the closing time is earlier than the opening time, the
+        /// window closes on the next day.
         hours: WindowHours = WindowHours::default(), example "09:00-17:00";
-        /// The IANA time zone of days and hours, such as `Europe/Berlin`.
+        /// The IANA time zone of `days` and `hours`, such as `Europe/Berlin`.
         time_zone: WindowZone = WindowZone::default(), example "Europe/Berlin";
     }
 }
@@ -88,7 +89,7 @@ impl SettingType for WindowDays {
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         let text = String::read(key, node, faults)?;
         let help = "write a day such as `sat`, or a range such as `mon-fri`";
-        Self::parse(&text).or_else(|| faults.reject(key, "it is not a day of the week", help))
+        Self::parse(&text).or_else(|| faults.reject(key, "the value is not a day of the week", help))
     }
 
     fn show(&self) -> Json {
@@ -129,7 +130,7 @@ impl SettingType for WindowHours {
     fn read(key: &str, node: YamlNode, faults: &mut Faults) -> Option<Self> {
         let text = String::read(key, node, faults)?;
         let help = "write two different times of day, such as 22:00-04:30";
-        Self::parse(&text).or_else(|| faults.reject(key, "it is not a range of hours", help))
+        Self::parse(&text).or_else(|| faults.reject(key, "the value is not a range of hours", help))
     }
 
     fn show(&self) -> Json {
@@ -156,7 +157,8 @@ impl SettingType for WindowZone {
         match TimeZone::get(name.trim()) {
             Ok(zone) => Some(Self(zone)),
             Err(_) => {
-                faults.reject(key, "it is not a time zone", "write its name, such as Europe/Berlin or UTC")
+                faults.reject(key, "the value is not a time zone", "write an IANA time zone name, such as \
+                    Europe/Berlin or UTC")
             }
         }
     }
