@@ -172,14 +172,14 @@ fn new_names(option: &str) {
     assert!(site.folder.text(&format!("{}/server.conf", web1.dir)).contains("plugin.site.role=web\n"));
 
     let impostors = [
-        ("web2", Shows::Nothing, None, "no evidence"),
-        ("web3", Shows::Evidence, None, "no invitation"),
-        ("web4", Shows::Evidence, Some("once.json"), "used up"),
+        ("web2", Shows::Nothing, None, "sent no host key attestation"),
+        ("web3", Shows::Evidence, None, "presented no invitation"),
+        ("web4", Shows::Evidence, Some("once.json"), "has no uses left"),
         ("web5", Shows::Evidence, Some("expired.json"), "expired at"),
         ("db1", Shows::Evidence, Some("valid.json"), "only valid for web*.example.net"),
-        ("web6", Shows::CopyOf(&web1.dir), Some("valid.json"), "for another key"),
-        ("web7", Shows::EvidenceFor("web8.example.net"), Some("valid.json"), "for the name web8.example.net"),
-        ("web9", Shows::Nothing, Some("valid.json"), "no evidence"),
+        ("web6", Shows::CopyOf(&web1.dir), Some("valid.json"), "does not cover the key"),
+        ("web7", Shows::EvidenceFor("web8.example.net"), Some("valid.json"), "for a different name, web8.example.net"),
+        ("web9", Shows::Nothing, Some("valid.json"), "sent no host key attestation"),
     ];
     let impostors = impostors
         .map(|(name, shows, invitation, reason)| (site.boot("false", name, shows, invitation), reason));
@@ -196,7 +196,7 @@ fn new_names(option: &str) {
     site.restart_with("new: invited", "new: anyone");
     let db2 = site.boot("true", "db2", Shows::Evidence, None);
     assert_eq!(site.serves(&db2), site.key_of(&db2));
-    site.is_pending(&without_evidence, "no evidence");
+    site.is_pending(&without_evidence, "sent no host key attestation");
 }
 
 fn bound_names(option: &str) {
@@ -224,11 +224,11 @@ fn bound_names(option: &str) {
     .map(|(name, shows)| site.boot("false", name, shows, Some("valid.json")));
     site.is_pending(
         &other_key,
-        &format!("belongs to the machine {}, and this one has another host key", keys[0].as_str().unwrap()),
+        &format!("is bound to the host key {}, but this machine has a different host key", keys[0].as_str().unwrap()),
     );
-    site.is_pending(&no_key, "no evidence");
-    site.is_pending(&replayed, "for another key");
-    site.is_pending(&other_case, "another host key");
+    site.is_pending(&no_key, "sent no host key attestation");
+    site.is_pending(&replayed, "does not cover the key");
+    site.is_pending(&other_case, "has a different host key");
     drop((no_key, replayed, other_case));
 
     // web1 was reinstalled, web2 was only reset, and web3 is retired.
@@ -262,14 +262,14 @@ fn known_names(option: &str) {
     site.reset(web3);
     let web3 = site.boot("true", "web3", Shows::Evidence, None);
     site.order("quartermaster reprovision web1.example.net web2.example.net --reason test");
-    site.is_pending(&web3, "the name is new, and it shows no invitation");
+    site.is_pending(&web3, "the name is new, and this machine presented no invitation");
     eventually_blocking_within(2 * PATIENCE, "both renewals", || (site.renewals() == 2).then_some(()));
     assert_eq!([site.serves(&web1), site.serves(&web2)], [site.key_of(&web1).into(), Value::Null]);
 
     // A server whose host key was replaced counts against the failure limit.
     site.folder.run(&format!("rm {0}/host; ssh-keygen -qt ed25519 -N '' -f {0}/host", web1.dir));
     site.order("quartermaster reprovision web1.example.net --reason test");
-    site.is_pending(&web1, "another host key");
+    site.is_pending(&web1, "has a different host key");
     site.folder.answer("status", |status| {
         status["rollout"]["pending_after_call"] == 1 && status["outlook"]["failed"] == 1
     });

@@ -124,7 +124,7 @@ fn restore(option: &str, instances: usize) {
     assert_eq!(site.credential(&stolen), credential);
 
     let stranger = site.boot("false", "web4", Shows::Evidence, Some("old.json"));
-    site.order("quartermaster hosts --state pending | grep cancelled");
+    site.order("quartermaster hosts --state pending | grep canceled");
     assert_eq!(site.credential(&stranger), "");
 }
 

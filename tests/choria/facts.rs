@@ -34,9 +34,9 @@ fn upgraded_system_keeps_server_in_service(option: &str, setting: &str) {
 
     folder.change(&format!("{SERVER}/facts.json"), "el8", "el9");
     let said = exits(&folder, 1, "reprovision web1.example.net --wait --reason test");
-    assert!(said.contains("its facts have changed"), "{said}");
+    assert!(said.contains("the server's facts have changed"), "{said}");
     let shown = exits(&folder, 1, "diff web1.example.net --exit-code");
-    assert!(shown.contains("its facts have changed") && !shown.contains("stored facts"), "{shown}");
+    assert!(shown.contains("the server's facts have changed") && !shown.contains("stored facts"), "{shown}");
     assert_eq!(configuration(), before);
 
     folder.change(

@@ -33,7 +33,7 @@ fn serve_and_renew(folder: &mut Folder, credential: &str) {
         std::fs::read(&file).ok().filter(|now| *now != first)
     });
     let logs = folder.run("cat *.log");
-    assert!(logs.contains("Login `fleet`: connected") && !logs.contains("Permissions Violation"), "{logs}");
+    assert!(logs.contains("Connection `fleet`: connected") && !logs.contains("Permissions Violation"), "{logs}");
     assert!(!logs.contains("TLS handshake error"), "{logs}");
 
     let check = folder.run("quartermaster check --connect");
@@ -149,7 +149,7 @@ fn readme_with_vault_slow() {
     let role = format!("vault patch -address=http://{address} choria-pki/roles/server");
     folder.run(&format!("{role} server_flag=true"));
     folder.follow(&five_commands()[3].replace("web1", "web2"));
-    folder.logs("the server could pose as a broker");
+    folder.logs("the server could use it to impersonate a broker");
     assert!(!folder.file("servers/web2.example.net/server.conf").exists());
     folder.change(CONFIG, "sign/server", "sign/other");
     let check = String::from_utf8(folder.attempt("quartermaster check --connect").stdout).unwrap();
@@ -169,7 +169,7 @@ fn follow_the_tutorial(folder: &mut Folder) {
 
     folder.follow(&broker);
     folder.follow(&run);
-    folder.logs("Login `fleet`: connected");
+    folder.logs("Connection `fleet`: connected");
     let log = folder.processes[1].output().replace(&address, "choria.example.net:4222");
     assert_shown("tutorial", &run, &log);
 

@@ -68,7 +68,7 @@ fn ecdsa_machine_is_singled_out() {
     let mut site = AdmissionNetwork::start("", ADMISSION);
     add_key(&site, "false/web1.example.net/host", "ecdsa");
     let impostor = site.boot("false", "web1", Shows::Evidence, None);
-    site.is_pending(&impostor, "no invitation");
+    site.is_pending(&impostor, "presented no invitation");
 
     let key = add_key(&site, FOLDER, "ecdsa");
     site.order(&format!("quartermaster accept web1.example.net --key {key} --reason test"));

@@ -47,12 +47,12 @@ fn check_finds_a_signing_key_without_its_token() {
     let network = Network::prepare(lab(), Kind::Issuer, &[WEB]);
     let (is_good, text) = check(&network, |yaml| yaml);
     assert!(
-        is_good && text.contains("warning: `fleet`: it is not set") && !text.contains("ok: staging"),
+        is_good && text.contains("warning: `fleet`: this section is not set") && !text.contains("ok: canary rollout"),
         "{text}"
     );
     let without = |yaml: String| yaml.replace("jwt_signing_token", "#");
     let (is_good, text) = check(&network, without);
-    assert!(!is_good && text.contains("it is not the issuer's key"), "{text}");
+    assert!(!is_good && text.contains("the signing key is not the issuer's key"), "{text}");
     let (is_good, text) = check(&network, |yaml| without(yaml).replace("signer.seed", "issuer.seed"));
     assert!(is_good, "{text}");
 }

@@ -117,7 +117,7 @@ fn machines_are_invited_accepted_and_removed() {
     assert!(has_succeeded, "{said}");
     let (result, warning) = said.split_once('\n').unwrap();
     assert_shown("admission", "reinstalled", result);
-    has(warning, "has shown no key");
+    has(warning, "presented no host key");
     has(&folder.run("quartermaster host web1.example.net"), key.trim());
     folder.run("quartermaster remove web1.example.net --reason retired");
     has(&folder.text("provisioner/state/audit.log"), "retired");
@@ -210,7 +210,7 @@ fn a_mesh_is_declared() {
     folder.change("site/mesh.yaml", "workers: 4", "workers: 6");
     let shown = lines("mesh/changes", "diff site");
     has(&folder.run(&shown[0][2..]), &shown[1]);
-    has(&folder.run(&shown[2][2..]), "no machine that it concerns is online");
+    has(&folder.run(&shown[2][2..]), "none of the affected machines is online");
 
     let issuer = "1454a451cdefe5937da64a79faffa6e54f3c083ae78f72bb7f39a7aa37975c8b";
     folder.replacements = vec![("ISSUER-KEY", issuer.into())];
@@ -250,7 +250,7 @@ fn a_module_gets_values_bindings_and_secrets() {
     let rekey =
         |store: &str| block("mesh/vault", "rekey").replace("rekey", &format!("rekey --store {store}"));
     let wrong = folder.attempt(&rekey("typo/store"));
-    has(&String::from_utf8_lossy(&wrong.stderr), "there is no store at typo/store");
+    has(&String::from_utf8_lossy(&wrong.stderr), "there is no vault store at typo/store");
     assert!(!wrong.status.success() && !folder.file("typo").exists());
     until(&folder, &rekey("keys/vault/store"), "keys/vault/store is encrypted with the new key");
 }
@@ -266,6 +266,6 @@ fn two_brokers_do_not_share_a_port() {
     has(&String::from_utf8_lossy(&refused.stderr), "choose another port");
     assert!(!folder.file("mesh").exists());
 
-    has(&folder.run(&init("tls://b.example.net:4222 --dir same")), "can't share a machine");
-    assert!(!folder.run(&init("a.example.net:4333 --dir other")).contains("can't share a machine"));
+    has(&folder.run(&init("tls://b.example.net:4222 --dir same")), "can't run on the same machine");
+    assert!(!folder.run(&init("a.example.net:4333 --dir other")).contains("can't run on the same machine"));
 }

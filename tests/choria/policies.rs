@@ -110,16 +110,16 @@ fn misread_lines_and_closed_servers_are_found() {
     };
     let good = "# Who may ask.\nallow\tchoria=ann /^up=/\tping get_fact\trole=web\tbase::web\n";
     assert_eq!(findings("rpcutil.policy", good), "");
-    assert!(findings("choria_provision.policy", good).contains("admit no operator"));
+    assert!(findings("choria_provision.policy", good).contains("allow no operator"));
     assert!(findings("default.policy", good).contains("enable_default"));
 
     for (line, words) in [
         ("deny choria=bob * * *", "skipped"),
         (" deny\t*\t*\t*\t*", "skipped"),
         ("deny\t*\t*\ta=1 or b=2\t*", "skipped"),
-        ("allow\t*\t*\t*", "refuses all"),
-        ("deny\t*\t*\t*\t* ", "at its end"),
-        ("deny\t*\t*\t*\t*\t# why", "at its end"),
+        ("allow\t*\t*\t*", "denies every caller"),
+        ("deny\t*\t*\t*\t* ", "remove the trailing text"),
+        ("deny\t*\t*\t*\t*\t# why", "remove the trailing text"),
         ("deny\tguests\t*\t*\t*", "matches no client"),
         ("deny\tchoria=a,choria=b\t*\t*\t*", "matches no client"),
         ("deny\t*\tping,inventory\t*\t*", "matches nothing"),

@@ -45,7 +45,7 @@ fn is_put_back_and_renewed_later(mut network: Network, margin: i64) {
 
     network.folder.run("touch broken; sleep 2");
     let said = network.folder.run(&format!("! {REPROVISION}"));
-    assert!(said.contains("put back"), "{said}");
+    assert!(said.contains("rolled back"), "{said}");
     network.answers("client", &["web1"]);
     let (again, end) = credential(&network);
     assert!(again != old && (old_end - margin..=old_end).contains(&end), "{end} instead of {old_end}");

@@ -151,7 +151,7 @@ fn missing_row_keeps_server_in_service() {
     // The prediction was right.
     site.folder.change(TABLE, "web2.example.net,paris\n", "");
     let said = site.exits(1, "reprovision web2.example.net --force --wait --reason test");
-    assert!(said.contains("it is not serving: not in the inventory"), "{said}");
+    assert!(said.contains("the server is out of service: not in the inventory"), "{said}");
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn request_survives_failover_and_reboot() {
     site.folder.change(RULES, "${fleet.admins}", "choria=ann");
     assert!(site.exits(0, "diff").contains("(callers): choria=admin, "));
     assert!(
-        site.exits(1, "reprovision --outdated --wait --reason left").contains("is called when it is back")
+        site.exits(1, "reprovision --outdated --wait --reason left").contains("will be reprovisioned when it is back")
     );
 
     // The next instance has nothing but the bucket.
@@ -257,7 +257,7 @@ fn real_facts_decide() {
     site.folder.answer("host web2.example.net", |host| host["now"]["state"] == "retrying");
     for name in ["web1", "web2"] {
         let tested = site.folder.run(&format!("! quartermaster helper test --identity {name}.example.net"));
-        assert!(tested.contains("its real input") && tested.contains("facts.role"), "{tested}");
+        assert!(tested.contains("the server's real input") && tested.contains("facts.role"), "{tested}");
     }
     assert!(
         site.folder
@@ -267,7 +267,7 @@ fn real_facts_decide() {
     assert!(
         site.folder
             .run("quartermaster helper test --identity web9.example.net")
-            .contains("the facts are invented")
+            .contains("this test used sample facts")
     );
 }
 

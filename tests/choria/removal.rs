@@ -63,7 +63,7 @@ fn theft(option: &str) {
 fn both_in_provisioning_mode(option: &str) {
     let mut site = AdmissionNetwork::start(option, ADMISSION);
     let removed = site.boot("false", "web2", Shows::Evidence, None);
-    site.is_pending(&removed, "no invitation");
+    site.is_pending(&removed, "presented no invitation");
     site.folder.comes_to_print("admission", "--state pending");
     site.folder.run(&block("admission", "--revoke"));
     site.is_pending(&removed, "host key is revoked");

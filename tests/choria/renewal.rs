@@ -227,7 +227,9 @@ fn refuses(callers: &str, token: &str, reason: &str) {
             yaml.replace("s3cret", token) + login(&network, "fleet.jwt").as_str() + EARLY
         });
         let problem = credential(&network, "problem");
-        assert!(problem.as_str().unwrap().contains("would refuse its call"), "{problem}");
+        // Either the preflight check or the authorization check finds the refusal first.
+        let refusals = ["would refuse reprovision requests", "would refuse a reprovision request"];
+        assert!(refusals.iter().any(|words| problem.as_str().unwrap().contains(words)), "{problem}");
         assert_not_called(&network, credential(&network, "renews").as_i64().unwrap());
 
         let forced = refused(&network, &["reprovision", "--reason", "a test", WEB, "--force", "--wait"]);

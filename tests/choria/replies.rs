@@ -15,7 +15,7 @@ use super::support::{PATIENCE, eventually_blocking_within};
 /// The first label of the server's name, whether it comes into service, and a jq filter that changes a good reply.
 type Row = (&'static str, bool, &'static str);
 
-/// This server tries the broker `puppet`, which a site may have. So its reply gets a warning instead of an error.
+/// This server tries default broker, `puppet`, which a site may have. So its reply gets a warning instead of an error.
 const UNCERTAIN: &str = "no-brokers.example.net";
 
 #[rustfmt::skip]
@@ -151,7 +151,7 @@ fn objections(network: &Network, config: &str, name: &str) -> Vec<Value> {
 
     assert!(errors.is_empty(), "{errors:?}");
     let warnings = report["warnings"].as_array().unwrap();
-    warnings.iter().filter(|warning| warning.to_string().contains("the broker `puppet`")).cloned().collect()
+    warnings.iter().filter(|warning| warning.to_string().contains("default broker, `puppet`")).cloned().collect()
 }
 
 fn compare(kind: Kind, rows: &[Row], collective: &str) {
@@ -183,7 +183,7 @@ fn compare(kind: Kind, rows: &[Row], collective: &str) {
     assert_eq!(seen, expected);
     let warnings = answered(&network, &["status"])["warnings"].to_string();
     let uncertain = usize::from(names.contains(&UNCERTAIN));
-    let count = format!("({} servers in all)", rows.len() - expected.len() - uncertain);
+    let count = format!("({} servers in total)", rows.len() - expected.len() - uncertain);
     assert!(
         warnings.contains("will probably not come into service") && warnings.contains(&count),
         "{warnings}"
@@ -206,7 +206,7 @@ fn strict_keeps_the_server_in_provisioning_mode() {
     Provisioner::configure(&network, "strict.yaml", |yaml| yaml + "strict: true\n");
     let mut provisioner = Provisioner::start_with(&network, "strict.yaml");
     network.tap().startup(names[0], "server", 1);
-    provisioner.says(&[names[1], "would not come into service with this reply", "must be `choria`"]);
+    provisioner.says(&[names[1], "would not come into service with this configuration", "must be `choria`"]);
     assert!(
         network.tap().requests(names[1], "configure").is_empty()
             && !network.server(names[1]).has("server.conf")
@@ -243,7 +243,7 @@ fn send_to_other_network(kind: Kind) {
     let mut provisioner = Provisioner::start_with(&first, "strict.yaml");
 
     production.tap().startup(NAME, "server", 1);
-    provisioner.says(&[NAME, "this may be why"]);
+    provisioner.says(&[NAME, "possible cause if the server does not come into service"]);
     assert_eq!(objections(&first, "strict.yaml", NAME), Vec::<Value>::new());
 }
 

@@ -146,7 +146,7 @@ fn ends_with_a_renewed_server(kind: Kind, language: &str, caller: &str, credenti
     assert!(tested.contains(caller), "{tested}");
     machine.write_helper(kind, &serde_json::from_str(&policy.replace("CALLER", caller)).unwrap());
     let checked = machine.follow(turn_on);
-    assert!(!checked.contains("note: to") && !checked.contains("note: for"), "{checked}");
+    assert!(!checked.contains("note: to"), "{checked}");
 
     machine.follow(allow);
     assert_eq!(machine.network.server(WEB).text(credential), first);

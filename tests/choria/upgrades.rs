@@ -67,13 +67,13 @@ fn site_of_init_allows_upgrades_on_request() {
     folder.run(&format!("echo '    upgrade: {VERSION}' >> provisioner/rules.yaml"));
 
     let test = "quartermaster helper test --sample --identity web1.example.net";
-    let cause = "its provisioning.jwt does not allow upgrades";
+    let cause = "the server's provisioning.jwt does not allow upgrades";
     assert!(folder.run(&format!("! {test}")).contains(cause));
     folder.install("web1", choria::OLD);
     commands[1..4].iter().for_each(|line| folder.follow(line));
     folder.answer("host web1.example.net", |host| host.to_string().contains(cause));
 
-    assert!(folder.run(&block("helpers", "upgrades=true")).contains("This weakens the site"));
+    assert!(folder.run(&block("helpers", "upgrades=true")).contains("This change weakens security"));
     assert!(folder.run(test).contains("release_update"));
     drop(folder.processes.pop());
     symlink(choria::program(VERSION), folder.file("servers/web1.example.net/next-choria")).unwrap();

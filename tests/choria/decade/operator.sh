@@ -59,7 +59,7 @@ obey() {
 # The servers serve, and Quartermaster says so.
 serving() {
   eventually obey client "$@"
-  eventually operate "quartermaster status --json | jq -e '.verdict | ., (.is_good and (.headline | test(\"^$# \")))'"
+  eventually operate "quartermaster status --json | jq -e '.verdict | ., (.is_good and (.headline | test(\"^(Healthy: )?$# \")))'"
 }
 
 credential() {

@@ -43,10 +43,10 @@ const NAMES: &[Case] = &[
     (
         "broker $PLAIN",
         &[
-            (Strict, Neither("only as the common name")),
+            (Strict, Neither("only in the common name")),
             (Legacy, Both),
             (Puppet, Both),
-            (Issuer, Neither("only as the common name")),
+            (Issuer, Neither("only in the common name")),
         ],
     ),
     ("issue broker BROKER.Example.net ca $PLAIN", &[(Puppet, Both)]),
@@ -81,9 +81,9 @@ const PATHS: &[Case] = &[
             (IssuerWithoutCa, Both),
         ],
     ),
-    ("issue other ca self $CA; issue broker b other $NAME", &[(Strict, Neither("another key"))]),
+    ("issue other ca self $CA; issue broker b other $NAME", &[(Strict, Neither("a different key"))]),
     ("DATES=$PAST broker $NAME", &[(Strict, Neither("expired on 2021-01-01")), (Puppet, Neither("expired"))]),
-    ("DATES=$FUTURE broker $NAME", &[(Strict, Neither("valid from 2045"))]),
+    ("DATES=$FUTURE broker $NAME", &[(Strict, Neither("not valid until 2045"))]),
     (
         "broker $NAME extendedKeyUsage=clientAuth",
         &[(Strict, Neither("serverAuth")), (Puppet, Neither("serverAuth"))],
@@ -94,7 +94,7 @@ const PATHS: &[Case] = &[
         &[(Strict, Neither("critical extension 1.2.3.4")), (IssuerWithoutCa, Both)],
     ),
     ("DIGEST=sha1 broker $NAME", &[(Strict, Neither("SHA-1"))]),
-    ("DATES=$PAST issue ca ca self $CA", &[(Strict, Neither("`CN=ca`, an issuer of the broker's, expired"))]),
+    ("DATES=$PAST issue ca ca self $CA", &[(Strict, Neither("`CN=ca`, which is in the broker's certificate chain, expired"))]),
     ("mv ca.pem new; DATES=$PAST issue ca ca self $CA; cat new >>ca.pem", &[(Strict, Both)]),
     ("issue ca ca self $PLAIN", &[(Strict, Neither("CA:TRUE"))]),
     ("issue ca ca self $CA keyUsage=digitalSignature", &[(Strict, Neither("keyCertSign"))]),
@@ -110,7 +110,7 @@ const PATHS: &[Case] = &[
     ("through $PLAIN", &[(Strict, Neither("`CN=middle`"))]),
     ("through $CA keyUsage=digitalSignature", &[(Strict, Neither("keyCertSign"))]),
     ("through $CA extendedKeyUsage=clientAuth", &[(Strict, Neither("serverAuth"))]),
-    ("DATES=$PAST through $CA", &[(Strict, Neither("`CN=middle`, an issuer of the broker's, expired"))]),
+    ("DATES=$PAST through $CA", &[(Strict, Neither("`CN=middle`, which is in the broker's certificate chain, expired"))]),
     ("issue ca ca self $CA,pathlen:0; through $CA", &[(Strict, Neither("pathlen"))]),
 ];
 
@@ -145,7 +145,7 @@ const PINS: &[Case] = &[
     ("broker $NAME $CA", &[(Strict, OnlyGo("marked as a CA"))]),
     (
         "broker $NAME certificatePolicies=critical,1.2.3",
-        &[(Strict, OnlyGo("critical extension about policies"))],
+        &[(Strict, OnlyGo("critical extension for certificate policies"))],
     ),
     ("broker $NAME certificatePolicies=critical,1.2.3; cat broker.pem >>ca.pem", &[(Strict, Both)]),
 ];
@@ -166,11 +166,11 @@ const KEYS: &[Case] = &[
     ("issue client client ca; echo 'verify: true' >options", &[(Strict, Both), (Puppet, Both)]),
     (
         "issue client client self $PLAIN; echo 'verify: true' >options",
-        &[(Strict, Neither("another client certificate"))],
+        &[(Strict, Neither("a different client certificate"))],
     ),
     (
         "DATES=$PAST issue client client ca $PLAIN; echo 'verify: true' >options",
-        &[(Strict, Neither("another client certificate"))],
+        &[(Strict, Neither("a different client certificate"))],
     ),
     ("cp other.key client.key", &[(Strict, Neither("does not match"))]),
     ("rm client.pem client.key", &[(Issuer, Both)]),

@@ -28,7 +28,7 @@ fn refusals_change_nothing() {
     for key in ["signer", "ca", "token"] {
         refuses(&folder, key, "offline/");
     }
-    refuses(&folder, "rollback", "no rotation is under way");
+    refuses(&folder, "rollback", "no rotation is in progress");
     refuses(&folder, "issuer", "docs/rotation.md#the-issuer");
 
     folder.run(&format!("{init} --dir vaulted --vault http://127.0.0.1:{}", free_port()));
@@ -44,11 +44,11 @@ fn refusals_change_nothing() {
     folder.run("quartermaster rotate signer --dir joined --ca safe/ca.pem");
 
     folder.run("mv safe offline; quartermaster rotate token --dry-run; quartermaster rotate ca");
-    refuses(&folder, "token", "is under way");
-    refuses(&folder, "ca", "no TLS handshake");
+    refuses(&folder, "token", "is in progress");
+    refuses(&folder, "ca", "the TLS handshake failed");
     refuses(&folder, "continue --force", "--force=all");
     folder.change(".site/rotation.json", "\"format\": 1", "\"format\": 2");
-    refuses(&folder, "continue --force", "a later version");
+    refuses(&folder, "continue --force", "a newer version");
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn lost_root_key_is_rolled_back() {
     let folder = Folder::new();
     let next = "quartermaster rotate continue --force=all";
     folder.run(&format!("{} --certificates; cp -rp offline safe", five_commands()[0]));
-    assert!(folder.run("quartermaster rotate ca").contains("Store offline/"));
+    assert!(folder.run("quartermaster rotate ca").contains("Back up offline/"));
 
     folder.run("mv offline lost; cp -rp safe offline");
     refuses(&folder, "continue --force=all", "ca-new.key");

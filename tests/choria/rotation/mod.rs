@@ -23,7 +23,7 @@ fn signer(kind: &str) {
 
     // The command and the instance are both killed on the way.
     network.restart("command", "quartermaster rotate signer --wait");
-    network.logs("command", "Calling back");
+    network.logs("command", "Reprovisioning ");
     network.switch_off("command");
     network.is_held_by(&["web2"]);
     network.restart_instance();
@@ -81,7 +81,7 @@ fn token(kind: &str) {
     network
         .folder
         .run("scp old/image/provisioning.jwt web4:/etc/choria/; quartermaster resume --reason test");
-    network.logs("instance", "has neither `token` nor `previous_token`");
+    network.logs("instance", "matches neither `token` nor `previous_token`");
 }
 
 #[test]

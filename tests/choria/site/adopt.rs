@@ -70,7 +70,7 @@ fn vault_setup_is_replaced() {
     let edited = released("vault");
     has(
         &edited.run("echo date >> vault/setup.sh; quartermaster site apply"),
-        "raises the limit of all tokens",
+        "raises the maximum TTL of all tokens",
     );
 }
 

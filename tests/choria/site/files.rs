@@ -93,20 +93,20 @@ fn wrong_changes_write_nothing() {
         ("add admin x.privileged", "not a valid name"),
         ("add admin ../x", "not a valid name"),
         ("add reader quartermaster", "reserved"),
-        ("add admin x --issuer other/offline/issuer.seed", "not the issuer of this network"),
+        ("add admin x --issuer other/offline/issuer.seed", "not the seed of this network's issuer"),
         ("add broker b c --ca other/offline/ca.pem", "not the CA of this network"),
         ("add broker a.example.net:1 a.example.net:2", "broker_folder=here"),
         ("set kubernetes=true provisioner_folder=/srv/q", "leave it empty"),
         ("set certificates=true", "can't be changed"),
-        ("set cluster=false", "would be lost"),
+        ("set cluster=false", "would lose the server records"),
         ("set servce=true", "`service`"),
-        ("install", "used where they are"),
+        ("install", "there is nothing to install"),
     ] {
         refuses(&folder, arguments, words);
     }
 
     folder.run("rm -r offline");
-    refuses(&folder, "add admin x", "offline/issuer.seed is not here");
+    refuses(&folder, "add admin x", "offline/issuer.seed, which is missing");
     folder.run(&format!("rm {RULES}"));
     refuses(&folder, "set names=web1", "Copy it back");
     refuses(&folder, "add reader r", "Copy it back");
@@ -222,7 +222,7 @@ fn policies_follow_operators() {
     refuses(&folder, "add admin r", "Choose another name");
 
     fs::write(folder.file(RULES), "rules: []\n").unwrap();
-    has(&folder.run("quartermaster site add admin y"), "No policy in rules.yaml names choria=y");
+    has(&folder.run("quartermaster site add admin y"), "No action policy in rules.yaml mentions the caller choria=y");
 }
 
 #[test]
@@ -334,7 +334,7 @@ fn install_undoes_nothing() {
     refuses(&folder, "install stale --to etc", "older than the installed files");
 
     folder.run("cp etc/fleet.seed etc/signer.seed");
-    refuses(&folder, "install --to etc", "signer.seed: it was replaced here");
+    refuses(&folder, "install --to etc", "signer.seed: this file was replaced after it was installed");
 }
 
 #[test]
@@ -346,7 +346,7 @@ fn install_keeps_edits_and_state() {
         "mkdir etc lib provisioner/state; cp '{packaging}/choria.cfg' '{packaging}/provisioner.yaml' etc"
     ));
     folder.run("echo ours > provisioner/state/journal.redb; echo other > lib/journal.redb");
-    refuses(&folder, install, "have a journal");
+    refuses(&folder, install, "contain a journal");
 
     folder.run(&format!("rm lib/*; quartermaster site {install}"));
     folder.run("diff -r -x '.*' provisioner etc");
@@ -397,7 +397,7 @@ fn missing_line_keeps_its_value() {
     folder.run("sed -i '/^admission:/d' site.yaml; quartermaster site apply");
     assert_eq!(folder.text(CONFIG), before);
     has(&folder.run("quartermaster site show"), "admission: true");
-    has(&folder.run("quartermaster site set admission=false --dry-run"), "This weakens the site");
+    has(&folder.run("quartermaster site set admission=false --dry-run"), "This change weakens security");
 }
 
 #[test]
@@ -437,7 +437,7 @@ fn unchecked_invitations_are_reported() {
     lacks(&folder.run("quartermaster site remove reader cat"), "invitation");
 
     // No broker runs.
-    has(&folder.run("quartermaster site rename admin ann amy"), "Could not check all invitations of ann:");
+    has(&folder.run("quartermaster site rename admin ann amy"), "Could not check all invitations created by ann:");
     let report = folder.run("quartermaster site set admins=admin,amy readers=bob");
-    has(&report, "Could not check all invitations of bob:");
+    has(&report, "Could not check all invitations created by bob:");
 }

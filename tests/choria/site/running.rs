@@ -93,7 +93,7 @@ fn operators(option: &str, collective: &str) {
     let reader = "--config laptops/monitoring/control.yaml --timeout 20s";
     until(&folder, &format!("quartermaster hosts {reader}"), "web1.example.net");
     for command in ["pause --reason x", "forget web1.example.net --reason x", "invite web2.example.net"] {
-        has(&fails(&folder, &format!("quartermaster {command} {reader}")), "monitoring may only read");
+        has(&fails(&folder, &format!("quartermaster {command} {reader}")), "monitoring has read-only access");
     }
     assert_eq!(folder.run("grep forbidden provisioner/state/audit.log | grep -c monitoring"), "3\n");
     folder.run(&format!("quartermaster status --fail-on paused,broker {reader}"));
@@ -108,7 +108,7 @@ fn operators(option: &str, collective: &str) {
     }
 
     folder.run("quartermaster site remove admin oncall");
-    until(&folder, &format!("! ({discover} second 2>&1)"), "you were removed");
+    until(&folder, &format!("! ({discover} second 2>&1)"), "your access was removed");
     lacks(&folder.text("provisioner/state/audit.log"), "\"second\"");
     update_servers(&folder);
     answers("oncall", "ping", 1);

@@ -109,7 +109,7 @@ fn init_joins_usable_cas_only() {
     for (options, words) in [
         ("-subj /DC=net/DC=example/CN=ca", "Created"),
         ("-multivalue-rdn -subj /O=Zürich/OU=IT+OU=Servers/OU=PKI/CN=ca", "Created"),
-        (&permits("prod.example.net", "mcollective"), "do not allow all names *.example.net"),
+        (&permits("prod.example.net", "mcollective"), "do not allow every name that matches *.example.net"),
     ] {
         make_ca(options);
         says(&folder, &init, words);

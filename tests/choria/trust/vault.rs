@@ -113,8 +113,8 @@ fn roles_are_judged_as_vault_does() {
         ),
         (json!({"key_bits": 4096}), "4096-bit key"),
         (json!({"key_type": "ec"}), "status 400"),
-        (json!({"server_flag": true}), "could pose as a broker"),
-        (json!({"ext_key_usage": "ServerAuth"}), "could pose as a broker"),
+        (json!({"server_flag": true}), "could use it to impersonate a broker"),
+        (json!({"ext_key_usage": "ServerAuth"}), "could use it to impersonate a broker"),
         (json!({"client_flag": false}), "the certificate from Vault cannot be used"),
         (json!({"allowed_domains": "example.org"}), "not allowed by this role"),
         (json!({"allowed_domains": "*.example.net"}), "not allowed by this role"),
@@ -153,9 +153,9 @@ fn policies_are_judged_by_vault() {
     says(&network.folder, CHECK, "ok: trial certificate from Vault");
     network.folder.run("quartermaster reprovision web1.example.net --wait --reason test");
 
-    assert!(!outcome(&network.folder, CHECK).1.contains("put back"));
+    assert!(!outcome(&network.folder, CHECK).1.contains("rollback cannot work"));
     allow(r#"allowed_parameters = { common_name = [], csr = [], ttl = ["7776000s"] }"#);
-    says(&network.folder, CHECK, "no server can be put back");
+    says(&network.folder, CHECK, "renewal rollback cannot work");
 
     allow(r#"denied_parameters = { "csr" = [] }"#);
     fails(&network.folder, CHECK, "a trial certificate has failed");
@@ -194,7 +194,7 @@ fn redirect_of_a_standby_is_explained() {
     });
 
     network.folder.run(&format!("sed -i -E '/vault/s|http://[0-9.:]+|http://{address}|' {CONFIG}"));
-    fails(&network.folder, CHECK, "as a standby does");
+    fails(&network.folder, CHECK, "as a standby node does");
 }
 
 #[test]
@@ -207,7 +207,7 @@ fn check_names_what_it_cannot_see() {
 
     for (options, words) in [
         ("-period=1h", "ok: token for Vault, renewed"),
-        ("-ttl=1h", "shows no period"),
+        ("-ttl=1h", "does not appear to be periodic"),
         ("-ttl=1h -renewable=false", "renewal cannot extend"),
         ("-period=1h -explicit-max-ttl=48h", "renewal cannot extend"),
         ("-period=1h -no-default-policy", "expiry was not checked"),
