@@ -112,7 +112,7 @@ async fn a_pause_and_a_lost_broker_are_seen_first() {
     assert!(page.contains("<span class=\"badge bad\">Not connected</span>"), "{page}");
     let (banner, folded) = page.split_once("<details class=\"more\"").unwrap();
     assert!(
-        banner.contains("✗ The broker is not connected")
+        banner.contains("✗ Not connected to the broker")
             && banner.contains("not connected to a broker: connection refused")
     );
     assert!(

@@ -32,7 +32,7 @@ async fn metrics_without_their_keeper_are_a_clear_503_and_the_other_pages_answer
     let answer = site.get("/metrics").await;
     assert_eq!(
         (answer.status, answer.body.as_str()),
-        (503, "could not get the metrics: metrics is not running\n")
+        (503, "could not get the metrics: the internal component metrics is not running\n")
     );
     assert_eq!(site.get("/healthz").await.status, 200);
     site.close().await;
@@ -60,7 +60,7 @@ async fn a_scrape_of_a_hanging_keeper_ends_and_holds_up_no_other_page() {
     site.metrics.slot().try_send(Force(Ending::Hang)).unwrap();
     let (scrape, status) = tokio::join!(site.get("/metrics"), site.get("/api/v1/status"));
     assert_eq!((scrape.status, status.status), (503, 200));
-    assert!(scrape.body.contains("no response from metrics within"), "{}", scrape.body);
+    assert!(scrape.body.contains("no response from the internal component metrics within"), "{}", scrape.body);
     site.close().await;
 }
 
@@ -78,9 +78,9 @@ async fn readiness_is_told_with_the_role_and_every_reason() {
     let site = TestServer::open().await;
     let working = RunState::working;
     let none: &[&str] = &[];
-    let draining = "draining: no new servers are started";
+    let draining = "draining: no new provisioning attempts are started";
     let unreachable = "not connected to a broker: connection refused";
-    let refused = "the broker refused the login: authorization violation";
+    let refused = "the broker rejected the credentials: authorization violation";
     for (run_state, link, role, reasons) in [
         (working(), connected(), "leading", none),
         (RunState { leading: false, ..working() }, connected(), "standby", none),

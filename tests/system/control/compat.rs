@@ -242,7 +242,7 @@ async fn replies_of_first_release_are_reported() {
         let ran = answered_with(&site, &reply, words).await;
         assert_eq!((ran.code, ran.out.as_str()), (Some(1), ""), "{words}: {ran:?}");
         assert!(
-            ran.err.starts_with("error: provisioner.example.net: its reply cannot be read: "),
+            ran.err.starts_with("error: provisioner.example.net: the instance's reply cannot be parsed: "),
             "{words}: {ran:?}"
         );
         let ran = answered_with(&site, &reply, &format!("{words} --json")).await;
@@ -272,7 +272,7 @@ async fn invalid_replies_are_reported() {
         for words in ["config", "hosts", "pause --why test", "watch"] {
             let ran = answered_with(&site, reply, words).await;
             assert!(
-                ran.code == Some(1) && ran.err.contains("its reply cannot be read"),
+                ran.code == Some(1) && ran.err.contains("the instance's reply cannot be parsed"),
                 "{reply}, {words}: {ran:?}"
             );
         }

@@ -64,7 +64,7 @@ async fn only_a_typo_in_the_login_blocks() {
                 .await;
         assert_eq!(ran.code, Some(i32::from(!works)), "{typo}: {ran:?}");
         assert_eq!(instance.audited().len() > before, works, "{typo}");
-        assert!(!works || ran.err.contains("would not start"), "{typo}: {ran:?}");
+        assert!(!works || ran.err.contains("would prevent an instance from starting"), "{typo}: {ran:?}");
     }
 }
 

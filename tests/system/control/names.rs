@@ -66,7 +66,7 @@ async fn commands_find_a_name_in_any_case() {
     }
 
     let tested = run(&members[0], "helper test --identity web1.EXAMPLE.net").await;
-    assert!(tested.out.contains("its real input"), "{tested:?}");
+    assert!(tested.out.contains("the server's real input"), "{tested:?}");
 
     let unknown = run(&members[0], "host New1.example.net").await;
     assert!(unknown.code == Some(1) && unknown.err.contains("`New1.example.net`"), "{unknown:?}");

@@ -114,6 +114,6 @@ async fn clients_without_a_login_who_may_not_publish_are_no_reason_for_a_warning
     instance.answers(&client).await;
     let (config, choria) = (instance.config.to_str().unwrap(), instance.choria.to_str().unwrap());
     let checked = verb(&["check", "--connect", "--config", config, "--choria-config", choria]).await;
-    assert!(checked.out.contains("ok: login to") && !checked.out.contains(WARNING), "{checked:?}");
+    assert!(checked.out.contains("ok: connection to") && !checked.out.contains(WARNING), "{checked:?}");
     assert_eq!(warnings(&client).await, json!([]));
 }

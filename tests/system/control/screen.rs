@@ -15,7 +15,7 @@ fn shown(site: &Site, line: &str, columns: usize) -> String {
     let mut command = Command::new(BINARY);
     command.args(line.split(' ')).args(["--server", &site.broker.url()]).env("NO_COLOR", "1");
     quartermaster_testkit::wait::eventually_blocking("the figures are there", || {
-        Some(on_terminal(&command, columns)).filter(|text| !text.contains("did not answer"))
+        Some(on_terminal(&command, columns)).filter(|text| !text.contains("did not respond"))
     })
 }
 
@@ -54,7 +54,8 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     let _good = site.servers("web", 5, |_| {}).await;
     eventually("all serve", || process.fleet("serving") == 5).await;
     let calm = shown(&site, "status", 100);
-    assert!(calm.starts_with("✓ 5 servers came into service; not checked or renewed"), "{calm}");
+    let headline = "✓ 5 servers came into service; no monitoring or renewal without a fleet connection";
+    assert!(calm.starts_with(headline), "{calm}");
 
     let _unknown = site.servers("new", 4, |_| {}).await;
     let _old = site
@@ -64,7 +65,7 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     let expected = [("helper", 4), ("expired_jwt", 3), ("wrong_token", 2)]
         .map(|(reason, hosts)| (reason.to_owned(), hosts));
     eventually("each has its reason", || problems(&process) == expected).await;
-    let wide = shown(&site, "status", 160);
+    let wide = shown(&site, "status", 170);
     assert!(
         wide.starts_with("✗ the helper failed for 4 servers; 9 of 14 servers need attention")
             && wide.contains("\n  serving 5   retrying 9\n"),
@@ -73,17 +74,15 @@ async fn status_says_whether_all_is_right_what_is_wrong_and_what_to_do() {
     for parts in [
         ["4  helper", ": no record in the asset database", "quartermaster helper test --identity new"],
         ["3  expired_jwt", "  old", "replace provisioning.jwt in the image"],
-        ["2  wrong_token", ": Incorrect provision token", "set `token` back"],
+        ["2  wrong_token", ": Incorrect provision token", "revert `token`"],
     ] {
         assert!(wide.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{parts:?}\n{wide}");
     }
     assert!(regex::Regex::new(r" old\d: expired 20\d\d-").unwrap().is_match(&wide), "{wide}");
     let narrow = shown(&site, "status", 80);
     assert!(narrow.lines().all(|line| line.chars().count() <= 80), "{narrow}");
-    assert!(
-        narrow.contains("→ replace provisioning.jwt in the image and on them; restart Choria\n"),
-        "{narrow}"
-    );
+    let folded = "→ replace provisioning.jwt in the image and on the servers; restart\n             Choria\n";
+    assert!(narrow.contains(folded), "{narrow}");
     let coloured = on_terminal(Command::new(BINARY).args(["status", "--server", &site.broker.url()]), 80);
     assert!(coloured.starts_with("\u{1b}[1;31m✗"), "{coloured:?}");
     assert!(shown(&site, "hosts --cause helper", 120).contains("no record in the asset database"));
@@ -144,7 +143,7 @@ async fn a_server_has_its_facts_and_what_it_was_sent_also_after_a_restart() {
         "0.29.7",
         "os.name",
         "&lt;b&gt;Debian",
-        "What was sent",
+        "Configuration sent to the server",
         "plugin.choria.server.provision",
         "credentials issued",
     ] {
@@ -160,8 +159,9 @@ async fn narrow_terminal_cuts_no_state_and_no_word() {
 
     let site = Site::new();
     site.yaml(&format!("retry: {{first: 10m}}\n{}", crate::rollout::staging::FLEET_LOGIN));
+    site.yaml(&format!("state_dir: {}", site.path("state").display()));
     site.helper_also("case $identity in pay*) echo no record in the asset database >&2; exit 3;; esac");
-    let process = start(&site).await;
+    let mut process = start(&site).await;
     let _failing = site.servers("payments-database-replica-eu-central-", 1, |_| {}).await;
     let _serving = site.servers("storefront-application-eu-central-", 1, |_| {}).await;
     eventually("one serves and one fails", || process.fleet("serving") + process.fleet("retrying") == 2)
@@ -189,4 +189,51 @@ async fn narrow_terminal_cuts_no_state_and_no_word() {
             }
         }
     }
+
+    // From 80 columns on, the details of the renewal conditions have a column of their own.
+    let rows = checklist(&site, SERVING, 80, "? Rules produce a configuration");
+    let labels = rows.iter().map(|row| row.chars().take(41).collect::<String>());
+    let labels: Vec<_> = labels.filter(|label| !label.trim().is_empty()).collect();
+    let expected = [
+        "Accepts reprovision requests",
+        "Can reach the provisioning broker",
+        "Rules produce a configuration",
+        "Credentials can be signed",
+        "Provider steps are valid",
+        "Last provisioning succeeded",
+    ];
+    assert_eq!(labels.len(), expected.len(), "{rows:#?}");
+    for (label, expected) in labels.iter().zip(expected) {
+        assert!(["✓", "?"].iter().any(|mark| *label == format!("    {mark} {expected:35}")), "{rows:#?}");
+    }
+    let last = rows.last().unwrap();
+    assert!(last.starts_with("    ✓ Last provisioning succeeded        confirmed in service ("), "{last}");
+    assert!(last.ends_with(" ago)"), "{last}");
+
+    let rows = checklist(&site, SERVING, 60, "? Rules produce a configuration: ");
+    let last = rows.last().unwrap();
+    assert!(last.starts_with("    ✓ Last provisioning succeeded: confirmed in service"), "{last}");
+
+    let piped = run(&site, &format!("host {SERVING}")).await.out;
+    assert!(piped.contains("\n    yes     Last provisioning succeeded: confirmed in service (20"), "{piped}");
+
+    // With a different token, the server would refuse reprovision requests.
+    process.signal(rustix::process::Signal::TERM);
+    process.wait(crate::support::site::PATIENCE).await;
+    site.yaml("token: another");
+    let _process = start(&site).await;
+    let rows = checklist(&site, SERVING, 80, "✗ Accepts reprovision requests");
+    assert!(rows[0].starts_with("    ✗ Accepts reprovision requests       "), "{rows:#?}");
+}
+
+/// Waits until `host` shows `condition`, and returns its checklist up to the first line of the last condition.
+fn checklist(site: &Site, host: &str, columns: usize, condition: &str) -> Vec<String> {
+    quartermaster_testkit::wait::eventually_blocking(condition, || {
+        // This runs the preflight check, on which most conditions depend.
+        shown(site, "diff", columns);
+        let screen = shown(site, &format!("host {host}"), columns);
+        let (_, list) = screen.split_once("  conditions for its renewal:\n")?;
+        let last = list.lines().position(|line| line.contains("Last provisioning succeeded"))?;
+        list.contains(condition).then(|| list.lines().take(last + 1).map(str::to_owned).collect::<Vec<_>>())
+    })
 }

@@ -76,7 +76,7 @@ async fn an_operator_watches_pauses_resumes_and_drains_two_instances() {
     let ran = run(&["status"]).await;
     assert_eq!(
         (ran.code, ran.err.as_str()),
-        (Some(1), "error: no instance responded: no instance is running with this prefix or name\n")
+        (Some(1), "error: no instance responded: no instance is running with this subject prefix or instance name\n")
     );
 }
 
@@ -102,7 +102,7 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
     assert_eq!(ran.code, Some(0), "{ran:?}");
     for words in [
         "retrying for ",
-        ", again in ",
+        ", next attempt in ",
         "attempt 1 (cycle",
         "failed after",
         "jwt",
@@ -122,10 +122,10 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
     // `status` leaves out the failures of an instance that is too busy.
     let status = eventually("the figures are there", || {
         let out = Command::new(BINARY).args(["status", "--server", &url]).output().unwrap().stdout;
-        String::from_utf8(out).ok().filter(|out| !out.is_empty() && !out.contains("did not answer"))
+        String::from_utf8(out).ok().filter(|out| !out.is_empty() && !out.contains("did not respond"))
     })
     .await;
-    assert!(status.contains("1 server fails with cause `helper`, the first "), "{status}");
+    assert!(status.contains("1 server is failing with cause `helper`, first seen "), "{status}");
     assert!(status.contains(&format!("ago, for example {BAD}: ")), "{status}");
 
     let attempts = async |expected: usize| {
@@ -145,7 +145,7 @@ async fn what_happened_to_a_host_is_told_attempt_by_attempt() {
     assert_eq!((ran.code, ran.out), (Some(0), format!("{ONE}: 1 server is being retried\n")));
     attempts(3).await;
     let ran = retry(&["--cause", "jwt"]).await;
-    assert_eq!((ran.code, ran.out), (Some(0), format!("{ONE}: no server fails for this cause\n")));
+    assert_eq!((ran.code, ran.out), (Some(0), format!("{ONE}: no server is failing with this cause\n")));
     assert_eq!(retry(&["--cause", "no such"]).await.code, Some(1));
     assert_eq!((retry(&[]).await.code, retry(&[BAD, "--cause", "jwt"]).await.code), (Some(2), Some(2)));
     assert_eq!(verb(&["forget", BAD, "--reason", "gone", "--server", &url]).await.code, Some(0));
@@ -167,10 +167,10 @@ async fn a_failure_says_what_was_in_the_way_and_which_option_changes_it() {
 
     let ran = run(&[]).await;
     assert_eq!(ran.code, Some(1), "no login: {ran:?}");
-    assert!(ran.err.contains("log in with --creds, or with --user and --password-file"), "{ran:?}");
+    assert!(ran.err.contains("authenticate with --creds, or with --user and --password-file"), "{ran:?}");
     let ran = run(&login).await;
     assert_eq!(ran.code, Some(1), "a wrong password: {ran:?}");
-    assert!(ran.err.contains("refused the login"), "{ran:?}");
+    assert!(ran.err.contains("refused the credentials"), "{ran:?}");
     std::fs::write(&password, "right\n").unwrap();
     let ran = run(&login).await;
     assert!(ran.code == Some(1) && ran.err.contains("no instance responded"), "nobody is there: {ran:?}");
@@ -197,7 +197,7 @@ async fn an_instance_that_hangs_is_waited_for_no_longer_than_asked() {
     let ran = verb(&["status", "--instance", ONE, "--timeout", "5s", "--server", &url]).await;
     assert_eq!(
         (ran.code, ran.err.as_str()),
-        (Some(1), "error: no instance responded: no response in time\n")
+        (Some(1), "error: no instance responded: the request timed out\n")
     );
     instance.signal(Signal::CONT);
     instance.answers(&client).await;

@@ -34,7 +34,7 @@ pub async fn no_leader(scene: &mut Scene) {
 
     let names_bucket = |(_, body): (u16, String)| body.contains("CHORIA_LEADER_ELECTION");
     scene.until("the bucket is named", || scene.process().get("/readyz").is_some_and(names_bucket)).await;
-    scene.alerts("NoLeader").await.says("`/readyz` of each instance shows why the election fails");
+    scene.alerts("NoLeader").await.says("`/readyz` on each instance shows why the leader election fails");
     assert_eq!(machine.configures(), 0);
 
     make_bucket(&scene.site.broker, TTL, 1).await;
@@ -70,7 +70,7 @@ pub async fn claim_lost(scene: &mut Scene) {
     scene.process().signal(Signal::CONT);
 
     scene.alerts("ClaimsLost").await.says("a frozen or overloaded machine");
-    scene.reports("internal").await.says("unless a leader or claim was just lost");
+    scene.reports("internal").await.says("unless the instance has just lost leadership or its claim");
     scene.retry("internal").await;
     scene.recovers(&machine, 1).await;
 }

@@ -63,14 +63,14 @@ pub async fn too_few_workers(scene: &mut Scene) {
     let machines = [scene.boot(|_| ()).await, scene.boot(|_| ()).await, scene.boot(|_| ()).await];
 
     scene.alerts("SightingsDropped").await.says("Raise `queue`");
-    scene.alerts("Stalled").await.says("the web page names the slowest step");
+    scene.alerts("Stalled").await.says("the web UI shows the slowest step");
     let page = || scene.process().get("/").unwrap().1;
     scene.until("the page names the slowest server", || page().contains(&slow.name)).await;
     assert!(machines.iter().all(|machine| machine.configures() == 0));
 
     let runbook = scene.consult("QueueIsOld");
     runbook.says("Raise `workers`");
-    runbook.says("If `in_flight` attempts are running, raise that setting");
+    runbook.says("concurrent attempts has reached `in_flight`, raise that setting");
     scene.restart("workers: 2\nin_flight: 4\nqueue: 10").await;
     for machine in &machines {
         scene.serves(machine, 1).await;

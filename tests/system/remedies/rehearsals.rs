@@ -43,7 +43,7 @@ pub async fn would_defer(scene: &mut Scene) {
     let listed = scene.run(&runbook.command("diff")).await;
     scene.run(&listed.command("helper test")).await.says("not in the inventory");
 
-    remedy.says("correct the rules, their table or the helper");
+    remedy.says("correct the rules, their lookup table or the helper");
     scene.write("hosts.csv", table);
     scene.recovers(&machine, 2).await;
 }
@@ -82,7 +82,7 @@ pub async fn facts_changed(scene: &mut Scene) {
     let machine = scene.serving().await;
 
     machine.fleet.alter(|settings| settings.facts = json!({"cores": 8}).to_string());
-    scene.exits_with(1, "quartermaster diff --exit-code").await.says("its facts have changed");
+    scene.exits_with(1, "quartermaster diff --exit-code").await.says("the server's facts have changed");
     let remedy = is_spared(scene, &machine, "facts_changed").await;
 
     remedy.says("correct the server's facts");
@@ -116,7 +116,7 @@ pub async fn lookup_failed(scene: &mut Scene) {
     first.shutdown().await;
     scene.exits_with(1, "quartermaster reprovision --outdated --reason drill").await;
     let remedy = is_spared(scene, &machine, "lookup_failed").await;
-    scene.exits_with(1, &remedy.command("helper test")).await.says("the look-up failed");
+    scene.exits_with(1, &remedy.command("helper test")).await.says("the inventory lookup failed");
 
     remedy.says("check the inventory");
     let _second = inventory(&address).await;
@@ -160,7 +160,7 @@ pub async fn call_refused(scene: &mut Scene) {
     scene.run(&format!("quartermaster reprovision {} --reason drill", machine.name)).await;
 
     let remedy = scene.reports("call_refused").await;
-    remedy.says("correct its provisioning.jwt");
+    remedy.says("correct the server's provisioning.jwt");
     machine.replace_jwt(&scene.read("provisioning.jwt"));
     scene.run(&remedy.command("reprovision")).await;
     scene.recovers(&machine, 2).await;
@@ -176,7 +176,7 @@ pub async fn caller_denied(scene: &mut Scene) {
 
     scene.write("fleet.jwt", &renamed);
     scene.restart("").await;
-    is_spared(scene, &machine, "caller_denied").await.says("the login that the policy names");
+    is_spared(scene, &machine, "caller_denied").await.says("the client identity that the server's policy allows");
     scene.write("fleet.jwt", &login);
     scene.restart("").await;
     scene.recovers(&machine, 2).await;
@@ -193,13 +193,13 @@ pub async fn other_token(scene: &mut Scene) {
     let machine = scene.serving().await;
 
     scene.restart("token: another").await;
-    is_spared(scene, &machine, "other_token").await.says("set `token` back");
+    is_spared(scene, &machine, "other_token").await.says("revert `token`");
     scene.restart("token: s3cret").await;
     scene.recovers(&machine, 2).await;
 
     scene.restart("token: another").await;
     let remedy = is_spared(scene, &machine, "other_token").await;
-    remedy.says("replace its provisioning.jwt and restart Choria");
+    remedy.says("replace the server's provisioning.jwt, restart Choria");
     machine.replace_jwt(&scene.reissue("provisioning.jwt", &json!({"cht": "another"}), "issuer.seed"));
     machine.restart_choria();
     scene.run(&remedy.command("reprovision")).await;
@@ -207,7 +207,7 @@ pub async fn other_token(scene: &mut Scene) {
     assert_eq!(machine.fleet.stats().token_refusals, 0);
 
     scene.restart("token: third").await;
-    is_spared(scene, &machine, "other_token").await.says("add the old one as `previous_token`");
+    is_spared(scene, &machine, "other_token").await.says("add the old value as `previous_token`");
     scene.restart("previous_token: another").await;
     scene.recovers(&machine, 4).await;
 }
@@ -236,7 +236,7 @@ pub async fn provisioning_jwt(scene: &mut Scene) {
     scene.until("it has expired", || expires < after(-1)).await;
 
     let remedy = is_spared(scene, &machine, "provisioning_jwt").await;
-    remedy.says("replace its provisioning.jwt");
+    remedy.says("replace the server's provisioning.jwt");
     machine.replace_jwt(&scene.read("provisioning.jwt"));
     scene.run(&remedy.command("reprovision")).await;
     scene.recovers(&machine, 2).await;
@@ -272,7 +272,7 @@ pub async fn would_refuse(scene: &mut Scene) {
         scene.boot(|settings| settings.faults = FaultPlan::parse("denies_calls=all").unwrap()).await;
     let remedy = scene.reports("would_refuse").await;
 
-    remedy.says("let its policy allow `reprovision`");
+    remedy.says("allow `reprovision` for the fleet connection in the server's action policy");
     machine.fleet.alter(|settings| settings.faults = FaultPlan::default());
     scene.run(&remedy.command("diff")).await;
     scene.recovers(&machine, 1).await;

@@ -8,14 +8,14 @@ pub async fn signer_expires(scene: &mut Scene) {
     let runbook = scene.alerts("IssuerExpires").await;
     assert!(machine.expires() <= after(10 * DAY));
     let status = scene.exits_with(1, "quartermaster status --fail-on renewal").await;
-    status.says("a later renewal is blocked for 1 server: a new token would not last longer");
+    status.says("the next renewal is blocked for 1 server: a new token would not last longer");
 
     runbook.says("replace the file in `jwt_signing_token`; no restart is needed");
     scene.replace_signer(700 * DAY);
 
     let dry_run = runbook.command("reprovision");
     scene.run(&dry_run).await;
-    runbook.says("Run it without `--dry-run`");
+    runbook.says("run it without `--dry-run`");
     scene.run(dry_run.strip_suffix(" --dry-run").unwrap()).await;
     scene.recovers(&machine, 2).await;
     assert!(machine.expires() > after(300 * DAY));

@@ -39,7 +39,7 @@ pub async fn slow_helper(scene: &mut Scene) {
     let machine = scene.boot(|_| ()).await;
     scene.reports("helper").await;
 
-    scene.consult("HelperIsSlow").says("`helper_timeout` if it needs that long");
+    scene.consult("HelperIsSlow").says("`helper_timeout` if the helper needs that long");
     // This still exceeds the old timeout.
     scene.write("mood", "sleep 2");
     scene.restart("helper_timeout: 1m").await;
@@ -79,7 +79,7 @@ pub async fn update(scene: &mut Scene) {
     scene
         .reports("update")
         .await
-        .says("check that provisioning.jwt allows it, and `upgrades_repository` has it");
+        .says("check that provisioning.jwt allows upgrades, and that `upgrades_repository` has the version");
     machine.repair();
     scene.retry("update").await;
     scene.recovers(&machine, 1).await;
@@ -109,7 +109,7 @@ pub async fn unconfirmed(scene: &mut Scene) {
     scene.serves(&waiting, 1).await;
 
     scene.run(&Advice::runbook("unconfirmed").about(&gone.name).command("forget")).await;
-    runbook.says("Set `plugin.choria.server.provision = true` in their configuration, and restart Choria");
+    runbook.says("set `plugin.choria.server.provision = true` in their configuration, and restart Choria");
     lost.start_in_provisioning_mode();
     scene.until("it has returned", || scene.host(&lost)["state"] != "unconfirmed").await;
     scene.run(&runbook.command("retry")).await;

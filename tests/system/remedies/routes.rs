@@ -53,13 +53,13 @@ pub async fn broker_gone(scene: &mut Scene) {
 
     let machine = left_behind(scene, &old).await;
     let remedy = is_spared(scene, &machine, "broker_gone").await;
-    remedy.says("replace its provisioning.jwt");
+    remedy.says("replace the server's provisioning.jwt");
     machine.replace_jwt(&scene.read("provisioning.jwt"));
     scene.run(&remedy.command("reprovision")).await;
     scene.recovers(&machine, 2).await;
 
     let machine = left_behind(scene, &old).await;
-    is_spared(scene, &machine, "broker_gone").await.says("let that address lead to the broker again");
+    is_spared(scene, &machine, "broker_gone").await.says("point the old address at the broker again");
     let _forwarder = forward(scene, &old).await;
     scene.recovers(&machine, 2).await;
 }

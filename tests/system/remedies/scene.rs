@@ -236,7 +236,7 @@ impl Scene {
         let began = Instant::now();
         loop {
             let shown = self.run(line).await;
-            if !shown.has("did not answer") {
+            if !shown.has("did not respond") {
                 return shown;
             }
             assert!(began.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: `{line}` has the overview");

@@ -13,7 +13,7 @@ pub async fn image_with_other_token(scene: &mut Scene) {
     let jwt = scene.reissue("provisioning.jwt", &json!({"cht": "another"}), "signer.seed");
     let machine = scene.boot(image(&jwt)).await;
 
-    scene.reports("wrong_token").await.says("replace their provisioning.jwt");
+    scene.reports("wrong_token").await.says("replace the servers' provisioning.jwt");
     machine.replace_jwt(&scene.read("provisioning.jwt"));
     scene.retry("wrong_token").await;
     scene.recovers(&machine, 1).await;
@@ -27,7 +27,7 @@ pub async fn mistyped_token(scene: &mut Scene) {
     scene.restart("token: s3cert").await;
     let machine = scene.boot(|_| ()).await;
 
-    scene.reports("wrong_token").await.says("set `token` back");
+    scene.reports("wrong_token").await.says("revert `token`");
     scene.restart("token: s3cret").await;
     scene.retry("wrong_token").await;
     scene.recovers(&machine, 1).await;
@@ -40,7 +40,7 @@ pub async fn expired_jwt(scene: &mut Scene) {
     let runbook = scene.alerts("ServersRefused").await;
     scene.run_status(&runbook.command("status")).await.says("expired");
 
-    remedy.says("replace provisioning.jwt in the image and on them; restart Choria");
+    remedy.says("replace provisioning.jwt in the image and on the servers; restart Choria");
     machine.replace_jwt(&scene.read("provisioning.jwt"));
     machine.restart_choria();
     scene.retry("expired_jwt").await;
@@ -51,7 +51,7 @@ pub async fn invalid_jwt(scene: &mut Scene) {
     let jwt = scene.reissue("provisioning.jwt", &json!({}), "../issuer/issuer.seed");
     let machine = scene.boot(image(&jwt)).await;
 
-    scene.reports("invalid_jwt").await.says("sign their provisioning.jwt with the key of `jwt_verify_cert`");
+    scene.reports("invalid_jwt").await.says("sign the servers' provisioning.jwt with the key of `jwt_verify_cert`");
     machine.replace_jwt(&scene.reissue("provisioning.jwt", &json!({}), "signer.seed"));
     scene.retry("invalid_jwt").await;
     scene.recovers(&machine, 1).await;
@@ -102,7 +102,7 @@ pub async fn no_reply(scene: &mut Scene) {
     let runbook = scene.alerts("CallsFail").await;
     scene.run_status(&runbook.command("status")).await.says("no reply");
 
-    remedy.says("check that they are on");
+    remedy.says("check that they are running");
     machine.repair();
     scene.run(&format!("quartermaster retry {} --reason drill", machine.name)).await;
     scene.serves(&machine, 1).await;

@@ -29,13 +29,13 @@ async fn refused_subscription_shows() {
 async fn refusal_ends_with_its_connection() {
     let mut site = Site::with(denying("quartermaster.>"));
     let process = start(&site).await;
-    on_the_web(&process, r"^\? no server has been seen yet; a subscription is refused$").await;
+    on_the_web(&process, r"^\? no server has been discovered yet; the broker refuses a subscription$").await;
 
     site.broker.reload_with(&denying("provisioning.>"));
     on_the_web(&process, "^✗ the broker refuses the subscription to `provisioning.reply").await;
 
     site.broker.restart_with(denying("other"));
-    on_the_web(&process, r"^\? no server has been seen yet$").await;
+    on_the_web(&process, r"^\? no server has been discovered yet$").await;
 }
 
 /// A broker with a certificate that ends at this time, and that is added to the site's `trusted.pem`.
@@ -68,5 +68,5 @@ async fn ending_certificate_shows_until_reloaded() {
     on_the_web(&process, &format!("^✗ the broker's certificate {message}")).await;
 
     broker.reload_with(&presenting(&site, end + Duration::days(90)));
-    on_the_web(&process, r"^\? no server has been seen yet$").await;
+    on_the_web(&process, r"^\? no server has been discovered yet$").await;
 }

@@ -38,7 +38,7 @@ async fn slow_server_is_named_although_it_is_never_listed() {
     let faults = FaultPlan::parse("clock:-120m=all").unwrap();
     let _fleet = site.servers("web", 1, |settings| settings.faults = faults).await;
 
-    everywhere(&site, &process, r"^\? no server has answered yet; clock skew on 1 server$").await;
+    everywhere(&site, &process, r"^\? no server has responded yet; clock skew on 1 server$").await;
     for text in [run(&site, "status").await.out, process.get("/").unwrap().1] {
         assert!(text.contains("web1.example.net is 2 h behind") && text.contains("set-ntp"), "{text}");
     }
@@ -81,7 +81,7 @@ async fn false_events_change_no_exit_code_and_end_with_an_answer() {
     let site = site_with_rules();
     let process = start(&site).await;
     let _fleet = site.servers("web", 1, |_| ()).await;
-    on_the_web(&process, "^✓ 1 server serves and can be renewed$").await;
+    on_the_web(&process, "^✓ Healthy: 1 server in service, ready for renewal$").await;
 
     let events = [
         (EventKind::Alive, "old.example.net", -7200),
@@ -90,7 +90,7 @@ async fn false_events_change_no_exit_code_and_end_with_an_answer() {
         (EventKind::Startup, "web1.example.net", 7200),
     ];
     announce(&site, "server", &events).await;
-    on_the_web(&process, "^✓ 1 server serves.*clock skew on 1 server").await;
+    on_the_web(&process, "^✓ 1 server in service.*clock skew on 1 server").await;
     assert_eq!(process.status()["clock_skews"]["latest"][0]["host"], "web1.example.net");
 
     let states = "any,bad,failing,renewal,deferred,outdated,unbound,absent,missing,broker,paused,unknown";

@@ -20,7 +20,7 @@ async fn dead_member_is_named() {
     assert_eq!(members[0].command(&["status", "--fail-on", "missing"]).await.code, Some(1));
 
     members[1].start();
-    everywhere(&site, members[0].process(), r"^\? no server has been seen yet$").await;
+    everywhere(&site, members[0].process(), r"^\? no server has been discovered yet$").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -51,12 +51,12 @@ async fn stalled_broker_is_not_a_refusal() {
     let mut members = members(&site, &dir, 2, &yaml);
     share(&mut members).await;
     let process = members[0].process();
-    on_the_web(process, r"^\? no server has been seen yet$").await;
+    on_the_web(process, r"^\? no server has been discovered yet$").await;
 
     control.freeze();
-    on_the_web(process, "^✗ the broker does not deliver messages$").await;
-    assert!(!process.status()["warnings"].to_string().contains("cannot ask"));
+    on_the_web(process, "^✗ the broker is not delivering messages$").await;
+    assert!(!process.status()["warnings"].to_string().contains("cannot query"));
 
     control.thaw();
-    on_the_web(process, r"^\? no server has been seen yet$").await;
+    on_the_web(process, r"^\? no server has been discovered yet$").await;
 }

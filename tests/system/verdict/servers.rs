@@ -34,10 +34,10 @@ pub(super) fn site_with_rules() -> Site {
 async fn unmatched_server_is_not_good() {
     let site = site_with_rules();
     let process = start(&site).await;
-    on_the_web(&process, r"^\? no server has been seen yet$").await;
+    on_the_web(&process, r"^\? no server has been discovered yet$").await;
 
     let _fleet = site.servers("db", 1, |_| ()).await;
-    everywhere(&site, &process, "^✗ 1 server is deferred, and none serves: db1.* no rule").await;
+    everywhere(&site, &process, "^✗ 1 server is deferred, and none is in service: db1.* no rule").await;
 
     for (options, code) in [
         ("", 0),
@@ -57,10 +57,10 @@ async fn verdict_follows_the_rules() {
     let site = site_with_rules();
     let process = start(&site).await;
     let _fleet = site.servers("web", 2, |_| ()).await;
-    everywhere(&site, &process, "^✓ 2 servers serve and can be renewed$").await;
+    everywhere(&site, &process, "^✓ Healthy: 2 servers in service, all ready for renewal$").await;
 
     write_rules(&site, "{names: ['web*'], configuration: {loglevel: debug}}");
-    on_the_web(&process, "^✓ 2 servers serve and can be renewed; 2 outdated$").await;
+    on_the_web(&process, "^✓ 2 servers in service, all ready for renewal; 2 outdated$").await;
     assert_eq!(run(&site, "status --fail-on outdated").await.code, Some(1));
 
     write_rules(&site, "{defer: not in the inventory}");
@@ -74,7 +74,7 @@ async fn facts_are_only_stored_in_the_snapshot() {
     let mut process = start(&site).await;
     let facts = r#"{"rack": "row-seventeen", "db_password": "hunter2"}"#;
     let _fleet = site.servers("web", 1, |settings| settings.facts = facts.to_owned()).await;
-    on_the_web(&process, "^✓ 1 server serves").await;
+    on_the_web(&process, "^✓ (Healthy: )?1 server in service").await;
     process.signal(rustix::process::Signal::TERM);
     process.wait(crate::support::site::PATIENCE).await;
 
@@ -117,7 +117,7 @@ async fn journal_of_a_cluster_has_the_facts() {
     let mut process = start(&site).await;
     let facts = r#"{"rack": "row-seventeen"}"#;
     let _fleet = site.servers("web", 1, |settings| settings.facts = facts.to_owned()).await;
-    on_the_web(&process, "1 server serves").await;
+    on_the_web(&process, "1 server in service").await;
     process.signal(rustix::process::Signal::TERM);
     process.wait(crate::support::site::PATIENCE).await;
 
@@ -127,7 +127,7 @@ async fn journal_of_a_cluster_has_the_facts() {
 
     // The record comes from the bucket now, and the journal takes its snapshot.
     let process = start(&site).await;
-    on_the_web(&process, "1 server serves").await;
+    on_the_web(&process, "1 server in service").await;
     let (_, report) = process.get("/api/v1/hosts/web1.example.net").unwrap();
     let report: serde_json::Value = serde_json::from_str(&report).unwrap();
     assert_eq!(report["details"]["facts"]["rack"], "row-seventeen");
@@ -140,7 +140,7 @@ async fn changed_token_shows() {
     site.yaml(&format!("{FLEET_LOGIN}\n{RENEWAL}\nstate_dir: {}", site.path("state").display()));
     let mut process = start(&site).await;
     let _fleet = site.servers("web", 2, |_| ()).await;
-    on_the_web(&process, "^✓ 2 servers serve; renewal unknown for 2$").await;
+    on_the_web(&process, "^✓ 2 servers in service; renewal readiness unknown for 2 servers$").await;
 
     process.signal(rustix::process::Signal::TERM);
     process.wait(crate::support::site::PATIENCE).await;
@@ -154,7 +154,7 @@ async fn broken_rule_is_shown_once() {
     site.yaml("retry: {first: 10m}");
     let process = start(&site).await;
     let _fleet = site.servers("web", 2, |_| ()).await;
-    on_the_web(&process, "^✓ 2 servers serve").await;
+    on_the_web(&process, "^✓ (Healthy: )?2 servers in service").await;
     let screen = |command: &str| {
         let program = format!("stty rows 24; exec \"$0\" {command} --server {}", site.broker.url());
         on_terminal(Command::new("sh").args(["-c", &program, BINARY]).env("NO_COLOR", "1"), 80)
@@ -222,7 +222,7 @@ async fn first_screen_of_watch(site: &Site) -> String {
 
     eventually("a screen is complete", || {
         let text = std::fs::read_to_string(&shown).ok()?;
-        let (screen, _) = text.split_once("Ctrl-C ends")?;
+        let (screen, _) = text.split_once("Press Ctrl-C to exit")?;
         Some(screen.rsplit_once("\x1b[J")?.1.to_owned())
     })
     .await

@@ -165,7 +165,7 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     browser.looks(360, 740, "dark").await;
     browser.enter("#why", "it is ours").await;
     browser.click("main button.danger").await;
-    browser.until(".notice.good", "now belongs to this machine").await;
+    browser.until(".notice.good", "is now bound to this machine's host key").await;
     eventually("it serves", || fleet.stats().provisioned == 2).await;
     browser.go(&watched.page("/hosts/node1.example.net")).await;
     browser.until("#details", "role=<b>web").await;
@@ -173,7 +173,7 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     browser.until("h1", "Remove node1.example.net?").await;
     browser.enter("#why", "retired").await;
     browser.click("main button.danger").await;
-    browser.until("main", "its name is free").await;
+    browser.until("main", "another machine can now use its name").await;
     browser.until("table", "retired").await;
     browser.enter("[name='confirm.remove']", "node*").await;
     browser.click("[name='field.revoke'] option[value=true]").await;

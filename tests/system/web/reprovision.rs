@@ -46,7 +46,7 @@ async fn an_admin_reprovisions_after_a_rehearsal() {
 
     browser.click("#list a.host").await;
     browser.until("p.now", "renewal blocked").await;
-    browser.until("#now", "the site decides for it").await;
+    browser.until("#now", "Rules produce a configuration").await;
     let shown = browser.text("main").await;
     assert_eq!(shown.matches("it is not in the <b>inventory").count(), 1, "{shown}");
     examine(&browser, &axe, "unrenewable").await;
@@ -72,7 +72,7 @@ async fn an_admin_reprovisions_after_a_rehearsal() {
 
     browser.enter("#why", "for a longer log").await;
     browser.click("main button.danger").await;
-    browser.until(".notice.good", "will be called back").await;
+    browser.until(".notice.good", "will be reprovisioned").await;
     scene.serves(&machine, 2).await;
     browser.until("#now", "up to date").await;
     browser.quit().await;
