@@ -213,7 +213,7 @@ impl Account {
 
     /// Whether an automatic pause has no probes, and so lasts until an operator acts.
     pub fn asks_to_resume_revision(&self) -> bool {
-        self.status["rollout"]["renewal_held"] == "renewal waits while this revision is paused"
+        self.status["rollout"]["renewal_held"] == "renewal is waiting, because the canary rollout of this configuration revision is paused"
     }
 
     pub fn leads(&self) -> bool {
@@ -221,7 +221,7 @@ impl Account {
     }
 
     pub fn has_unknown_expiry(&self) -> bool {
-        self.troubles().contains("expiry unknown")
+        self.troubles().contains("credential expiry is unknown")
     }
 
     /// A server of which only its answers are known is listed under the name that the helper gave it.

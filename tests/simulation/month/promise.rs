@@ -1,4 +1,4 @@
-//! Whenever the verdict says "can be renewed", and nothing has changed since its observations, a call of any server
+//! Whenever the verdict says "ready for renewal", and nothing has changed since its observations, a call of any server
 //! succeeds.
 
 use quartermaster_lab::emulate::FaultPlan;
@@ -17,8 +17,8 @@ use super::world::World;
 use crate::stage::{Dialler, Power, identity};
 
 fn promises(account: &Account) -> bool {
-    account.verdict.contains("can be renewed")
-        || account.status["verdict"]["headline"].to_string().contains("can be renewed")
+    account.verdict.contains("ready for renewal")
+        || account.status["verdict"]["headline"].to_string().contains("ready for renewal")
 }
 
 /// No promise stands while a call would fail. Unlike for `Foresight`, a lost record is no excuse.

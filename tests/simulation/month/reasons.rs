@@ -54,7 +54,7 @@ fn shows_reason(kind: Kind, world: &World, account: &Account) -> bool {
     let has_certificates = world.layout.has_certificates;
     match kind {
         _ if kind.is_latent() => lists_threatened(kind, world, account),
-        Kind::Clone if world.layout.has_admission => says("another host key") || says("duplicate"),
+        Kind::Clone if world.layout.has_admission => says("has a different host key") || says("duplicate"),
         Kind::Clone => says("duplicate"),
         Kind::HelperFails => says("the database is down"),
         Kind::StepFails => says("entries"),
@@ -83,14 +83,14 @@ fn shows_reason(kind: Kind, world: &World, account: &Account) -> bool {
         }
         Kind::OldCa | Kind::CaEndsSoon => advises("the CA that the helper returns expires in"),
         Kind::Pause | Kind::Maintenance => says(WHY) && account.fires(PAUSED),
-        Kind::Freeze => says("did not answer"),
+        Kind::Freeze => says("did not respond"),
         Kind::Kill | Kind::LoseDisk => account.status["missing"][0].is_string(),
         Kind::Drain => says("draining") && account.fires(DRAINING),
         Kind::FillDisk => says("the journal cannot be written") && account.fires(NOT_DURABLE),
         Kind::InstanceCutOff | Kind::BrokerDown | Kind::BrokerLosesDisk => {
             says("not connected to a broker") && account.fires(NOT_CONNECTED)
         }
-        Kind::BrokerCutOff => says("JetStream") || says("election does not work") || says("cannot claim"),
+        Kind::BrokerCutOff => says("JetStream") || says("election is failing") || says("cannot claim"),
         _ => unreachable!("{kind:?} has no witnesses"),
     }
 }
@@ -107,11 +107,11 @@ fn shows_verdict(kind: Kind, account: &Account) -> Option<bool> {
             &["not connected", "not ready", "paused"]
         }
         // The headline only counts the servers that need attention if it names something else too.
-        Kind::Clone => &["servers need", "the name of a running server", "different replies", "not admitted"],
+        Kind::Clone => &["servers need", "same name as a running server", "conflicting replies", "not admitted"],
         Kind::HelperFails => &["servers need", "the helper failed", "the rules failed"],
         Kind::StepFails => &["servers need", "provider step"],
-        Kind::WrongVerifyKey => &["servers need", "provisioning.jwt that is not accepted"],
-        _ if kind.is_latent() => &["no instance leads", "paused", "cannot be renewed"],
+        Kind::WrongVerifyKey => &["servers need", "an invalid provisioning.jwt"],
+        _ if kind.is_latent() => &["the cluster has no leader", "paused", "cannot be renewed"],
         // It is no fault once the others have taken over.
         Kind::Kill | Kind::LoseDisk => {
             return Some(account.is_bad() || account.verdict.contains("is missing"));

@@ -68,7 +68,7 @@ fn unbound_server_is_admitted_only_while_it_is_called_back() {
         let fleet = site.servers("web", 1).await;
         until(SOON, "it is pending for lack of evidence", async || {
             let host = &site.host(0, WEB1).await["now"];
-            host["state"] == "pending" && host["note"].to_string().contains("no evidence")
+            host["state"] == "pending" && host["note"].to_string().contains("sent no host key attestation")
         })
         .await;
 

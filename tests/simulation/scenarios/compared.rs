@@ -95,7 +95,7 @@ fn every_reason_selects_its_servers() {
         let blocked = listed(&site, "--cause would_defer", &[0, 8]).await;
         assert_eq!(blocked, ["web1.example.net blocked", "web3.example.net blocked"]);
         let retried = site.command("retry --cause would_defer --reason test").await;
-        assert!(format!("{retried:?}").contains("a retry only reaches"), "{retried:?}");
+        assert!(format!("{retried:?}").contains("`retry` only applies to"), "{retried:?}");
 
         site.order("forget 'web1*' --cause would_defer").await;
         site.order("forget 'web2*' --cause would_defer").await;
@@ -168,6 +168,6 @@ fn pause_names_the_first_expiry() {
 
         let expires = rfc3339(fleet.servers.record(WEB1).expires.unwrap());
         let status = site.command("status").await.out;
-        assert!(status.contains(&format!("the first server expires at {expires}")), "{status}");
+        assert!(status.contains(&format!("the first server credentials expire at {expires}")), "{status}");
     });
 }

@@ -69,7 +69,7 @@ fn hanging_helper_is_given_up() {
         let fleet = serve(&mut site).await;
 
         site.set_helper_line(HANG);
-        is_put_back_at_the_deadline(&site, &fleet, "the helper failed: it had not finished after").await;
+        is_put_back_at_the_deadline(&site, &fleet, "the helper failed: still running after").await;
     });
 }
 
@@ -197,7 +197,7 @@ async fn stop_puts_back(site: &mut Site, fleet: &Fleet) {
     site.stage.instances[&working].terminate.notify_one();
     assert!(!is_renewed(fleet, SOON).await);
     until_equal(SOON, "successful exit", Some(true), async || site.stage.exited(working)).await;
-    assert!(log(working).contains("it had not finished when the instance stopped"));
+    assert!(log(working).contains("still running when this instance stopped"));
 }
 
 #[test]

@@ -91,7 +91,7 @@ fn changed_facts_block_until_they_are_corrected() {
 
         set_facts(&fleet, &json!({"os": "el9"}));
         let output = site.command("reprovision --all --wait --reason test").await;
-        assert!(output.code == 1 && format!("{output:?}").contains("its facts have changed"), "{output:?}");
+        assert!(output.code == 1 && format!("{output:?}").contains("the server's facts have changed"), "{output:?}");
 
         // Neither samples nor the sweep after an unrelated edit go back to the stored facts.
         write_rules(
@@ -104,7 +104,7 @@ fn changed_facts_block_until_they_are_corrected() {
             assert_eq!(reason(&site).await, "facts_changed");
         }
         let verdict = site.status(0).await["verdict"].to_string();
-        assert!(!verdict.contains("can be renewed") && verdict.contains("facts"), "{verdict}");
+        assert!(!verdict.contains("ready for renewal") && verdict.contains("facts"), "{verdict}");
         assert_eq!(resets(&fleet), 0);
 
         set_facts(&fleet, &json!({"os": "el8"}));
@@ -120,7 +120,7 @@ fn diff_fetches_facts_and_corrected_rules_unblock() {
 
         set_facts(&fleet, &json!({"os": "el9"}));
         let output = site.command("diff --exit-code").await;
-        assert!(output.code == 1 && output.out.contains("its facts have changed"), "{output:?}");
+        assert!(output.code == 1 && output.out.contains("the server's facts have changed"), "{output:?}");
 
         // A lost reply doesn't undo what is known.
         fleet.servers.alter(&|settings| settings.faults = FaultPlan::parse("silence/inventory=all").unwrap());

@@ -211,7 +211,7 @@ fn debt_under_another_key_is_reported_and_outlives_a_renewal() {
         site.start(0).await;
         sleep(2 * SOON).await;
         renew(&site).await;
-        site.warns(SOON, 0, "owes a step that is sealed with another key").await;
+        site.warns(SOON, 0, "has an outstanding step whose data is encrypted with a different key").await;
         assert_eq!(site.status(0).await["verdict"]["is_good"], false);
         assert_eq!(done(&site), [true, false]);
 

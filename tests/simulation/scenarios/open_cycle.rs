@@ -43,7 +43,7 @@ fn stopping_leader_hands_over_once_it_has_a_standby() {
 fn forget_names_it_as_left_out() {
     simulate(async {
         let site = leader_with_open_cycle().await;
-        let left_out = "left out 1 server\n  off1.example.net\n";
+        let left_out = "skipped 1 server\n  off1.example.net\n";
 
         let preview = site.order("forget * --dry-run").await;
         assert!(

@@ -39,7 +39,7 @@ fn was_asked(fleet: &Fleet) -> bool {
 }
 
 async fn promises(site: &Site, instance: usize) -> bool {
-    site.status(instance).await["verdict"]["headline"].as_str().unwrap().contains("can be renewed")
+    site.status(instance).await["verdict"]["headline"].as_str().unwrap().contains("ready for renewal")
 }
 
 async fn condition(site: &Site, kind: &str) -> Value {
@@ -85,7 +85,7 @@ fn three_answers_are_told_apart_and_restart_nobody() {
             site.command(&format!("host {WEB1}"))
                 .await
                 .out
-                .contains("yes     it would obey the call: it has said so (20")
+                .contains("yes     Accepts reprovision requests: passed the authorization check (20")
         );
 
         for (fault, status, reason, code) in [
@@ -216,7 +216,7 @@ fn server_that_obeys_the_question_ends_all_asking() {
         site.restart(0).await;
         site.command("diff").await;
         sleep(SOON).await;
-        site.warns(SOON, 0, "took the question for a call").await;
+        site.warns(SOON, 0, "treated one as a real reprovision request").await;
         assert_eq!(resets(&fleet), 1);
     });
 }
@@ -266,7 +266,7 @@ fn ending_signer_refuses_no_first_call() {
         site.start(0).await;
         site.counts(0, "serving", 1).await;
         let said = site.order("reprovision --expiry-unknown --wait").await;
-        assert!(said.contains("a call would replace all of them"), "{said}");
+        assert!(said.contains("reprovisioning would replace all of them"), "{said}");
         assert_eq!(fleet.configures(), 2);
 
         site.files.write_signer(900 * DAY);

@@ -173,7 +173,7 @@ async fn first_provisioning(evidence: Option<Duration>) -> String {
 fn first_key_is_proven_without_waiting() {
     simulate(async {
         let said = first_provisioning(SLOW_SCRIPT).await;
-        assert!(said.contains("with its host key SHA256:"), "{said}");
+        assert!(said.contains("has the verified SSH host key SHA256:"), "{said}");
     });
 }
 
@@ -181,7 +181,7 @@ fn first_key_is_proven_without_waiting() {
 fn machine_without_evidence_does_not_wait() {
     simulate(async {
         let said = first_provisioning(None).await;
-        assert!(said.contains("no host key") && said.contains("install quartermaster-evidence"), "{said}");
+        assert!(said.contains("no verified SSH host key") && said.contains("Install quartermaster-evidence"), "{said}");
     });
 }
 
@@ -264,7 +264,7 @@ async fn return_without_domain(seed: Option<u64>) -> [String; 2] {
 fn renamed_machine_is_named_and_gets_nothing() {
     simulate(async {
         let [old, new] = return_without_domain(None).await;
-        assert!(old.contains("has returned as web1;") && old.contains("forget web1.example.net"), "{old}");
+        assert!(old.contains("came back under the name web1;") && old.contains("forget web1.example.net"), "{old}");
         assert!(new.contains("no rule matches") && new.contains("missing server web1.example.net"), "{new}");
     });
 }
@@ -273,6 +273,6 @@ fn renamed_machine_is_named_and_gets_nothing() {
 fn other_machine_is_not_the_missing_server() {
     simulate(async {
         let [old, new] = return_without_domain(Some(2)).await;
-        assert!(!old.contains("has returned") && !new.contains("missing server"), "{old} {new}");
+        assert!(!old.contains("came back under the name") && !new.contains("missing server"), "{old} {new}");
     });
 }

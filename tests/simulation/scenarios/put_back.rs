@@ -71,7 +71,7 @@ async fn is_put_back_without_success(layout: Layout) {
     site.shows(SOON, 0, "/outlook/reasons/0/reason", "put_back").await;
     let status = site.status(0).await;
     assert_eq!((&status["verdict"]["is_bad"], &status["rollout"]["requested"]), (&json!(true), &json!(1)));
-    assert!(status["rollout"]["renewal_held"].to_string().contains("put back"), "{status}");
+    assert!(status["rollout"]["renewal_held"].to_string().contains("rolled back"), "{status}");
     assert!(problem(&site).await.contains("the database is down"));
 
     site.set_helper_line("");
@@ -415,7 +415,7 @@ fn restore_pauses_and_discards_the_reply() {
         site.becomes(0, "paused").await;
         site.order("resume").await;
 
-        site.warns(SOON, 0, "expiry unknown for 1 ").await;
+        site.warns(SOON, 0, "credential expiry is unknown for 1 ").await;
         call(&site, &fleet, FAIL, "").await;
         stays_out(&fleet).await;
     });

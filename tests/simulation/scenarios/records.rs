@@ -46,12 +46,12 @@ fn two_instances_renew_all_servers() {
 
 #[test]
 fn orders_of_newer_format_are_left_alone() {
-    orders_are_left_alone("format", json!(3), "it has format 3");
+    orders_are_left_alone("format", json!(3), "the stored value has format 3");
 }
 
 #[test]
 fn unreadable_orders_are_left_alone() {
-    orders_are_left_alone("pause", json!(["a later form"]), "key orders: it is invalid");
+    orders_are_left_alone("pause", json!(["a later form"]), "key orders: the stored value is invalid");
 }
 
 #[test]
@@ -62,7 +62,7 @@ fn unreadable_record_stays_until_it_is_forgotten() {
             site.share(1).await;
             let subject = format!("$KV.QUARTERMASTER_FLEET.credential.{WEB1}");
             site.client().request(&subject, record).await;
-            site.warns(SOON, 0, "the shared record of web1.example.net cannot be read").await;
+            site.warns(SOON, 0, "the record of web1.example.net in JetStream cannot be read").await;
 
             let fleet = site.servers("web", 2).await;
             sleep(Duration::from_mins(2)).await;

@@ -18,7 +18,7 @@ fn lost_state_is_noticed_and_repaired() {
 
         site.lose_disk(0);
         site.start(0).await;
-        site.warns(SOON, 0, "expiry unknown for 3 running servers").await;
+        site.warns(SOON, 0, "credential expiry is unknown for 3 running servers").await;
 
         site.order("reprovision --expiry-unknown").await;
         until(SOON, "all dates are known", async || {
@@ -60,7 +60,7 @@ fn servers_with_wrong_clocks_are_confirmed_and_called() {
         let (site, fleet) = Site::running(json!({}), 2, |settings| settings.faults = clocks).await;
 
         let output = site.order("reprovision --expires-within 2y").await;
-        assert!(output.contains("calling back 2 servers"), "{output}");
+        assert!(output.contains("reprovisioning 2 servers"), "{output}");
         fleet.serves_after(SOON, 4).await;
     });
 }
@@ -115,7 +115,7 @@ fn dates_survive_a_full_disk() {
         site.stage.set(Fault::FullDisk(0), true);
         site.servers("db", 1).await.serves(SOON).await;
         site.warns(SOON, 0, "journal").await;
-        assert!(site.order("pause").await.contains("not saved on disk"));
+        assert!(site.order("pause").await.contains("could not be saved to disk"));
 
         site.kill(0);
         site.stage.set(Fault::FullDisk(0), false);

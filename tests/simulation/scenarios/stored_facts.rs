@@ -52,7 +52,7 @@ fn other_instance_reads_facts_and_mismatched_ones_are_unknown() {
         site.client().request(FACTS, json!("those of an earlier provisioning")).await;
         site.shows(SOON, 1, "/outlook/reasons/0/reason", "facts_unknown").await;
         let detail = site.host(1, WEB1).await["rehearsal"]["detail"].to_string();
-        assert!(detail.contains("missing, or belong to another provisioning"), "{detail}");
+        assert!(detail.contains("missing, or are from a different provisioning attempt"), "{detail}");
 
         // The journal of the first instance has a copy.
         site.start(0).await;
@@ -102,6 +102,6 @@ fn rollback_needs_no_separate_facts() {
         site.start(1).await;
 
         fleet.serves_after(LATER, 2).await;
-        assert!(log(1).contains("putting it back"));
+        assert!(log(1).contains("rolling the server back"));
     });
 }

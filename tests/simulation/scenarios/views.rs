@@ -82,7 +82,7 @@ fn silent_instance_is_named() {
         until(SOON, "the other says that it shows a part", async || {
             let status = site.status(0).await;
             let warnings = status["warnings"].to_string();
-            warnings.contains("may be missing here, because p2.example.net did not answer")
+            warnings.contains("may be missing from this view, because p2.example.net did not respond")
                 && status["fleet"]["retrying"] == status["fleet"]["own"]["retrying"]
         })
         .await;

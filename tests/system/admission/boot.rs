@@ -91,7 +91,7 @@ fn from_power_on_to_files(option: &str) {
     machine.until("the secret is in its file", "grep -qx hunter2 /etc/app.conf");
     let host_key = machine.must("ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub");
     operator(&format!(
-        "quartermaster host web1.example.net | grep -F 'belongs to the machine {}'",
+        "quartermaster host web1.example.net | grep -F 'is bound to the host key {}'",
         host_key.split(' ').nth(1).unwrap()
     ));
     let (log, journal) = (machine.must("cat /tmp/operator.log"), machine.must("journalctl --no-pager"));

@@ -92,8 +92,8 @@ async fn what_servers_do_to_the_bucket_is_undone() {
     let process = members[1].process();
     eventually("the record is read", || super::single::host(process, "web2")["state"] == "restarting").await;
     let impostors = site.servers("web", 2, showing(2, Some(&secret))).await;
-    is_pending(process, "web1", "another host key").await;
-    is_pending(process, "web2", "used up").await;
+    is_pending(process, "web1", "has a different host key").await;
+    is_pending(process, "web2", "has no uses left").await;
     assert_eq!(impostors.stats().configures, 0);
 }
 

@@ -86,7 +86,7 @@ async fn no_command_brings_it_back() {
     assert_eq!(stolen.stats().configures, 1);
 
     let reset = site.servers("web", 1, showing(1, Some(&secret))).await;
-    pending(&site, &process, "web1", "no newer invitation").await;
+    pending(&site, &process, "web1", "no invitation that was created after the removal").await;
     for line in ["hosts", &format!("host {WEB1}")] {
         let shown = format!("{:?}", command(&site, line).await);
         assert!(shown.contains(WEB1) && !shown.contains("quartermaster accept"), "{shown}");
@@ -140,7 +140,7 @@ async fn revoked_name_is_closed_to_a_new_key() {
     order(&site, &format!("remove {WEB1} --key SHA256:{} --revoke --reason stolen", "A".repeat(43))).await;
 
     let thief = site.servers("web", 1, showing(2, None)).await;
-    pending(&site, &process, "web1", "newer invitation").await;
+    pending(&site, &process, "web1", "invitation that was created after the removal").await;
     assert_eq!(thief.stats().configures, 0);
 }
 
@@ -195,7 +195,7 @@ async fn accepted_key_wins_against_a_running_server() {
     // The old machine answers every ping first.
     let new = site.servers("web", 1, showing(2, None)).await;
     new.alter(|settings| settings.reply_delay = Duration::from_millis(100));
-    let key = pending(&site, &process, "web1", "another host key").await["machine"]["pending_key"].take();
+    let key = pending(&site, &process, "web1", "has a different host key").await["machine"]["pending_key"].take();
     order(&site, &format!("accept {WEB1} --key {key} --reason replaced")).await;
     serve(&new).await;
     serves(&process, "web1").await;
@@ -212,7 +212,7 @@ async fn impostor_does_not_hold_up_renewal() {
     let owner = site.servers("web", 1, showing(1, None)).await;
     serves(&process, "web1").await;
     let impostor = site.servers("web", 1, showing(2, None)).await;
-    pending(&site, &process, "web1", "another host key").await;
+    pending(&site, &process, "web1", "has a different host key").await;
 
     order(&site, &format!("reprovision {WEB1} --reason test")).await;
     until("it is renewed", || owner.stats().configures == 2).await;
@@ -231,7 +231,7 @@ async fn removal_ends_the_cycle_of_another_instance() {
     share(&mut members).await;
     let machine = site.servers("web", 1, showing(1, None)).await;
     let key =
-        pending(&site, members[0].process(), "web1", "no invitation").await["machine"]["pending_key"].take();
+        pending(&site, members[0].process(), "web1", "presented no invitation").await["machine"]["pending_key"].take();
     order(&site, &format!("accept {WEB1} --key {key} --reason test")).await;
     until("the helper runs", || entered.exists()).await;
 
@@ -286,7 +286,7 @@ async fn autoscaling_leaves_no_records() {
     order(&site, "accept web3.example.net --label stays=yes --reason test").await;
 
     let next = site.servers("web", 1, showing(2, Some(&secret))).await;
-    pending(&site, members[0].process(), "web1", "another host key").await;
+    pending(&site, members[0].process(), "web1", "has a different host key").await;
     first.stop().await;
     discovering(&site, serve(&next)).await;
     next.stop().await;

@@ -113,10 +113,10 @@ async fn pending_machines_are_bounded_but_bound_names_are_listed() {
         command(&site, &format!("accept web1.example.net --key {key} --reason test"))
             .await
             .out
-            .contains("when it comes")
+            .contains("when it appears")
     );
     let _impostor = site.servers("web", 1, showing(1, None)).await;
-    is_pending(&process, "web1", &format!("belongs to the machine {key}")).await;
+    is_pending(&process, "web1", &format!("is bound to the host key {key}")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -189,7 +189,7 @@ async fn the_api_has_all_verbs_and_they_survive_a_kill() {
     let secret = secret_of(invited["file"].as_str().unwrap());
     serve(&site.servers("web", 1, showing(1, Some(&secret))).await).await;
     let uninvited = site.servers("db", 1, showing(1, None)).await;
-    let key = is_pending(&process, "db1", "no invitation").await["machine"]["pending_key"].take();
+    let key = is_pending(&process, "db1", "presented no invitation").await["machine"]["pending_key"].take();
 
     // A change is on disk with its reply, and so is everything before it.
     assert_eq!(post(&process, "/invite", json!({"name": "other"})).0, 200);
@@ -206,7 +206,7 @@ async fn the_api_has_all_verbs_and_they_survive_a_kill() {
         200
     );
     let _others = site.servers("web", 2, showing(2, Some(&secret))).await;
-    is_pending(&process, "web1", "another host key").await;
+    is_pending(&process, "web1", "has a different host key").await;
     is_pending(&process, "web2", "cancelled").await;
     assert_eq!([(); 2].map(|()| post(&process, "/hosts/db1.example.net/remove", json!({})).0), [200, 404]);
 
@@ -232,7 +232,7 @@ async fn an_impostor_is_not_recommended_and_takes_no_record_with_it() {
     assert!(credential["issued"].as_i64().unwrap() > 0);
 
     let impostor = site.servers("web", 1, |_| {}).await;
-    is_pending(&process, "web1", "belongs to the machine").await;
+    is_pending(&process, "web1", "is bound to the host key").await;
     let listed = command(&site, "hosts --state pending").await;
     assert!(listed.out.contains("web1") && !listed.err.contains("accept"), "{listed:?}");
     impostor.stop().await;

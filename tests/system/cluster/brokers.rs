@@ -126,6 +126,6 @@ async fn sharing_survives_dead_broker() {
     let shares = shares(&later);
     assert_eq!(shares.len(), 3, "{shares:?}");
     let replicas =
-        members[0].log().lines().find(|line| line.contains("Created the bucket")).map(str::to_owned);
+        members[0].log().lines().find(|line| line.contains("Created the JetStream bucket")).map(str::to_owned);
     assert!(members.iter().any(|member| member.log().contains("replicas=3")), "{replicas:?}");
 }

@@ -66,8 +66,8 @@ impl Cluster {
             let verdict = self.members[0].process().status()["verdict"].take();
             verdict["is_good"] == false
                 && verdict["is_bad"] == false
-                && verdict["headline"].to_string().contains("lacks the servers of p2.example.net")
-                && verdict["advice"].to_string().contains("cannot ask the others")
+                && verdict["headline"].to_string().contains("does not include the servers handled by p2.example.net")
+                && verdict["advice"].to_string().contains("cannot query the other instances")
         })
         .await;
     }
@@ -109,7 +109,7 @@ async fn released_permissions_only_get_advice() {
     cluster.share_a_batch().await;
 
     let status = cluster.members[0].process().status();
-    assert!(status["advice"].to_string().contains("cannot ask the others"), "{status}");
+    assert!(status["advice"].to_string().contains("cannot query the other instances"), "{status}");
     assert_eq!(status["warnings"], status["advice"]);
     cluster.view_is_partial().await;
 }

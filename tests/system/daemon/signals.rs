@@ -9,7 +9,7 @@ use crate::support::eventually;
 use crate::support::site::{PATIENCE, Site};
 
 /// The log line of an instance that has waited for its cycles as long as it may.
-const DEADLINE_PASSED: &str = "ending cycles at their next safe point";
+const DEADLINE_PASSED: &str = "stopping provisioning attempts at their next safe point";
 
 /// How often the helper was started.
 fn helpers_started(site: &Site) -> usize {
@@ -53,7 +53,7 @@ async fn what_is_in_flight_is_finished_and_nothing_else_begun(signal: Signal) {
     let fleet = site.servers("web", 20, |_| ()).await;
     eventually("four helpers run", || helpers_started(&site) == 4).await;
     process.signal(signal);
-    eventually("it is stopping", || process.log().contains("stopping: no new servers")).await;
+    eventually("it is stopping", || process.log().contains("stopping: accepting no new servers")).await;
     fs::write(go, "").unwrap();
     assert_eq!(process.wait(PATIENCE).await.code(), Some(0), "{}", process.log());
     assert_eq!(helpers_started(&site), 4, "{}", process.log());
@@ -124,7 +124,7 @@ async fn a_second_signal_ends_at_once_and_leaves_no_helper_behind() {
     let fleet = site.servers("web", 4, |_| ()).await;
     eventually("both helpers run", || helpers_started(&site) == 2).await;
     process.signal(Signal::TERM);
-    eventually("it is stopping", || process.log().contains("stopping: no new servers")).await;
+    eventually("it is stopping", || process.log().contains("stopping: accepting no new servers")).await;
     assert!(process.exited().is_none());
 
     process.signal(Signal::TERM);

@@ -14,7 +14,7 @@ use crate::support::proxy::now_ms;
 
 const CONFIGURE: &str = "configure";
 /// Part of the error of an instance that may no longer restart the host.
-const LAPSED: &str = "lost leadership or its claim";
+const LAPSED: &str = "lost leadership, or its claim";
 /// How often an attempt may send `configure`. Interrupted attempts only record the first try.
 const TRIES: u32 = 5;
 
@@ -189,7 +189,7 @@ fn a_repeated_configure_is_explained_by_one_that_has_no_reply_on_record() {
     check(&[unanswered, good.clone()], 0, 6, 1);
     let cut_off = attempt("lost", &[("configure", 1, Some("no reply was recorded"))]);
     check(&[cut_off, good.clone()], 0, 6, 1);
-    let mut stuck = attempt("failed", &[("configure", 1, Some("its actor made no progress"))]);
+    let mut stuck = attempt("failed", &[("configure", 1, Some("the provisioning task made no progress"))]);
     stuck.cause = Some("stuck".to_owned());
     check(&[stuck], 0, 5, 0);
     let helper = attempt("failed", &[("helper", 1, Some("exited with status 1"))]);

@@ -71,7 +71,8 @@ async fn changed_provider_is_not_loaded() {
     install_provider(&scene, "debug", SIGN);
     for command in ["diff --exit-code", "hosts --outdated", "reprovision --outdated --reason test"] {
         let said = scene.exits_with(1, &format!("quartermaster {command}")).await;
-        said.says("site.py has changed, and is not loaded");
+        said.says("site.py has changed, but ");
+        said.says("has not loaded the new version");
         said.says("restart that instance");
         assert!(!said.has("up to date"));
     }
@@ -183,7 +184,7 @@ async fn dry_test_has_a_throwaway_key() {
     let key = async |option: &str| {
         let line = format!("quartermaster helper test --json --identity {} {option}", machine.name);
         let report: Value = serde_json::from_str(&scene.try_run(&line).await.out).unwrap();
-        assert!(report["input_from"].as_str().unwrap().starts_with("its real input"));
+        assert!(report["input_from"].as_str().unwrap().starts_with("the server's real input"));
         report["input"]["ed25519_pubkey"]["public_key"].as_str().unwrap().to_owned()
     };
     assert_ne!(key("--dry-run").await, key("").await);

@@ -19,7 +19,7 @@ async fn a_second_instance_on_one_state_folder_is_refused() {
     site.yaml("listen: 127.0.0.1:0");
     let mut second = site.run();
     assert_eq!(second.wait(PATIENCE).await.code(), Some(1));
-    assert!(second.log().contains("another instance uses the state folder"), "{}", second.log());
+    assert!(second.log().contains("another instance uses the state directory"), "{}", second.log());
     assert!(first.exited().is_none());
 }
 

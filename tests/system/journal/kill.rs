@@ -233,7 +233,7 @@ async fn history_survives_kill() {
         .unwrap();
     let told = String::from_utf8(told.stdout).unwrap();
     for words in
-        ["attempt 1 (", "\n  the instance ended during the cycle\n", "no reply was recorded", "attempt 2 ("]
+        ["attempt 1 (", "\n  the instance stopped during the provisioning attempt\n", "no reply was recorded", "attempt 2 ("]
     {
         assert!(told.contains(words), "{words}:\n{told}");
     }

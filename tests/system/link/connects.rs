@@ -97,7 +97,7 @@ async fn websocket_without_tls_gets_no_login_if_tls_is_required() {
 
     let link = link_to_url(&url, Some(&Authority::new("fleet authority")));
     eventually("it says that the broker has no TLS", || {
-        link.said().iter().any(|line| line.contains("does not speak TLS"))
+        link.said().iter().any(|line| line.contains("does not offer TLS"))
     })
     .await;
     assert!(link.credentials.nonces().is_empty(), "the credentials were requested");
@@ -161,7 +161,7 @@ async fn a_wrong_password_is_said_once_shows_in_the_state_and_heals_when_the_bro
     assert!(matches!(snapshot.state, LinkState::Connecting { refused: true, .. }), "{snapshot:?}");
     let said = link.said();
     assert_eq!(said.len(), 1, "{said:?}");
-    assert!(said[0].contains("refused the login") && !said[0].contains("s3cret"), "{said:?}");
+    assert!(said[0].contains("refused the credentials") && !said[0].contains("s3cret"), "{said:?}");
     broker.restart_with(BrokerOptions::new().user("provisioner", "s3cret"));
     link.ready().await;
 }

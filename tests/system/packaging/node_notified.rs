@@ -98,9 +98,9 @@ async fn the_node_sides_programs_tell_that_they_are_ready_and_live_and_their_lin
     let node = ["node", "--node", "web1", "--state-dir", "n", "--socket", "e.sock", "--allow-root"];
     let vault = ["vault", "--store", "s", "--key-file", "vault.key", "--audit", "a", "--socket", "v.sock"];
     for (arguments, credentials, status, host) in [
-        (&engine[..], account("engine.web1"), "STATUS=waiting for the declarations", " host=web1"),
+        (&engine[..], account("engine.web1"), "STATUS=waiting for the declared state", " host=web1"),
         (&node[..], account("provisioner.web1"), "STATUS=0 of 0 modules applied", " host=web1"),
-        (&vault[..], account("mesh-vault"), "STATUS=waiting for the assignments", ""),
+        (&vault[..], account("mesh-vault"), "STATUS=waiting for the module assignments", ""),
     ] {
         let bus = ["--server", AWAY, "--creds", &credentials];
         let mut managed = Managed::start(dir.path(), &[arguments, &bus].concat());

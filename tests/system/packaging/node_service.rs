@@ -151,7 +151,7 @@ fn the_node_sides_units_fill_a_file_and_go_on_after_a_stop_and_a_hang() {
     installed.until(
         "the engine says which root",
         "journalctl --priority=warning --unit=quartermaster-engine | grep 'cannot write files in this \
-         folder (--root)' | grep -q 'root=/srv/www'",
+         directory (--root)' | grep -q 'root=/srv/www'",
     );
     installed.set("own/site/pw", "site");
     installed.assign("site", "/srv/www/site.conf");
@@ -194,7 +194,7 @@ fn the_node_sides_units_fill_a_file_and_go_on_after_a_stop_and_a_hang() {
     let said = installed.journal("quartermaster-node", "");
     assert!(said.contains("atchdog timeout") && !said.contains("dumped core"), "{said}");
     for unit in UNITS {
-        assert!(!installed.journal(unit, "").contains("core files"), "{unit}");
+        assert!(!installed.journal(unit, "").contains("core dumps"), "{unit}");
     }
 }
 

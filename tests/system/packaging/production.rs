@@ -58,7 +58,7 @@ fn restore_onto_empty_machine(old: &Machine, ports: &str) -> String {
     follow("prepare_replacement");
     follow("restore");
     let host = new.must("quartermaster host web1.example.net");
-    assert!(host.contains(&format!("belongs to the machine {}", host_key.trim())), "{host}");
+    assert!(host.contains(&format!("is bound to the host key {}", host_key.trim())), "{host}");
 
     follow("finish_replacement");
     assert_ne!(old.must("cat /etc/choria/server.jwt"), token);

@@ -44,7 +44,7 @@ http_status() { curl --silent --output /dev/null --write-out '%{http_code}' "$@"
 
 has_counted_servers() {
   local status
-  status=$(quartermaster status) && [[ $status != *'not been counted'* ]]
+  status=$(quartermaster status) && [[ $status != *'fleet scan has not finished'* ]]
 }
 
 start_services() {
@@ -117,12 +117,12 @@ back_up_keys() {
 restore() {
   follow production 'tar -xzf'
   eventually quartermaster status
-  quartermaster host web1.example.net | grep 'belongs to the machine'
+  quartermaster host web1.example.net | grep 'is bound to the host key'
   follow production uninvite
   eventually has_counted_servers
   follow production --expiry-unknown
   eventually is_good
-  quartermaster host web1.example.net | grep 'belongs to the machine'
+  quartermaster host web1.example.net | grep 'is bound to the host key'
 }
 
 # The next two steps run on the empty machine, which has the backup in /opt/brought.

@@ -80,7 +80,7 @@ try_sshd() {
     # sshd runs, but no longer where it is expected.
     sed -i s/127.0.0.1/127.0.0.2/ templates/sshd
     assign sshd "$(cat sshd.json)" ', "rollout": {"min_healthy_time": "1s", "check": ["sshd-works"]}'
-    quartermaster-mesh rollout status sshd --watch | grep 'the check failed'
+    quartermaster-mesh rollout status sshd --watch | grep 'the health check failed'
 }
 
 # A file of locations, which nginx.conf includes.

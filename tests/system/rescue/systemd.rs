@@ -152,7 +152,7 @@ fn wrong_port(init: &str, collective: &str) {
     site.is_lost(2);
     let files = site.files();
     site.check(3);
-    site.until("quartermaster host web1.example.net --json | grep 'rescued from this reply twice'");
+    site.until("quartermaster host web1.example.net --json | grep 'has locked the server out twice'");
 
     // These attempts have replaced its key.
     site.must("systemctl stop quartermaster");
@@ -162,7 +162,7 @@ fn wrong_port(init: &str, collective: &str) {
     site.set("plugin.choria.middleware_hosts", &site.broker);
     site.start();
     site.check(2);
-    site.serves_after("rescued from a configuration");
+    site.serves_after("recovered the server from a configuration");
     site.check(1);
     assert_eq!(site.said("Rescuing this server, because its configuration has never connected"), 3);
     site.must("test ! -e /var/lib/quartermaster-rescue/saved");
@@ -207,7 +207,7 @@ fn expiry(init: &str) {
     );
     site.must("systemctl start broker quartermaster quartermaster-rescue.timer");
     site.until("journalctl -t quartermaster-rescue | grep 'Rescuing this server, because its credentials'");
-    site.serves_after("rescued after its credentials had expired");
+    site.serves_after("recovered the server after its credentials had expired");
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn crash(unit: &str) {
 
     site.set(INTERVAL, "1");
     site.until("systemctl start quartermaster-rescue; test -e /var/lib/quartermaster-rescue/saved");
-    site.serves_after("rescued from a configuration");
+    site.serves_after("recovered the server from a configuration");
 }
 
 #[test]

@@ -10,7 +10,7 @@ async fn missing_jetstream_fails_check_and_readiness() {
     let (site, dir) = (Site::new(), tempfile::tempdir().unwrap());
     let mut member = members(&site, &dir, 1, &format!("{FLEET_LOGIN}\nstaging: {{shared: true}}")).remove(0);
     let check = member.command(&["check", "--connect"]).await;
-    assert!(check.code == Some(1) && check.out.contains("no server could be configured"), "{check:?}");
+    assert!(check.code == Some(1) && check.out.contains("provisioning would be blocked"), "{check:?}");
     member.start();
     eventually("it says why it is not ready", || {
         member.readiness().is_some_and(|(is_ready, page)| !is_ready && page.to_string().contains("JetStream"))
@@ -31,7 +31,7 @@ async fn check_tries_the_store_over_control() {
 
     let member = members(&site, &dir, 1, &yaml).remove(0);
     let check = member.command(&["check", "--connect"]).await;
-    assert!(check.code == Some(1) && check.out.contains("no server could be configured"), "{check:?}");
+    assert!(check.code == Some(1) && check.out.contains("provisioning would be blocked"), "{check:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -54,14 +54,14 @@ async fn instance_leaves_a_broker_without_peers() {
     eventually("both logins have lost their broker", || {
         let status = member.process().status();
         status["link"]["connected"] == false
-            && status["warnings"].to_string().contains("`fleet` is not connected")
+            && status["warnings"].to_string().contains("the fleet connection is down")
     })
     .await;
     alone.restart_with(options(0).cut_off());
     eventually("both logins use the broker that is cut off", || {
         let status = member.process().status();
         status["link"]["connected"] == true
-            && !status["warnings"].to_string().contains("`fleet` is not connected")
+            && !status["warnings"].to_string().contains("the fleet connection is down")
     })
     .await;
     site.broker.restart();

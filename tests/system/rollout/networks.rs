@@ -231,7 +231,7 @@ async fn cluster_shares_networks_and_foreign_names() {
     provisioner.ready().await;
     let _impostor = other.servers("west", 1, |_| ()).await;
     for instance in &mut instances {
-        reports(instance, "west1.example.net answers in the network `east`, but belongs to `default`").await;
+        reports(instance, "west1.example.net responds in the network `east`, but belongs to `default`").await;
         assert_eq!(view(instance, WEST)["network"], "default");
     }
 }

@@ -59,7 +59,7 @@ async fn paused(process: &Process, fleet: &Fleet, most_lost: usize) -> Vec<Strin
     let why = pause["why"].as_str().unwrap();
     assert!(why.contains("revision") && lost.iter().any(|name| why.contains(name)), "{why}");
     let (_, page) = process.get("/").unwrap();
-    assert!(page.contains("Not serving:") && page.contains("Stranded"), "{page}");
+    assert!(page.contains("Out of service:") && page.contains(">Out of service</a>"), "{page}");
     eprintln!("{} of {} servers got the bad configuration: {why}", lost.len(), fleet.stats().servers);
     lost
 }

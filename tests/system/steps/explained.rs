@@ -70,7 +70,9 @@ steps: {before: [{name: record, provider: dns, action: add, attrs: {key: "${help
     scene.until("it has failed again", || scene.host(&machine)["failures"] == 1).await;
     let revision = scene.process().status()["rollout"]["revision"].take();
     install_provider(&scene, "dict(result={})");
-    scene.run_status("quartermaster status").await.says("dns.py has changed, and is not loaded");
+    let said = scene.run_status("quartermaster status").await;
+    said.says("dns.py has changed, but ");
+    said.says("has not loaded the new version");
 
     scene.retry("step").await;
     scene.serves(&machine, 1).await;

@@ -24,7 +24,7 @@ async fn huge_numbers_fail_only_their_servers() {
         process
             .log()
             .lines()
-            .any(|line| line.contains(&format!("bad{number}.")) && line.contains("exponents of its numbers"))
+            .any(|line| line.contains(&format!("bad{number}.")) && line.contains("numbers whose exponents"))
     };
     eventually("all eight are refused", || (1..=8).all(is_refused)).await;
     steps.assert_complete("web1.example.net");

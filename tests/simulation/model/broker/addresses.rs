@@ -131,7 +131,7 @@ impl Broker for Socket {
             }
             if attempt.tls.as_deref().is_some_and(has_expired_certificate) {
                 return Err(ConnectFault::TlsDefect(
-                    "the broker requires another client certificate".to_owned(),
+                    "the broker requires a different client certificate".to_owned(),
                 ));
             }
 
