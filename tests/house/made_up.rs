@@ -329,6 +329,23 @@ enum Verb {
 }
 
 #[test]
+fn retired_words_offend_outside_of_names() {
+    let code = "say(\"it was called back\");\nsay(\"set staging.shared or `staging` in {folder}\")";
+    let page = "The Census runs.\n```\nverdict: ok\n```\nSee [this](staging.md) and `--unfit`.\nA rehearsal.";
+    let log = "log_event!(\"Calling it back failed\");\nsay(\"servers that were called back\")";
+    check(
+        crate::terms::are_standard,
+        &[
+            ("src/a.rs", code),
+            ("docs/a.md", page),
+            ("actors/src/metrics/a.rs", log),
+            ("docs/reference/log.md", "Calling it back failed"),
+        ],
+        &["actors/src/metrics/a.rs:2 called back", "src/a.rs:1 called back", "docs/a.md:1 Census", "docs/a.md:6 rehearsal"],
+    );
+}
+
+#[test]
 fn circle_of_imports_offends() {
     let files = [
         ("src/app/mod.rs", "use crate::commands::check;"),

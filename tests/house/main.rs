@@ -9,6 +9,7 @@ mod made_up;
 mod messages;
 mod packages;
 mod released;
+mod terms;
 mod tree;
 
 use tree::{Offence, Tree};
@@ -119,6 +120,11 @@ fn nothing_names_the_machine_it_was_written_on() {
 fn messages_are_plain_english() {
     messages::write_list(Tree::of_this_repository());
     check(messages::are_plain_english);
+}
+
+#[test]
+fn messages_and_manual_use_standard_terms() {
+    check(terms::are_standard);
 }
 
 #[test]

@@ -37,9 +37,9 @@ const DURATIONS: [&str; 8] = ["after", "delay", "every", "limit", "patience", "t
 
 /// A text and its position.
 pub struct Message<'a> {
-    file: &'a str,
-    line: usize,
-    text: String,
+    pub file: &'a str,
+    pub line: usize,
+    pub text: String,
     /// The text of an error, which may be printed after other text.
     is_error: bool,
 }
