@@ -332,7 +332,7 @@ groups:
       # The broker refuses all servers once their signing token or CA has expired, so renew the servers too:
       #
       # 1. If `what` is `signer`, replace the file in `jwt_signing_token`; no restart is needed. If it is `ca`, add the
-      #    new CA to brokers and clients, then [give it to the helper](reference/renewal.md#a-signer-or-ca-that-ends).
+      #    new CA to brokers and clients, then [give it to the helper](reference/renewal.md#an-expiring-signing-key-or-ca).
       #    In a deployment created by `init`, [`rotate signer` and `rotate ca`](rotation.md) perform this step and the
       #    next one.
       # 2. `quartermaster reprovision --expires-within 30d --reason TEXT --dry-run` shows how long the renewal will
@@ -389,7 +389,7 @@ groups:
           description: 'These servers are not renewed automatically until they have been reprovisioned once. Use `quartermaster reprovision --expiry-unknown`.'
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermasterexpiryunknown'
       # `quartermaster status` shows an affected server and the cause. After a rollback or a helper failure,
-      # [renewal](renewal.md#renewal) continues once the cause is fixed. If renewal is stopped,
+      # [renewal](renewal.md#enable-renewal) continues once the cause is fixed. If renewal is stopped,
       # [a separate alert](#quartermasterrenewalstopped) fires too.
       - alert: QuartermasterRenewalHeld
         expr: 'quartermaster_renewal_held == 1'
@@ -545,7 +545,7 @@ groups:
           runbook_url: 'file:///usr/share/doc/quartermaster/troubleshooting.md#quartermastermeshmodulesnotapplied'
       # If all machines are offline, repair the brokers or `serve`; the machines then reconnect automatically.
       # Otherwise, check `systemctl status quartermaster-node` on one of them, or `remove` the machines that were
-      # decommissioned. Short-lived machines should be [ephemeral](mesh/setup.md#machines-that-come-and-go).
+      # decommissioned. Short-lived machines should be [ephemeral](mesh/setup.md#ephemeral-machines-and-autoscaling).
       - alert: QuartermasterMeshMachinesOffline
         expr: 'quartermaster_mesh_machines{state="offline"} > 0'
         for: 30m

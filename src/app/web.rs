@@ -244,7 +244,7 @@ mod tests {
     fn a_file_for_everybody_is_refused() {
         for mode in [0o644, 0o602, 0o620, 0o601] {
             assert!(
-                read("0123456789abcdef", mode).unwrap_err().contains("can read or change it"),
+                read("0123456789abcdef", mode).unwrap_err().contains("can read or change the token file"),
                 "{mode:o}"
             );
         }

@@ -37,7 +37,7 @@ section! {
         server: Option<Brokers> = None, example "tls://broker.example.net:4222";
         /// The caller IDs of all instances, if they use different client identities. The action policy that the rules
         /// generate allows each of these callers to reprovision servers. Default: only this instance's caller ID. See
-        /// docs/clusters.md#logins.
+        /// docs/clusters.md#client-identities.
         callers: Vec<String> = Vec::new(), example "[choria=one.mcollective, choria=two.mcollective]";
         /// Additional broker networks that the rules or the helper assign servers to. You choose a name for each
         /// network. The network that the other `fleet` keys describe is named `default`. See docs/networks.md.

@@ -129,7 +129,7 @@ section! {
         /// The name of this deployment. It is the value of the `site` label in the metrics.
         site: String = String::new();
         /// Port of the web listener, which serves the metrics, the web UI and the HTTP API. It listens on all addresses
-        /// unless `listen` is set. With 0 and no `listen`, the listener is disabled. See docs/control.md#the-web-page.
+        /// unless `listen` is set. With 0 and no `listen`, the listener is disabled. See docs/control.md#the-web-ui.
         monitor_port: u16 = 0;
         /// (+) Bind the web listener to this address instead of all addresses. Give an address, a port or both. A port
         /// without an address binds to 127.0.0.1.

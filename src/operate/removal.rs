@@ -2,7 +2,7 @@
 //!
 //! A removal ends the binding, keeps that machine from taking the name again, and forgets the server. With
 //! `revoke`, the key is barred under all names. A machine that was renamed when it was provisioned has a
-//! second name, its *alias*, and loses that too. See docs/admission.md#remove-machines.
+//! second name, its *alias*, and loses that too. See docs/admission.md#decommission-a-server.
 //!
 //! The removal is stored before the server is forgotten, because the census could otherwise list it again.
 //! `rollout.state` is only known for a server that has been configured or seen running.
@@ -38,7 +38,7 @@ const UNKNOWN_KEY: &str = "unknown";
 const WITHOUT_ADMISSION: &str = "running without an `admission` section, so nothing would stop the machine from \
     enrolling again. Add \
     `admission: {new: anyone, machine_keys: optional}` to its configuration and restart it; the servers need no \
-    change, see docs/admission.md#remove-machines. For a machine that no longer exists, `forget` is enough";
+    change, see docs/admission.md#decommission-a-server. For a machine that no longer exists, `forget` is enough";
 
 pub(super) fn verbs() -> [Verb; 2] {
     let place =

@@ -1,4 +1,4 @@
-//! Follows docs/admission.md#remove-machines with real servers, in both kinds of network.
+//! Follows docs/admission.md#decommission-a-server with real servers, in both kinds of network.
 use super::admission::{ADMISSION, AdmissionNetwork, Machine, Shows, in_both_networks};
 use super::support::folder::block;
 use super::support::{PATIENCE, eventually_blocking_within};

@@ -18,7 +18,7 @@ use super::check_page;
 const INTRODUCTION: &str = "# Metrics
 
 This page describes every Prometheus metric that the provisioner and the mesh export, with its type and labels. \
-[Watch and control](../control.md#metrics-and-alerts) explains how to scrape the metrics and set up alerts.
+[Monitor and control provisioning](../control.md#metrics-and-alerts) explains how to scrape the metrics and set up alerts.
 
 Counters start at 0 when the process starts. No label contains the name of a server, so the number of series \
 doesn't grow with the fleet.
@@ -31,7 +31,7 @@ const GROUPS: [(&str, &[&str], &str); 9] = [
         &["quartermaster_"],
         "All of these metrics except `quartermaster_build_info` have the label `site`. In metric names, a *cycle* \
          is one provisioning attempt, and a *host* is a server. See also [why provisioning attempts \
-         end](control.md#why-cycles-end) \
+         end](control.md#why-attempts-end) \
          and [the states of a server](../troubleshooting.md#the-states-of-a-server).",
     ),
     (

@@ -7,7 +7,7 @@
 //! that the helper turns down uses up neither.
 //!
 //! Machines lose names in `removal.rs` and `ephemeral.rs`. They may keep running, and `succession.rs` tells
-//! them from the next machine with the name. See docs/admission.md#remove-machines.
+//! them from the next machine with the name. See docs/admission.md#decommission-a-server.
 
 mod entry;
 mod ephemeral;

@@ -98,7 +98,7 @@ impl FleetKeeper {
     fn debt(&self, host: &Identity, step: &str, ago_ms: u64) -> FailureView {
         let error = format!("step {step} is still outstanding");
         let remedy = if self.rollout().sees_servers() {
-            format!("fix the step, then run: quartermaster reprovision {host} --reason owed")
+            format!("fix the step, then run: quartermaster reprovision {host} --reason outstanding")
         } else {
             format!("perform the step manually, then run: quartermaster forget {host} --reason done")
         };

@@ -50,7 +50,7 @@ section! {
         /// for all. Quartermaster's own credentials are never passed on. See docs/helpers.md#the-environment.
         env as "helper_env": Vec<String> = vec!["*".to_owned()];
         /// (+) Run the helper as another user, so that it can't read Quartermaster's keys. Write `USER` or
-        /// `USER:GROUP`. The service needs additional privileges to switch users. See docs/helpers.md#another-user.
+        /// `USER:GROUP`. The service needs additional privileges to switch users. See docs/helpers.md#run-the-helper-as-another-user.
         user as "helper_user": Option<String> = None, example "quartermaster-helper";
     }
     and {

@@ -139,7 +139,7 @@ named_enum! {
         /// **Fix:** Run `quartermaster host NAME` to see the provider's error, and correct its cause.
         ///
         /// A server that is in service has this reason while a `once` step is still outstanding. Its next
-        /// renewal retries the step. To retry now, run `quartermaster reprovision NAME --reason owed`.
+        /// renewal retries the step. To retry now, run `quartermaster reprovision NAME --reason outstanding`.
         Step = "step",
         /// Quartermaster doesn't know whether a provider step took effect. The server is not retried until
         /// you act, unless it was being reprovisioned.

@@ -104,7 +104,7 @@ rehearsal_reasons! {
     /// version. Quartermaster starts the provider again within ten minutes, or when you restart
     /// Quartermaster. If the schema change was intended, that restart is required.
     ProviderDown = "provider_down",
-    /// The server's last renewal failed, so it was [rolled back](renewal.md#put-a-server-back) to its
+    /// The server's last renewal failed, so it was [rolled back](renewal.md#renewal-rollback) to its
     /// previous configuration. It is in service, but its credentials were not extended.
     ///
     /// **Likely cause:** The rules, the helper or a provider step failed during the renewal, or produced no
@@ -150,10 +150,10 @@ rehearsal_reasons! {
     ///
     /// - **The client identity has changed.** Give Quartermaster credentials with the previous name. If
     ///   another instance still has that name, it can
-    ///   [roll out a policy for the new one](clusters.md#logins-with-different-names).
+    ///   [roll out a policy for the new one](clusters.md#instances-with-different-caller-ids).
     /// - **The server has `rpcauthprovider = aaasvc`**, so it reads permissions from the client's token.
     ///   Create that token again with `--agents choria_provision.reprovision`, as
-    ///   [when migrating](switching.md#3-let-it-see-running-servers).
+    ///   [when migrating](switching.md#3-connect-to-running-servers).
     /// - **The policy is wrong.** Correct `choria_provision.policy` in the rules or the helper, and on the
     ///   server. Then run `quartermaster reprovision NAME --force --reason corrected`.
     CallerDenied = "caller_denied",
@@ -247,7 +247,7 @@ rehearsal_reasons! {
     /// **Fix:** Correct the step, for example with `try` or `once: true`, and restart Quartermaster. Then
     /// verify the result with `quartermaster diff NAME`.
     StepFails = "step_fails",
-    /// The server refused an [authorization check](reference/renewal.md#the-question), so it would probably
+    /// The server refused an [authorization check](reference/renewal.md#authorization-checks), so it would probably
     /// refuse a reprovision request too. Quartermaster still tries to renew it.
     ///
     /// **Likely cause:** Somebody changed the action policy on the server. Choria's log there names the
@@ -344,7 +344,7 @@ impl RehearsalReason {
             }
             Self::CallerDenied => {
                 "give the fleet connection the client identity that the server's policy allows, or add its \
-                 identity to `fleet.callers` as in docs/clusters.md#logins-with-different-names; with `aaasvc`, \
+                 identity to `fleet.callers` as in docs/clusters.md#instances-with-different-caller-ids; with `aaasvc`, \
                  create its token with `--agents choria_provision.reprovision`; or correct the policy on the \
                  server and run: quartermaster reprovision {host} --force --reason corrected"
             }

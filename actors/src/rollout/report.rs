@@ -385,7 +385,7 @@ impl Rollout {
             let names = counted(state.census.ousted.len(), "name", "names");
             advice.push(format!(
                 "a machine that was removed or replaced still answers as {name} ({names} in total). Its \
-                 credentials are not renewed, but Choria cannot revoke them: see docs/admission.md#remove-machines"
+                 credentials are not renewed, but Choria cannot revoke them: see docs/admission.md#decommission-a-server"
             ));
         }
 

@@ -88,7 +88,7 @@ section! {
         put_back_within: Option<Duration> = None;
         /// Send each server an authorization check about once a day, to verify that it would accept a reprovision
         /// request. The check changes nothing, but appears as `reprovision` in the server's audit log. See
-        /// docs/reference/renewal.md#the-question.
+        /// docs/reference/renewal.md#authorization-checks.
         ask_servers: bool = true;
         /// A maintenance window: servers that are due for renewal are only reprovisioned at these times. The window
         /// does not delay an operator's requests, or servers whose credentials would expire before it opens.

@@ -272,7 +272,7 @@ fn check_reply(key: &str, reply: &StepTemplate, scope: &Scope, faults: &mut Faul
     if value.as_object().is_some()
         && let Err(error) = reply_of_outputs(&value)
     {
-        refuse_once(key, error.to_string(), "see docs/helpers.md#reply", faults);
+        refuse_once(key, error.to_string(), "see docs/helpers.md#response", faults);
     }
 
     check_members(key, reply, &["server_claims"], &CLAIMS, faults);

@@ -133,13 +133,13 @@ fn way_back(config: &Config, faults: &mut Faults) {
     } else if config.renewal.enabled && can_put_back && is_safe && !faults.is_set("renewal.put_back") {
         let what = "rollback is not enabled, so a server stays out of service if its renewal fails after it has \
                     entered provisioning mode";
-        faults.warning("renewal.put_back", what, "set it to true, see docs/renewal.md#put-a-server-back");
+        faults.warning("renewal.put_back", what, "set it to true, see docs/renewal.md#renewal-rollback");
     } else if renewal.put_back && !is_safe {
         let what = "rollback without `admission` is unsafe: if the helper fails, any machine with provisioning.jwt can \
                     get the credentials of a server that is being reprovisioned, even if that machine's own facts \
                     made the helper fail";
         let help = "add `admission`, or make the helper return `defer` for any facts that it can't use; see \
-                    SECURITY.md#putting-a-server-back";
+                    SECURITY.md#renewal-rollback";
         faults.warning("renewal.put_back", what, help);
     }
     if renewal.window.is_some() && !config.renewal.enabled {

@@ -146,7 +146,7 @@ pub(super) fn machine(out: &mut String, host: &HostView, is_removed: bool) {
         let _ = writeln!(out, "  key of the pending machine: {key}");
         let _ = writeln!(
             out,
-            "  the pending machine may have been removed earlier: read docs/admission.md#remove-machines before \
+            "  the pending machine may have been removed earlier: read docs/admission.md#decommission-a-server before \
              you accept it"
         );
     } else if let Some(command) = host.accept_command() {

@@ -134,7 +134,7 @@ fn removal(selected: &ForgetPreview, revokes: bool, warning: Option<&str>) -> Ma
                 "The removed machine cannot take the name again unless you accept it."
             }
         }
-        p { (with_code("Credentials that were already issued stay valid until they expire; see docs/admission.md#remove-machines.")) }
+        p { (with_code("Credentials that were already issued stay valid until they expire; see docs/admission.md#decommission-a-server.")) }
         @if let Some(warning) = warning { p.notice.warn { "Warning: " (with_code(warning)) } }
     }
 }

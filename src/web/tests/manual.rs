@@ -53,7 +53,7 @@ async fn every_page_is_served_and_every_link_works() {
     }
 
     let mut urls = references_in_code();
-    assert!(urls.contains("/docs/admission.md#remove-machines"), "{urls:?}");
+    assert!(urls.contains("/docs/admission.md#decommission-a-server"), "{urls:?}");
     let link = Regex::new(r#"<a href="([^":]*)""#).unwrap();
     for (path, page) in &pages {
         for found in link.captures_iter(page) {

@@ -269,7 +269,7 @@ const fn not_observed(kind: Kind) -> (&'static str, &'static str) {
     match kind {
         Kind::Obeys => (
             "no authorization check can be sent to the server, and its action policy or provisioning token is unknown",
-            "see docs/reference/renewal.md#the-question",
+            "see docs/reference/renewal.md#authorization-checks",
         ),
         Kind::Returns => (
             "the server's provisioning.jwt is unknown, or was created without --default",
@@ -281,7 +281,7 @@ const fn not_observed(kind: Kind) -> (&'static str, &'static str) {
             "make the helper sign certificates in dry runs too, then run: quartermaster diff {host}",
         ),
         Kind::Steps => {
-            ("a provider step depends on a value that is only known during real provisioning", "see docs/renewal.md#can-it-be-renewed")
+            ("a provider step depends on a value that is only known during real provisioning", "see docs/renewal.md#check-that-servers-can-be-renewed")
         }
         Kind::Decided => (
             "the server's new configuration, or the Choria upgrade that precedes it, could not be checked",
