@@ -150,7 +150,7 @@ async fn a_missing_or_forbidden_program_is_named_with_the_cause() {
     assert!(error.contains("/plain`: Permission denied"), "{error}");
     write_program(&plain, "#!/usr/bin/python4\n");
     let error = script.run(b"{}").await.error();
-    let expected = "its interpreter `/usr/bin/python4` does not exist (line 1: `#!/usr/bin/python4`)";
+    let expected = "the script's interpreter `/usr/bin/python4` does not exist (line 1: `#!/usr/bin/python4`)";
     assert!(error.contains("/plain`: ") && error.ends_with(expected), "{error}");
 }
 
@@ -269,7 +269,7 @@ async fn a_lot_of_stderr_is_limited_and_does_not_affect_the_reply() {
     answered(&seen);
     assert!(seen.said.iter().map(String::len).sum::<usize>() < 80_000);
     assert!(
-        seen.said[0].starts_with("xxx") && seen.said[0].contains("bytes more"),
+        seen.said[0].starts_with("xxx") && seen.said[0].contains("more bytes"),
         "{}",
         &seen.said[0][..40]
     );

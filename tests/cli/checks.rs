@@ -16,7 +16,7 @@ fn checked(yaml: &str, cfg: &str, exit: i32, words: &[&str]) {
 #[test]
 fn a_sound_site_has_no_faults() {
     checked(&format!("{YAML}{FLEET}"), CFG, 0, &["No problems found"]);
-    checked(YAML, CFG, 0, &["warning: `fleet`: it is not set", "0 errors, 1 warning"]);
+    checked(YAML, CFG, 0, &["warning: `fleet`: this section is not set", "0 errors, 1 warning"]);
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn put_back_with_only_a_helper_is_warned_about() {
         site.write("rules.yaml", "rules: [{names: ['*.example.net']}]\n", 0o640);
 
         let said = stdout(&site.check(&["--json"]));
-        assert_eq!(said.contains("whose facts have made the helper fail"), warns, "{said}");
+        assert_eq!(said.contains("own facts made the helper fail"), warns, "{said}");
     }
 }
 

@@ -27,7 +27,7 @@ fn own_identity_is_made_usable() {
         ("prov.example.net # primary", "prov.example.net"),
     ] {
         Site::new(YAML, &format!("{CFG}identity = {written}\n"))
-            .checked(0, &[&format!("this instance is called {used};")]);
+            .checked(0, &[&format!("this instance uses the name {used};")]);
     }
     Site::new(YAML, &format!("{CFG}identity = ...\n")).checked(1, &["`identity`"]);
 }
@@ -55,7 +55,7 @@ fn program_that_cannot_start_is_explained() {
     }
     let steps = "providers: {p: {source: 'exec:./helper --x 1'}}\nsteps: {before: [{name: s, provider: p, action: a}]}\n";
     let site = Site::new(&format!("{YAML}{steps}"), CFG);
-    site.checked(1, &["helper --x 1", "takes no arguments"]);
+    site.checked(1, &["helper --x 1", "cannot contain command-line arguments"]);
     let errors = super::site::stderr(&site.run(&["steps", "plan", "p.yaml"]));
-    assert!(errors.contains("helper --x 1") && errors.contains("takes no arguments"), "{errors}");
+    assert!(errors.contains("helper --x 1") && errors.contains("cannot contain command-line arguments"), "{errors}");
 }

@@ -86,7 +86,7 @@ fn unusable_program_is_named() {
     for (line, words) in [
         (
             "node bench",
-            "`quartermaster node bench` needs the program `quartermaster-lab`, which is neither in",
+            "`quartermaster node bench` needs the binary `quartermaster-lab`, which was not found next to",
         ),
         ("vault list", "bin/quartermaster-mesh` could not be started: Permission denied"),
     ] {

@@ -44,7 +44,7 @@ fn a_site_that_is_made_for_the_user_has_no_problems_and_says_what_was_tested() {
     require::root();
     let said = checked(&site(""), 0);
     for words in
-        ["ok: helper ", "ok: state folder ", "ok: log file ", "No problems found", "of the user `nobody`"]
+        ["ok: helper ", "ok: state directory ", "ok: log file ", "No problems found", "of the user `nobody`"]
     {
         assert!(said.contains(words), "{words}:\n{said}");
     }
@@ -77,7 +77,7 @@ fn what_the_user_may_not_do_is_told_with_the_key_and_the_remedy() {
         ),
         (
             |site| set_mode(site.path("helper"), 0o700),
-            &["p.yaml:1:9: error: `helper`", "not executable for the user `nobody`"],
+            &["p.yaml:1:9: error: `helper`", "not executable by the user `nobody`"],
         ),
         (
             |site| site.write("helper", "#!/usr/bin/env no-such-ruby\n", 0o755),
@@ -97,7 +97,7 @@ fn what_the_user_may_not_do_is_told_with_the_key_and_the_remedy() {
         (|site| site.write("state/journal.redb", "", 0o600), &["`state_dir`", "journal.redb"]),
         (
             |site| chown(site.path("log"), Some(0), Some(0)).unwrap(),
-            &["p.yaml:5:10: error: `logfile`", "folder of this user"],
+            &["p.yaml:5:10: error: `logfile`", "a directory that this user can write to"],
         ),
         (|site| site.write("log/q.log", "", 0o640), &["`logfile`", "chown nobody "]),
     ];
@@ -123,7 +123,7 @@ fn a_folder_that_is_closed_to_the_user_is_named() {
     let yaml = fs::read_to_string(site.path("p.yaml")).unwrap();
     fs::write(site.path("p.yaml"), yaml.replace("/helper", "/closed/helper")).unwrap();
     let said = checked(&site, 1);
-    assert!(said.contains(&format!("cannot access the folder `{}`", closed.display())), "{said}");
+    assert!(said.contains(&format!("cannot access the directory `{}`", closed.display())), "{said}");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn the_helper_is_checked_with_the_rights_of_its_own_user() {
     let site = site("helper_user: daemon\n");
     set_mode(site.path("helper"), 0o750);
     let said = checked(&site, 1);
-    assert!(said.contains("not executable for the user `daemon`"), "{said}");
+    assert!(said.contains("not executable by the user `daemon`"), "{said}");
     chown(site.path("helper"), None, Some(1)).unwrap();
     let said = checked(&site, 0);
     assert!(said.contains("as the user daemon"), "{said}");
@@ -165,7 +165,7 @@ fn the_installed_unit_says_who_runs_the_service_and_where_it_may_write() {
     code(&output, 1);
     let said = stdout(&output);
     assert!(
-        said.contains("with the rights of the user `nobody`") && said.contains("1 error, 0 warnings"),
+        said.contains("with the permissions of the user `nobody`") && said.contains("1 error, 0 warnings"),
         "{said}"
     );
     assert!(
@@ -210,7 +210,7 @@ fn a_network_without_security_is_told_which_key_it_needs() {
     let said = stdout(&output);
     assert!(said.contains("choria.cfg: error: `plugin.security.provider`"), "{said}");
     assert!(
-        said.contains("write `choria_insecure: true` into ") && said.contains("1 error, 0 warnings"),
+        said.contains("set `choria_insecure: true` in ") && said.contains("1 error, 0 warnings"),
         "{said}"
     );
 }

@@ -73,7 +73,7 @@ fn generated_rules_follow_admins_without_an_edit() {
     let before = rules();
 
     let (code, report) = deployment.run("site set admins=ann,bob");
-    assert!(code == 0 && !report.contains("No policy"), "{report}");
+    assert!(code == 0 && !report.contains("No action policy"), "{report}");
     assert_eq!(rules(), before);
     assert_eq!(
         deployment.response()["action_policies"]["default.policy"],
@@ -160,7 +160,7 @@ fn policies_without_an_admin_are_reported() {
         deployment.rule(&format!("action_policies: {{rpcutil.policy: \"{policy}\"}}"));
         for (code, text) in [deployment.run("check"), deployment.test()] {
             assert_eq!(code, 0, "{text}");
-            let warning = "admit none of the admins: allow `choria=admin.mcollective`";
+            let warning = "allow none of the admins to send requests: allow `choria=admin.mcollective`";
             assert_eq!(text.contains(warning), is_reported, "{policy}: {text}");
         }
     }

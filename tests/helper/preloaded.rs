@@ -312,7 +312,7 @@ fn check_examines_the_wrapped_helper() {
         assert!(matches!(of_helper[..], [fault] if fault.contains(words)), "{words}: {faults:?}");
     };
 
-    only(site_with("--preload yaml FOLDER/helper").check(), "not followed by a helper");
+    only(site_with("--preload yaml FOLDER/helper").check(), "no helper for the wrapper to run");
     let site = site_with("--preload=yaml FOLDER/helper");
     only(site.check(), "cannot read");
 

@@ -25,7 +25,7 @@ pub fn quartermaster(dir: &Path, line: &str) -> (i32, String) {
 pub fn initialised(options: &str) -> TempDir {
     let dir = TempDir::new().unwrap();
     let (code, text) = quartermaster(dir.path(), format!("{INIT} {options}").trim());
-    assert!(code == 0 && text.contains("offline/      the keys of the whole network"), "{text}");
+    assert!(code == 0 && text.contains("offline/      the network's root keys"), "{text}");
     dir
 }
 
@@ -106,7 +106,7 @@ fn wrong_command_lines_write_nothing() {
         ("init --broker a --names a --vault http://vault.example.net", 2, "write https://"),
         ("init --broker a --names a --issuer missing.seed", 1, "cannot read missing.seed"),
         ("init --broker a --names a --ca /dev/null", 1, "contains no PEM certificate"),
-        ("init --renew", 1, "it has no logins of `init`"),
+        ("init --renew", 1, "it contains no credentials that `init` created"),
         ("run", 2, "use --config"),
     ] {
         let (found, text) = quartermaster(dir.path(), line);
@@ -158,7 +158,7 @@ fn certificates_are_only_for_their_names() {
         tested(dir.path(), "web1.example.org")["errors"][0]
             .as_str()
             .unwrap()
-            .contains("matches none of `certificates.names`")
+            .contains("matches no pattern in `certificates.names`")
     );
     for name in ["signer.pem", "signer.key"] {
         fs::copy(
@@ -168,7 +168,7 @@ fn certificates_are_only_for_their_names() {
         .unwrap();
     }
     let (code, text) = quartermaster(dir.path(), "check");
-    assert!(code == 1 && text.contains("the key does not belong to the first certificate"), "{text}");
+    assert!(code == 1 && text.contains("the private key does not match the first certificate"), "{text}");
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn rows_are_looked_up_over_http() {
     let cases = [
         ("200 OK\r\n\r\n{\"site\":\"rome\"}".to_owned(), "in rome"),
         ("404 Not Found\r\n\r\n".to_owned(), "unknown"),
-        ("503 Busy\r\n\r\n{}".to_owned(), "the look-up failed: status 503"),
+        ("503 Busy\r\n\r\n{}".to_owned(), "the inventory lookup failed: status 503"),
         ("302 Found\r\nLocation: /other\r\n\r\n".to_owned(), "redirects are not followed"),
         ("200 OK\r\n\r\n<html>".to_owned(), "not a JSON object"),
         (large, "too large"),

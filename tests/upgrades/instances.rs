@@ -142,7 +142,7 @@ fn put_back_and_failed_step_are_kept() {
         let hosts = answer(release, "renewal", "hosts", "web3.example.net");
         let of = |name: &str| entry(&hosts, name).to_string();
 
-        assert!(of("web2").contains("put back without being renewed"), "{release}: {hosts}");
+        assert!(of("web2").contains("rolled back instead of renewed"), "{release}: {hosts}");
         assert!(of("web3").contains("step last failed"), "{release}: {hosts}");
     }
 }
@@ -153,7 +153,7 @@ fn sealed_cause_and_debt_open() {
 
     assert!(hosts[0]["note"].as_str().unwrap().ends_with("not now"), "{hosts}");
     assert_eq!(hosts[1]["failure"]["detail"], "step each failed: unavailable: not now");
-    assert_eq!(hosts[2]["failure"]["detail"], "step last is not done");
+    assert_eq!(hosts[2]["failure"]["detail"], "step last is still outstanding");
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn buckets_of_a_cluster_open_without_a_journal() {
 
     let [_, hosts, status, invitations, web1] = sample.answers([
         ("streams", "QUARTERMASTER_FLEET.facts.web1.example.net"),
-        ("hosts", "step last is not done"),
+        ("hosts", "step last is still outstanding"),
         ("status", "paused for the sample"),
         ("invitations", "web*.example.net"),
         ("hosts/web1.example.net", r#""result":"same""#),
@@ -232,7 +232,7 @@ fn buckets_of_a_cluster_open_without_a_journal() {
 
     assert_servers_as_seen(&sample, &hosts, &["web1", "web2", "web3"]);
     assert!(entry(&hosts, "web2").to_string().contains("the desk is closed"), "{hosts}");
-    assert_eq!(entry(&hosts, "web3")["failure"]["detail"], "step last is not done");
+    assert_eq!(entry(&hosts, "web3")["failure"]["detail"], "step last is still outstanding");
 
     let seen = sample.seen("status");
     assert_eq!(status["run_state"]["paused"], seen["run_state"]["paused"]);

@@ -84,7 +84,7 @@ fn killed_run_needs_a_decision_about_its_last_step() {
     for (runs, command) in each() {
         runs.undo(command, "killed", &[])
             .ended(1)
-            .says(&["second: the outcome of things make is unknown", "--decided"]);
+            .says(&["second: the outcome of the call to things make is unknown", "--decided"]);
         assert_eq!(runs.things("killed"), ["killed-1-2"]);
         runs.undo(command, "killed", &["--decided"]).ended(0).says(&["nothing left to undo"]);
     }
@@ -112,7 +112,7 @@ fn newer_record_is_refused() {
     for command in COMMANDS {
         runs.undo(command, "done", &["--decided"])
             .ended(1)
-            .says(&["has format 3", "the version that wrote it"]);
+            .says(&["has format 3", "the Quartermaster version that wrote the record"]);
     }
     assert_eq!(runs.things("done").len(), 2);
 }
@@ -123,7 +123,7 @@ fn sealed_undo_waits_for_its_key() {
         let moved = runs.path("moved.key");
         fs::rename(runs.path("state/quartermaster/record.key"), &moved).unwrap();
         let undone = runs.undo(command, "halfway", &["--decided"]).ended(1);
-        undone.says(&["first: the record of how to undo things cannot be read", "restore the record.key"]);
+        undone.says(&["first: the stored undo action for things cannot be read", "restore the record.key"]);
         undone.omits("nothing left");
         runs.undo(&["undo"], "halfway", &["--record-key", moved.to_str().unwrap()]).ended(0);
         assert_eq!(runs.things("halfway"), [""; 0]);

@@ -53,7 +53,7 @@ async fn endings_are_messages_or_conditions() {
         ("shutdown: 'false'", Ok((false, false, ""))),
         ("shutdown: '${row.retired}'", Ok((false, false, ""))),
         ("shutdown: '${row.site}'", Err("`shutdown`: `row.site`: expected true or false")),
-        ("when: '${server.facts.rack == 1}'", Err("`server.facts.rack`: it does not exist; `try(")),
+        ("when: '${server.facts.rack == 1}'", Err("`server.facts.rack`: this value does not exist; `try(")),
         ("configuration: {a: '${server.facts.note}'}", Err("the server writes each setting as one line")),
     ] {
         match (reply(&format!("lookup: {{file: hosts.csv}}\nrules: [{{{rule}}}]")).await, expected) {

@@ -71,7 +71,7 @@ fn a_cycle_is_logged_in_the_peers_words() {
         [
             r#"INFO Provisioning web1 component="web1" host="web1" attempt=2 waited_ms=7"#,
             r#"INFO Provisioned web1 component="web1" host="web1" took_ms=7"#,
-            r#"ERROR Could not provision web1: its certificate request was refused: it would not component="web1" host="web1" cause="csr" attempt=3 retry_in="never""#,
+            r#"ERROR Could not provision web1: the server's certificate request was refused: it would not component="web1" host="web1" cause="csr" attempt=3 retry_in="never""#,
         ]
     );
 }

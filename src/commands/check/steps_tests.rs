@@ -82,7 +82,7 @@ fn every_error_in_a_step_is_reported_with_its_key() {
         ),
         (
             step("zone: z, name: n, kind: MX"),
-            "steps.before[0].attrs.kind: it is not one of the allowed values: \"A\", \"AAAA\"",
+            "steps.before[0].attrs.kind: the value is not one of the allowed values: \"A\", \"AAAA\"",
         ),
         (step("zone: z, name: n, old: x"), "warning steps.before[0].attrs.old: this attribute is deprecated: use name"),
         (

@@ -198,7 +198,7 @@ fn an_impossible_upgrade_fails_unless_it_is_optional() {
     let reply = with("upgrade", &json!("0.30.2"));
     let outcome = decide(&reply, UPGRADES, "");
     assert_eq!(outcome.decision, HelperDecision::Fail);
-    assert_eq!(outcome.errors, ["upgrade to 0.30.2: upgrades_repository is not configured"]);
+    assert_eq!(outcome.errors, ["upgrade to 0.30.2: `upgrades_repository` is not configured"]);
     let outcome = decide_at(&reply, UPGRADES, "", true);
     assert_eq!((outcome.decision, outcome.warnings.len()), (HelperDecision::Configure, 1));
 }

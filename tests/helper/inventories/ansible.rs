@@ -165,14 +165,14 @@ fn ansible_recipe() {
     site.fails("web01", "`host_vars` of this host cannot be read");
     site.fails("web02", "a template or encrypted");
     site.decides("web07", "london false");
-    site.check_says(0, "the rules do not see its variables");
+    site.check_says(0, "the rules cannot read its variables");
 }
 
 #[test]
 fn shared_variables_are_audited_for_the_first_host_that_gets_them() {
     let site = InventoryFolder::new();
     let rules = "[{when: '${row.site == \"ams\"}', defer: ams}, {defer: 'in ${row.site}'}]";
-    let warning = "`row.site` is not equal to \"ams\"";
+    let warning = "`row.site` in this row is not equal to \"ams\"";
 
     // A replaced value is never read, and `site` hides `Site`.
     let hidden = "[web]\nweb[1:2].example.net site=ams\n[web:vars]\nsite={{ zone }}\n[all:vars]\nSite=AMS\n";

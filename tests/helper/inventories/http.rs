@@ -144,14 +144,14 @@ fn stranger_never_passes_the_gate() {
     }
 
     for (body, keys, expected) in [
-        ("{}", "", "may mean that there is none"),
-        (r#"{"machines":[]}"#, "", "may mean that there is none"),
-        (r#"{"request":"17","machines":[]}"#, "", "may mean that there is none"),
-        (r#"{"data":null,"errors":[{"message":"x"}]}"#, "", "may mean that there is none"),
-        (r#"{"error":"not found","host":"a.net"}"#, "", "may mean that there is none"),
-        (r#"{"data":[],"errors":[{"message":"x"}]}"#, "", "it reports an error"),
+        ("{}", "", "may mean that the server was not found"),
+        (r#"{"machines":[]}"#, "", "may mean that the server was not found"),
+        (r#"{"request":"17","machines":[]}"#, "", "may mean that the server was not found"),
+        (r#"{"data":null,"errors":[{"message":"x"}]}"#, "", "may mean that the server was not found"),
+        (r#"{"error":"not found","host":"a.net"}"#, "", "may mean that the server was not found"),
+        (r#"{"data":[],"errors":[{"message":"x"}]}"#, "", "the inventory reports an error"),
         (r#"[{"certname":"b.net"}]"#, "", "set `lookup.column`"),
-        (r#"{"results":[]}"#, "rows: data", "it has no `data`"),
+        (r#"{"results":[]}"#, "rows: data", "the inventory data has no `data`"),
         (r#"{"count":2,"results":[{"name":"a.net"}]}"#, "", "only some of the rows"),
         (r#"{"next":"/","results":[]}"#, "", "more than 100 pages"),
     ] {
@@ -173,7 +173,7 @@ fn status_of_a_response_is_not_a_cell() {
     site.decides("a.net", "in repair");
 
     site.answered(r#"{"status":404,"error":"not found"}"#, "", &rules);
-    site.fails("a.net", "may mean that there is none");
+    site.fails("a.net", "may mean that the server was not found");
 }
 
 #[test]
@@ -308,6 +308,6 @@ fn doubtful_replies_are_errors() {
         let origin = Inventory::start(move |_| ok(body)).origin;
         site.rules(&format!("url: '{origin}/{path}', timeout: 1m, {keys}"), GATE);
         println!("{body}");
-        site.fails("a.net", "the look-up failed");
+        site.fails("a.net", "the inventory lookup failed");
     }
 }

@@ -72,7 +72,7 @@ fn unreadable_cells_fail() {
         (json!("1,5"), "row.x == 1.5", "the number is ambiguous"),
         (json!({"value": "offline"}), r#"row.x != "offline""#, "compared with a single value"),
         (json!([{"slug": "db"}]), r#"contains(row.x, "db")"#, "compared with a single value"),
-        (json!("nodb"), r#"contains(row.x, "db")"#, "`contains` needs a list"),
+        (json!("nodb"), r#"contains(row.x, "db")"#, "the first argument of `contains` must be a list"),
     ] {
         site.table("h.json", json!({"a.net": {"x": cell}}).to_string(), &all_hold(&[condition]));
         site.fails("a.net", expected);
@@ -84,11 +84,11 @@ fn unreadable_cells_fail() {
 fn check_names_doubtful_cells() {
     let site = InventoryFolder::new();
     for (rest, condition, expected) in [
-        (",Retired", r#"row.x == "retired""#, "may mean the same"),
-        (",Retired", r#"contains(["retired"], row.x)"#, "may mean the same"),
-        (",WAHR", r#"row.x == "true""#, "may mean the same"),
-        (",7", r#"row.x == "007""#, "may mean the same"),
-        (",Ko\u{308}ln", r#"row.x == "Köln""#, "may mean the same"),
+        (",Retired", r#"row.x == "retired""#, "although it looks equivalent"),
+        (",Retired", r#"contains(["retired"], row.x)"#, "although it looks equivalent"),
+        (",WAHR", r#"row.x == "true""#, "although it looks equivalent"),
+        (",7", r#"row.x == "007""#, "although it looks equivalent"),
+        (",Ko\u{308}ln", r#"row.x == "Köln""#, "although it looks equivalent"),
         (",", r#"try(row.x, "yes")"#, "only replaces values that are missing"),
         (",a", "try(row.y, false)", "no row has `y`"),
         ("", "row.x == 1", "ends before a column"),

@@ -49,5 +49,10 @@ fn ignored_unknown_outcome_is_reported() {
         StepsFolder::with_steps(&[step("a", "make", "name: a, how: die-after", ", on_failure: ignore")]);
     let applied = site.run(&["steps", "apply", "steps.yaml"]).ended(0);
     applied.says(&["left: step a: the outcome of the call to things make is unknown", "succeeded"]);
-    assert!(!applied.err.contains("will be restarted"), "{applied:?}");
+
+    // The run ends after the crash, so the log must report the crash without promising a restart.
+    let crashes: Vec<_> = applied.err.lines().filter(|line| line.contains("Provider crashed")).collect();
+    assert!(matches!(crashes[..], [crash] if crash.contains("exited with status 3")), "{applied:?}");
+    assert!(!applied.err.to_lowercase().contains("restart"), "{applied:?}");
+    assert_eq!(site.asked("configure"), 1, "the provider is started only once");
 }

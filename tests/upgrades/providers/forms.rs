@@ -128,9 +128,9 @@ fn check_names_old_forms() {
     for (form, case, verdict, words) in [
         ("boolean", "undo request", "odd", "only accepts `\"undo\":true`"),
         ("no-undo-member", "undo request", "stops_orchard", "compat.undo: never"),
-        ("reads-config", "configure", "stops_orchard", "without the empty member `config`"),
+        ("reads-config", "configure", "stops_orchard", "if the empty field `config` is omitted"),
         ("wrapped-schema", "schema", "stops_orchard", "the schema itself"),
-        ("bare-describe", "describe", "stops_orchard", "in a member `schema`"),
+        ("bare-describe", "describe", "stops_orchard", "in the field `schema`"),
         ("default-in-string", "schema", "odd", "plain JSON"),
     ] {
         let site = site(form, "", "");

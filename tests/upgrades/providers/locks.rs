@@ -42,7 +42,7 @@ fn newer_lock_file_is_refused_and_kept() {
     fs::write(site.path("providers.lock.json"), newer).unwrap();
     for arguments in [&["provider", "lock", "./p"][..], &["provider", "lock", "--check", "./p"]] {
         let said = site.exits(arguments, 1);
-        assert!(said.contains("its format is 2, but this version only reads format 1"), "{said}");
+        assert!(said.contains("the lock file has format 2, but this version only reads format 1"), "{said}");
     }
     assert_eq!(site.read("providers.lock.json"), newer);
 }

@@ -119,7 +119,7 @@ fn sections_are_read_and_completed() {
     let mut provider = ProviderSettings::new("", "dns --fast");
     provider.complete("dns", Path::new("/opt"), &mut faults);
     assert_eq!(provider.program(), Path::new("/opt/dns --fast"));
-    assert!(provider.missing_hint().unwrap().contains("takes no arguments"));
+    assert!(provider.missing_hint().unwrap().contains("cannot contain command-line arguments"));
     assert!(!provider.is_probed_by_describe());
     assert_eq!(provider.trust().allowed.directory, None);
     assert_eq!(command(&provider, Path::new("/opt/dns"), &["schema"]).arguments, ["schema"]);

@@ -164,7 +164,7 @@ fn record_key_is_created_and_never_replaced() {
     let scenario = site.read("steps.hcl");
     site.run(&["apply", "steps.hcl", "--record-key", "steps.hcl"])
         .ended(1)
-        .says(&["the key steps.hcl cannot be used"]);
+        .says(&["the encryption key steps.hcl for run records cannot be used"]);
     assert_eq!((site.read("steps.hcl"), site.things().len()), (scenario, 0));
     site.run(&["apply", "steps.hcl", "--record-key", "keys/own"]).ended(0);
     assert_eq!(fs::read(site.path("keys/own")).unwrap().len(), 32);

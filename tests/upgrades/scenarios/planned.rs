@@ -85,7 +85,7 @@ fn variables_have_an_order_of_precedence() {
     run(&["--var", "a=argument", "--var-file", "values.hcl", "--var-file", "values.json"])
         .ended(0)
         .says(&["name = \"argument json environment default\"", "size = 7"]);
-    run(&["--var", "list=[\"x\"]"]).ended(2).says(&["`list` is of type list(number): `[0]`"]);
+    run(&["--var", "list=[\"x\"]"]).ended(2).says(&["`list` must be of type list(number): `[0]`"]);
     run(&["--var", "e=1"]).ended(2).says(&["there is no variable `e`"]);
     run(&["--var", "a"]).ended(2).says(&["--var needs NAME=VALUE"]);
     run(&["--var-file", "typo.hcl"]).ended(2).says(&["typo.hcl:2: there is no variable `lsit`"]);

@@ -32,7 +32,7 @@ fn unsupported_syntax_is_named() {
         (&lifecycle("retry { base = \"soon\" }"), "8: `base` must be a duration"),
         (&lifecycle("retry { attempts = 0 }"), "8: `attempts` must be a whole number from 1 to 100"),
         (&lifecycle("teardown {}\nteardown {}"), "9: an action can have only one `teardown` block"),
-        ("action \"a\" {}", "5: the block `action` needs a type and a name"),
+        ("action \"a\" {}", "5: the block `action` needs two labels, a type and a name"),
         (
             "variable \"v\" {\n  nullable = true\n}",
             "6: the attribute `nullable` is not supported in a variable",
@@ -41,7 +41,7 @@ fn unsupported_syntax_is_named() {
         ("provider \"dns\" {}", "5: the provider `dns` is not in `required_providers`"),
         ("output \"o\" {}", "5: the output `o` has no `value`"),
         ("action \"a\" \"b\" {\n  depends_on = [action.a]\n}", "6: `depends_on` must be a list of actions"),
-        ("action \"a\" \"b\" {}\naction \"a\" \"b\" {}", "6: a second action is called `a.b`"),
+        ("action \"a\" \"b\" {}\naction \"a\" \"b\" {}", "6: a second action is named `a.b`"),
         ("required_providers {\n  dns = \"exec:x\"\n}", "6: the provider `dns` needs { source = "),
         ("required_providers {\n  dns = { source = \"exec:x\", pinn = 1 }\n}", "6: dns.pinn: "),
         (
@@ -81,7 +81,7 @@ fn wrong_references_and_types_are_named() {
         (&other("provider = other"), "6: the provider `other` is not in `required_providers`"),
         (
             "action \"make\" \"a\" { name = action.make.b.id }\naction \"make\" \"b\" { name = action.make.a.id }",
-            "6: these actions wait for each other: `make.b` before `make.a` before `make.b`",
+            "6: these actions form a dependency cycle: `make.b` before `make.a` before `make.b`",
         ),
         (&lifecycle("teardown \"gone\" {}"), "8: the provider `things` has no action `gone`"),
         (
@@ -109,7 +109,7 @@ fn nesting_and_size_are_limited() {
         (&"a { ".repeat(many), "5: "),
     ]);
     let site = StepsFolder::with_scenario(&" ".repeat(16 << 20));
-    site.run(&["plan", "steps.hcl"]).ended(1).says(&["steps.hcl: it is larger than 16 MiB"]);
+    site.run(&["plan", "steps.hcl"]).ended(1).says(&["steps.hcl: the file is larger than 16 MiB"]);
 }
 
 #[test]

@@ -241,7 +241,7 @@ fn check_refused(folder: &Path, words: &str) {
 
 #[test]
 fn newer_journal_is_refused_and_untouched() {
-    check_refused(folder(8, |_| {}).path(), "it has format 8, and this version writes format 7");
+    check_refused(folder(8, |_| {}).path(), "the file has format 8, and this version writes format 7");
 }
 
 #[test]
