@@ -201,7 +201,7 @@ async fn stored_values_open_and_unreadable_ones_keep_their_name() {
     assert_eq!(admissions.invitations().iter().map(|it| (it.used, it.uses)).collect::<Vec<_>>(), [(2, 3)]);
 }
 
-/// The table of docs/admission.md#remove-machines, for machines that claim to be called back.
+/// The table of docs/admission.md#decommission-a-server, for machines that claim to be called back.
 #[tokio::test]
 async fn removed_machines_need_a_newer_invitation() {
     // The removed key, `--revoke`, the name and key that come, and the result with an older and a newer
