@@ -1,4 +1,4 @@
-//! Follows docs/admission.md#remove-machines with real servers, in both kinds of network.
+//! Follows docs/admission.md#decommission-a-server with real servers, in both kinds of network.
 use super::admission::{ADMISSION, AdmissionNetwork, Machine, Shows, in_both_networks};
 use super::support::folder::block;
 use super::support::{PATIENCE, eventually_blocking_within};
@@ -63,7 +63,7 @@ fn theft(option: &str) {
 fn both_in_provisioning_mode(option: &str) {
     let mut site = AdmissionNetwork::start(option, ADMISSION);
     let removed = site.boot("false", "web2", Shows::Evidence, None);
-    site.is_pending(&removed, "no invitation");
+    site.is_pending(&removed, "presented no invitation");
     site.folder.comes_to_print("admission", "--state pending");
     site.folder.run(&block("admission", "--revoke"));
     site.is_pending(&removed, "host key is revoked");
