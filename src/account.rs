@@ -51,7 +51,11 @@ pub(crate) fn how_to_read(file: &Path) -> Option<String> {
 
     denied(file, Access::READ_OK).then(|| {
         let file = file.display();
-        format!("let the user `{}` read the file: chgrp {} {file} && chmod 0640 {file}", user_name(), group_name())
+        format!(
+            "let the user `{}` read the file: chgrp {} {file} && chmod 0640 {file}",
+            user_name(),
+            group_name()
+        )
     })
 }
 

@@ -112,7 +112,9 @@ impl MirroredBucket<'_> {
             }
         }
 
-        Err(self.failed(&format_args!("could not update key {key}, because another client keeps changing it")).into())
+        Err(self
+            .failed(&format_args!("could not update key {key}, because another client keeps changing it"))
+            .into())
     }
 
     /// Removes the values of a key up to this sequence number. No watch reports that.

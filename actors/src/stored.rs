@@ -14,7 +14,9 @@ const FORMAT: u64 = 2;
 #[derive(Debug, thiserror::Error)]
 pub enum StoredError {
     /// Such a value must be neither used nor overwritten.
-    #[error("the stored value has format {0}, but this version reads only format {FORMAT}: upgrade this instance")]
+    #[error(
+        "the stored value has format {0}, but this version reads only format {FORMAT}: upgrade this instance"
+    )]
     Newer(u64),
     #[error("the stored value is invalid")]
     Invalid(#[source] serde_json::Error),

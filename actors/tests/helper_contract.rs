@@ -150,7 +150,8 @@ async fn a_missing_or_forbidden_program_is_named_with_the_cause() {
     assert!(error.contains("/plain`: Permission denied"), "{error}");
     write_program(&plain, "#!/usr/bin/python4\n");
     let error = script.run(b"{}").await.error();
-    let expected = "the script's interpreter `/usr/bin/python4` does not exist (line 1: `#!/usr/bin/python4`)";
+    let expected =
+        "the script's interpreter `/usr/bin/python4` does not exist (line 1: `#!/usr/bin/python4`)";
     assert!(error.contains("/plain`: ") && error.ends_with(expected), "{error}");
 }
 

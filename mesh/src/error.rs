@@ -34,11 +34,15 @@ pub enum MeshError {
          and `assign` to change it"
     )]
     NoOwnBroker,
-    #[error("`quartermaster-mesh serve` does not respond: check that the service is running and connected \
-         to the broker")]
+    #[error(
+        "`quartermaster-mesh serve` does not respond: check that the service is running and connected \
+         to the broker"
+    )]
     NoService,
-    #[error("the vault does not respond: check that `quartermaster-mesh vault` is running and connected to \
-         the broker")]
+    #[error(
+        "the vault does not respond: check that `quartermaster-mesh vault` is running and connected to \
+         the broker"
+    )]
     NoVault,
     #[error("the service cannot continue: {0}")]
     Fatal(String),
@@ -75,8 +79,10 @@ pub enum MeshError {
     /// Stored data has the format of a later release.
     #[error(transparent)]
     Newer(#[from] NewerFormat),
-    #[error("{0} was changed by another operator or process at the same time: check the current state and \
-         try again")]
+    #[error(
+        "{0} was changed by another operator or process at the same time: check the current state and \
+         try again"
+    )]
     Changed(String),
     #[error("{what} is damaged")]
     Damaged { what: String, source: std::io::Error },

@@ -289,7 +289,10 @@ fn observe_a_unit(dir: &Path) {
     fs::write(&unit_file, format!("{unit}Environment=WORKERS=2\n")).unwrap();
     assert_eq!(set(b"3"), ProgramResult::Skipped);
     assert_eq!(invocation(), restarted);
-    assert_eq!(condition(), json!({"unknown": "the unit file has changed, and only root may reload systemd"}));
+    assert_eq!(
+        condition(),
+        json!({"unknown": "the unit file has changed, and only root may reload systemd"})
+    );
 
     systemctl("daemon-reload");
     assert_eq!(set(b"4"), Done);

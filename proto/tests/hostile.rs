@@ -84,8 +84,14 @@ fn transport_must_be_known_and_base64() {
     }
 
     for text in ["", "null", "[]", "{}", "{\"protocol\":7}", "x", "\u{feff}{}"] {
-        assert!(reply_fault(text).starts_with("cannot decode the transport layer of the Choria message: "), "{text}");
-        assert!(request_fault(text).starts_with("cannot decode the transport layer of the Choria message: "), "{text}");
+        assert!(
+            reply_fault(text).starts_with("cannot decode the transport layer of the Choria message: "),
+            "{text}"
+        );
+        assert!(
+            request_fault(text).starts_with("cannot decode the transport layer of the Choria message: "),
+            "{text}"
+        );
     }
 }
 
@@ -102,7 +108,12 @@ fn a_reply_address_that_is_no_plain_subject_is_refused() {
 
 #[test]
 fn every_part_of_a_protocol_1_reply_is_checked() {
-    check_reply(REPLY_V1, "choria:reply:1", "choria:reply:2", "the message layer of the Choria message has the unknown protocol");
+    check_reply(
+        REPLY_V1,
+        "choria:reply:1",
+        "choria:reply:2",
+        "the message layer of the Choria message has the unknown protocol",
+    );
     check_reply(REPLY_V1, r#""message":"pong""#, r#""message":7"#, "invalid type integer, expected a string");
     check_reply(REPLY_V1, r#""message":"pong""#, r#""message":null"#, "invalid type null, expected a string");
     check_reply(REPLY_V1, r#""message":"pong","#, "", "missing field `message`");

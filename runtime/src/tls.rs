@@ -19,7 +19,9 @@ fn public_key(certificate: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDe
 /// Why a certificate and a private key can't be used together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum KeyPairError {
-    #[error("unsupported private key: use RSA with 2048 to 8192 bits, ECDSA with P-256, P-384 or P-521, or Ed25519")]
+    #[error(
+        "unsupported private key: use RSA with 2048 to 8192 bits, ECDSA with P-256, P-384 or P-521, or Ed25519"
+    )]
     Unsupported,
     #[error("the certificate does not match the key")]
     Mismatch,

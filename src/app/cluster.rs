@@ -142,7 +142,9 @@ impl ClusterActors {
 
         let Some(election) = &self.election else { return };
         if !election.hand_over(timeout).await {
-            tracing::warn!("could not hand over leadership; another instance takes over when the leader's lease expires");
+            tracing::warn!(
+                "could not hand over leadership; another instance takes over when the leader's lease expires"
+            );
         }
     }
 }

@@ -198,7 +198,9 @@ async fn log_in(
     if config.staging.shared {
         rollout::shared_store(config, store_link).check().await.map_err(|what| ConnectError {
             key: "staging.shared",
-            what: format!("the shared state in JetStream is unusable, so provisioning would be blocked: {what}"),
+            what: format!(
+                "the shared state in JetStream is unusable, so provisioning would be blocked: {what}"
+            ),
             help: "see docs/clusters.md#what-the-broker-must-allow".to_owned(),
         })?;
     }

@@ -178,7 +178,9 @@ impl OperatorGate {
             Box::pin(async move {
                 let reply = gate.respond(request).await;
                 reply.unwrap_or_else(|| {
-                    gate.refusal("the request is not from a known operator, or is a replay of an earlier request")
+                    gate.refusal(
+                        "the request is not from a known operator, or is a replay of an earlier request",
+                    )
                 })
             })
         })
@@ -230,7 +232,10 @@ impl OperatorGate {
             )
         } else if is_command && operator.role == OperatorRole::Reader {
             let verb = request.endpoint;
-            tracing::warn!(component = "control", "Refused the command `{verb}` from {name}, who has read-only access");
+            tracing::warn!(
+                component = "control",
+                "Refused the command `{verb}` from {name}, who has read-only access"
+            );
             self.responder.note_refusal(verb, &fields, &name).await;
             self.refusal(&format!("{name} has read-only access: ask an admin to run `{verb}`"))
         } else {

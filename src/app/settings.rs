@@ -489,7 +489,10 @@ pub(super) const fn control_hints(control: &ControlConfig) -> ConnectHints {
         tls: hint("control.ca", "`control.ca` must be the CA of the broker's certificate"),
         no_tls: hint("control.server", "enable TLS in the broker, or remove `tls://` and `control.ca`"),
         login: if control.credentials.is_some() {
-            hint("control.credentials", "set `control.credentials` to the credentials file of a valid broker user")
+            hint(
+                "control.credentials",
+                "set `control.credentials` to the credentials file of a valid broker user",
+            )
         } else {
             hint("control.user", "correct `control.user` and `control.password`")
         },

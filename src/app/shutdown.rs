@@ -177,7 +177,10 @@ impl Shutdown<'_> {
 
     /// An operator's drain: finishes all cycles in flight without a time limit. A signal shortens it.
     async fn drain(&self, signals: &mut impl SignalSource) -> ShutdownMode {
-        tracing::info!(component = "control", "Draining: accepting no new servers, finishing those in progress");
+        tracing::info!(
+            component = "control",
+            "Draining: accepting no new servers, finishing those in progress"
+        );
         tokio::select! {
             () = self.wait_and_log_progress() => ShutdownMode::Orderly(Exit::Success),
             signal = signals.next() => self.stop(signal, signals).await,

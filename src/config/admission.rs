@@ -59,8 +59,9 @@ impl Config {
         };
 
         if self.staging.shared && admission.secret.expose_secret().chars().count() < MIN_SECRET {
-            let what =
-                format!("instances that share host key bindings need a secret of at least {MIN_SECRET} characters");
+            let what = format!(
+                "instances that share host key bindings need a secret of at least {MIN_SECRET} characters"
+            );
             let help = "write the output of `openssl rand -hex 32` to a file, and set admission.key_file to a copy \
                 of it on every instance";
             let key = if admission.key_file.is_some() { "admission.key_file" } else { "admission" };

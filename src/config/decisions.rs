@@ -73,7 +73,8 @@ impl Config {
         let features = &mut self.cycle.features;
         let is_pki_disabled = faults.is_set("features.pki") && !features.pki;
         if features.ed25519 || is_pki_disabled {
-            let what = "signing certificates needs `features.pki`, and cannot be used with `features.ed25519`";
+            let what =
+                "signing certificates needs `features.pki`, and cannot be used with `features.ed25519`";
             faults.error("certificates", what, "remove `certificates`, or remove these two keys");
         } else {
             features.pki = true;

@@ -128,7 +128,8 @@ pub(super) fn read_yaml(file: &Path, faults: &mut Faults) -> Option<Config> {
     let bytes = match read_bytes(file, SMALL_FILE) {
         Ok(bytes) => bytes,
         Err(error) => {
-            let help = how_to_read(file).unwrap_or_else(|| "set the path of the YAML file with --config".to_owned());
+            let help =
+                how_to_read(file).unwrap_or_else(|| "set the path of the YAML file with --config".to_owned());
             return refuse(faults, format!("it cannot be read: {error}"), None, &help);
         }
     };

@@ -138,7 +138,8 @@ impl NetworkCheck<'_, '_> {
         let Ok(identity) = Identity::parse(&usable_name(&text)) else {
             return self.faults.reject("identity", error.to_string(), help);
         };
-        let what = format!("{text:?} cannot be part of a NATS subject, so this instance uses the name {identity}");
+        let what =
+            format!("{text:?} cannot be part of a NATS subject, so this instance uses the name {identity}");
         self.faults.warning("identity", what, "use only letters, digits, `.`, `-` and `_`");
         Some(identity)
     }
@@ -217,7 +218,11 @@ impl NetworkCheck<'_, '_> {
         const KEY: &str = "plugin.choria.ssldir";
         let Some(directory) = self.cfg.path(KEY) else {
             let help = "set it to the directory that has cert.pem, key.pem and ca.pem";
-            return self.faults.reject(KEY, "this key is not set, but the security provider `certmanager` needs it", help);
+            return self.faults.reject(
+                KEY,
+                "this key is not set, but the security provider `certmanager` needs it",
+                help,
+            );
         };
 
         let files = ["cert.pem", "key.pem", "ca.pem"].map(|name| directory.join(name));
@@ -426,11 +431,19 @@ impl NetworkCheck<'_, '_> {
         match self.cfg.duration(KEY) {
             None => default,
             Some(Duration::ZERO) => {
-                self.faults.warning(KEY, "the timeout must be greater than zero; 2s is used", "for example 5s");
+                self.faults.warning(
+                    KEY,
+                    "the timeout must be greater than zero; 2s is used",
+                    "for example 5s",
+                );
                 default
             }
             Some(timeout) if timeout > MAX_CONNECT_TIMEOUT => {
-                self.faults.warning(KEY, "the timeout is longer than two minutes; 120s is used", "use 120s or less");
+                self.faults.warning(
+                    KEY,
+                    "the timeout is longer than two minutes; 120s is used",
+                    "use 120s or less",
+                );
                 MAX_CONNECT_TIMEOUT
             }
             Some(timeout) => timeout,

@@ -156,7 +156,8 @@ impl Config {
             let section = format!("fleet.networks.{name}");
             match NetworkName::try_from(name.clone()) {
                 Ok(name) if name.is_default() => {
-                    let what = "this name is reserved for the network that the `fleet` section itself configures";
+                    let what =
+                        "this name is reserved for the network that the `fleet` section itself configures";
                     faults.error(&section, what, "choose another name, or move the keys to `fleet`");
                 }
                 Ok(_) => network.check(&section, &self.security, faults),

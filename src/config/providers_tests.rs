@@ -113,11 +113,21 @@ fn what_cannot_be_is_told_with_its_key() {
         ("    timeouts: {decribe: 1s}\n", "providers.dns.timeouts.decribe", "timeouts.describe", BASE),
         ("    sourc: x\n", "providers.dns.sourc", "providers.dns.source", BASE),
         ("    pin: maybe\n", "providers.dns.pin", "`check` or `copy`", BASE),
-        ("    env: {pass: [CREDENTIALS_DIRECTORY]}\n", "providers.dns.env.pass[0]", "never passed to child processes", BASE),
+        (
+            "    env: {pass: [CREDENTIALS_DIRECTORY]}\n",
+            "providers.dns.env.pass[0]",
+            "never passed to child processes",
+            BASE,
+        ),
         ("    config: 3\n", "providers.dns.config", "a map", BASE),
         ("", "providers.a b", "not a valid provider name", "providers: {a b: {source: exec:x}}\n"),
         ("", "providers.a.source", "unknown built-in provider", "providers: {a: {source: builtin/x}}\n"),
-        ("", "providers.a.source", "names neither an executable nor a built-in provider", "providers: {a: {source: file}}\n"),
+        (
+            "",
+            "providers.a.source",
+            "names neither an executable nor a built-in provider",
+            "providers: {a: {source: file}}\n",
+        ),
         (
             "",
             "providers.a.wrapper",

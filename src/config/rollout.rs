@@ -104,7 +104,11 @@ impl Config {
     fn refuse_keys_that_need_fleet(&self, faults: &mut Faults) {
         if self.renewal.enabled {
             let help = "add the section `fleet`, see docs/renewal.md";
-            faults.error("renewal.enabled", "renewal requires the fleet connection to reach running servers", help);
+            faults.error(
+                "renewal.enabled",
+                "renewal requires the fleet connection to reach running servers",
+                help,
+            );
         }
         // A duplicate is a new machine that has the name of a running server.
         if self.duplicates != DuplicatePolicy::Allow {

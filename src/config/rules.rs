@@ -118,7 +118,8 @@ impl Config {
         if let Some(user) = &self.helper_runs.user
             && !user.splitn(2, ':').all(is_account_name)
         {
-            let help = "use the name of a user, or USER:GROUP if the user's primary group has a different name";
+            let help =
+                "use the name of a user, or USER:GROUP if the user's primary group has a different name";
             faults.error("helper_user", format!("{user:?} is not a valid user name"), help);
         }
     }
@@ -209,7 +210,8 @@ impl Config {
     fn check_retry(&mut self, faults: &mut Faults) {
         if self.roster.retry.cap < self.roster.retry.first {
             if faults.is_set("retry.cap") {
-                let help = "raise retry.cap, or lower retry.first: the backoff grows from retry.first to retry.cap";
+                let help =
+                    "raise retry.cap, or lower retry.first: the backoff grows from retry.first to retry.cap";
                 faults.error("retry.cap", "it is shorter than retry.first", help);
             }
             self.roster.retry.cap = self.roster.retry.first;

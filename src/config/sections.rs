@@ -271,7 +271,11 @@ impl SettingType for HelperCommand {
         };
 
         let Some(program) = words.next().filter(|program| !program.is_empty()) else {
-            faults.error(key, "the command is empty", "set it to the path of your helper, see docs/helpers.md");
+            faults.error(
+                key,
+                "the command is empty",
+                "set it to the path of your helper, see docs/helpers.md",
+            );
             return None;
         };
         Some(Self { program, arguments: words.collect() })

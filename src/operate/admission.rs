@@ -172,8 +172,9 @@ impl From<OrderError> for OperateError {
 /// Waits until a change is on disk, and returns its effect, with a warning if it could not be saved.
 pub(super) async fn saved(admissions: &Admissions, changed: bool) -> ChangeEffect {
     let is_saved = admissions.saved().await;
-    let warning =
-        (!is_saved).then(|| "the change could not be saved to disk, and will be lost when this instance restarts".to_owned());
+    let warning = (!is_saved).then(|| {
+        "the change could not be saved to disk, and will be lost when this instance restarts".to_owned()
+    });
     ChangeEffect { warning, ..changed.into() }
 }
 
@@ -383,13 +384,15 @@ async fn retry_accepted(
     let pending = operator.fleet.retry_pending(name).await?;
     let warning = match pending.map(|machine| machine.pending_key) {
         Some(shown) if accepted_key.is_some() && shown.as_deref() != accepted_key => Some(match shown {
-            Some(shown) => format!("the pending machine presented a different host key, {shown}, so it stays pending"),
+            Some(shown) => {
+                format!("the pending machine presented a different host key, {shown}, so it stays pending")
+            }
             None => "the pending machine presented no host key, so it stays pending".to_owned(),
         }),
         // In a cluster, the machine may be pending on another instance.
-        None if operator.cluster_mode == "off" && !is_contested => {
-            Some("no machine with this name is pending; the machine will be admitted when it appears".to_owned())
-        }
+        None if operator.cluster_mode == "off" && !is_contested => Some(
+            "no machine with this name is pending; the machine will be admitted when it appears".to_owned(),
+        ),
         _ => None,
     };
     Ok(warning)

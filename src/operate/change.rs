@@ -470,15 +470,23 @@ impl Audit {
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => format!("the write took longer than {WRITE_LIMIT:?}"),
             };
-            tracing::error!(component = "control", id, "An audit record could not be written to {path}: {why}");
+            tracing::error!(
+                component = "control",
+                id,
+                "An audit record could not be written to {path}: {why}"
+            );
         }
     }
 
     /// Publishes in the background, so that a change never waits for the broker.
     fn publish(&self, publisher: &AuditPublisher, json: Bytes, id: &str) {
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
-            tracing::warn!(component = "control", id, "An audit record was not published: too many records are \
-                waiting to be sent");
+            tracing::warn!(
+                component = "control",
+                id,
+                "An audit record was not published: too many records are \
+                waiting to be sent"
+            );
             return;
         };
 

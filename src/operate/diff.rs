@@ -40,9 +40,11 @@ pub(super) const UNCOMPARED: [(RehearsalReason, &str); 2] = [
     (RehearsalReason::LookupFailed, "the inventory lookup failed"),
     (RehearsalReason::HelperFails, "the helper failed"),
 ];
-const WITHOUT_DRY_RUNS: (RehearsalReason, &str) =
-    (RehearsalReason::HelperDecides, "the configuration comes from a helper, and `helper_dry_run` is not set or \
-        has no effect");
+const WITHOUT_DRY_RUNS: (RehearsalReason, &str) = (
+    RehearsalReason::HelperDecides,
+    "the configuration comes from a helper, and `helper_dry_run` is not set or \
+        has no effect",
+);
 
 pub(super) fn verbs() -> [Verb; 2] {
     let of_diff = "Show configuration drift, and where reprovisioning would fail";
@@ -253,7 +255,8 @@ async fn snapshots(
     request: SnapshotsRequest,
 ) -> Result<SnapshotsPage, OperateError> {
     let began = tokio::time::Instant::now();
-    let unreadable = |error: String| OperateError::not_now(format!("unable to return the stored server facts: {error}"));
+    let unreadable =
+        |error: String| OperateError::not_now(format!("unable to return the stored server facts: {error}"));
     let entry = |name: &Identity, snapshot| HostSnapshot {
         name: name.clone(),
         snapshot,

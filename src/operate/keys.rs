@@ -130,8 +130,7 @@ async fn holders(operator: Arc<Operator>, request: HoldersRequest) -> Result<Hol
 
     if request.fresh {
         let counted = operator.running().count_running().await;
-        counted
-            .map_err(|why| OperateError::not_now(format!("unable to scan the fleet: {why}")))?;
+        counted.map_err(|why| OperateError::not_now(format!("unable to scan the fleet: {why}")))?;
     }
 
     let began = Instant::now();

@@ -52,7 +52,9 @@ pub(super) async fn pause(
         let is_saved = operator.control.pause(who, why, quartermaster_runtime::clock::now().seconds()).await;
         operator.running().note_pause();
         if !is_saved {
-            warning = Some("the pause could not be saved to disk, and will end when this instance restarts".to_owned());
+            warning = Some(
+                "the pause could not be saved to disk, and will end when this instance restarts".to_owned(),
+            );
         }
     }
 
@@ -73,9 +75,9 @@ pub(super) async fn resume(
     request.refuse_if_late(&operator, &reason.who)?;
 
     let (changed, stored) = operator.running().resume(reason.is_for_all, request.sent_ms).await;
-    let warning = stored
-        .err()
-        .map(|error| format!("other instances will only see this change once JetStream is available: {error}"));
+    let warning = stored.err().map(|error| {
+        format!("other instances will only see this change once JetStream is available: {error}")
+    });
     Ok(ChangeEffect { warning, ..changed.into() })
 }
 

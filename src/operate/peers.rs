@@ -120,8 +120,10 @@ impl Peers {
     pub(super) fn refusal(&self) -> Option<String> {
         let prefix = &self.prefix;
         is_recent(self.known.borrow().refused).then(|| {
-            format!("{INCOMPLETE} this instance cannot query the other instances: allow its broker user to \
-                publish on `{prefix}.>`")
+            format!(
+                "{INCOMPLETE} this instance cannot query the other instances: allow its broker user to \
+                publish on `{prefix}.>`"
+            )
         })
     }
 

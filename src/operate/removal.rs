@@ -147,7 +147,10 @@ async fn remove(
         Some(text) => Some(machine_key(text)?),
     };
     if is_pattern && request.key.is_some() {
-        return bad("/key", "a host key identifies one machine, so specify an exact name instead of a pattern");
+        return bad(
+            "/key",
+            "a host key identifies one machine, so specify an exact name instead of a pattern",
+        );
     }
     let Some(admissions) = operator.rollout.admissions() else {
         return Err(OperateError::not_now(WITHOUT_ADMISSION));
@@ -332,8 +335,12 @@ fn left_by_steps(operator: &Operator) -> Option<String> {
         Some(format!("{} ({} {})", text("name")?, text("provider")?, text("action")?))
     };
     let steps: Vec<_> = steps.filter_map(describe).collect();
-    (!steps.is_empty())
-        .then(|| format!("resources created by these provider steps remain until you delete them: {}", steps.join(", ")))
+    (!steps.is_empty()).then(|| {
+        format!(
+            "resources created by these provider steps remain until you delete them: {}",
+            steps.join(", ")
+        )
+    })
 }
 
 /// Stores the removal before it forgets the server. Otherwise the regular search for running servers could

@@ -197,7 +197,9 @@ impl RequestField {
                 Err(format!("the value has more than {most} characters"))
             }
             (FieldKind::Text { .. }, Value::String(_)) | (FieldKind::Flag, Value::Bool(_)) => Ok(()),
-            (FieldKind::Flag, other) => Err(format!("the value must be true or false but is {}", kind(other))),
+            (FieldKind::Flag, other) => {
+                Err(format!("the value must be true or false but is {}", kind(other)))
+            }
             (FieldKind::List, Value::Array(items)) if items.iter().all(Value::is_string) => Ok(()),
             (FieldKind::List, _) => Err("the value must be a list of strings".to_owned()),
             (FieldKind::Choice(values), Value::String(text)) => {

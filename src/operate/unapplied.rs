@@ -51,7 +51,10 @@ fn changed_provider(provider: &ProviderHandle, instance: &str) -> Option<(String
 
     Some(match reload_error(provider) {
         Some(error) => (format!("{summary}: {error}"), format!("run `quartermaster check`, and {RESTART}")),
-        None => (summary, format!("{RESTART}; a `retry` or a `reprovision` of any server also loads the new version")),
+        None => (
+            summary,
+            format!("{RESTART}; a `retry` or a `reprovision` of any server also loads the new version"),
+        ),
     })
 }
 

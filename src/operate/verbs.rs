@@ -86,13 +86,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
         Verb::change("flip", "Pause running instances, resume paused ones", &[], None, flip),
         Verb {
             one_of: &["instance", "all"],
-            ..Verb::change(
-                "drain",
-                "Finish the servers in progress, then exit with code 0",
-                &[],
-                None,
-                drain,
-            )
+            ..Verb::change("drain", "Finish the servers in progress, then exit with code 0", &[], None, drain)
         },
         Verb::change(
             "discover",
@@ -128,9 +122,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
                 "Provision running servers again, limited by `renewal.rate`",
                 &["/reprovision"],
                 Some(Button {
-                    place: ButtonPlace::InService {
-                        done: "The server will be reprovisioned.",
-                    },
+                    place: ButtonPlace::InService { done: "The server will be reprovisioned." },
                     label: "Reprovision…",
                     class: "primary",
                     needs_reason: false,
@@ -140,12 +132,7 @@ pub static VERBS: LazyLock<Vec<Verb>> = LazyLock::new(|| {
         },
         Verb {
             is_command: false,
-            ..Verb::query(
-                "progress",
-                "Show the progress of a reprovision request",
-                &["/progress"],
-                progress,
-            )
+            ..Verb::query("progress", "Show the progress of a reprovision request", &["/progress"], progress)
         },
         Verb::change(
             "reject",
@@ -344,7 +331,10 @@ fn with_conditions(operator: &Operator, query: HostQuery) -> HostQuery {
 /// Refuses names and patterns that no server can match, as `diff` does.
 fn check_names(names: &[String]) -> Result<(), OperateError> {
     if names.len() > MAX_NAMES {
-        return bad("/names", format!("the list has more than {MAX_NAMES} names: use a pattern such as `web*`"));
+        return bad(
+            "/names",
+            format!("the list has more than {MAX_NAMES} names: use a pattern such as `web*`"),
+        );
     }
     Selection::among(&BTreeSet::new(), names).map(drop)
 }
@@ -513,10 +503,11 @@ async fn retry(
             Ok(ChangeEffect { warning, retried: Some(retried), ..(retried.hosts > 0).into() })
         }
         (None, Some(_)) => bad("/cause", "the value is empty"),
-        (None, None) => {
-            bad("/name", "this field is missing: specify a server name, or a `cause` to retry all servers that \
-                fail with it")
-        }
+        (None, None) => bad(
+            "/name",
+            "this field is missing: specify a server name, or a `cause` to retry all servers that \
+                fail with it",
+        ),
         (Some(_), Some(_)) => bad("/cause", "specify either `name` or `cause`"),
     }
 }

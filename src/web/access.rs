@@ -52,7 +52,9 @@ impl Denied {
             Self::ReadOnly => "the read token does not allow changes; use the admin token",
             Self::Foreign => "the form does not belong to this session: reload the page and try again",
             Self::Closed => "changes are disabled: no admin token is configured (`web.admin_token_file`)",
-            Self::Unusable => "this instance cannot use its web token file; see the instance's log for the reason",
+            Self::Unusable => {
+                "this instance cannot use its web token file; see the instance's log for the reason"
+            }
         }
     }
 

@@ -357,7 +357,10 @@ fn events(site: web::Data<WebSite>, request: &HttpRequest, view: LiveView) -> Ht
         Err(denied) => return plain(denied.status(), denied.message()),
     };
     let Ok(permit) = Arc::clone(&site.live.viewers).try_acquire_owned() else {
-        let mut busy = plain(StatusCode::SERVICE_UNAVAILABLE, "too many pages with live updates are open; try again later");
+        let mut busy = plain(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "too many pages with live updates are open; try again later",
+        );
         busy.headers_mut().insert(RETRY_AFTER, actix_web::http::header::HeaderValue::from_static("30"));
         return busy;
     };

@@ -178,7 +178,12 @@ fn new_names(option: &str) {
         ("web5", Shows::Evidence, Some("expired.json"), "expired at"),
         ("db1", Shows::Evidence, Some("valid.json"), "only valid for web*.example.net"),
         ("web6", Shows::CopyOf(&web1.dir), Some("valid.json"), "does not cover the key"),
-        ("web7", Shows::EvidenceFor("web8.example.net"), Some("valid.json"), "for a different name, web8.example.net"),
+        (
+            "web7",
+            Shows::EvidenceFor("web8.example.net"),
+            Some("valid.json"),
+            "for a different name, web8.example.net",
+        ),
         ("web9", Shows::Nothing, Some("valid.json"), "sent no host key attestation"),
     ];
     let impostors = impostors
@@ -224,7 +229,10 @@ fn bound_names(option: &str) {
     .map(|(name, shows)| site.boot("false", name, shows, Some("valid.json")));
     site.is_pending(
         &other_key,
-        &format!("is bound to the host key {}, but this machine has a different host key", keys[0].as_str().unwrap()),
+        &format!(
+            "is bound to the host key {}, but this machine has a different host key",
+            keys[0].as_str().unwrap()
+        ),
     );
     site.is_pending(&no_key, "sent no host key attestation");
     site.is_pending(&replayed, "does not cover the key");

@@ -33,7 +33,10 @@ fn serve_and_renew(folder: &mut Folder, credential: &str) {
         std::fs::read(&file).ok().filter(|now| *now != first)
     });
     let logs = folder.run("cat *.log");
-    assert!(logs.contains("Connection `fleet`: connected") && !logs.contains("Permissions Violation"), "{logs}");
+    assert!(
+        logs.contains("Connection `fleet`: connected") && !logs.contains("Permissions Violation"),
+        "{logs}"
+    );
     assert!(!logs.contains("TLS handshake error"), "{logs}");
 
     let check = folder.run("quartermaster check --connect");

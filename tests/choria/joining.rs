@@ -47,7 +47,9 @@ fn check_finds_a_signing_key_without_its_token() {
     let network = Network::prepare(lab(), Kind::Issuer, &[WEB]);
     let (is_good, text) = check(&network, |yaml| yaml);
     assert!(
-        is_good && text.contains("warning: `fleet`: this section is not set") && !text.contains("ok: canary rollout"),
+        is_good
+            && text.contains("warning: `fleet`: this section is not set")
+            && !text.contains("ok: canary rollout"),
         "{text}"
     );
     let without = |yaml: String| yaml.replace("jwt_signing_token", "#");

@@ -162,7 +162,8 @@ fn request_survives_failover_and_reboot() {
     site.folder.change(RULES, "${fleet.admins}", "choria=ann");
     assert!(site.exits(0, "diff").contains("(callers): choria=admin, "));
     assert!(
-        site.exits(1, "reprovision --outdated --wait --reason left").contains("will be reprovisioned when it is back")
+        site.exits(1, "reprovision --outdated --wait --reason left")
+            .contains("will be reprovisioned when it is back")
     );
 
     // The next instance has nothing but the bucket.

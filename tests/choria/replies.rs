@@ -151,7 +151,11 @@ fn objections(network: &Network, config: &str, name: &str) -> Vec<Value> {
 
     assert!(errors.is_empty(), "{errors:?}");
     let warnings = report["warnings"].as_array().unwrap();
-    warnings.iter().filter(|warning| warning.to_string().contains("default broker, `puppet`")).cloned().collect()
+    warnings
+        .iter()
+        .filter(|warning| warning.to_string().contains("default broker, `puppet`"))
+        .cloned()
+        .collect()
 }
 
 fn compare(kind: Kind, rows: &[Row], collective: &str) {

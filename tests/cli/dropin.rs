@@ -57,5 +57,8 @@ fn program_that_cannot_start_is_explained() {
     let site = Site::new(&format!("{YAML}{steps}"), CFG);
     site.checked(1, &["helper --x 1", "cannot contain command-line arguments"]);
     let errors = super::site::stderr(&site.run(&["steps", "plan", "p.yaml"]));
-    assert!(errors.contains("helper --x 1") && errors.contains("cannot contain command-line arguments"), "{errors}");
+    assert!(
+        errors.contains("helper --x 1") && errors.contains("cannot contain command-line arguments"),
+        "{errors}"
+    );
 }

@@ -341,7 +341,12 @@ fn retired_words_offend_outside_of_names() {
             ("actors/src/metrics/a.rs", log),
             ("docs/reference/log.md", "Calling it back failed"),
         ],
-        &["actors/src/metrics/a.rs:2 called back", "src/a.rs:1 called back", "docs/a.md:1 Census", "docs/a.md:6 rehearsal"],
+        &[
+            "actors/src/metrics/a.rs:2 called back",
+            "src/a.rs:1 called back",
+            "docs/a.md:1 Census",
+            "docs/a.md:6 rehearsal",
+        ],
     );
 }
 

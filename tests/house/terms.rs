@@ -12,7 +12,10 @@ use crate::tree::{Offence, Tree};
 /// A pattern for each retired word, and what to write instead.
 const RETIRED: [(&str, &str); 16] = [
     (r"call(s|ed|ing)? (\w+ ){0,2}back", "write `reprovision`"),
-    (r"put(s|ting)? (it|them|(a|the) server|servers) back|(is|are|be|was|were) put back", "write `roll back`"),
+    (
+        r"put(s|ting)? (it|them|(a|the) server|servers) back|(is|are|be|was|were) put back",
+        "write `roll back`",
+    ),
     (r"rehears\w+", "write `preflight check`"),
     (r"census(es)?", "write `fleet scan`"),
     (r"obey\w*", "write `accept`"),
@@ -48,7 +51,8 @@ const STABLE_TEXTS: [(&str, &str); 9] = [
 ];
 
 /// These reproduce or recognize the texts of earlier releases.
-const EARLIER_TEXTS: [&str; 4] = ["/released/", "/compat", "/old_messages.rs", "src/commands/site/comments.rs"];
+const EARLIER_TEXTS: [&str; 4] =
+    ["/released/", "/compat", "/old_messages.rs", "src/commands/site/comments.rs"];
 const LOG_LINES: &str = "docs/reference/log.md";
 /// These explain the retired words that interfaces still have.
 const EXPLANATIONS: [&str; 2] = [LOG_LINES, "docs/concepts.md"];
@@ -69,8 +73,8 @@ pub fn are_standard(tree: &Tree) -> Vec<Offence> {
 
     for message in messages(tree) {
         let (file, text) = (message.file, message.text.as_str());
-        let is_log_line =
-            file.starts_with("actors/src/metrics/") && PLACEHOLDER.split(text).all(|part| log_lines.contains(part));
+        let is_log_line = file.starts_with("actors/src/metrics/")
+            && PLACEHOLDER.split(text).all(|part| log_lines.contains(part));
         let is_stable = STABLE_TEXTS.iter().any(|(path, words)| *path == file && text.contains(words));
         if !is_log_line && !is_stable && !EARLIER_TEXTS.iter().any(|path| file.contains(path)) {
             offences.extend(retired_words(file, message.line, text));
@@ -97,5 +101,7 @@ fn is_manual(file: &str) -> bool {
 fn retired_words(file: &str, line: usize, text: &str) -> Vec<Offence> {
     let prose = NAMES.replace_all(text, "_");
     let found = PATTERNS.iter().filter_map(|(pattern, rule)| Some((pattern.find(&prose)?, *rule)));
-    found.map(|(word, rule)| Offence { file: file.to_owned(), line, found: word.as_str().to_owned(), rule }).collect()
+    found
+        .map(|(word, rule)| Offence { file: file.to_owned(), line, found: word.as_str().to_owned(), rule })
+        .collect()
 }

@@ -105,8 +105,11 @@ impl HttpClient {
     async fn wait_for_rate_limit(&self, deadline: Instant) -> Result<(), RequestError> {
         while let Some(until) = self.rate_limit.held_until() {
             if until > deadline {
-                return Err(RequestError("the service is rate-limiting requests, and its `Retry-After` delay is \
-                    longer than the request timeout allows".to_owned()));
+                return Err(RequestError(
+                    "the service is rate-limiting requests, and its `Retry-After` delay is \
+                    longer than the request timeout allows"
+                        .to_owned(),
+                ));
             }
             sleep_until(until).await;
         }
@@ -127,8 +130,9 @@ impl HttpClient {
         };
         let mut request = self.client.request(method, url.clone());
         for (name, value) in headers {
-            let mut value = HeaderValue::from_str(value)
-                .map_err(|_| RequestError("the token contains characters that are not valid in an HTTP header".to_owned()))?;
+            let mut value = HeaderValue::from_str(value).map_err(|_| {
+                RequestError("the token contains characters that are not valid in an HTTP header".to_owned())
+            })?;
             value.set_sensitive(true);
             request = request.header(*name, value);
         }

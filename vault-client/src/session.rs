@@ -349,7 +349,9 @@ fn own_token(status: u16, body: &[u8]) -> Result<OwnToken, RequestError> {
     }
     Err(RequestError(match (status, serde_json::from_slice(body)) {
         (200, Ok(LookupReply { data })) => return Ok(data),
-        (200, Err(_)) => "the response does not look like one from Vault or OpenBao; check the address".to_owned(),
+        (200, Err(_)) => {
+            "the response does not look like one from Vault or OpenBao; check the address".to_owned()
+        }
         (403, _) => {
             "the Vault token is not valid, or its policy does not allow auth/token/lookup-self".to_owned()
         }

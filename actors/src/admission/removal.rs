@@ -145,7 +145,8 @@ impl Admissions {
         let removal = match self.store.get(&host_key(key)) {
             Some(AdmissionValue::Key { removal: Some(removal) }) => removal,
             Some(AdmissionValue::UnreadableKey) => {
-                let reason = "this machine's host key may be revoked, because its entry in the journal cannot be read";
+                let reason =
+                    "this machine's host key may be revoked, because its entry in the journal cannot be read";
                 return Err(Refusal::Removed(reason.to_owned()));
             }
             _ => return Ok(()),
@@ -161,7 +162,9 @@ impl Admissions {
             return Ok(());
         }
 
-        Err(removal.refusal("this machine has the same host key, and no invitation that was created after the removal"))
+        Err(removal.refusal(
+            "this machine has the same host key, and no invitation that was created after the removal",
+        ))
     }
 
     /// Refuses a machine that may be the one that was removed from this name. It must not lock the store,
@@ -191,8 +194,10 @@ impl Admissions {
             return Ok(());
         }
 
-        Err(removal.refusal("this may be the same machine: to be admitted, it needs host key attestation and an \
-            invitation that was created after the removal"))
+        Err(removal.refusal(
+            "this may be the same machine: to be admitted, it needs host key attestation and an \
+            invitation that was created after the removal",
+        ))
     }
 
     /// Removes the machine that has this name. Returns false if the name was free.

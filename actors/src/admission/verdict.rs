@@ -79,8 +79,10 @@ pub enum PendingReason {
     OtherKey(MachineKey),
     #[error("the name is bound to the host key {0}, and {1}")]
     Unproven(MachineKey, EvidenceError),
-    #[error("this machine would be given the identity {0}, which is bound to another machine: run `accept` or \
-        `remove` for that name too")]
+    #[error(
+        "this machine would be given the identity {0}, which is bound to another machine: run `accept` or \
+        `remove` for that name too"
+    )]
     ServesAsOther(Identity),
     #[error("the name is new, and {0}")]
     NoEvidence(EvidenceError),

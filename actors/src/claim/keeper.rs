@@ -114,7 +114,12 @@ impl ClaimWorker {
         }
 
         if made {
-            tracing::info!(component = "claim", bucket = name, replicas, "Created the JetStream bucket in which instances claim servers");
+            tracing::info!(
+                component = "claim",
+                bucket = name,
+                replicas,
+                "Created the JetStream bucket in which instances claim servers"
+            );
         } else if ttl != bucket.ttl {
             tracing::warn!(
                 component = "claim",
@@ -138,7 +143,10 @@ impl ClaimWorker {
             let entry = match change {
                 Ok(entry) => entry,
                 Err(why) => {
-                    tracing::debug!(component = "claim", "the watch on the claims bucket was restarted: {why}");
+                    tracing::debug!(
+                        component = "claim",
+                        "the watch on the claims bucket was restarted: {why}"
+                    );
                     continue;
                 }
             };

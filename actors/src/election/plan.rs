@@ -192,8 +192,10 @@ impl ElectionPlan {
         match input {
             PlanInput::Due => self.due(now),
             PlanInput::Opened(Ok(ttl)) if !VALID_TTLS.contains(&ttl) => {
-                let fault =
-                    format!("the election bucket has a TTL of {}, but the TTL must be between 1 s and 1 h", rounded(ttl));
+                let fault = format!(
+                    "the election bucket has a TTL of {}, but the TTL must be between 1 s and 1 h",
+                    rounded(ttl)
+                );
                 self.failed(&CasFault::Other(fault), now)
             }
             PlanInput::Opened(Ok(ttl)) => {

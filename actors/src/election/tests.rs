@@ -174,7 +174,9 @@ fn a_bucket_without_a_usable_ttl_is_rejected() {
         let mut bench = ClockedElection { plan: ElectionPlan::new(), now: Instant::now() };
         bench.feed(PlanInput::Due);
         assert_eq!(bench.feed(PlanInput::Opened(Ok(ttl))).request, None);
-        assert!(bench.plan.trouble().is_some_and(|trouble| trouble.contains("the election bucket has a TTL of")));
+        assert!(
+            bench.plan.trouble().is_some_and(|trouble| trouble.contains("the election bucket has a TTL of"))
+        );
     }
 }
 

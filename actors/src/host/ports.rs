@@ -246,7 +246,9 @@ pub trait VaultPort: Send + Sync {
     /// Like [`Self::issue`], for a token that ends no later than this Unix time in seconds. Without it, no server
     /// is put back.
     fn issue_until(&self, _order: ServerTokenOrder, _until: i64) -> Boxed<Result<SecretString, String>> {
-        Box::pin(async { Err("this signing backend cannot issue a token with a given expiry time".to_owned()) })
+        Box::pin(async {
+            Err("this signing backend cannot issue a token with a given expiry time".to_owned())
+        })
     }
 
     /// The same for [`Self::certify`].
@@ -256,7 +258,9 @@ pub trait VaultPort: Send + Sync {
         _csr: String,
         _until: i64,
     ) -> Boxed<Result<IssuedCertificate, String>> {
-        Box::pin(async { Err("this signing backend cannot issue a certificate with a given expiry time".to_owned()) })
+        Box::pin(async {
+            Err("this signing backend cannot issue a certificate with a given expiry time".to_owned())
+        })
     }
 
     /// Encrypts a private key, so that only the server can read it.

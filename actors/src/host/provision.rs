@@ -256,8 +256,12 @@ impl Cycle {
         // `chpd` says that the server enters provisioning mode by default.
         if !claims.chpd {
             static WARNED: std::sync::Once = std::sync::Once::new();
-            WARNED.call_once(|| tracing::warn!("provisioning.jwt was created without --default, so servers that \
-                use it may fail to start when they are reprovisioned"));
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    "provisioning.jwt was created without --default, so servers that \
+                use it may fail to start when they are reprovisioned"
+                )
+            });
         }
         self.server.claims = Some(claims);
         Ok(())
@@ -389,7 +393,8 @@ impl Cycle {
             DuplicateAction::Provision => Ok(()),
             DuplicateAction::Wait => Err(CycleError::Duplicate.into()),
             DuplicateAction::Unknown => {
-                let reason = "the fleet connection cannot check whether a running server has the same name".to_owned();
+                let reason =
+                    "the fleet connection cannot check whether a running server has the same name".to_owned();
                 Err(CycleError::Connection { step: Step::Helper, reason, may_have_arrived: false }.into())
             }
             DuplicateAction::ShutDown => {
@@ -582,7 +587,8 @@ impl Cycle {
         if rollout.renewal.should_keep_waiting(&self.identity, &credential) {
             let (kind, signer) =
                 if token.is_some() { ("token", "`jwt_signing_token`") } else { ("certificate", "the CA") };
-            let message = format!("the server's new {kind} would expire no later than its current one: renew {signer}");
+            let message =
+                format!("the server's new {kind} would expire no later than its current one: renew {signer}");
             return Err(CycleOutcome::Deferred { message }.into());
         }
 
@@ -704,8 +710,10 @@ impl Cycle {
     /// Sends the configuration to the server.
     async fn configure(&mut self, material: Material) -> Result<(), CycleStop> {
         let input: ConfigureInput<'_> = serde_json::from_str(material.expose()).map_err(|error| {
-            let reason = format!("the interrupted attempt cannot be resumed, because its saved configuration \
-                cannot be read: {error}");
+            let reason = format!(
+                "the interrupted attempt cannot be resumed, because its saved configuration \
+                cannot be read: {error}"
+            );
             CycleError::Helper { reason, retry: RetryRule::Backoff }
         })?;
 

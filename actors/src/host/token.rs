@@ -57,7 +57,8 @@ impl Cycle {
         Err(CycleError::Call {
             step: Step::Jwt,
             tries: 1,
-            reason: "the token in the server's provisioning.jwt matches neither `token` nor `previous_token`".to_owned(),
+            reason: "the token in the server's provisioning.jwt matches neither `token` nor `previous_token`"
+                .to_owned(),
             kind: CallFailure::WrongToken,
         })
     }

@@ -414,7 +414,8 @@ impl Journal {
             }
             RowChange::Pause(Some(text)) => {
                 // This stand-in remains if the row can't be parsed, so that the instance stays paused.
-                let why = "the pause record in the journal cannot be read, so provisioning stays paused".to_owned();
+                let why =
+                    "the pause record in the journal cannot be read, so provisioning stays paused".to_owned();
                 self.paused = Some(PausedBy { who: "unknown".to_owned(), why, since: 0, automatic: false });
                 self.paused = Some(parse("the pause record", text)?);
             }

@@ -219,7 +219,10 @@ impl JournalKeeper {
                 self.file = Some(file);
                 self.end_batch(true);
                 self.recorder.journal_durable(true);
-                tracing::warn!(entries = writes.len(), "the journal is being saved to disk again, in a new file");
+                tracing::warn!(
+                    entries = writes.len(),
+                    "the journal is being saved to disk again, in a new file"
+                );
             }
             Err(error) => {
                 let is_current = self.give_up_disk();

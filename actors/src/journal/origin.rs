@@ -85,7 +85,8 @@ pub(super) fn examine(
         journal.set_value(RESTORED_AT.to_owned(), Some(now_ms.to_string()));
 
         if journal.paused.is_none() {
-            let why = "the state directory was restored or copied; see docs/production.md#restore-a-backup".to_owned();
+            let why = "the state directory was restored or copied; see docs/production.md#restore-a-backup"
+                .to_owned();
             journal.pause(Some(PausedBy {
                 who: "quartermaster".to_owned(),
                 why,

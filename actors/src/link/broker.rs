@@ -216,7 +216,8 @@ impl BrokerCredentials for VaultHandle {
 
     fn login(&self, nonce: Option<Vec<u8>>) -> CredentialsFuture<Login> {
         let vault = self.clone();
-        async move { VaultHandle::login(&vault, nonce).await.map_err(failed("prepare the credentials")) }.boxed()
+        async move { VaultHandle::login(&vault, nonce).await.map_err(failed("prepare the credentials")) }
+            .boxed()
     }
 
     fn sign_request(&self, body: Zeroizing<Vec<u8>>) -> CredentialsFuture<Proof> {

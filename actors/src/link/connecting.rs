@@ -349,7 +349,9 @@ impl LinkInstance {
             Some(Arrived::Refused(refusal)) => {
                 let has_switched = self.switch_digest(connected, &refusal);
                 if has_switched {
-                    self.shared.set_state(LinkState::disconnected("the broker denies access to this instance's reply subject"));
+                    self.shared.set_state(LinkState::disconnected(
+                        "the broker denies access to this instance's reply subject",
+                    ));
                     return Err(ConnectionEnd::RepliesRefused);
                 }
                 self.note_refusal(refusal);

@@ -287,7 +287,9 @@ impl LinkInstance {
         let signing = proof.get_or_try_init(|| self.parts.credentials.sign_request(body.clone()));
         let proof = match tokio::time::timeout(SIGN_TIMEOUT, signing).await {
             Ok(signed) => signed.map_err(|error| failed(&error))?,
-            Err(_) => return Err(failed(&format_args!("signing did not finish within {}", rounded(SIGN_TIMEOUT)))),
+            Err(_) => {
+                return Err(failed(&format_args!("signing did not finish within {}", rounded(SIGN_TIMEOUT))));
+            }
         };
 
         let reply_to = format!("{}.{reply_token}", connected.reply_prefix);

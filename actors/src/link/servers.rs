@@ -268,8 +268,10 @@ pub(super) async fn candidates_with(
 
     let domain = if domain.is_empty() { resolver.own_domain().await } else { Some(domain.clone()) };
     let Some(domain) = domain else {
-        let trouble =
-            Some("the domain of this machine is unknown, so the SRV records for brokers cannot be looked up".to_owned());
+        let trouble = Some(
+            "the domain of this machine is unknown, so the SRV records for brokers cannot be looked up"
+                .to_owned(),
+        );
         return Candidates { addresses: shuffled(fallback, random), trouble };
     };
 

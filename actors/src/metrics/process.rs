@@ -36,9 +36,11 @@ type ProcessMetric = (&'static str, &'static str, fn() -> Option<f64>);
 
 const METRICS: [ProcessMetric; 7] = [
     ("process_cpu_seconds_total", "Total user and system CPU time in seconds", cpu_seconds),
-    ("process_resident_memory_bytes", "Resident memory in bytes. It levels off once all servers are known", || {
-        status_bytes("VmRSS:")
-    }),
+    (
+        "process_resident_memory_bytes",
+        "Resident memory in bytes. It levels off once all servers are known",
+        || status_bytes("VmRSS:"),
+    ),
     ("process_virtual_memory_bytes", "Virtual memory in bytes", || status_bytes("VmSize:")),
     ("process_open_fds", "Open file descriptors", open_files),
     ("process_max_fds", "Maximum number of open file descriptors", max_files),

@@ -249,7 +249,9 @@ pub enum CycleError {
     )]
     Conflict,
     /// A running server has the same name.
-    #[error("a running server has the same name; rename one of the two machines, or shut this one down with `reject`")]
+    #[error(
+        "a running server has the same name; rename one of the two machines, or shut this one down with `reject`"
+    )]
     Duplicate,
     /// The server was provisioned, but did not leave provisioning mode.
     #[error("the server is still in provisioning mode after its restart")]

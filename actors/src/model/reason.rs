@@ -270,16 +270,22 @@ impl FailureReason {
             Self::Connection => "quartermaster check --connect",
             Self::Csr => "rename the server, or change `cert_deny_list` or `allow_reserved_names`",
             Self::Signing => "quartermaster check",
-            Self::Update => "check that provisioning.jwt allows upgrades, and that `upgrades_repository` has the version",
+            Self::Update => {
+                "check that provisioning.jwt allows upgrades, and that `upgrades_repository` has the version"
+            }
             Self::Step | Self::Undo | Self::Pending => "quartermaster host {host}",
             Self::StepUnknown | Self::Journal => {
                 "check the server's provider steps manually, then run: quartermaster retry {host} --reason checked"
             }
             Self::Conflict => "rename the clone; if there is none, look for a machine that forges replies",
-            Self::Duplicate => "rename one of the two machines, or run: quartermaster reject {host} --reason duplicate",
+            Self::Duplicate => {
+                "rename one of the two machines, or run: quartermaster reject {host} --reason duplicate"
+            }
             Self::Busy => "wait for the lock to expire, or stop the other provisioner",
-            Self::Internal => "report a bug with the log, unless the instance has just lost leadership or its \
-                claim on the server",
+            Self::Internal => {
+                "report a bug with the log, unless the instance has just lost leadership or its \
+                claim on the server"
+            }
             Self::Unconfirmed => {
                 "read `journalctl -u choria-server` on the servers listed by: quartermaster hosts --state unconfirmed"
             }

@@ -324,19 +324,27 @@ impl RehearsalReason {
                 "point the old address at the broker again, or replace the server's provisioning.jwt and run: \
                  quartermaster reprovision {host} --force --reason replaced"
             }
-            Self::BrokerSilent => "start that broker, or make it reachable from this instance; renewal then \
-                continues automatically",
+            Self::BrokerSilent => {
+                "start that broker, or make it reachable from this instance; renewal then \
+                continues automatically"
+            }
             Self::LabelsUnknown => {
                 "restore the server's labels: quartermaster accept {host} --key KEY --label NAME=VALUE --reason restored"
             }
-            Self::LookupFailed => "check the inventory service; to see the error, run: quartermaster helper test \
-                --identity {host}",
-            Self::HelperFails => "correct the helper; to see the error, run: quartermaster helper test --identity {host}",
+            Self::LookupFailed => {
+                "check the inventory service; to see the error, run: quartermaster helper test \
+                --identity {host}"
+            }
+            Self::HelperFails => {
+                "correct the helper; to see the error, run: quartermaster helper test --identity {host}"
+            }
             Self::ProviderDown => {
                 "repair the provider and restart Quartermaster (after an intended schema change, only restart); to \
                  see the error, run: quartermaster check"
             }
-            Self::PutBack => "correct the cause, then run: quartermaster reprovision {host} --reason corrected",
+            Self::PutBack => {
+                "correct the cause, then run: quartermaster reprovision {host} --reason corrected"
+            }
             Self::OtherToken => {
                 "revert `token`, or add the old value as `previous_token`; or replace the server's \
                  provisioning.jwt, restart Choria on it, and run: quartermaster reprovision {host} --force \
@@ -352,8 +360,10 @@ impl RehearsalReason {
                 "correct the server's provisioning.jwt or action policy and restart Choria on it, then run: \
                  quartermaster reprovision {host} --reason corrected"
             }
-            Self::NotAdmitted => "accept the host key of the running machine; for details, run: quartermaster host \
-                {host}",
+            Self::NotAdmitted => {
+                "accept the host key of the running machine; for details, run: quartermaster host \
+                {host}"
+            }
             Self::NameRefused => {
                 "change `certificates.names`, `cert_deny_list` or `allow_reserved_names`, or allow the CA to sign \
                  this name"
@@ -362,7 +372,9 @@ impl RehearsalReason {
                 "correct the rules, their lookup table or the helper; to see the result, run: quartermaster helper \
                  test --identity {host}"
             }
-            Self::StepFails => "correct the step and restart Quartermaster, then run: quartermaster diff {host}",
+            Self::StepFails => {
+                "correct the step and restart Quartermaster, then run: quartermaster diff {host}"
+            }
             Self::WouldRefuse => {
                 "allow `reprovision` for the fleet connection in the server's action policy (with `aaasvc`, create \
                  the connection's token with `--agents choria_provision.reprovision`), then run: quartermaster \
@@ -553,7 +565,10 @@ impl Rehearsal {
     }
 
     pub(crate) fn not_yet() -> Self {
-        Self::new(Some((RehearsalReason::NotRehearsed, "no preflight check has run yet".to_owned())), Vec::new())
+        Self::new(
+            Some((RehearsalReason::NotRehearsed, "no preflight check has run yet".to_owned())),
+            Vec::new(),
+        )
     }
 
     pub fn shuts_down(&self) -> bool {

@@ -71,7 +71,10 @@ impl SitePrograms {
         for provider in &self.providers {
             if let Err(error) = provider.start().await {
                 self.has_failed.store(true, Ordering::Relaxed);
-                return Some((Reason::ProviderDown, format!("a provider step would fail: {}", error.message())));
+                return Some((
+                    Reason::ProviderDown,
+                    format!("a provider step would fail: {}", error.message()),
+                ));
             }
         }
 

@@ -85,9 +85,7 @@ impl Routes {
 
         let (reason, what) = match destination {
             Destination::Ours => return None,
-            Destination::NoAddress if was_visible => {
-                (RehearsalReason::BrokerGone, "no longer resolves")
-            }
+            Destination::NoAddress if was_visible => (RehearsalReason::BrokerGone, "no longer resolves"),
             Destination::OtherBroker if was_visible => {
                 (RehearsalReason::BrokerGone, "now leads to a broker that Quartermaster does not use")
             }

@@ -290,8 +290,10 @@ impl Rollout {
         if only_warns
             && let Some(AppliedBrake { finding, .. }) = state.applied_brake(&digest, self.records.now_ms())
         {
-            warnings.push(format!("{finding}. If the configuration had a `staging` section, this would pause \
-                provisioning"));
+            warnings.push(format!(
+                "{finding}. If the configuration had a `staging` section, this would pause \
+                provisioning"
+            ));
         }
 
         warnings.extend(self.census.incomplete_scan_warnings());
@@ -354,9 +356,11 @@ impl Rollout {
             ));
         }
         if state.records.is_full() {
-            warnings
-                .push("the limit on server records is reached, so new servers are not renewed: delete old records \
-                    with `forget`".to_owned());
+            warnings.push(
+                "the limit on server records is reached, so new servers are not renewed: delete old records \
+                    with `forget`"
+                    .to_owned(),
+            );
         }
 
         if state.records.schedule().signer_expires.is_some_and(|expires| expires <= self.records.now()) {
@@ -378,8 +382,11 @@ impl Rollout {
         let mut advice = Vec::new();
 
         if self.settings.is_partial {
-            advice.push("this instance only knows the servers that it provisioned itself; add the section `fleet`, \
-                so that instances share their server records".to_owned());
+            advice.push(
+                "this instance only knows the servers that it provisioned itself; add the section `fleet`, \
+                so that instances share their server records"
+                    .to_owned(),
+            );
         }
         if let Some(name) = state.census.ousted.first() {
             let names = counted(state.census.ousted.len(), "name", "names");

@@ -156,10 +156,12 @@ impl SettingType for WindowZone {
         let name = String::read(key, node, faults)?;
         match TimeZone::get(name.trim()) {
             Ok(zone) => Some(Self(zone)),
-            Err(_) => {
-                faults.reject(key, "the value is not a time zone", "write an IANA time zone name, such as \
-                    Europe/Berlin or UTC")
-            }
+            Err(_) => faults.reject(
+                key,
+                "the value is not a time zone",
+                "write an IANA time zone name, such as \
+                    Europe/Berlin or UTC",
+            ),
         }
     }
 

@@ -167,8 +167,7 @@ impl RuleSet {
             .chain(steps)
             .any(|template| refers_to(template, "row"))
         {
-            let help =
-                "to accept only servers that are in the inventory, make this the first rule: `{when: '${row == \
+            let help = "to accept only servers that are in the inventory, make this the first rule: `{when: '${row == \
                  null}', defer: unknown}`";
             faults.warning("lookup", "the lookup has no effect, because no rule refers to `row`", help);
         }
@@ -182,7 +181,8 @@ impl RuleSet {
         match keys.peek().map(|key| escape_bounded(key, 255)) {
             None => faults.warning("lookup.file", "the table has no rows", "add the servers"),
             Some(example) if !patterns.is_empty() && !keys.any(is_named) => {
-                let what = format!("no name in the inventory, such as {example:?}, matches the `names` of any rule");
+                let what =
+                    format!("no name in the inventory, such as {example:?}, matches the `names` of any rule");
                 faults.warning(
                     "lookup.file",
                     what,

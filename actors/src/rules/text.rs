@@ -30,7 +30,13 @@ pub(super) fn read_text(file: &Path, limit: u64, faults: &mut Faults) -> Option<
     let (text, guessed_line) = decode_text(bytes);
     if text.bytes().take(SNIFFED).any(|byte| byte == 0) {
         let what = "the file is not text in UTF-8, Windows-1252, or UTF-16 with a byte order mark";
-        faults.about_file(Severity::Error, file, None, what, "save it as UTF-8; export an Excel workbook as CSV");
+        faults.about_file(
+            Severity::Error,
+            file,
+            None,
+            what,
+            "save it as UTF-8; export an Excel workbook as CSV",
+        );
         return None;
     }
     if let Some(line) = guessed_line {

@@ -187,7 +187,8 @@ impl VaultFaults {
         let Some(signing) = self.read_private(key_setting, key, parse_key(key_setting)) else { return };
 
         let Some(public_der) = signing.rsa_public_der() else {
-            let message = "version 1 of the Choria protocol requires an RSA key, but this is an Ed25519 seed".to_owned();
+            let message = "version 1 of the Choria protocol requires an RSA key, but this is an Ed25519 seed"
+                .to_owned();
             self.refuse(key_setting, key, message);
             return;
         };
@@ -218,7 +219,8 @@ impl VaultFaults {
         if let Some(seed) = &seed
             && seed.ed25519_public().is_none()
         {
-            let message = "version 2 of the Choria protocol requires an Ed25519 seed, but this is an RSA key".to_owned();
+            let message = "version 2 of the Choria protocol requires an Ed25519 seed, but this is an RSA key"
+                .to_owned();
             self.refuse(seed_setting, seed_file, message);
         } else if let (Some(token), Some(seed)) = (&token, &seed)
             && !belongs(seed, &token.claims)
@@ -243,7 +245,11 @@ impl VaultFaults {
         if let Some(nbf) = claims.nbf
             && now < nbf
         {
-            self.warn(key, path, format!("the token is not valid yet, and will be valid in {}", duration_text(nbf - now)));
+            self.warn(
+                key,
+                path,
+                format!("the token is not valid yet, and will be valid in {}", duration_text(nbf - now)),
+            );
         }
     }
 
@@ -310,7 +316,10 @@ impl VaultFaults {
             );
             self.warn(key, path, message);
         } else if now < not_before {
-            let message = format!("the certificate is not valid yet, and will be valid in {}", duration_text(not_before - now));
+            let message = format!(
+                "the certificate is not valid yet, and will be valid in {}",
+                duration_text(not_before - now)
+            );
             self.warn(key, path, message);
         }
     }
@@ -382,7 +391,9 @@ impl VaultFaults {
         if let Some(path) = &settings.jwt_signing_token {
             let signer_issuer = files::try_read(path).and_then(|text| issuer_of_client(&text, None));
             if signer_issuer.is_some_and(|signer_issuer| signer_issuer != issuer) {
-                let message = format!("the signing token has a different issuer than the client token in choria.cfg, {effect}");
+                let message = format!(
+                    "the signing token has a different issuer than the client token in choria.cfg, {effect}"
+                );
                 self.add(severity, "jwt_signing_token", Some(path), message);
             }
             return;
@@ -404,9 +415,10 @@ impl VaultFaults {
         };
         let severity = if is_own_login { VaultSeverity::Refuse } else { severity };
 
-        let message =
-            format!("the signing key is not the issuer's key, {effect}: set `jwt_signing_token` to the chain issuer \
-                token of this key");
+        let message = format!(
+            "the signing key is not the issuer's key, {effect}: set `jwt_signing_token` to the chain issuer \
+                token of this key"
+        );
         self.add(severity, "jwt_signing_key", Some(key_file), message);
     }
 

@@ -156,13 +156,15 @@ fn explain(
         Error::UnsupportedCertVersion => {
             Some("or an intermediate certificate has X.509 version 1, which has no extensions".to_owned())
         }
-        Error::UnsupportedCriticalExtension => {
-            Some("or an intermediate certificate has an unsupported critical extension for certificate policies".to_owned())
-        }
+        Error::UnsupportedCriticalExtension => Some(
+            "or an intermediate certificate has an unsupported critical extension for certificate policies"
+                .to_owned(),
+        ),
         Error::UnsupportedSignatureAlgorithmContext(_)
-        | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => {
-            Some("or an intermediate certificate is signed with an unsupported algorithm, such as SHA-1".to_owned())
-        }
+        | Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_) => Some(
+            "or an intermediate certificate is signed with an unsupported algorithm, such as SHA-1"
+                .to_owned(),
+        ),
         Error::NameConstraintViolation => Some("has a name that its CA may not sign".to_owned()),
         other => Some(format!("has no valid chain to the CA ({other:?})")),
     };

@@ -48,7 +48,11 @@ async fn a_full_vault_rejects_requests_until_there_is_room() {
     tokio::task::yield_now().await;
     let refused = vault.provisioning_token().await.unwrap_err();
     assert!(matches!(&refused, VaultError::Unanswered(_) | VaultError::Busy { queue: 2 }), "{refused}");
-    assert!(chain(&refused).contains("too many requests are waiting for the internal component vault"), "{}", chain(&refused));
+    assert!(
+        chain(&refused).contains("too many requests are waiting for the internal component vault"),
+        "{}",
+        chain(&refused)
+    );
     drop(release);
     for work in waiting {
         work.await.unwrap().unwrap();
@@ -83,7 +87,10 @@ async fn without_randomness_nothing_is_sealed() {
 async fn requests_fail_at_once_without_a_vault() {
     let (handle, _owned) = VaultKeeper::owned(narrow(1, 8), VaultEnvironment::system());
     let error = handle.caller().await.unwrap_err();
-    assert_eq!(chain(&error), "the internal key manager did not respond: the internal component vault is not running");
+    assert_eq!(
+        chain(&error),
+        "the internal key manager did not respond: the internal component vault is not running"
+    );
 }
 
 #[actix::test]

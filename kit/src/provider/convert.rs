@@ -113,7 +113,8 @@ impl Converter {
     fn tuple(&mut self, types: &[Type], items: &[Value]) -> Value {
         if types.len() != items.len() {
             let (expected, found) = (types.len(), items.len());
-            return self.wrong(format!("expected a tuple of length {expected}, found a list of length {found}"));
+            return self
+                .wrong(format!("expected a tuple of length {expected}, found a list of length {found}"));
         }
 
         let each = types.iter().zip(items).enumerate();

@@ -198,7 +198,11 @@ fn an_undo_is_checked_against_the_schema() {
 
     for (action, attrs, warning) in [
         ("a\u{1b}b", "{}", "the returned undo action is `a\\u{1b}b`, which the schema does not declare"),
-        ("drop", "{}", "the returned undo action is `drop`, but its attributes are invalid: `id`: required, expected string"),
+        (
+            "drop",
+            "{}",
+            "the returned undo action is `drop`, but its attributes are invalid: `id`: required, expected string",
+        ),
         (
             "drop",
             r#"{"id":"x","zone":1}"#,

@@ -202,7 +202,10 @@ fn half_a_character_pair_becomes_the_replacement_character() {
 fn frames_without_an_id_are_dropped_with_their_method() {
     for (line, warning) in [
         ("{}", "a protocol message without an id was ignored (method: absent)"),
-        ("{\"method\":\"log\",\"params\":{}}", "a protocol message without an id was ignored (method: `log`)"),
+        (
+            "{\"method\":\"log\",\"params\":{}}",
+            "a protocol message without an id was ignored (method: `log`)",
+        ),
         ("{\"method\":\"x/new\"}", "a protocol message without an id was ignored (method: `x/new`)"),
         ("{\"method\":\"a\\nb\"}", "a protocol message without an id was ignored (method: `a\\nb`)"),
         (

@@ -164,7 +164,10 @@ fn a_frame_over_the_limit_is_not_made() {
         let error = encode(&call(limit + 1), &limits).unwrap_err();
         assert_eq!(
             error.to_string(),
-            format!("the protocol message was not sent, because it has {} bytes, more than the limit of {limit}", limit + 1)
+            format!(
+                "the protocol message was not sent, because it has {} bytes, more than the limit of {limit}",
+                limit + 1
+            )
         );
 
         let error = quartermaster_kit::provider::ProviderError::from(error);

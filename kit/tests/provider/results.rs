@@ -186,7 +186,10 @@ fn what_an_error_lacks_is_empty_and_another_type_is_a_bad_frame() {
     ] {
         let line = format!("{{\"id\":4,\"error\":{error}}}");
         let refused = quartermaster_kit::provider::decode(line.as_bytes(), &Limits::PROVIDER).unwrap_err();
-        assert_eq!(refused.to_string(), format!("the field `{member}` has the wrong type in the error response to call 4"));
+        assert_eq!(
+            refused.to_string(),
+            format!("the field `{member}` has the wrong type in the error response to call 4")
+        );
     }
 }
 

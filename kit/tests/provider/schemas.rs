@@ -113,12 +113,17 @@ fn only_protocol_one_is_spoken() {
         let error = ProviderError::from(Schema::from_value(&json(&document)).unwrap_err());
         assert_eq!(
             error.to_string(),
-            format!("host.unsupported_protocol: the provider uses protocol {found}, but the host application uses \"1\"")
+            format!(
+                "host.unsupported_protocol: the provider uses protocol {found}, but the host application uses \"1\""
+            )
         );
     }
 
     let none = Schema::from_value(&json(r#"{"name":"a"}"#)).unwrap_err();
-    assert_eq!(none.to_string(), "the provider uses protocol (not specified), but the host application uses \"1\"");
+    assert_eq!(
+        none.to_string(),
+        "the provider uses protocol (not specified), but the host application uses \"1\""
+    );
 }
 
 #[test]

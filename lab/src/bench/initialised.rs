@@ -58,7 +58,10 @@ impl BenchRun<'_> {
             init.output().await.map_err(|source| StageError::Start { name: "init".to_owned(), source })?;
         if !run.status.success() {
             let log = vec![String::from_utf8_lossy(&run.stderr).into_owned()];
-            return Err(StageError::Ended { how: format!("`quartermaster init` ended with {}", run.status), log });
+            return Err(StageError::Ended {
+                how: format!("`quartermaster init` ended with {}", run.status),
+                log,
+            });
         }
         let [config, choria_config, helper] =
             ["provisioner.yaml", "choria.cfg", "rules.yaml"].map(|name| dir.join("provisioner").join(name));

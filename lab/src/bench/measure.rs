@@ -377,8 +377,10 @@ impl BenchRun<'_> {
             command.args(["--fault", fault]);
         }
         let fleet = children.fleet.insert(self.start("fleet", command, true)?);
-        FleetOutput::of(fleet)
-            .ok_or_else(|| StageError::Ended { how: "the emulator has no stdout".to_owned(), log: Vec::new() })
+        FleetOutput::of(fleet).ok_or_else(|| StageError::Ended {
+            how: "the emulator has no stdout".to_owned(),
+            log: Vec::new(),
+        })
     }
 
     /// The disk space of the first instance's state, if it has any.

@@ -243,7 +243,11 @@ impl BenchRunner<'_> {
         let (machine, versions) = (MachineInfo::here(), Versions::of(&self.programs, None));
         let (dir, _temporary) = work_dir(self.args.keep.as_deref())?;
         let mut view = ProgressView::new(length.as_secs());
-        view.say(&format!("soak test: provisioning waves of {} servers for {} s", setting.servers, length.as_secs()));
+        view.say(&format!(
+            "soak test: provisioning waves of {} servers for {} s",
+            setting.servers,
+            length.as_secs()
+        ));
         let mut run =
             BenchRun { programs: &self.programs, setting: &setting, other: None, dir: &dir, view: &mut view };
         let soak = run.soak(length, machine, versions, &mut self.children).await;

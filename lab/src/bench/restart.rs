@@ -100,7 +100,8 @@ impl BenchRun<'_> {
         }
 
         let log = ["warnings", "outlook"].iter().filter_map(|field| status.get(field)).map(Value::to_string);
-        let what = "the restarted instance did not complete the preflight checks of all servers and become healthy";
+        let what =
+            "the restarted instance did not complete the preflight checks of all servers and become healthy";
         Err(StageError::TooLate { what, limit: self.setting.timeout, log: log.collect() })
     }
 

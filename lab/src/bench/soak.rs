@@ -258,7 +258,10 @@ mod tests {
             threads: rising,
             flat: false,
         };
-        assert_eq!(soak.text().lines().last(), Some("the number of file descriptors is growing, the number of threads is growing"));
+        assert_eq!(
+            soak.text().lines().last(),
+            Some("the number of file descriptors is growing, the number of threads is growing")
+        );
     }
 
     #[test]

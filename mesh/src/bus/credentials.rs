@@ -107,7 +107,8 @@ impl Credentials {
 
     /// Returns the login data, with the broker's nonce signed.
     pub(super) fn login(&self, nonce: &[u8]) -> Result<Auth, AuthError> {
-        let pair = KeyPair::from_seed(&self.seed).map_err(|_| AuthError::new("the NKey seed is not valid"))?;
+        let pair =
+            KeyPair::from_seed(&self.seed).map_err(|_| AuthError::new("the NKey seed is not valid"))?;
         let signature = pair.sign(nonce).map_err(|_| AuthError::new("could not sign the nonce"))?;
 
         let mut auth = Auth::new();

@@ -60,8 +60,12 @@ pub(crate) async fn read_current(
             Err(error) => return Err(error),
         }
 
-        tracing::debug!(component = "mesh", stream = target.stream, "a broker's replica of the stream is out \
-            of date, will read again");
+        tracing::debug!(
+            component = "mesh",
+            stream = target.stream,
+            "a broker's replica of the stream is out \
+            of date, will read again"
+        );
         sleep(RETRY_DELAY).await;
     }
     Err(ConsumerError::Unreadable)

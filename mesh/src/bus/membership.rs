@@ -198,8 +198,12 @@ impl Membership {
                     error = causes(&error),
                     "could not renew this machine's broker credentials, will retry"
                 ),
-                Err(error) => tracing::debug!(component = "join", error = causes(&error), "the broker \
-                    credentials are not renewed yet"),
+                Err(error) => tracing::debug!(
+                    component = "join",
+                    error = causes(&error),
+                    "the broker \
+                    credentials are not renewed yet"
+                ),
             }
 
             sleep(RetryDelays::NO_ANSWER.delay(attempts)).await;

@@ -285,8 +285,12 @@ impl Bus {
 
         let last_logged = std::mem::replace(&mut *self.old_broker.lock(), error.clone());
         if last_logged != error {
-            tracing::error!(component = "client", error, "the broker's version of nats-server is too old: \
-                upgrade the broker");
+            tracing::error!(
+                component = "client",
+                error,
+                "the broker's version of nats-server is too old: \
+                upgrade the broker"
+            );
         }
     }
 

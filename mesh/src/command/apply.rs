@@ -206,14 +206,15 @@ impl Proposal {
         self.operator.check_restored(&self.snapshot, &self.change, &self.planned).await?;
 
         let kept = self.kept();
-        warn(
-            kept.iter()
-                .take(MAX_KEPT)
-                .map(|one| format!("{} is not in the directory, but is kept because --prune was not given", one.name())),
-        );
+        warn(kept.iter().take(MAX_KEPT).map(|one| {
+            format!("{} is not in the directory, but is kept because --prune was not given", one.name())
+        }));
         if kept.len() > MAX_KEPT {
-            warn([format!("{} more entries are kept because --prune was not given: list them with \
-                 `quartermaster-mesh diff DIR`", kept.len() - MAX_KEPT)]);
+            warn([format!(
+                "{} more entries are kept because --prune was not given: list them with \
+                 `quartermaster-mesh diff DIR`",
+                kept.len() - MAX_KEPT
+            )]);
         }
         Ok(())
     }
@@ -410,7 +411,10 @@ pub(super) async fn apply(site_args: &SiteArgs, args: &ApplyArgs, out: &mut Out)
     operator.prepare_for(&desired.declared, &desired.archives).await?;
     let restored = operator.restore_members(&members).await?;
     if restored > 0 {
-        warn([format!("the broker had lost the records of {} of the mesh, so they were restored from members.jsonl", counted(restored, "member"))]);
+        warn([format!(
+            "the broker had lost the records of {} of the mesh, so they were restored from members.jsonl",
+            counted(restored, "member")
+        )]);
     }
 
     // The vault keeps the secrets of a changed module aside, as a batch, until the declaration names it.

@@ -130,8 +130,8 @@ fn provider_account(site: &Site, provider: &str, at: Option<String>) -> Result<A
             account: format!("provider.<node>.{provider}"),
             help: "create them with `quartermaster-mesh machine add NODE --provider MODULE`",
         }),
-        (Some(_), Some(_)) => {
-            Err(MeshError::refused(format!("the provider {provider} is on several machines: choose one with --at")))
-        }
+        (Some(_), Some(_)) => Err(MeshError::refused(format!(
+            "the provider {provider} is on several machines: choose one with --at"
+        ))),
     }
 }

@@ -281,7 +281,8 @@ fn status_text(status: &Status) -> String {
 }
 
 fn module_line(module: &ModuleStatus) -> String {
-    let files = if module.files == 0 { String::new() } else { format!(", {}", counted(module.files, "file")) };
+    let files =
+        if module.files == 0 { String::new() } else { format!(", {}", counted(module.files, "file")) };
     let wrote = suffix(", last write ", module.last_write.as_deref());
     let looked = suffix(", last check ", module.last_look.as_deref());
     format!("{}{files}{wrote}{looked}", shown(&module.state))

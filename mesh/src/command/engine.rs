@@ -157,7 +157,9 @@ fn for_people(status: &EngineStatus) -> String {
     for (path, module, how) in &status.removed {
         lines.push(format!("  {how}: {path} ({module})"));
     }
-    lines.extend(status.unreadable.iter().map(|row| format!("  unreadable row in the engine's database: {row}")));
+    lines.extend(
+        status.unreadable.iter().map(|row| format!("  unreadable row in the engine's database: {row}")),
+    );
     lines.join("\n") + "\n"
 }
 

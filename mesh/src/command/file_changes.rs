@@ -16,8 +16,11 @@ pub(super) fn describe_files(changes: &[FileChange<'_>]) -> String {
     for variants in changes.chunk_by(|one, other| one.effect.path == other.effect.path) {
         let (shown, hidden) = variants.split_at(variants.len().min(MAX_VARIANTS));
         for change in shown {
-            let diff =
-                change.effect.diff.as_deref().unwrap_or("(the content is binary, or is known only on the machines)");
+            let diff = change
+                .effect
+                .diff
+                .as_deref()
+                .unwrap_or("(the content is binary, or is known only on the machines)");
             parts.push(format!("\n{}\n{}", escaped(&heading(change)), printable(diff)));
         }
 

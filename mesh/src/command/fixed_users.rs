@@ -121,8 +121,10 @@ impl Mesh for FixedUsersMesh<'_> {
                 && let Some(needed) = similar_key(self.site_args, args).await
             {
                 let [module, node, needed, key] = [module, node, &needed, key].map(|name| escaped(name));
-                say(&format!("warning: {module} on {node} uses the config key `{needed}`, but not `{key}`; \
-                     check the spelling\n"));
+                say(&format!(
+                    "warning: {module} on {node} uses the config key `{needed}`, but not `{key}`; \
+                     check the spelling\n"
+                ));
             }
 
             // The account for values can't read plans, and may be all that this folder has.

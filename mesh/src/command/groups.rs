@@ -226,9 +226,9 @@ fn check_removal(
     let source = declared.sources(&targets, setting).next();
 
     match source {
-        Some((source, _)) if source != target => {
-            Err(MeshError::refused(format!("{target} inherits {name} from the group {source}: change the group instead")))
-        }
+        Some((source, _)) if source != target => Err(MeshError::refused(format!(
+            "{target} inherits {name} from the group {source}: change the group instead"
+        ))),
         // A removal is repeated for machines that have missed it, or that are to get their originals back.
         None if !may_repeat => Err(MeshError::refused(format!("{target} does not have {name}"))),
         _ => Ok(()),
@@ -249,16 +249,19 @@ pub(super) fn describe(done: &Declared, has_heading: bool) -> (String, Map<Strin
         let name = escaped(module);
         let id = &rollout.id;
         if rollout.state == ModuleRolloutState::Paused {
-            lines.push(format!("the rollout to {count} is paused, because it replaces a paused rollout: run \
-                 `quartermaster-mesh rollout resume {name}`\n"));
+            lines.push(format!(
+                "the rollout to {count} is paused, because it replaces a paused rollout: run \
+                 `quartermaster-mesh rollout resume {name}`\n"
+            ));
         } else if *machines > 0 || rollout.linked.is_empty() {
             lines.push(format!("rolling out to {count}, {limit} at a time: see `quartermaster-mesh rollout status {name} --id {id} --watch`\n"));
         }
         if !rollout.linked.is_empty() {
             let others = escaped(&Vec::from_iter(rollout.linked.clone()).join(", "));
-            lines
-                .push(format!("{name} notifies the same service as {others}, so these modules can only be \
-                     rolled back together\n"));
+            lines.push(format!(
+                "{name} notifies the same service as {others}, so these modules can only be \
+                     rolled back together\n"
+            ));
         }
         rollouts.push(json!({"module": module, "machines": machines, "id": id}));
     }

@@ -122,8 +122,10 @@ pub(super) async fn join(args: &JoinArgs, log: &LogArgs, out: &mut Out) -> Comma
     if args.dir.is_none() {
         let has_started = systemctl("enable") && systemctl("restart");
         if !has_started {
-            return Ok(fail("could not start the units quartermaster-engine and quartermaster-node: see \
-                 `systemctl status` for these units"));
+            return Ok(fail(
+                "could not start the units quartermaster-engine and quartermaster-node: see \
+                 `systemctl status` for these units",
+            ));
         }
     }
     Ok(Exit::Success)

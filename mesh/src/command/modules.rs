@@ -263,9 +263,10 @@ pub(super) fn check(args: &CheckModulesArgs, out: &mut Out) -> Exit {
     }
 
     match findings(args) {
-        Ok(found) if found.is_empty() => {
-            fail(&format!("{} contains neither {MODULE} nor a subdirectory with that file", args.path.display()))
-        }
+        Ok(found) if found.is_empty() => fail(&format!(
+            "{} contains neither {MODULE} nor a subdirectory with that file",
+            args.path.display()
+        )),
         Ok(mut found) => {
             if args.strict {
                 found.iter_mut().for_each(make_strict);

@@ -154,8 +154,11 @@ fn content_of<'m>(machine: &'m MachinePreview<'_>, path: &str) -> Result<&'m [u8
         let similar = hint(near(path, machine.files.keys().copied()));
         return Err(MeshError::refused(format!("no module of this machine has the file {path}{similar}")));
     };
-    file.content()
-        .ok_or_else(|| MeshError::refused(format!("{path} can only be rendered on the machine itself: the warnings give the reason")))
+    file.content().ok_or_else(|| {
+        MeshError::refused(format!(
+            "{path} can only be rendered on the machine itself: the warnings give the reason"
+        ))
+    })
 }
 
 /// Writes the files that can be filled, and returns their number. They stay inside the folder, because the
@@ -163,7 +166,10 @@ fn content_of<'m>(machine: &'m MachinePreview<'_>, path: &str) -> Result<&'m [u8
 fn write_files(machine: &MachinePreview<'_>, folder: &Path) -> Result<usize, MeshError> {
     fs::create_dir_all(folder).map_err(MeshError::write(folder))?;
     if folder.read_dir().map_err(MeshError::read(folder))?.next().is_some() {
-        return Err(MeshError::refused(format!("{} is not empty: choose another directory", folder.display())));
+        return Err(MeshError::refused(format!(
+            "{} is not empty: choose another directory",
+            folder.display()
+        )));
     }
 
     let mut count = 0;

@@ -254,10 +254,8 @@ async fn wait_for_secret_rollout(operator: &Operator, name: &str) -> Result<(), 
         return Ok(());
     }
 
-    say(
-        "waiting for the vault, which may have a new secret to roll out; to follow a known rollout without \
-         the vault, use --id\n",
-    );
+    say("waiting for the vault, which may have a new secret to roll out; to follow a known rollout without \
+         the vault, use --id\n");
     retry_during(|error| matches!(error, MeshError::NoVault) || error.is_transient(), start).await
 }
 
@@ -324,8 +322,10 @@ fn control(
         }
         (Finish(_), Running) => rollout.skips_offline = true,
         (Undo(_), Done) if !rollout.secrets.is_empty() => {
-            return Err(MeshError::refused("cannot undo the rollout, because the vault no longer has the old \
-                 value of the secret: set the old value again with `vault set`"));
+            return Err(MeshError::refused(
+                "cannot undo the rollout, because the vault no longer has the old \
+                 value of the secret: set the old value again with `vault set`",
+            ));
         }
         // `base` is the old revision, which is only kept until the module's next change.
         (Undo(_), Done) if rollout.is_superseded || module.base.is_none() => {
@@ -506,8 +506,10 @@ pub(super) async fn follow_rollouts<'a>(
             queue.push_back((module, id, Following::ToEnd));
         } else if view.unchecked.len() > allowed {
             let machines = counted(view.unchecked.len(), "machine");
-            exit =
-                fail(&format!("the change of {} is stored, but its health could not be checked on {machines}", escaped(&module)));
+            exit = fail(&format!(
+                "the change of {} is stored, but its health could not be checked on {machines}",
+                escaped(&module)
+            ));
         }
     }
     Ok(exit)

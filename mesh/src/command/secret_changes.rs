@@ -144,11 +144,15 @@ pub(super) async fn check_restored_secrets(
     if let Some(operator) = connected.and_then(|result| result.or_log("connect to the broker")) {
         match operator.check_restored_secrets(&names, is_deletion).await {
             result @ (Ok(()) | Err(MeshError::Refused(_))) => return result,
-            Err(error) => tracing::debug!(component = "mesh", %error, "could not check whether a backup was restored"),
+            Err(error) => {
+                tracing::debug!(component = "mesh", %error, "could not check whether a backup was restored")
+            }
         }
     }
 
-    warn(["could not check whether values that belong with this secret were lost when a backup was restored"]);
+    warn([
+        "could not check whether values that belong with this secret were lost when a backup was restored",
+    ]);
     Ok(())
 }
 
@@ -186,7 +190,9 @@ pub(super) async fn declare_group_secrets(operator: &Operator, names: &[&str]) -
         let side = snapshot.rollouts(module).side();
         let plan_of = |node: &String| read_plan(&snapshot.modules.get(module)?.entry(side, node, PLAN)?);
         if !group.machines.iter().filter_map(plan_of).any(|plan| secret.is_in(&plan)) {
-            warn([format!("no machine gets {name}, because no member of {target} has a module that uses this secret")]);
+            warn([format!(
+                "no machine gets {name}, because no member of {target} has a module that uses this secret"
+            )]);
         }
     }
     Ok(())

@@ -43,7 +43,10 @@ pub(super) fn describe_secret(effect: &SecretPreview) -> String {
         lines.push(format!("  changes {}", listed(&effect.files)));
     }
     if !effect.waiting.is_empty() {
-        lines.push(format!("  leaves {} without a value, so the existing files are kept there", machine_names(&effect.waiting)));
+        lines.push(format!(
+            "  leaves {} without a value, so the existing files are kept there",
+            machine_names(&effect.waiting)
+        ));
     }
     lines.iter().map(|line| escaped(line) + "\n").collect()
 }

@@ -331,7 +331,8 @@ fn why_at_once(request: &OperatorRequest, reply: &AdminReply) -> Option<&'static
         Some("the secret is a provider credential, which must match what the provider has set up")
     } else {
         let is_deletion = matches!(reply, AdminReply::Deleted(_));
-        is_deletion.then_some("no machine with a rollout policy gets another value in place of the deleted secret")
+        is_deletion
+            .then_some("no machine with a rollout policy gets another value in place of the deleted secret")
     }
 }
 

@@ -136,7 +136,9 @@ fn page_token(args: &ServeArgs, page: &TcpListener) -> Result<Option<Digest>, Me
         return if is_local {
             Ok(None)
         } else {
-            Err(MeshError::refused("--page is not a loopback address, so the web UI needs a password: add --page-token-file"))
+            Err(MeshError::refused(
+                "--page is not a loopback address, so the web UI needs a password: add --page-token-file",
+            ))
         };
     };
 

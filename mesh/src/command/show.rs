@@ -118,7 +118,10 @@ fn state_of(assigned: &AssignedModule) -> (String, String) {
         return ("failed".to_owned(), escaped(&fault));
     }
     if assigned.assignment.plan().is_none() {
-        return ("unplanned".to_owned(), "the module was assigned without a plan (module.json), so it writes no files".to_owned());
+        return (
+            "unplanned".to_owned(),
+            "the module was assigned without a plan (module.json), so it writes no files".to_owned(),
+        );
     }
     if let Some(present) = &assigned.present {
         return state_now(assigned.report.as_ref(), present);
@@ -133,7 +136,10 @@ fn state_of(assigned: &AssignedModule) -> (String, String) {
             } else {
                 report.outcome.as_str()
             };
-            (state.to_owned(), format!("the machine reports revision {}, not yet {}", report.revision, assigned.revision))
+            (
+                state.to_owned(),
+                format!("the machine reports revision {}, not yet {}", report.revision, assigned.revision),
+            )
         }
         Some(report) => (report.outcome.as_str().to_owned(), summarize(report)),
     }

@@ -311,7 +311,9 @@ pub fn vault(args: &VaultArgs, log: &LogArgs, out: &mut Out) -> Exit {
 fn from_site(args: &VaultArgs) -> Result<VaultArgs, MeshError> {
     let site_args = SiteArgs { site: args.site.clone(), servers: None };
     let broker = site_args.own_broker().map_err(|error| match error {
-        MeshError::NoOwnBroker => MeshError::refused("this mesh has no broker of its own: give the vault the broker's address with --server"),
+        MeshError::NoOwnBroker => MeshError::refused(
+            "this mesh has no broker of its own: give the vault the broker's address with --server",
+        ),
         error => error,
     })?;
 

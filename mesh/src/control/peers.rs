@@ -15,7 +15,10 @@ impl Connections {
         // `serve` takes a renewal of logins without a machine's name as a request to compare the broker with
         // its own copy of what operators have declared. Any reply will do.
         let asked = RenewRequest { node: String::new(), provider: None };
-        request::<JoinReply>(&self.mesh, key::RENEW, &asked).await.or_log("send a request to `serve`").is_some()
+        request::<JoinReply>(&self.mesh, key::RENEW, &asked)
+            .await
+            .or_log("send a request to `serve`")
+            .is_some()
     }
 
     /// Returns `None` if no vault responds with its status.

@@ -296,9 +296,7 @@ pub async fn register(
         for row in &rows {
             if let Err(newer @ SignatureError::Newer(_)) = row.serial(&public) {
                 let key = row.key.escape_debug();
-                return Err(MeshError::refused(format!(
-                    "cannot replace the registry entry {key}: {newer}"
-                )));
+                return Err(MeshError::refused(format!("cannot replace the registry entry {key}: {newer}")));
             }
         }
     }

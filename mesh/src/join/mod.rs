@@ -89,8 +89,10 @@ impl JoinSettings {
     pub fn from_invitation(token: &str) -> Result<Self, MeshError> {
         let json = Zeroizing::new(URL_SAFE_NO_PAD.decode(token.trim()).unwrap_or_default());
         let InvitationToken { mesh, invitation, signature, key } = decode(&json).map_err(|_| {
-            MeshError::refused("the invitation is incomplete or invalid: pass the whole output of \
-                 `quartermaster-mesh invite NAMES` on standard input")
+            MeshError::refused(
+                "the invitation is incomplete or invalid: pass the whole output of \
+                 `quartermaster-mesh invite NAMES` on standard input",
+            )
         })?;
 
         let node = match invitation.names.names().take(2).collect::<Vec<_>>().as_slice() {
@@ -142,10 +144,13 @@ impl ChoriaServerConfig<'_> {
     }
 
     fn required(&self, name: &str) -> Result<&str, MeshError> {
-        self.setting(name)
-            .ok_or_else(|| self.invalid(&format!("{name} is missing: add the settings that \
+        self.setting(name).ok_or_else(|| {
+            self.invalid(&format!(
+                "{name} is missing: add the settings that \
                  `quartermaster-mesh invite --choria` prints to `configuration` in the provisioner's rules \
-                 or helper response")))
+                 or helper response"
+            ))
+        })
     }
 
     /// The path in a setting, or else `default` beside the configuration file.
@@ -182,8 +187,9 @@ impl ChoriaServerConfig<'_> {
     fn certificate_identity(&self) -> Result<(String, MachineIdentity), MeshError> {
         // The file may also contain the private key, so only its certificates are passed on.
         let pem = read_text(&self.file("plugin.security.file.certificate", "ssl/certificate.pem"))?;
-        let chain = certificates(&pem)
-            .map_err(|error| self.invalid(&format!("the Choria server's certificate cannot be read: {error}")))?;
+        let chain = certificates(&pem).map_err(|error| {
+            self.invalid(&format!("the Choria server's certificate cannot be read: {error}"))
+        })?;
         let certificate: String = chain.iter().map(|der| armour(der)).collect();
         let key = read_text(&self.file("plugin.security.file.key", "ssl/private.pem"))?;
 
@@ -238,8 +244,10 @@ pub async fn join(settings: &JoinSettings, dir: &Path, timeout: Duration) -> Res
             Ok(JoinReply::Removed) => {
                 // The keys of a removed machine are revoked.
                 write_private(dir, MACHINE_KEY, &SigningNkey::generate().text())?;
-                MeshError::refused(format!("{node} was removed from the mesh; the next attempt to join uses \
-                     new keys, which an operator must accept"))
+                MeshError::refused(format!(
+                    "{node} was removed from the mesh; the next attempt to join uses \
+                     new keys, which an operator must accept"
+                ))
             }
             Ok(JoinReply::Pending) => MeshError::refused(format!(
                 "{node} has joined with other keys before: an operator must run `quartermaster-mesh accept {node} --key {}`",

@@ -105,7 +105,10 @@ fn check_invitation(
     let Invitation { names, expires, .. } = invitation;
 
     let is_ours = verify(Some(signature), pins, purpose::INVITE, &encode(invitation)).is_ok();
-    ensure(is_ours, "the invitation is not signed by this mesh: create another with `quartermaster-mesh invite NAMES`")?;
+    ensure(
+        is_ours,
+        "the invitation is not signed by this mesh: create another with `quartermaster-mesh invite NAMES`",
+    )?;
 
     let reason = "the invitation has expired: create another with `quartermaster-mesh invite NAMES`";
     ensure(now.seconds() < *expires, reason)?;
@@ -121,8 +124,11 @@ impl JoinTrust {
         let JoinRequest { keys, proof, .. } = request;
         let reason = "the machine's name may only contain letters, digits, `.`, `-` and `_`";
         ensure(is_host_name(&keys.node), reason)?;
-        ensure(pins.contains(&keys.mesh), "the pinned public key belongs to another mesh: create a new \
-             invitation, or correct plugin.mesh.pin")?;
+        ensure(
+            pins.contains(&keys.mesh),
+            "the pinned public key belongs to another mesh: create a new \
+             invitation, or correct plugin.mesh.pin",
+        )?;
 
         let text = encode(keys);
         let signature = hex::decode(&proof.signature).unwrap_or_default();
@@ -160,7 +166,10 @@ impl JoinTrust {
 
         let chain: Vec<_> = certificates(pem).collect();
         let (first, intermediates) = chain.split_first().ok_or("the certificate is not in PEM format")?;
-        ensure(common_name(first).as_deref() == Some(node), "the certificate's common name differs from the machine's name")?;
+        ensure(
+            common_name(first).as_deref() == Some(node),
+            "the certificate's common name differs from the machine's name",
+        )?;
 
         let invalid = |error| format!("the certificate is not valid: {error}");
         let certificate = webpki::EndEntityCert::try_from(first).map_err(invalid)?;
@@ -182,11 +191,15 @@ impl JoinTrust {
     /// Verifies a server's token and returns the public key in it.
     fn token_key(&self, jwt: &str, node: &str, now: WallClock) -> Result<Vec<u8>, String> {
         let mut reason = "the mesh trusts no issuer, so machines cannot join with a Choria token: run \
-             `quartermaster-mesh init --issuer KEY`".to_owned();
+             `quartermaster-mesh init --issuer KEY`"
+            .to_owned();
         for issuer in &self.issuers {
             match VerifyKey::from_text(issuer).and_then(|key| verify_server(jwt, &key, now)) {
                 Ok(claims) => {
-                    ensure(claims.identity == node, "the identity in the Choria token differs from the machine's name")?;
+                    ensure(
+                        claims.identity == node,
+                        "the identity in the Choria token differs from the machine's name",
+                    )?;
                     let public_key = claims.standard.public_key.unwrap_or_default();
                     return Ok(hex::decode(public_key).unwrap_or_default());
                 }

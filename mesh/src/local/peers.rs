@@ -71,7 +71,10 @@ pub(crate) async fn serve<F: Future<Output = ()>>(
     let begin = |stream: UnixStream| match stream.peer_cred() {
         Ok(peer) if is_allowed(peer.uid()) => Some(handle(stream)),
         Ok(peer) => {
-            tracing::warn!(uid = peer.uid(), "closed a socket connection from a user who is not allowed to connect");
+            tracing::warn!(
+                uid = peer.uid(),
+                "closed a socket connection from a user who is not allowed to connect"
+            );
             None
         }
         Err(error) => {

@@ -278,7 +278,10 @@ async fn checked_plan(
 pub(crate) fn check_names(node: &str, module: &str) -> Result<(), FieldError> {
     for (what, name) in [("the machine's name", node), ("the module's name", module)] {
         if !is_name(name) {
-            return Err(FieldError::new(what, "must be 1 to 255 bytes long, without `/` or control characters"));
+            return Err(FieldError::new(
+                what,
+                "must be 1 to 255 bytes long, without `/` or control characters",
+            ));
         }
     }
     Ok(())

@@ -190,8 +190,9 @@ impl Operator {
 
             if !module.unstaged.is_empty() {
                 let names = machine_names(&Vec::from_iter(module.unstaged));
-                done.warnings
-                    .push(format!("the module {name} is added or removed at once, without a rollout, on {names}"));
+                done.warnings.push(format!(
+                    "the module {name} is added or removed at once, without a rollout, on {names}"
+                ));
             }
 
             if module.is_started

@@ -272,7 +272,9 @@ async fn member_to_remove(state: &Bus, node: &str) -> Result<Option<(MeshMember,
 /// the keys of somebody else.
 fn check_record(node: &str, member: &MeshMember) -> Result<(), MeshError> {
     if member.node() != node || !member.request.has_its_keys() {
-        return Err(MeshError::refused(format!("the membership record of {node} was modified on the broker")));
+        return Err(MeshError::refused(format!(
+            "the membership record of {node} was modified on the broker"
+        )));
     }
     Ok(())
 }

@@ -69,8 +69,12 @@ impl Operator {
             unreadable => unreadable,
         };
         if let Err(error) = opened {
-            tracing::warn!(component = "mesh", error = causes(&error), "the mesh's declared state cannot be \
-                read; continuing, because a revocation does not need it");
+            tracing::warn!(
+                component = "mesh",
+                error = causes(&error),
+                "the mesh's declared state cannot be \
+                read; continuing, because a revocation does not need it"
+            );
         }
         Ok(operator)
     }

@@ -116,9 +116,15 @@ pub async fn reports(bus: &Bus, selection: &Selection) -> Result<Vec<Report>, Me
 /// Returns the needs, sorted by node, module, kind and name.
 pub async fn needs(bus: &Bus, selection: &Selection) -> Result<Vec<Need>, MeshError> {
     let found = read_entries(bus, key::NEEDS, &selection.keys()).await?;
-    let mut found: Vec<Need> =
-        found.into_iter().filter_map(|row| Need::read(&row.value?).or_log("read a value that a module \
-            needs")).collect();
+    let mut found: Vec<Need> = found
+        .into_iter()
+        .filter_map(|row| {
+            Need::read(&row.value?).or_log(
+                "read a value that a module \
+            needs",
+            )
+        })
+        .collect();
 
     found.retain(|need| selection.takes(&need.node, &need.module));
     found.sort_by_cached_key(|need| [&need.node, &need.module, &need.kind, &need.name].map(Clone::clone));

@@ -179,7 +179,9 @@ fn assigned(
         }
         // This name includes a machine or a group, which is refused whatever the plan says. Machines must
         // request the shared name, and the vault chooses the machine's or group's value.
-        SecretName::Own { .. } => Err(format!("{name} must be requested without a machine or group in its name")),
+        SecretName::Own { .. } => {
+            Err(format!("{name} must be requested without a machine or group in its name"))
+        }
         SecretName::Provision(binding) => consumer_access(assignments, node, name, binding),
         SecretName::Pair(binding) => provider_access(assignments, node, name, binding),
     }
@@ -220,8 +222,10 @@ fn provider_access(
 
     let Some(entry) = assignments.binding(binding).filter(|entry| uses_provider_on(entry, node)) else {
         let Binding { node: consumer, module, provider, .. } = binding;
-        return Err(format!("the plan of {consumer}.{module} does not request this credential from {provider} \
-            on {node}"));
+        return Err(format!(
+            "the plan of {consumer}.{module} does not request this credential from {provider} \
+            on {node}"
+        ));
     };
     if entry.credential == Credential::None {
         return Err(format!("{name} has no credential"));
@@ -265,7 +269,10 @@ pub(crate) fn may_put(
             Err(format!("{}.{} uses the provider {module} on another machine", binding.node, binding.module))
         }
         Some(entry) if entry.credential == Credential::Issued => Ok(what),
-        _ => Err(format!("{}.{} does not request an issued credential from {module}", binding.node, binding.module)),
+        _ => Err(format!(
+            "{}.{} does not request an issued credential from {module}",
+            binding.node, binding.module
+        )),
     }
 }
 
@@ -328,7 +335,9 @@ fn assigned_requests(assignments: &AssignmentIndex, stored: &SecretName) -> Vec<
 
 /// An invalid line in the rules.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("line {line} of the vault's access rules must consist of `deny` or `allow`, an account and a secret name")]
+#[error(
+    "line {line} of the vault's access rules must consist of `deny` or `allow`, an account and a secret name"
+)]
 pub struct RulesError {
     /// Starts at 1.
     pub line: usize,

@@ -103,7 +103,11 @@ fn the_other_half_goes_to_every_machine_of_the_provider_that_is_bound() {
     check_may(&provisioner("db1"), one, Ok(&[one]));
     check_may(&provisioner("db2"), one, Ok(&[one]));
     check_may(&provisioner("db1"), two, Ok(&[two]));
-    check_may(&provisioner("db2"), two, Err("the plan of web2.forge does not request this credential from postgres on db2"));
+    check_may(
+        &provisioner("db2"),
+        two,
+        Err("the plan of web2.forge does not request this credential from postgres on db2"),
+    );
     check_may(&provisioner("web1"), one, Err("postgres is not assigned to web1"));
     check_may(&provisioner("db1"), "pair/hub/read/web1/forge", Ok(&["pair/hub/read/web1/forge"]));
     check_may(&provisioner("db1"), "pair/dns/dns/web1/forge", Err("has no credential"));

@@ -121,8 +121,12 @@ impl Observation {
                 .with(HealthCause::Job);
         }
         if self.is_busy {
-            return Verdict::Pending("the engine is restarting or reloading the module's services, or running \
-                its commands".to_owned()).into();
+            return Verdict::Pending(
+                "the engine is restarting or reloading the module's services, or running \
+                its commands"
+                    .to_owned(),
+            )
+            .into();
         }
 
         let check = self.check_error.clone().map(|error| Verdict::CheckFailed(error).into());
@@ -271,9 +275,9 @@ impl ChangeHealth {
 
         for (module, relation, facts) in affected {
             let found = match relation {
-                Relation::Collector => {
-                    facts.as_collector().blaming(&format!("{module}, which collects an item from this module"))
-                }
+                Relation::Collector => facts
+                    .as_collector()
+                    .blaming(&format!("{module}, which collects an item from this module")),
                 Relation::SharedProgram => facts.as_neighbour().blaming(module),
             };
             worst = worst.worse(found);

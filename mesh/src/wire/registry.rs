@@ -151,8 +151,13 @@ impl RegistryEntry {
     /// kind. Entries with another key pattern are refused, because the patterns are fixed and such an entry
     /// would be misinterpreted.
     pub fn read(key: &str, value: &[u8]) -> Result<Self, FieldError> {
-        let kind = Kind::from_name(key).ok_or_else(|| FieldError::new("", "the entry's key is not a known \
-            kind of value"))?;
+        let kind = Kind::from_name(key).ok_or_else(|| {
+            FieldError::new(
+                "",
+                "the entry's key is not a known \
+            kind of value",
+            )
+        })?;
         let mut fields = Fields::read(value, &Limits::EVENT)?;
         if fields.needed("kind")? != kind.name() {
             return Err(fields.fault("kind", "does not match the entry's key"));
@@ -305,7 +310,11 @@ mod tests {
         let other = r#"{"kind":"config","owner":"x","source":{"bucket":"other","key":"<node>.<module>.<key>","new":1}}"#;
         let entry = RegistryEntry::read("config", other.as_bytes()).unwrap();
         assert_eq!(entry.bucket("").as_deref(), Some("other"));
-        check("config", &other.replace("<key>", "<name>"), "source.key: is not the key pattern for this kind of value");
+        check(
+            "config",
+            &other.replace("<key>", "<name>"),
+            "source.key: is not the key pattern for this kind of value",
+        );
         check("config", &other.replace("other", "a.b"), "source.bucket: is not a valid bucket name");
         check("dir", other, "kind: does not match the entry's key");
         check("foo", other, "the entry's key is not a known kind of value");

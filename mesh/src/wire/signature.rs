@@ -37,7 +37,9 @@ pub enum SignatureError {
     #[error("its signature is not valid")]
     Mismatch,
     /// The signature is valid for a trusted key, the subject and the body, but has no serial number.
-    #[error("it is signed in the format of an earlier release: run `quartermaster-mesh init` to sign it again")]
+    #[error(
+        "it is signed in the format of an earlier release: run `quartermaster-mesh init` to sign it again"
+    )]
     Outdated,
     #[error("its signature has version {0}, which needs a newer version of quartermaster-mesh")]
     Newer(u32),

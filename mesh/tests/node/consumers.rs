@@ -150,7 +150,11 @@ async fn t38_a_list_of_consumers_is_private_owned_and_of_a_provider() {
             module("seed", json!({"owner-at-runtime": "seed", "mode": "0600"})).provides("postgres"),
             "must be `owned`",
         ),
-        ("stranger", module("stranger", json!({"mode": "0600"})), "the module's plan does not list this service in `provides`"),
+        (
+            "stranger",
+            module("stranger", json!({"mode": "0600"})),
+            "the module's plan does not list this service in `provides`",
+        ),
     ] {
         site.assign(&module).await;
         let said = site.is("web1", name, "failed").await;

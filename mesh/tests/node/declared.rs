@@ -78,7 +78,10 @@ async fn faults_in_the_folder_are_named_and_change_nothing() {
     );
     team.write_app("site", "${config:title} ${secret:key}", Value::Null);
     let warnings = team.run("diff site").await.err;
-    assert!(warnings.contains("titel") && warnings.contains("the vault has no secret own/app/key"), "{warnings}");
+    assert!(
+        warnings.contains("titel") && warnings.contains("the vault has no secret own/app/key"),
+        "{warnings}"
+    );
 }
 
 #[tokio::test]

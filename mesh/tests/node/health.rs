@@ -297,7 +297,8 @@ async fn item_is_unchecked_while_its_collector_waits() {
 
     // A value of the changed module itself may still be set by the next command.
     mesh.0.ok("config unset web1 firewall word --wait").await;
-    let said = "web1 is unchecked: firewall, which collects an item from this module: it waits for config word";
+    let said =
+        "web1 is unchecked: firewall, which collects an item from this module: it waits for config word";
     mesh.0.fails("config set web1 app word two --wait", said).await;
     mesh.0.fails("config set web1 app word three --now --wait", "web1 firewall: waiting").await;
 }

@@ -50,7 +50,10 @@ async fn a_second_key_waits_and_replaces_the_first_when_it_is_accepted() {
     let join = format!("join --dir new --timeout 0 < {token}");
     fleet.fails(&join, "an operator must run").await;
     fleet
-        .fails(&format!("accept web1 --key {}", fleet.broker().controller.public()), "no matching join request")
+        .fails(
+            &format!("accept web1 --key {}", fleet.broker().controller.public()),
+            "no matching join request",
+        )
         .await;
     assert!(fleet.login("web1", "old").await.is_ok());
     fleet.run("accept web1").await;

@@ -177,14 +177,25 @@ async fn c44_a_mistyped_name_is_told_with_what_is_like_it_and_an_empty_value_is_
     let bound = module("bound", "${bound:postgers:host}").requires(entry);
     check("bound", bound, "the module's plan does not list this provision; did you mean `postgres`?").await;
     let collected = module("collected", "${shell:zsh}").collects("shell:Zsh", "#");
-    check("collected", collected, "the module's plan does not list this collection; did you mean `shell:Zsh`?").await;
+    check(
+        "collected",
+        collected,
+        "the module's plan does not list this collection; did you mean `shell:Zsh`?",
+    )
+    .await;
     // Setting a value that nobody needs prints a warning if a similar one is needed.
     eventually_equals(4, || async { site.needs("web1", "forge").await.len() }).await;
     let set = site.mesh(&["config", "set", "web1", "forge", "titell", "x"]);
     let said = String::from_utf8_lossy(&set.stderr).into_owned();
     let missing = ["config Title", "config titel", "port htpp"]
         .map(|value| format!("warning: {value} is not set, so the module forge is not applied on web1\n"));
-    assert_eq!(said, format!("warning: forge on web1 uses the config key `titel`, but not `titell`; check the spelling\n{}", missing.concat()));
+    assert_eq!(
+        said,
+        format!(
+            "warning: forge on web1 uses the config key `titel`, but not `titell`; check the spelling\n{}",
+            missing.concat()
+        )
+    );
     let shown = site.mesh(&["show", "web1", "Forge"]);
     let said = String::from_utf8_lossy(&shown.stderr).into_owned();
     assert_eq!(

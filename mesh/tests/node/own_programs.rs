@@ -84,7 +84,12 @@ async fn helper_deposits_a_credential() {
 
     assert!(deposit("web1/app").await["refused"].as_str().unwrap().contains("vault register"));
     team.ok(&format!("vault register provider.db1.db {}", signer.public_key())).await;
-    assert!(deposit("web2/app").await["refused"].as_str().unwrap().contains("does not request an issued credential"));
+    assert!(
+        deposit("web2/app").await["refused"]
+            .as_str()
+            .unwrap()
+            .contains("does not request an issued credential")
+    );
     assert!(deposit("web1/app").await["version"].is_u64());
 
     team.ok(r#"bind web1 app postgres {"state":"bound","as":"app","user":"app","values":{}}"#).await;

@@ -106,7 +106,11 @@ async fn t25_a_restored_vault_does_not_bring_old_secrets_back() {
     site.web1_mut().restart_client();
     site.says("web1", "forge", "waiting secret pw outdated").await;
     assert_eq!(site.web1().read("a").unwrap(), "t25-second");
-    assert!(site.web1().log().contains("the vault withholds a secret, or sent a version older than the one in use"));
+    assert!(
+        site.web1()
+            .log()
+            .contains("the vault withholds a secret, or sent a version older than the one in use")
+    );
     site.store("own/forge/pw", b"t25-third");
     for machine in &site.machines {
         machine.holds("a", "t25-third").await;

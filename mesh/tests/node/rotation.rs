@@ -166,7 +166,10 @@ async fn t26_a_secret_with_a_path_is_a_private_file_of_its_bytes() {
         assert_eq!(mode & 0o7777, 0o600, "{file}");
     }
     let said = site.is("web1", "open", "failed").await;
-    assert!(said.ends_with("secrets[0].mode: allows other users to read a file that contains a secret"), "{said}");
+    assert!(
+        said.ends_with("secrets[0].mode: allows other users to read a file that contains a secret"),
+        "{said}"
+    );
     let report = site.report("web1", "forge").await.unwrap();
     let digest = report["files"][1]["digest"].as_str().unwrap().to_owned();
     let plain: BTreeSet<String> =

@@ -37,7 +37,8 @@ async fn denied_secret_fails() {
     team.kill("serve");
     team.write("rules", "deny provisioner.web* own/app/*\n");
     team.start("vault", "vault --rules rules");
-    all_show(&team, Some("failed"), "a vault access rule denies provisioner.web1 access to own/app/key").await;
+    all_show(&team, Some("failed"), "a vault access rule denies provisioner.web1 access to own/app/key")
+        .await;
     team.fails("apply site --wait --timeout 1s", "a vault access rule denies").await;
     team.fails("vault set own/app/key --wait < denied", "a vault access rule denies").await;
     assert_eq!(machines.files(), ["old"]);
@@ -67,7 +68,8 @@ async fn large_item_fails_slow() {
     Fleet::until(vec!["applied".to_owned()], async || team.states().await).await;
 
     team.write("large", "x".repeat(6_000));
-    team.fails("config set web1 app title --file large --wait", "web1 app: failed: item c: the entry has").await;
+    team.fails("config set web1 app title --file large --wait", "web1 app: failed: item c: the entry has")
+        .await;
     all_show(&team, Some("failed"), "the broker accepts at most").await;
 
     team.ok("config set web1 app title smaller --wait").await;
@@ -170,7 +172,10 @@ async fn offline_machines_are_skipped_and_unconfirmed_slow() {
 
     team.ok("rollout undo app").await;
     team.fails("rollout status app --watch", "rolled-back; 1 restored, 1 unconfirmed").await;
-    assert_eq!(team.json("rollout status app").await["unconfirmed"], json!({"web2": "the machine does not respond"}));
+    assert_eq!(
+        team.json("rollout status app").await["unconfirmed"],
+        json!({"web2": "the machine does not respond"})
+    );
 
     drop(web1);
     team.write_site("web[1-2]", "third");
@@ -206,6 +211,10 @@ async fn wait_covers_secrets_beside_rollout() {
     team.wait_for(Ready::Vault).await;
 
     team.write("word", "new");
-    team.fails("vault set --file own/app/key=word --file own/plain/key=word --wait", "a vault access rule denies").await;
+    team.fails(
+        "vault set --file own/app/key=word --file own/plain/key=word --wait",
+        "a vault access rule denies",
+    )
+    .await;
     assert_eq!(machines.files(), ["new"]);
 }

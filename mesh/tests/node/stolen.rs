@@ -127,7 +127,8 @@ async fn the_keys_of_the_service_open_neither_the_vault_nor_the_groups() {
     let invited = async |node: &str| {
         JoinSettings::from_invitation(&fleet.run(&format!("invite {node}")).await).unwrap()
     };
-    is_refused(invited("web1").await.request(&keys).unwrap(), "previously registered with a different key").await;
+    is_refused(invited("web1").await.request(&keys).unwrap(), "previously registered with a different key")
+        .await;
 
     // It has seen an invitation in a request, but not its private key.
     let mut web2 = invited("web2").await;

@@ -126,7 +126,9 @@ impl Team {
         let log = File::create(self.root.join("vault.log")).unwrap();
         self.programs.push(KillOnDrop(self.command("vault").stderr(log).spawn().unwrap()));
 
-        eventually_blocking("the vault takes over", || self.read("vault.log").contains("has become the active vault"));
+        eventually_blocking("the vault takes over", || {
+            self.read("vault.log").contains("has become the active vault")
+        });
         eventually_blocking("the vault responds", || {
             self.command("vault list").output().unwrap().status.success()
         });
@@ -352,7 +354,8 @@ fn restore_is_remembered() {
     let status = |team: &Team| String::from_utf8(team.command("status").output().unwrap().stdout).unwrap();
     eventually_blocking("the status has both problems", || {
         let status = status(&team);
-        status.contains("the vault withholds secrets") && status.contains("a restored backup lacks newer secrets")
+        status.contains("the vault withholds secrets")
+            && status.contains("a restored backup lacks newer secrets")
     });
 
     // Setting only the secret would give the new machine the newer secret with the value from the backup.
@@ -361,7 +364,10 @@ fn restore_is_remembered() {
         let mut set = team.command("vault set own/app/password");
         let set = set.stdin(File::open(team.root.join("secret")).unwrap()).output().unwrap();
         let text = format!("{set:?}");
-        assert!(!set.status.success() && text.contains("a restore from a backup has lost the newer values"), "{text}");
+        assert!(
+            !set.status.success() && text.contains("a restore from a backup has lost the newer values"),
+            "{text}"
+        );
         text
     };
 

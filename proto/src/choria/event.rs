@@ -254,7 +254,8 @@ mod tests {
         for field in ["id", "identity", "component", "timestamp"] {
             let text = whole.replace(&format!("\"{field}\":"), "\"x\":");
             assert!(
-                fault(&text).starts_with(&format!("cannot decode the lifecycle event: missing field `{field}`")),
+                fault(&text)
+                    .starts_with(&format!("cannot decode the lifecycle event: missing field `{field}`")),
                 "{text}"
             );
         }

@@ -203,9 +203,10 @@ pub fn dry_run_json(input: &HelperInput) -> Vec<u8> {
 /// Why a provider with this schema can't be told that a run is dry: it only gets the attributes that it declares.
 pub fn dry_run_obstacle(schema: &Schema) -> Option<&'static str> {
     let has_sign = schema.actions.get(PROVISION).is_some_and(|action| action.attrs.contains_key(DRY_RUN));
-    (!has_sign)
-        .then_some("the helper cannot be used for dry runs, because its schema does not declare the attribute \
-            `dry_run`")
+    (!has_sign).then_some(
+        "the helper cannot be used for dry runs, because its schema does not declare the attribute \
+            `dry_run`",
+    )
 }
 
 /// The memory that the values of one server may take while steps or rules use them, in bytes.
@@ -233,7 +234,9 @@ pub fn schema_problems(schema: &Schema, features: Features) -> Vec<String> {
     let Some(action) = schema.actions.get(PROVISION) else {
         let known: Vec<&str> = schema.actions.keys().map(String::as_str).take(20).collect();
         let known = if known.is_empty() { "none".to_owned() } else { known.join(", ") };
-        return vec![format!("its schema does not declare the action `{PROVISION}`; declared actions: {known}")];
+        return vec![format!(
+            "its schema does not declare the action `{PROVISION}`; declared actions: {known}"
+        )];
     };
 
     let mut problems = missing(action, &HelperInput::example(features).members(&Limits::PROVIDER));

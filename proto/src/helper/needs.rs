@@ -315,13 +315,16 @@ impl<'a> Judge<'a> {
     fn keeps_its_name(&mut self) {
         let own = self.server.identity.as_str();
         let Some(other) = self.setting("identity").filter(|name| *name != own) else { return };
-        let text = format!("`configuration[\"identity\"]` is {:?}, but the server's identity is {own:?}", shown(other));
+        let text = format!(
+            "`configuration[\"identity\"]` is {:?}, but the server's identity is {own:?}",
+            shown(other)
+        );
 
         if self.server.token_folder.is_some() {
-            self.found
-                .errors
-                .push(format!("{text}: the token would not match the configured identity, so the broker would \
-                    refuse the server"));
+            self.found.errors.push(format!(
+                "{text}: the token would not match the configured identity, so the broker would \
+                    refuse the server"
+            ));
         } else {
             self.doubt(text);
         }
@@ -383,7 +386,9 @@ impl<'a> Judge<'a> {
         let has_signer = self.setting("plugin.choria.security.request_signer.url").is_some()
             || self.is_on("plugin.choria.security.request_signer.service");
         if self.is_on(CLIENT_ANONYMOUS) && (provider == Some("choria") || !has_signer) {
-            self.unfit(format!("`{CLIENT_ANONYMOUS}` is a client setting that makes the server exit: remove it"));
+            self.unfit(format!(
+                "`{CLIENT_ANONYMOUS}` is a client setting that makes the server exit: remove it"
+            ));
         }
 
         // Without a certificate from us, it must already have one. The default provider is `puppet`.
@@ -398,15 +403,20 @@ impl<'a> Judge<'a> {
             Some("file") => self.certificate_files(),
             Some("puppet") | None if has_own_files && self.network.trust == NetworkTrust::Unknown => {}
             Some("puppet") | None if has_own_files => {
-                self.doubt(format!("the server needs an existing Puppet certificate, because `{PROVIDER}` is \
-                    neither `file` nor `choria`"));
+                self.doubt(format!(
+                    "the server needs an existing Puppet certificate, because `{PROVIDER}` is \
+                    neither `file` nor `choria`"
+                ));
             }
             Some("puppet") | None => {
                 self.unfit(format!("set `{PROVIDER}` to `file`, or the server looks for Puppet's certificate instead of its new one"));
             }
             Some("pkcs11" | "certmanager") => {}
             Some(other) => {
-                self.unfit(format!("`{PROVIDER}` is `{}`, which is not a Choria security provider", shown(other)));
+                self.unfit(format!(
+                    "`{PROVIDER}` is `{}`, which is not a Choria security provider",
+                    shown(other)
+                ));
             }
         }
 
@@ -415,8 +425,9 @@ impl<'a> Judge<'a> {
 
     fn token(&mut self) {
         let Some(folder) = self.server.token_folder else {
-            return self
-                .unfit("the security provider `choria` needs a token, but `features.ed25519` is off".to_owned());
+            return self.unfit(
+                "the security provider `choria` needs a token, but `features.ed25519` is off".to_owned(),
+            );
         };
 
         for (key, name) in [("token_file", "server.jwt"), ("seed_file", "server.seed")] {
@@ -432,12 +443,16 @@ impl<'a> Judge<'a> {
 
         let other = OTHER_TOKENS.into_iter().find(|key| self.setting(key).is_some());
         if let Some(key) = other.or(Some(SERVER_ANONYMOUS).filter(|key| self.is_on(key))) {
-            self.unfit(format!("remove `{key}`: the server exits if it is used with the security provider `choria`"));
+            self.unfit(format!(
+                "remove `{key}`: the server exits if it is used with the security provider `choria`"
+            ));
         }
 
         match (self.setting(ISSUERS), self.setting(SIGNERS)) {
             (None, None) => {
-                self.unfit(format!("the server exits unless `{ISSUERS}` and the issuer's public key are set"));
+                self.unfit(format!(
+                    "the server exits unless `{ISSUERS}` and the issuer's public key are set"
+                ));
             }
             (Some(_), Some(_)) => {
                 self.unfit(format!("the server exits if both `{ISSUERS}` and `{SIGNERS}` are set"));

@@ -53,7 +53,8 @@ impl AsyncProvider for Files {
     fn configure(&self, config: &Members) -> Result<(), ProviderError> {
         let root = PathBuf::from(text(config, "root"));
         if !root.is_absolute() || !root.is_dir() {
-            let message = format!("`root`: {} is not the absolute path of an existing directory", root.display());
+            let message =
+                format!("`root`: {} is not the absolute path of an existing directory", root.display());
             return Err(ProviderError::new(ErrorCode::ConfigureFailed, message));
         }
 
@@ -233,7 +234,11 @@ impl FileLocation {
         for component in Path::new(path).components() {
             match component.as_os_str().to_str().filter(|_| matches!(component, Component::Normal(_))) {
                 Some(name) => names.push(name),
-                None => return Err(refused(format!("`path`: {path:?} must be a relative path inside `root`, without `..`"))),
+                None => {
+                    return Err(refused(format!(
+                        "`path`: {path:?} must be a relative path inside `root`, without `..`"
+                    )));
+                }
             }
         }
 

@@ -36,9 +36,8 @@ pub(super) fn switch_to_boolean(process: &Connection, call: &ProviderCall, error
         return true;
     }
 
-    error
-        .error
-        .message
-        .push_str("; if the provider cannot parse the field `undo`, set `compat.undo` to `boolean` or `never`");
+    error.error.message.push_str(
+        "; if the provider cannot parse the field `undo`, set `compat.undo` to `boolean` or `never`",
+    );
     false
 }

@@ -253,7 +253,11 @@ impl Connection {
     /// Lets the process finish its open calls and shut down. An idle one ends before its replacement starts.
     pub fn outdate(&self) {
         let is_idle = self.status().open == 0;
-        self.leave_ready(if is_idle { Phase::Ending } else { Phase::Retired("the provider is being reloaded".to_owned()) });
+        self.leave_ready(if is_idle {
+            Phase::Ending
+        } else {
+            Phase::Retired("the provider is being reloaded".to_owned())
+        });
         self.change(|status| status.is_outdated = true);
     }
 
@@ -427,7 +431,10 @@ impl Connection {
         let decoded = match decode(line, &settings.limits()) {
             Ok(decoded) => decoded,
             Err(error) if error.is_stray() && logs_stray => {
-                let what = format!("wrote a line to standard output that is not a protocol message: {}", self.parts.masks.excerpt(line));
+                let what = format!(
+                    "wrote a line to standard output that is not a protocol message: {}",
+                    self.parts.masks.excerpt(line)
+                );
                 self.parts.report(ProviderEvent::BadFrame(self.number));
                 self.parts.report(ProviderEvent::Warning(self.number, what));
                 return Ok(());

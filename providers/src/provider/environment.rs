@@ -94,9 +94,10 @@ pub fn check_variables(key: &str, names: &[String], faults: &mut Faults) {
             let help = "use a name such as TZ, a prefix such as SITE_*, or * for all variables";
             faults.error(&key, format!("{name:?} is not a valid variable name"), help);
         } else if is_listed(name.as_ref(), &WITHHELD_VARIABLES) {
-            let what =
-                format!("{name} may contain the provisioner's own credentials, which are never passed to child \
-                    processes");
+            let what = format!(
+                "{name} may contain the provisioner's own credentials, which are never passed to child \
+                    processes"
+            );
             faults.error(&key, what, "remove the variable from the list, and use separate credentials");
         }
     }

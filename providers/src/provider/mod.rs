@@ -212,14 +212,20 @@ impl ProviderHandle {
     }
 
     fn not_running(&self) -> CallError {
-        let message = format!("provider `{}` is temporarily unavailable, because the internal component that \
-            runs it is down", self.name());
+        let message = format!(
+            "provider `{}` is temporarily unavailable, because the internal component that \
+            runs it is down",
+            self.name()
+        );
         CallError::host(CallOutcome::NotSent, HostCode::Closed, message)
     }
 
     fn lost(&self, outcome: CallOutcome) -> CallError {
-        let message = format!("provider `{}`: the internal component that runs the provider failed during the \
-            call", self.name());
+        let message = format!(
+            "provider `{}`: the internal component that runs the provider failed during the \
+            call",
+            self.name()
+        );
         CallError::host(outcome, HostCode::Exited, message)
     }
 }

@@ -153,7 +153,9 @@ impl Pool {
         let queued = self.state.borrow().queue.len();
         let refusal = self.refusal().or_else(|| {
             let is_full = queued >= self.parts.settings.queue;
-            is_full.then(|| self.error(HostCode::Overloaded, &format!("is overloaded: {queued} calls are already queued")))
+            is_full.then(|| {
+                self.error(HostCode::Overloaded, &format!("is overloaded: {queued} calls are already queued"))
+            })
         });
         if let Some(error) = refusal {
             return self.answer(call, Err(error));

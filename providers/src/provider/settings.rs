@@ -235,8 +235,10 @@ impl ProviderSettings {
     pub(crate) fn arguments_hint(&self) -> Option<&'static str> {
         let has_arguments =
             self.program().to_string_lossy().rsplit('/').next().is_some_and(|name| name.contains(' '));
-        has_arguments.then_some("`source` cannot contain command-line arguments, so put the provider's \
-            settings in `config`")
+        has_arguments.then_some(
+            "`source` cannot contain command-line arguments, so put the provider's \
+            settings in `config`",
+        )
     }
 
     /// Settings with default limits, no configuration and an empty environment.
@@ -322,7 +324,11 @@ impl ProviderSettings {
                     if faults.is_set(&key) {
                         let help = "remove this key, or run the provider as a separate process, such as \
                             `quartermaster provider builtin file`";
-                        faults.error(&key, "this key does not apply to a built-in provider, which runs inside Quartermaster", help);
+                        faults.error(
+                            &key,
+                            "this key does not apply to a built-in provider, which runs inside Quartermaster",
+                            help,
+                        );
                     }
                 }
             }

@@ -227,7 +227,10 @@ impl StepContext {
                 Ok(LookupResult::Running) => {
                     running += 1;
                     if running == MAX_LOOKUPS {
-                        return unknown("the provider reports that the call is still running".to_owned(), true);
+                        return unknown(
+                            "the provider reports that the call is still running".to_owned(),
+                            true,
+                        );
                     }
                     LOOKUP_DELAY
                 }
@@ -236,7 +239,10 @@ impl StepContext {
                 Err(error) => {
                     failed += 1;
                     if failed == LOOKUP_TRIES {
-                        return unknown(format!("the provider could not report the state of the call: {error}"), true);
+                        return unknown(
+                            format!("the provider could not report the state of the call: {error}"),
+                            true,
+                        );
                     }
                     LOOKUP_DELAY.saturating_mul(failed)
                 }
@@ -451,6 +457,9 @@ impl StepPort for Providers {
 }
 
 fn unexpected_reply(outcome: CallOutcome) -> CallError {
-    CallError::refused(ErrorCode::InternalError, "internal error: the provider's response belongs to another request")
-        .with_outcome(outcome)
+    CallError::refused(
+        ErrorCode::InternalError,
+        "internal error: the provider's response belongs to another request",
+    )
+    .with_outcome(outcome)
 }

@@ -119,14 +119,18 @@ impl std::fmt::Display for UnresolvedStep {
         let Self { step, provider, action, .. } = self;
         write!(f, "step {step}: ")?;
         match &self.why {
-            UnresolvedReason::Unknown => write!(f, "the outcome of the call to {provider} {action} is unknown"),
+            UnresolvedReason::Unknown => {
+                write!(f, "the outcome of the call to {provider} {action} is unknown")
+            }
             UnresolvedReason::UndoUnknown => {
                 write!(f, "the outcome of the undo action {provider} {action} is unknown")
             }
             UnresolvedReason::Failed(Some(error)) => {
                 write!(f, "the undo action {provider} {action} failed: {error}")
             }
-            UnresolvedReason::Failed(None) => write!(f, "the undo action {provider} {action} has not run yet"),
+            UnresolvedReason::Failed(None) => {
+                write!(f, "the undo action {provider} {action} has not run yet")
+            }
             UnresolvedReason::Lost => write!(f, "the stored undo action for {provider} cannot be read"),
         }
     }

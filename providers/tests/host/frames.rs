@@ -109,7 +109,11 @@ async fn a_text_line_on_stdout_ends_the_process() {
     let site = provider(later);
     let bench = site.with(|settings| settings.compat.stray_stdout = StrayStdout::Log).run();
     assert!(bench.act("1").await.is_ok(), "forgiven where it is set so");
-    assert!(bench.has_fact("wrote a line to standard output that is not a protocol message: Traceback: oh"), "{:?}", bench.facts());
+    assert!(
+        bench.has_fact("wrote a line to standard output that is not a protocol message: Traceback: oh"),
+        "{:?}",
+        bench.facts()
+    );
     bench.close().await;
 }
 

@@ -31,7 +31,10 @@ serve(declaring(max_in_flight=4), execute)
 
     let large = format!("\"{}\"", "a".repeat(1 << 20));
     let error = bench.act(&large).await.unwrap_err();
-    assert_eq!(shown(&error), "host.timeout Unknown: provider `dns`: `do` was not read by the provider within 500 ms");
+    assert_eq!(
+        shown(&error),
+        "host.timeout Unknown: provider `dns`: `do` was not read by the provider within 500 ms"
+    );
 
     let pid = bench.file("pid");
     eventually("it was killed", || !alive(&pid)).await;

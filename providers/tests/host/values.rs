@@ -264,7 +264,10 @@ async fn a_full_queue_rejects_calls() {
     let refused: Vec<_> = ends.into_iter().filter_map(Result::err).collect();
 
     assert_eq!(refused.len(), 1);
-    assert_eq!(shown(&refused[0]), "host.overloaded NotSent: provider `dns` is overloaded: 2 calls are already queued");
+    assert_eq!(
+        shown(&refused[0]),
+        "host.overloaded NotSent: provider `dns` is overloaded: 2 calls are already queued"
+    );
     bench.close().await;
 }
 

@@ -171,11 +171,15 @@ mod interpreter_tests {
     fn a_missing_interpreter_is_named_with_its_line() {
         check(
             "#!/usr/bin/python4 -u\nprint()\n",
-            Some("the script's interpreter `/usr/bin/python4` does not exist (line 1: `#!/usr/bin/python4 -u`)"),
+            Some(
+                "the script's interpreter `/usr/bin/python4` does not exist (line 1: `#!/usr/bin/python4 -u`)",
+            ),
         );
         check(
             "#! /usr/bin/env -S LANG=C python4 -u\n",
-            Some("the script's interpreter `python4` does not exist (line 1: `#! /usr/bin/env -S LANG=C python4 -u`)"),
+            Some(
+                "the script's interpreter `python4` does not exist (line 1: `#! /usr/bin/env -S LANG=C python4 -u`)",
+            ),
         );
         check(
             "#!/bin/sh\r\nexit\r\n",

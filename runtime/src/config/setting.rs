@@ -382,8 +382,10 @@ impl<'f> Map<'f> {
 
         if count > 1 {
             let lines: Vec<String> = found.iter().map(|(other, _)| other.place.line.to_string()).collect();
-            let what =
-                format!("the key is set more than once; this line is used, and line {} is ignored", lines.join(", "));
+            let what = format!(
+                "the key is set more than once; this line is used, and line {} is ignored",
+                lines.join(", ")
+            );
             self.faults.error_if_strict(&path, what, "remove the duplicates");
         }
 
@@ -403,7 +405,8 @@ impl<'f> Map<'f> {
         let is_within = range.contains(value);
 
         if !is_within {
-            let what = format!("the value must be {} but is {}", range_text(value, range), shown(&value.show()));
+            let what =
+                format!("the value must be {} but is {}", range_text(value, range), shown(&value.show()));
             let help = match default.show() {
                 Json::Null => "remove the key to use the default".to_owned(),
                 default => format!("the default is {}", shown(&default)),

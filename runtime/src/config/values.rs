@@ -258,7 +258,8 @@ impl<T: SettingType> SettingType for BTreeMap<String, T> {
             let entry = KeyDefinition {
                 path: join(path, "NAME"),
                 description: "An entry with a name of your choice. Other keys refer to the entry by this \
-                    name.".to_owned(),
+                    name."
+                    .to_owned(),
                 kind: "",
                 range: String::new(),
                 default: Json::Null,

@@ -247,7 +247,9 @@ impl Overseer {
             // The exit notice usually arrives soon and contains the cause. Decide without it only if the next
             // ping fails too.
             PingOutcome::Gone if !was_closed => return,
-            PingOutcome::Gone => (ExitCause::Stopped, "the component's message queue was closed unexpectedly".to_owned()),
+            PingOutcome::Gone => {
+                (ExitCause::Stopped, "the component's message queue was closed unexpectedly".to_owned())
+            }
             PingOutcome::Silent => (ExitCause::Stuck, format!("no response within {}", rounded(limit))),
             PingOutcome::Stalled(why) => (ExitCause::Stuck, why),
         };

@@ -44,7 +44,10 @@ pub(super) fn next_steps(config: &Config, faults: &Faults) -> Vec<String> {
 
     let mut lines = Vec::new();
     if config.fleet.is_none() {
-        lines.push(format!("to confirm that servers come back after provisioning, add `{}`", fleet_line(config)));
+        lines.push(format!(
+            "to confirm that servers come back after provisioning, add `{}`",
+            fleet_line(config)
+        ));
     }
 
     let features = config.cycle.features;
@@ -128,7 +131,8 @@ fn way_back(config: &Config, faults: &mut Faults) {
     let is_safe = config.rules.is_some() || config.admission.is_some();
 
     if renewal.put_back && !can_put_back {
-        let what = "rollback has no effect unless Quartermaster can reprovision servers and sign their credentials";
+        let what =
+            "rollback has no effect unless Quartermaster can reprovision servers and sign their credentials";
         faults.warning("renewal.put_back", what, "add `fleet`, and `certificates` or `features.ed25519`");
     } else if config.renewal.enabled && can_put_back && is_safe && !faults.is_set("renewal.put_back") {
         let what = "rollback is not enabled, so a server stays out of service if its renewal fails after it has \
@@ -174,7 +178,8 @@ fn deadline(config: &Config, faults: &mut Faults) {
             Some(time) => format!("for {}", rounded(time)),
             None => "indefinitely".to_owned(),
         };
-        let what = format!("during renewal, the step {:?} can keep a server out of service {how_long}", step.name);
+        let what =
+            format!("during renewal, the step {:?} can keep a server out of service {how_long}", step.name);
         let help = "lower the step's `timeout`, or enable rollback with `put_back: true` and `put_back_within: 90s` \
                     under `renewal`";
         faults.warning(&step.path, what, help);
@@ -220,8 +225,10 @@ fn steps_at_renewal(config: &Config, faults: &mut Faults) {
     }
     for failing in failing_at_renewal(&known_steps(config), unknown_roots(*config.cycle.features)) {
         let Some(step) = config.steps.all().find(|step| step.name == failing.name) else { continue };
-        let when = if failing.is_certain { "each renewal" } else { "any renewal where its condition is true" };
-        let what = format!("this step fails at {when}, because renewal skips `once` steps: {}", failing.problem);
+        let when =
+            if failing.is_certain { "each renewal" } else { "any renewal where its condition is true" };
+        let what =
+            format!("this step fails at {when}, because renewal skips `once` steps: {}", failing.problem);
         faults.warning(&step.path, what, "add `once: true` to this step too, or wrap the reference in `try`");
     }
 }

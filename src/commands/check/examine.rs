@@ -137,7 +137,10 @@ fn secrets(config: &Config, faults: &mut Faults) {
         && matches!(certificate.try_exists(), Ok(false))
     {
         found.retain(|fault| !fault.key.starts_with("plugin.security.file."));
-        let what = format!("no security provider is set, and the default Puppet certificate `{}` does not exist", certificate.display());
+        let what = format!(
+            "no security provider is set, and the default Puppet certificate `{}` does not exist",
+            certificate.display()
+        );
         let help = format!(
             "if the network uses no TLS or certificates, set `choria_insecure: true` in {}; otherwise set \
              `{PROVIDER}` and the paths of its files",
@@ -237,7 +240,8 @@ fn helper(config: &Config, path: &OsString, faults: &mut Faults) {
 fn helper_as(user: &str, config: &Config, path: &OsString, severity: Severity, faults: &mut Faults) {
     const KEY: &str = "helper_user";
     if find_program(Path::new(SETPRIV), path).is_none() {
-        let what = format!("running the helper as another user requires `{SETPRIV}`, which is not in the PATH");
+        let what =
+            format!("running the helper as another user requires `{SETPRIV}`, which is not in the PATH");
         faults.error(KEY, what, "install util-linux");
     }
 
@@ -367,7 +371,8 @@ fn log_file(config: &Config, system: &SystemContext<'_>, faults: &mut Faults) {
     // A file that doesn't exist yet needs a folder in which it can be created.
     let (place, wanted, remedy) = match (&metadata, file.parent()) {
         (Err(_), Some(folder)) => {
-            let remedy = "use a directory that this user can write to, such as /var/log/quartermaster".to_owned();
+            let remedy =
+                "use a directory that this user can write to, such as /var/log/quartermaster".to_owned();
             (folder, Access::WRITE_OK | Access::EXEC_OK, remedy)
         }
         _ => (file.as_path(), Access::WRITE_OK, format!("chown {} {}", user_name(), file.display())),
@@ -413,8 +418,9 @@ fn config_file(file: &Path, faults: &mut Faults) {
     let Some(key) = SECRET_KEYS.iter().find(|key| is_set_here(key)) else { return };
 
     if let Some(mode) = mode_with(WORLD_ACCESSIBLE, file) {
-        let what =
-            format!("this value is a secret, but every user on this machine can read the file (mode {mode:04o})");
+        let what = format!(
+            "this value is a secret, but every user on this machine can read the file (mode {mode:04o})"
+        );
         faults.warning(key, what, &how_to_close(file));
     }
 }

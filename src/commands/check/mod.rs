@@ -361,8 +361,11 @@ impl ConfigReport {
         }
 
         let found = problem_count(&self.faults);
-        let _ =
-            writeln!(text, "{found}. Checked with the permissions of the user `{}`.{}", self.user, self.untested);
+        let _ = writeln!(
+            text,
+            "{found}. Checked with the permissions of the user `{}`.{}",
+            self.user, self.untested
+        );
         text
     }
 }
@@ -404,7 +407,10 @@ fn tested(config: &Config, faults: &Faults, broker: Option<&ConnectReport>) -> V
     if config.staging.enabled
         && let Some(fleet) = &config.fleet
     {
-        list.push(format!("canary rollout, confirming servers in the collective {}", fleet.collectives.join(", ")));
+        list.push(format!(
+            "canary rollout, confirming servers in the collective {}",
+            fleet.collectives.join(", ")
+        ));
     }
     list.extend(config.providers.keys().map(|name| format!("provider {name}")));
 

@@ -137,7 +137,10 @@ impl InstalledService {
 
 /// How to let the service write to a folder that its unit closes.
 pub(super) fn open_for_service(folder: &Path) -> String {
-    format!("make the directory writable with `systemctl edit {UNIT}`: [Service] ReadWritePaths={}", folder.display())
+    format!(
+        "make the directory writable with `systemctl edit {UNIT}`: [Service] ReadWritePaths={}",
+        folder.display()
+    )
 }
 
 /// The unit's properties from `systemctl show`; empty without systemd.

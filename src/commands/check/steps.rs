@@ -59,7 +59,11 @@ pub(super) fn require_rules_for_row(config: &Config, faults: &mut Faults) {
     for step in config.steps.all().filter(|_| config.rules.is_none()) {
         if step.spec().is_ok_and(|spec| spec.when.iter().chain([&spec.attrs]).any(reads_row)) {
             let help = "let the helper return the value, and read it as `helper.configuration[…]`";
-            faults.error(&step.path, "this step reads `row` (the inventory row), which only exists if `rules` is set", help);
+            faults.error(
+                &step.path,
+                "this step reads `row` (the inventory row), which only exists if `rules` is set",
+                help,
+            );
         }
     }
 }
@@ -99,7 +103,9 @@ fn schemas(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>
     for provider in used {
         let key = format!("providers.{}.source", provider.name);
         let Some(result) = results.next() else {
-            faults.with_kind(FaultKind::Files, |faults| faults.error(&key, "could not get the provider's schema", ""));
+            faults.with_kind(FaultKind::Files, |faults| {
+                faults.error(&key, "could not get the provider's schema", "")
+            });
             continue;
         };
 
@@ -156,8 +162,7 @@ pub(super) fn examine_helper(config: &Config, faults: &mut Faults) {
             if config.helper_dry_run
                 && let Some(why) = dry_run_obstacle(&schema)
             {
-                let help =
-                    "declare `dry_run` as `bool` in the helper's schema, avoid side effects when it is true, and \
+                let help = "declare `dry_run` as `bool` in the helper's schema, avoid side effects when it is true, and \
                      restart Quartermaster";
                 faults.warning("helper_dry_run", why, help);
             }

@@ -84,7 +84,10 @@ fn every_error_in_a_step_is_reported_with_its_key() {
             step("zone: z, name: n, kind: MX"),
             "steps.before[0].attrs.kind: the value is not one of the allowed values: \"A\", \"AAAA\"",
         ),
-        (step("zone: z, name: n, old: x"), "warning steps.before[0].attrs.old: this attribute is deprecated: use name"),
+        (
+            step("zone: z, name: n, old: x"),
+            "warning steps.before[0].attrs.old: this attribute is deprecated: use name",
+        ),
         (
             step(r#"zone: z, name: "${server.name}""#),
             "steps.before[0].attrs.name: `server.name`: there is no `name`; known: facts, identity, inventory, version",

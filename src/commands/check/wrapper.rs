@@ -72,6 +72,10 @@ fn script(helper: &Path, wrapper: &HelperWrapper<'_>, path: &OsString, faults: &
         && let Some(why) = no_line.or_else(|| missing_interpreter(helper, path))
     {
         let what = format!("`{shown}` may run with whichever interpreter is in the PATH, because {why}");
-        faults.warning(KEY, what, "correct the script's first line, or put an interpreter before the wrapper");
+        faults.warning(
+            KEY,
+            what,
+            "correct the script's first line, or put an interpreter before the wrapper",
+        );
     }
 }

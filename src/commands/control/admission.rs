@@ -111,8 +111,10 @@ fn removed_remarks(replies: &InstanceReplies) -> Vec<String> {
     match sizes.max() {
         Some((0, _)) => vec!["no removed machines found".to_owned()],
         Some((total, shown)) if shown < total => {
-            vec![format!("showing the latest {shown} of {total} removed machines; pass a name \
-                pattern to find others")]
+            vec![format!(
+                "showing the latest {shown} of {total} removed machines; pass a name \
+                pattern to find others"
+            )]
         }
         _ => Vec::new(),
     }

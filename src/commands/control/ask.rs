@@ -187,7 +187,8 @@ impl<'a> Instances<'a> {
             Some(key) => {
                 let inbox = format!("{REPLIES}.{}", uuid::Uuid::new_v4().simple());
                 let sealed = key.seal_request(&inbox, verb, instance, fields);
-                let body = sealed.ok_or_else(|| AskFault::Broker("the request could not be encrypted".to_owned()))?;
+                let body = sealed
+                    .ok_or_else(|| AskFault::Broker("the request could not be encrypted".to_owned()))?;
                 (inbox, body)
             }
             None => (client.new_inbox(), Value::from(fields).to_string().into_bytes()),
@@ -263,7 +264,8 @@ impl<'a> Instances<'a> {
 
         let body = reply.ok_or_else(|| failed("the instance did not respond".to_owned()))?.body;
         let body = body.map_err(|error| failed(error.message))?;
-        serde_json::from_value(body).map_err(|error| failed(format!("the instance's reply cannot be parsed: {error}")))
+        serde_json::from_value(body)
+            .map_err(|error| failed(format!("the instance's reply cannot be parsed: {error}")))
     }
 
     /// Sends a request to one instance, or to all, and collects the replies. A request to all instances is

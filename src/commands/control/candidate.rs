@@ -54,9 +54,10 @@ impl Candidate {
         system: &SystemContext<'_>,
     ) -> Result<Self, String> {
         let config = valid(config, "--rules and --table need", system)?;
-        let path =
-            path.or(config.rules.as_deref()).ok_or("--table needs --rules, because this deployment uses a \
-                helper instead of rules")?;
+        let path = path.or(config.rules.as_deref()).ok_or(
+            "--table needs --rules, because this deployment uses a \
+                helper instead of rules",
+        )?;
         let table = table.map(|table| system.cwd.join(table));
 
         let (rules, faults) = settings::open_rules(&config, path, table.as_deref());
@@ -64,8 +65,8 @@ impl Candidate {
             say(&render(&faults, Style::of_terminal(false, system.env)));
         }
 
-        let rules =
-            rules.ok_or_else(|| format!("the rules in {} or their lookup table have errors", path.display()))?;
+        let rules = rules
+            .ok_or_else(|| format!("the rules in {} or their lookup table have errors", path.display()))?;
         Ok(Self {
             config,
             rules: Some(Arc::new(rules)),
@@ -84,12 +85,15 @@ impl Candidate {
     ) -> Result<Self, String> {
         let config = valid(config, "--helper needs", system)?;
         if !config.helper_dry_run {
-            return Err("--helper runs the helper once for every server, which the configuration must allow with \
+            return Err(
+                "--helper runs the helper once for every server, which the configuration must allow with \
                         `helper_dry_run: true`; see docs/helpers.md#dry-runs"
-                .to_owned());
+                    .to_owned(),
+            );
         }
 
-        let words = shell::split(command).map_err(|error| format!("the command in --helper cannot be parsed: {error}"))?;
+        let words = shell::split(command)
+            .map_err(|error| format!("the command in --helper cannot be parsed: {error}"))?;
         let given = HelperWords(words);
         let names_wrapper = given.wrapper().is_some();
         let (whole, protocol) = as_on_site(given, &config);
@@ -97,7 +101,8 @@ impl Candidate {
             !names_wrapper && (protocol == HelperProtocol::Exec || whole.wrapper().is_some());
 
         let HelperWords(words) = whole;
-        let (program, arguments) = words.split_first().ok_or("--helper is empty: specify the command to run")?;
+        let (program, arguments) =
+            words.split_first().ok_or("--helper is empty: specify the command to run")?;
 
         let mut runs = settings::helper(&config);
         runs.program.clone_from(program);
@@ -200,7 +205,8 @@ fn valid(
     needs: &str,
     system: &SystemContext<'_>,
 ) -> Result<Arc<Config>, String> {
-    let config = config.ok_or_else(|| format!("{needs} the provisioner's configuration file: pass it with --config"))?;
+    let config = config
+        .ok_or_else(|| format!("{needs} the provisioner's configuration file: pass it with --config"))?;
 
     match load(&config.yaml_file, Some(&config.choria_file), system).faults.errors().next() {
         Some(error) => Err(format!("{needs} a valid configuration: {error}")),

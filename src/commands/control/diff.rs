@@ -325,8 +325,11 @@ pub(super) fn text(groups: &[RehearsalGroup], is_unapplied: bool) -> String {
     for group in groups {
         let mut lines = group.rehearsal.lines();
         if lines.is_empty() {
-            let same =
-                if is_unapplied { "no change, but the latest configuration files are not loaded yet" } else { "up to date" };
+            let same = if is_unapplied {
+                "no change, but the latest configuration files are not loaded yet"
+            } else {
+                "up to date"
+            };
             lines.push(same.to_owned());
         } else {
             let more = if group.hosts > NAMED { ", …" } else { "" };

@@ -127,8 +127,12 @@ mod tests {
         for (total, has_all_reports, expected) in [
             (1, true, "No valid invitations were created by ann."),
             (2, true, "Could not check all invitations created by ann: p1 lists only 1 of 2."),
-            (1, false, "Could not check all invitations created by ann: an instance did not return \
-                its invitations."),
+            (
+                1,
+                false,
+                "Could not check all invitations created by ann: an instance did not return \
+                its invitations.",
+            ),
         ] {
             let text = about_ann(vec![report(&["bob"], total)], has_all_reports);
             assert!(text.starts_with(expected), "{text}");

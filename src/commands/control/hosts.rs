@@ -189,7 +189,8 @@ pub(super) fn host(report: &HostReport) -> String {
     }
 
     if let Some(details) = report.details.as_ref().filter(|details| !details.version.is_empty()) {
-        let _ = writeln!(out, "  Choria {}; --json shows the server's facts and configuration", details.version);
+        let _ =
+            writeln!(out, "  Choria {}; --json shows the server's facts and configuration", details.version);
     }
 
     if let Some(rehearsal) = &report.rehearsal {
@@ -305,7 +306,8 @@ fn now_in_fleet(out: &mut String, now: &HostView, is_removed: bool) {
         count => format!("; {count} unsuccessful attempts"),
     };
     let [first, last, waited] = [now.first_seen_ms, now.last_seen_ms, now.waited_ms].map(span);
-    let _ = writeln!(out, "  first seen {first} ago, last seen {last} ago; queued for {waited}{unsuccessful}");
+    let _ =
+        writeln!(out, "  first seen {first} ago, last seen {last} ago; queued for {waited}{unsuccessful}");
 
     if let Some(network) = &now.network {
         let _ = writeln!(out, "  network: {network}");

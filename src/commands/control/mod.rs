@@ -94,8 +94,10 @@ fn listener_hint(route: &Route) -> String {
     };
 
     let scheme = if config.listen_tls.is_some() { "https" } else { "http" };
-    format!("; if the instance is running, the web UI at {scheme}://{address}/ shows its state \
-        without the broker")
+    format!(
+        "; if the instance is running, the web UI at {scheme}://{address}/ shows its state \
+        without the broker"
+    )
 }
 
 /// Sends the request of a command to running instances and prints their replies.
@@ -166,8 +168,10 @@ pub async fn run_over(
             && lists_nobody
             && let Some(finding) = diff::uninstalled(access, system)
         {
-            let why =
-                format!("unable to determine which servers are outdated: {}: run `{}`", finding.text, finding.remedy);
+            let why = format!(
+                "unable to determine which servers are outdated: {}: run `{}`",
+                finding.text, finding.remedy
+            );
             return failed(access, verb.name, &why, out);
         }
 

@@ -127,10 +127,8 @@ async fn wait(
         sleep(POLL).await;
     }
 
-    Err(
-        "stopped waiting, because no instance has been able to reprovision servers for three minutes. The \
-         request stays queued; see `quartermaster status`",
-    )
+    Err("stopped waiting, because no instance has been able to reprovision servers for three minutes. The \
+         request stays queued; see `quartermaster status`")
 }
 
 /// The summary after `--wait`: what has become of the `total` servers.
@@ -140,8 +138,11 @@ fn ending(end: &CallProgress, total: usize) -> String {
 
     for (hosts, what) in [
         (end.retired, "shut down by the rules or the helper"),
-        (end.waiting, "not reprovisioned yet, because provisioning is paused or renewal is stopped; see \
-            `quartermaster status`"),
+        (
+            end.waiting,
+            "not reprovisioned yet, because provisioning is paused or renewal is stopped; see \
+            `quartermaster status`",
+        ),
         (total.saturating_sub(counted), "canceled, forgotten or included in a newer request"),
     ] {
         if hosts > 0 {

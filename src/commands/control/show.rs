@@ -150,9 +150,10 @@ fn left_out(body: &Value) -> Option<String> {
     match (page.hosts.len(), page.next) {
         (0, _) => Some("no servers found".to_owned()),
         (_, None) => None,
-        (shown, Some(next)) => {
-            Some(format!("showing {shown} of {} servers; for more, use --after {next} or --limit 0", page.total))
-        }
+        (shown, Some(next)) => Some(format!(
+            "showing {shown} of {} servers; for more, use --after {next} or --limit 0",
+            page.total
+        )),
     }
 }
 

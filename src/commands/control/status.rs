@@ -278,7 +278,9 @@ fn rollout(view: &RolloutView) -> Vec<String> {
         lines.push(format!("credentials: {known}{next}, {overdue} overdue, {stranded} out of service"));
     }
     if credentials.stranded > 0 {
-        lines.push("`quartermaster hosts --expires-within 0` lists the servers that are out of service".to_owned());
+        lines.push(
+            "`quartermaster hosts --expires-within 0` lists the servers that are out of service".to_owned(),
+        );
     }
     lines
 }
@@ -290,7 +292,12 @@ fn attention(overview: &FleetOverview) -> Vec<String> {
         lines.push(format!("{} has been waiting longest, {}", oldest.identity, span(oldest.waited_ms)));
     }
     if let Some(slowest) = &overview.slowest_step {
-        lines.push(format!("{} has been at step {} for {}", slowest.identity, slowest.step, span(slowest.took_ms)));
+        lines.push(format!(
+            "{} has been at step {} for {}",
+            slowest.identity,
+            slowest.step,
+            span(slowest.took_ms)
+        ));
     }
 
     for group in &overview.failures {

@@ -115,8 +115,10 @@ impl FailOn {
             .value_delimiter(',')
             .action(ArgAction::Append)
             .value_parser(value_parser!(Self))
-            .help("Exit with 1 if the health summary reports one of these problems; `bad` matches any failure, \
-                and `any` also matches an unknown state")
+            .help(
+                "Exit with 1 if the health summary reports one of these problems; `bad` matches any failure, \
+                and `any` also matches an unknown state",
+            )
     }
 
     fn is_met(self, verdict: &FleetVerdict) -> bool {

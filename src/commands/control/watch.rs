@@ -111,7 +111,10 @@ async fn print_replies(
     let frame = if args.access.json {
         format!("{shown}\n")
     } else if let Some(terminal) = Terminal::of_stdout() {
-        format!("{REDRAW}{}\n{now}   Press Ctrl-C to exit\n", terminal.clip(&fold_for_stdout(&shown), status::rows()))
+        format!(
+            "{REDRAW}{}\n{now}   Press Ctrl-C to exit\n",
+            terminal.clip(&fold_for_stdout(&shown), status::rows())
+        )
     } else {
         format!("{now}\n{shown}\n")
     };

@@ -291,7 +291,9 @@ fn judge(
     };
     let mut outcome = outcome::outcome(reply, server, &site);
     if would_sign && outcome.decision == HelperDecision::Configure {
-        outcome.warnings.push("the helper returned no `certificate` in this dry run, so signing was not tested".to_owned());
+        outcome.warnings.push(
+            "the helper returned no `certificate` in this dry run, so signing was not tested".to_owned(),
+        );
     }
 
     let name = server.identity.as_str();
@@ -331,8 +333,7 @@ fn judge(
 
     let is_judged = knows_callers && config.renewal.enabled && outcome.decision == HelperDecision::Configure;
     if is_judged && quartermaster_actors::internal::call_back_obstacle(&networks, reply).is_some() {
-        let warning =
-            "this configuration would prevent renewal, so only new servers receive it; reprovisioning a running \
+        let warning = "this configuration would prevent renewal, so only new servers receive it; reprovisioning a running \
              server with it fails unless you use `reprovision --force`";
         outcome.warnings.push(warning.to_owned());
     }
@@ -409,7 +410,10 @@ fn input(
             Err(NoInput::Unavailable(why)) => (sample()?, InputOrigin::Invented(why)),
         }
     } else {
-        (sample()?, InputOrigin::Invented("without --choria-config, no running instance can be queried".to_owned()))
+        (
+            sample()?,
+            InputOrigin::Invented("without --choria-config, no running instance can be queried".to_owned()),
+        )
     };
 
     // A helper program only gets `machine`, the verified host key, with admission, which ties each name to

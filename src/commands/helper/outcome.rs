@@ -366,8 +366,9 @@ impl HelperOutcome {
 
         let text = format!("upgrade to {}: {problem}", reply.upgrade);
         if site.upgrades_optional {
-            self.warnings
-                .push(format!("{text}; upgrades are optional, so the server would be configured without the upgrade"));
+            self.warnings.push(format!(
+                "{text}; upgrades are optional, so the server would be configured without the upgrade"
+            ));
         } else {
             self.errors.push(text);
         }

@@ -20,7 +20,8 @@ use serde_json::Value;
 use super::outcome::{HelperDecision, HelperOutcome};
 use crate::redact::{REDACTED, redact};
 
-const REAL_RUN_NOTE: &str = "note: this was a real run, so the helper may have had side effects; see --dry-run";
+const REAL_RUN_NOTE: &str =
+    "note: this was a real run, so the helper may have had side effects; see --dry-run";
 const DRY_RUN_NOTE: &str = "note: this was a dry run";
 
 /// How the process ended.
@@ -289,7 +290,9 @@ impl HelperReport {
             HelperDecision::Configure => "good: the server would be configured and restarted",
             HelperDecision::Defer => "good: the server would be deferred",
             HelperDecision::Shutdown => "good: the server would be shut down",
-            HelperDecision::Upgrade => "good: the server would be upgraded, and then return to provisioning mode",
+            HelperDecision::Upgrade => {
+                "good: the server would be upgraded, and then return to provisioning mode"
+            }
             HelperDecision::Fail => "not good: the server would not come into service",
         }
     }

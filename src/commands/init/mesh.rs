@@ -28,8 +28,10 @@ pub(super) fn check_ports(site: &mut Site, brokers: &str) -> Result<(), SiteErro
         let port = own.port();
         let others: Vec<_> = site.description.brokers.iter().filter(|other| other.port() == port).collect();
         if others.iter().any(|other| other.host() == own.host()) {
-            let why =
-                format!("--mesh: the Choria broker already uses port {port} on {}; choose another port", own.host());
+            let why = format!(
+                "--mesh: the Choria broker already uses port {port} on {}; choose another port",
+                own.host()
+            );
             return Err(SiteError::Usage(why));
         }
 
@@ -61,9 +63,12 @@ pub(super) fn create(site: &Site, brokers: &str) -> Result<BTreeMap<String, Stri
     run(&folder, ["init".into(), format!("--broker={brokers}").into()].into_iter().chain(trust))?;
 
     let settings = run(&folder, ["invite", "--choria"].map(OsString::from))?;
-    serde_json::from_slice(&settings)
-        .map_err(|error| SiteError::Mesh(format!("the output of `quartermaster-mesh invite --choria` cannot be \
-             parsed: {error}")))
+    serde_json::from_slice(&settings).map_err(|error| {
+        SiteError::Mesh(format!(
+            "the output of `quartermaster-mesh invite --choria` cannot be \
+             parsed: {error}"
+        ))
+    })
 }
 
 fn temporary_file(text: &str) -> std::io::Result<NamedTempFile> {
@@ -85,8 +90,13 @@ fn find_mesh_program() -> Option<PathBuf> {
 
 /// Runs `quartermaster-mesh` for the mesh in `folder`, and returns its standard output.
 fn run(folder: &Path, arguments: impl IntoIterator<Item = OsString>) -> Result<Vec<u8>, SiteError> {
-    let program = find_mesh_program().ok_or_else(|| SiteError::Mesh("it is not installed, either next to \
-         `quartermaster` or in the PATH".to_owned()))?;
+    let program = find_mesh_program().ok_or_else(|| {
+        SiteError::Mesh(
+            "it is not installed, either next to \
+         `quartermaster` or in the PATH"
+                .to_owned(),
+        )
+    })?;
     let mut command = system_tool(&program.to_string_lossy());
     // The variable would name the brokers of some other mesh.
     command.args(arguments).arg("--site").arg(folder).env_remove("QM_MESH_SERVER").stdin(Stdio::null());

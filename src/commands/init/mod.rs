@@ -19,10 +19,8 @@ use crate::commands::site::renew::renew;
 use crate::commands::site::{Description, DescriptionError, FolderArgs, Site, SiteError, finish};
 
 #[derive(Debug, Clone, clap::Args)]
-#[command(
-    after_help = "`init` never overwrites a file, except for the credentials that --renew replaces. \
-         docs/production.md#the-files explains each file."
-)]
+#[command(after_help = "`init` never overwrites a file, except for the credentials that --renew replaces. \
+         docs/production.md#the-files explains each file.")]
 pub struct InitArgs {
     /// Address at which servers reach the broker; for a cluster, three addresses separated by commas
     #[arg(

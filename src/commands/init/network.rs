@@ -134,8 +134,10 @@ fn use_image(args: &InitArgs, file: &Path, site: &mut Site) -> Result<(), SiteEr
     if args.admission && !reports_evidence {
         return Err(unusable(
             file,
-            format!("servers would not report their host key attestation. For --admission, create \
-                 provisioning.jwt with `--facts {FACTS_FILES}`"),
+            format!(
+                "servers would not report their host key attestation. For --admission, create \
+                 provisioning.jwt with `--facts {FACTS_FILES}`"
+            ),
         ));
     }
 

@@ -21,7 +21,8 @@ If Puppet manages your servers, follow these steps in order, see docs/switching.
 
 pub(super) fn report(args: &InitArgs, site: &Site) -> String {
     let kind = if site.description.uses_tokens() { "tokens" } else { "certificates" };
-    let mut text = vec![format!("Created the files for a Choria network with {kind} in {}:\n", site.dir.display())];
+    let mut text =
+        vec![format!("Created the files for a Choria network with {kind} in {}:\n", site.dir.display())];
 
     text.extend(folders(args, site));
     text.extend(warnings(args, site).iter().map(|warning| format!("\n{warning}")));
@@ -39,11 +40,14 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
         description.brokers.first().map(|broker| description.broker_home(dir, broker)).unwrap_or_default();
     let broker = match description.brokers.len() {
         _ if description.joined && files.has("broker/image.public") => {
-            format!("on each broker, copy image.public to {home} and add the lines of additions.conf to its \
-                 configuration")
+            format!(
+                "on each broker, copy image.public to {home} and add the lines of additions.conf to its \
+                 configuration"
+            )
         }
         _ if description.joined => {
-            "add the lines of additions.conf to each broker's configuration; the brokers also need JetStream".to_owned()
+            "add the lines of additions.conf to each broker's configuration; the brokers also need JetStream"
+                .to_owned()
         }
         1 => format!("the broker's configuration and credentials, to be used from {home}"),
         _ => format!("one directory for each broker, to be copied to {home} on its machine"),
@@ -55,32 +59,45 @@ fn folders(args: &InitArgs, site: &Site) -> Vec<String> {
     );
 
     let image = match (files.has("image/provisioning.jwt"), args.admission) {
-        (_, true) => "files for the machine image of every server; docs/admission.md says where each file goes",
+        (_, true) => {
+            "files for the machine image of every server; docs/admission.md says where each file goes"
+        }
         (true, false) => {
             "copy provisioning.jwt to /etc/choria on every server; any machine with this file can enroll under \
              an allowed name"
         }
-        (false, false) => "quartermaster-evidence attests a server's SSH host key, so that its name can be \
-             bound to that key, see docs/admission.md",
+        (false, false) => {
+            "quartermaster-evidence attests a server's SSH host key, so that its name can be \
+             bound to that key, see docs/admission.md"
+        }
     };
 
     let folders = [
-        ("site.yaml", "describes the deployment; keep this directory, and make changes with `quartermaster site`"),
+        (
+            "site.yaml",
+            "describes the deployment; keep this directory, and make changes with `quartermaster site`",
+        ),
         ("broker/", broker.as_str()),
         ("provisioner/", &provisioner),
         ("image/", image),
         ("", "quartermaster-rescue returns a locked-out server to provisioning mode, see docs/rescue.md"),
         ("client/", "your admin credentials; try them with: client/choria ping"),
         ("vault/", "setup.sh moves the intermediate CA that signs server certificates into Vault"),
-        ("offline/", "the network's root keys: move them off this machine; enrolling and renewing servers \
-             doesn't need them"),
+        (
+            "offline/",
+            "the network's root keys: move them off this machine; enrolling and renewing servers \
+             doesn't need them",
+        ),
     ];
 
     let mut written = folders.to_vec();
     // The line without a name continues that of `image/`, and always stays.
     written.retain(|(folder, _)| files.names().any(|name| name.starts_with(folder)));
     if args.mesh.is_some() {
-        written.push(("mesh/", "the keys of the mesh and the configuration of its brokers, see docs/mesh/index.md"));
+        written.push((
+            "mesh/",
+            "the keys of the mesh and the configuration of its brokers, see docs/mesh/index.md",
+        ));
     }
     let line = |(name, about): (&str, &str)| {
         // Folded without its name, the description continues in its own column.
@@ -103,7 +120,10 @@ fn warnings(args: &InitArgs, site: &Site) -> Vec<String> {
         warnings.push(warning.to_owned());
     }
     if site.shared.trusted.is_none() {
-        warnings.push("The brokers' TLS certificates will not be verified, because you did not pass --broker-ca.".to_owned());
+        warnings.push(
+            "The brokers' TLS certificates will not be verified, because you did not pass --broker-ca."
+                .to_owned(),
+        );
     }
     if site.description.joined {
         warnings.push(PUPPET_WARNING.to_owned());

@@ -144,9 +144,9 @@ fn play(calls: &mut [RecordedCall], method: &str, params: &Value) -> RecordedAns
             call.answer.clone()
         }
         None if method == "shutdown" => RecordedAnswer::Result(json!({})),
-        None => {
-            RecordedAnswer::Error(json!({"code": "execute_failed", "message": "this call was not recorded in the replayed file"}))
-        }
+        None => RecordedAnswer::Error(
+            json!({"code": "execute_failed", "message": "this call was not recorded in the replayed file"}),
+        ),
     }
 }
 

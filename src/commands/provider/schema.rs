@@ -25,7 +25,9 @@ use super::{CommandResult, explained, settings};
 use crate::machine::user_folder;
 
 #[derive(Debug, Clone, clap::Args)]
-#[command(after_help = "Runs the provider only with the argument `schema`; nothing is configured or executed.")]
+#[command(
+    after_help = "Runs the provider only with the argument `schema`; nothing is configured or executed."
+)]
 pub struct SchemaArgs {
     /// The provider's executable
     #[arg(value_name = "PROGRAM")]
@@ -199,8 +201,11 @@ fn compare(locked: Option<&LockedProvider>, seen: &LockedProvider, schema: &Sche
         return None;
     }
 
-    let what =
-        if is_same_schema { "is a different executable with the same schema" } else { "has a different schema" };
+    let what = if is_same_schema {
+        "is a different executable with the same schema"
+    } else {
+        "has a different schema"
+    };
     Some(format!("{what}: {} {}, expected {} {}", seen.name, seen.version, locked.name, locked.version))
 }
 

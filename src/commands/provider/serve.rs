@@ -40,10 +40,8 @@ pub async fn builtin(args: &BuiltinArgs, out: &mut Out) -> CommandResult {
         return Ok(Exit::Success);
     }
     if std::io::stdin().is_terminal() {
-        say(
-            "a provider cannot be run from a terminal, because Quartermaster or another host application \
-                starts it; to see its schema, run `quartermaster provider schema PROGRAM`\n",
-        );
+        say("a provider cannot be run from a terminal, because Quartermaster or another host application \
+                starts it; to see its schema, run `quartermaster provider schema PROGRAM`\n");
         return Ok(Exit::Usage);
     }
 

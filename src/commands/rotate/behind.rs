@@ -116,12 +116,18 @@ fn instance_lacks(goal: &PhaseGoal, own: &InstanceKeys) -> Option<String> {
 
     let has_tokens = own.keys.token == goal.token && own.previous_token == goal.previous_token;
     if goal.token.is_some() && !has_tokens {
-        return Some("uses the provisioning tokens of another phase; install the current provisioner/ files and \
-             restart it".to_owned());
+        return Some(
+            "uses the provisioning tokens of another phase; install the current provisioner/ files and \
+             restart it"
+                .to_owned(),
+        );
     }
     // `login_signer` has signed the instance's own certificate, while `signer` signs for the servers.
     if goal.login_signer.is_some() && own.login_signer != goal.login_signer {
-        return Some(format!("has no certificate from the {} CA; install the current provisioner/ files", goal.side));
+        return Some(format!(
+            "has no certificate from the {} CA; install the current provisioner/ files",
+            goal.side
+        ));
     }
     lacks(goal, &own.keys).map(|lack| format!("{lack}; install the current provisioner/ files"))
 }
@@ -190,8 +196,10 @@ pub(super) fn server(goal: &PhaseGoal, host: &HostKeys) -> Option<Behind> {
     }
     // A call would replace the configuration of a server that somebody else manages.
     if host.is_foreign {
-        return Some(behind("was not provisioned by this deployment; to take it over, use `reprovision \
-             --expiry-unknown`"));
+        return Some(behind(
+            "was not provisioned by this deployment; to take it over, use `reprovision \
+             --expiry-unknown`",
+        ));
     }
 
     let lack = match host.provisioned {

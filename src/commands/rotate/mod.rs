@@ -120,8 +120,10 @@ impl RotateArgs {
         }
         let can_end_phase = !matches!(self.action, RotateAction::Status | RotateAction::Rollback);
         if !can_end_phase && (self.force.is_some() || self.wait.is_some()) {
-            return usage("--force and --wait don't apply to `status` or `rollback`; use them with \
-                 `quartermaster rotate continue`");
+            return usage(
+                "--force and --wait don't apply to `status` or `rollback`; use them with \
+                 `quartermaster rotate continue`",
+            );
         }
 
         match self.action {
@@ -131,8 +133,10 @@ impl RotateArgs {
             RotateAction::Continue => self.proceed(outcome),
             RotateAction::Status => self.status(outcome),
             RotateAction::Rollback => self.roll_back(outcome),
-            RotateAction::Issuer => usage("the issuer can't be rotated in place, because a broker trusts only \
-                 one issuer; follow docs/rotation.md#the-issuer"),
+            RotateAction::Issuer => usage(
+                "the issuer can't be rotated in place, because a broker trusts only \
+                 one issuer; follow docs/rotation.md#the-issuer",
+            ),
         }
     }
 
@@ -248,13 +252,16 @@ impl RotateArgs {
             outcome.show_behind(seen.behind);
             outcome.show_left_behind(seen.left_behind, rotation);
             if may_have_lost_all {
-                outcome
-                    .say("None of the servers that have received the keys of this phase is responding, so all \
-                         of them may be locked out.");
+                outcome.say(
+                    "None of the servers that have received the keys of this phase is responding, so all \
+                         of them may be locked out.",
+                );
             }
             if self.force.is_some() {
-                outcome.say("--force only skips servers that are listed by name. --force=all ends the phase \
-                     regardless, but can lock out every server.");
+                outcome.say(
+                    "--force only skips servers that are listed by name. --force=all ends the phase \
+                     regardless, but can lock out every server.",
+                );
             }
             outcome.say(
                 "Run `quartermaster rotate continue --wait`. If reprovisioning makes no progress, check \
@@ -268,7 +275,8 @@ impl RotateArgs {
         let is_same_phase = Rotation::of(&site)?.as_ref() == Some(rotation);
         if !is_same_phase || site.description != watch.description {
             return Err(SiteError::Refused(
-                "another command has changed the site directory in the meantime; run this command again".to_owned(),
+                "another command has changed the site directory in the meantime; run this command again"
+                    .to_owned(),
             ));
         }
 
@@ -319,8 +327,10 @@ impl RotateArgs {
 
         if rotation.is_rollback {
             outcome.show_phase(&rotation);
-            outcome.say("The rollback is already in progress. Continue it with `quartermaster rotate continue \
-                 --wait`.");
+            outcome.say(
+                "The rollback is already in progress. Continue it with `quartermaster rotate continue \
+                 --wait`.",
+            );
             return Ok(());
         }
 

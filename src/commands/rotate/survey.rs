@@ -63,14 +63,18 @@ impl Survey {
                 let ping = instances.ask("ping", RequestFields::new()).await;
                 if ping.is_ok() {
                     return Err("no instance reports its keys; the instances may need a newer version of \
-                         Quartermaster".to_owned());
+                         Quartermaster"
+                        .to_owned());
                 }
                 return Err(fault.to_string());
             }
         };
 
         for name in replies.silent {
-            self.failed.push((name, "does not report its keys; it may need a newer version of Quartermaster".to_owned()));
+            self.failed.push((
+                name,
+                "does not report its keys; it may need a newer version of Quartermaster".to_owned(),
+            ));
         }
 
         for reply in replies.replies {
@@ -105,8 +109,10 @@ impl Survey {
         if is_complete {
             return Ok(());
         }
-        Err(format!("{name} can't list all servers: it has not completed a fleet scan, has no fleet connection \
-             (`fleet`), or has not loaded the records of the other instances"))
+        Err(format!(
+            "{name} can't list all servers: it has not completed a fleet scan, has no fleet connection \
+             (`fleet`), or has not loaded the records of the other instances"
+        ))
     }
 
     fn responsible(&self) -> Result<&KeysReport, &'static str> {
@@ -128,7 +134,9 @@ impl Survey {
                 let report: ChangeReport =
                     instances.ask_one(instance, "reprovision", &fields, Duration::ZERO).await?;
                 if report.reprovision.is_none() {
-                    return Err(format!("{instance} is no longer the instance that is responsible for reprovisioning"));
+                    return Err(format!(
+                        "{instance} is no longer the instance that is responsible for reprovisioning"
+                    ));
                 }
             }
             Ok(())

@@ -101,7 +101,8 @@ impl PhaseWatch {
                 return seen;
             }
 
-            let progress = format!("{} not updated yet, such as {}: {}\n", seen.behind.len(), first.name, first.why);
+            let progress =
+                format!("{} not updated yet, such as {}: {}\n", seen.behind.len(), first.name, first.why);
             if progress != shown {
                 say(&progress);
                 shown = progress;

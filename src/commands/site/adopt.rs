@@ -87,8 +87,11 @@ pub(super) fn adopt(site: &mut Site) -> Result<(), SiteError> {
     // The files already match this description, so it counts as the one that was applied last.
     site.applied = site.description.clone();
     reconstruct_generated(site, origin)?;
-    site.notes.push("site.yaml was derived from the existing files in this directory. Check that its \
-         `instances` lists the machines that run Quartermaster.".to_owned());
+    site.notes.push(
+        "site.yaml was derived from the existing files in this directory. Check that its \
+         `instances` lists the machines that run Quartermaster."
+            .to_owned(),
+    );
     Ok(())
 }
 
@@ -133,8 +136,11 @@ fn describe(files: &Files, configuration: &Value, login: &str) -> Result<Descrip
     let brokers = settings::value(login, "plugin.choria.middleware_hosts").unwrap_or_default();
     let parsed = description.set("brokers", brokers);
     if parsed.is_err() || description.brokers.is_empty() {
-        return Err(unusable(Path::new(LOGIN), "it has no valid broker addresses; list the brokers in \
-             `plugin.choria.middleware_hosts`"));
+        return Err(unusable(
+            Path::new(LOGIN),
+            "it has no valid broker addresses; list the brokers in \
+             `plugin.choria.middleware_hosts`",
+        ));
     }
 
     let rules = yaml::values(&files.get(RULES)?.unwrap_or_default()).unwrap_or_default();
@@ -179,8 +185,11 @@ fn shared_values(site: &Site, configuration: &Value) -> Result<Shared, SiteError
         ];
         let issuer = keys.into_iter().flatten().find_map(public_key);
         let issuer = issuer.ok_or_else(|| {
-            unusable(Path::new(INITIALISED_FILE), "the issuer's public key was not found; set `jwt_verify_cert` \
-                 to that key in hexadecimal, not to a file name")
+            unusable(
+                Path::new(INITIALISED_FILE),
+                "the issuer's public key was not found; set `jwt_verify_cert` \
+                 to that key in hexadecimal, not to a file name",
+            )
         })?;
 
         shared.issuer = Some(issuer);

@@ -155,17 +155,24 @@ pub(super) fn advice(rules: &str, before: &Description, after: &Description) -> 
     let by_reference = if rules.contains(ALL_ADMINS) { ids(after, &after.admins) } else { Vec::new() };
     for id in new.iter().filter(|id| !is_named(id) && !by_reference.contains(id)) {
         let policy = default_policy(after);
-        advice.push(format!("No action policy in rules.yaml mentions the caller {id}. Add the caller yourself, \
-             for example:\n  \"{policy}\""));
+        advice.push(format!(
+            "No action policy in rules.yaml mentions the caller {id}. Add the caller yourself, \
+             for example:\n  \"{policy}\""
+        ));
     }
     for id in old.iter().filter(|id| !new.contains(id) && is_named(id)) {
-        advice.push(format!("rules.yaml still mentions {id}, who is no longer an admin or reader. Remove that \
-             caller yourself."));
+        advice.push(format!(
+            "rules.yaml still mentions {id}, who is no longer an admin or reader. Remove that \
+             caller yourself."
+        ));
     }
 
     let admits_everybody = [r"allow\t*", "allow\t*", "default allow"].iter().any(|all| rules.contains(all));
     if admits_everybody && !after.readers.is_empty() {
-        advice.push("An action policy in rules.yaml allows every caller, so readers can use its actions too.".to_owned());
+        advice.push(
+            "An action policy in rules.yaml allows every caller, so readers can use its actions too."
+                .to_owned(),
+        );
     }
     advice
 }

@@ -241,6 +241,8 @@ fn find_broker(site: &Description, name: &str) -> Result<ServerAddress, String> 
 }
 
 fn unknown(name: &str) -> String {
-    format!("{name:?} is not in that list in site.yaml; run `quartermaster site show` to see the brokers, \
-         instances, admins and readers")
+    format!(
+        "{name:?} is not in that list in site.yaml; run `quartermaster site show` to see the brokers, \
+         instances, admins and readers"
+    )
 }

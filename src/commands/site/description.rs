@@ -257,15 +257,22 @@ impl Description {
 
     pub(crate) fn parse_validity(text: &str) -> Result<Duration, String> {
         let validity = parse_duration(text).map_err(|error| error.to_string())?;
-        if validity.as_secs() == 0 { Err("the validity must be at least one second".to_owned()) } else { Ok(validity) }
+        if validity.as_secs() == 0 {
+            Err("the validity must be at least one second".to_owned())
+        } else {
+            Ok(validity)
+        }
     }
 
     /// The ways in which this protects the site less than `before`.
     pub(super) fn weakenings(&self, before: &Self) -> Vec<String> {
         let mut found = Vec::new();
         if before.admission && !self.admission {
-            found.push("admission is turned off, so any machine with provisioning.jwt can enroll under any \
-                 allowed name".to_owned());
+            found.push(
+                "admission is turned off, so any machine with provisioning.jwt can enroll under any \
+                 allowed name"
+                    .to_owned(),
+            );
         }
         if self.upgrades && !before.upgrades {
             found.push("the provisioner can replace the `choria` binary on servers".to_owned());
@@ -283,8 +290,11 @@ impl Description {
             found.push(format!("other machines can reach the web UI at {}", self.listen));
         }
         if self.validity > before.validity {
-            found.push("new credentials for the provisioner, brokers and operators are valid for longer, and \
-                 can't be revoked".to_owned());
+            found.push(
+                "new credentials for the provisioner, brokers and operators are valid for longer, and \
+                 can't be revoked"
+                    .to_owned(),
+            );
         }
         found
     }
@@ -324,19 +334,28 @@ impl Description {
 
         let has_peers = self.brokers.len() > 1 && !self.joined;
         if has_peers && self.brokers.len() == 2 {
-            return refuse("brokers", "list one broker or three; with two, JetStream stops working when either \
-                 is down");
+            return refuse(
+                "brokers",
+                "list one broker or three; with two, JetStream stops working when either \
+                 is down",
+            );
         }
         let lacks_peer_port = |broker: &ServerAddress| broker.port().checked_add(PEER_PORT_OFFSET).is_none();
         if has_peers && self.brokers.iter().any(lacks_peer_port) {
-            let why = format!("the port is too high, because brokers connect to each other on that port plus \
-                 {PEER_PORT_OFFSET}; choose a lower one");
+            let why = format!(
+                "the port is too high, because brokers connect to each other on that port plus \
+                 {PEER_PORT_OFFSET}; choose a lower one"
+            );
             return refuse("brokers", &why);
         }
 
         for (old, new) in &self.former_brokers {
             if self.brokers.contains(old) || !self.brokers.contains(new) {
-                let why = format!("`brokers` must list the current address {}, and not the former address {}", written(new), written(old));
+                let why = format!(
+                    "`brokers` must list the current address {}, and not the former address {}",
+                    written(new),
+                    written(old)
+                );
                 return refuse("former_brokers", &why);
             }
         }
@@ -402,7 +421,8 @@ pub(super) fn address(text: &str) -> Result<ServerAddress, String> {
 
     let address = ServerAddress::parse(text).map_err(|error| error.to_string())?;
     if address.is_websocket() {
-        return Err("WebSocket addresses are not supported in a site directory; use the broker's NATS port".to_owned());
+        return Err("WebSocket addresses are not supported in a site directory; use the broker's NATS port"
+            .to_owned());
     }
 
     let name = host(address.host()).map_err(|_| ADDRESS_HELP)?;
@@ -411,8 +431,10 @@ pub(super) fn address(text: &str) -> Result<ServerAddress, String> {
 
 /// Parses `FORMER=PRESENT`, two addresses of one broker.
 fn renaming(text: &str) -> Result<(ServerAddress, ServerAddress), String> {
-    let (old, new) = text.split_once('=').ok_or("write each entry as FORMER=CURRENT, with the broker's former \
-         and current address")?;
+    let (old, new) = text.split_once('=').ok_or(
+        "write each entry as FORMER=CURRENT, with the broker's former \
+         and current address",
+    )?;
     Ok((address(old)?, address(new)?))
 }
 
@@ -426,9 +448,7 @@ pub(super) fn host(text: &str) -> Result<String, String> {
 
 fn pattern(text: &str) -> Result<String, String> {
     if !Identity::is_pattern(text) {
-        return Err(format!(
-            "no server can match {text:?}; write a host name, with * as a wildcard"
-        ));
+        return Err(format!("no server can match {text:?}; write a host name, with * as a wildcard"));
     }
     Ok(text.to_owned())
 }
@@ -454,15 +474,20 @@ fn folder(text: &str) -> Result<String, String> {
         return Err("the path must be absolute (start with /)".to_owned());
     }
     if text.contains(char::is_control) {
-        return Err("the path contains control characters, which Choria's configuration cannot hold".to_owned());
+        return Err(
+            "the path contains control characters, which Choria's configuration cannot hold".to_owned()
+        );
     }
     Ok(format!("/{}", text.trim_matches('/')))
 }
 
 fn vault(text: &str) -> Result<String, String> {
     if text.contains('@') || !text.parse().is_ok_and(|url| is_confidential(&url)) {
-        return Err("write https://HOST:PORT, without a user or password; http:// is only allowed for a Vault on \
-             this machine".to_owned());
+        return Err(
+            "write https://HOST:PORT, without a user or password; http:// is only allowed for a Vault on \
+             this machine"
+                .to_owned(),
+        );
     }
     Ok(text.to_owned())
 }

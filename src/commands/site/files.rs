@@ -84,7 +84,10 @@ impl Files {
         let lock = File::open(dir).map_err(unreadable(dir))?;
         // Some network file systems can't lock a folder, which is no reason to refuse it.
         if matches!(lock.try_lock(), Err(TryLockError::WouldBlock)) {
-            return Err(unusable(dir, "another command is changing it; try again when that command has finished"));
+            return Err(unusable(
+                dir,
+                "another command is changing it; try again when that command has finished",
+            ));
         }
         let files = Self { _lock: Some(lock), ..Self::view(dir) };
 
@@ -96,7 +99,10 @@ impl Files {
                 ));
             }
             files.finish(&pending)?;
-            say(&format!("Finished an earlier change to the site directory that was interrupted.\n{}\n", pending.report));
+            say(&format!(
+                "Finished an earlier change to the site directory that was interrupted.\n{}\n",
+                pending.report
+            ));
         }
         Ok(files)
     }
@@ -128,8 +134,13 @@ impl Files {
 
     /// Like [`Self::get`], for a file that must exist.
     pub(crate) fn read(&self, name: &str) -> Result<Zeroizing<String>, SiteError> {
-        self.get(name)?.ok_or_else(|| unusable(&self.path(name), "it does not exist; copy it back into the site \
-             directory"))
+        self.get(name)?.ok_or_else(|| {
+            unusable(
+                &self.path(name),
+                "it does not exist; copy it back into the site \
+             directory",
+            )
+        })
     }
 
     fn on_disk(&self, name: &str) -> Result<Option<Zeroizing<String>>, SiteError> {

@@ -160,7 +160,11 @@ pub(super) fn install(
     if lines.is_empty() {
         return Ok(format!("{} is up to date.\n", target.display()));
     }
-    let heading = if options.dry_run { "Nothing was written. Without --dry-run, these changes would be made" } else { "Installed" };
+    let heading = if options.dry_run {
+        "Nothing was written. Without --dry-run, these changes would be made"
+    } else {
+        "Installed"
+    };
     Ok(format!("{heading}:\n{}", join(lines)))
 }
 
@@ -386,8 +390,7 @@ impl InstalledFile<'_> {
 
         // A site never changes its token, so a different one is a conflict even if nobody has edited it.
         if name == "admin.token" {
-            let why =
-                "this file differs from the one in the site directory, so the installed keys may belong to \
+            let why = "this file differs from the one in the site directory, so the installed keys may belong to \
                  another deployment; installing would replace them";
             return conflicts.add(&shown, why).choose(found, new.clone());
         }
@@ -473,8 +476,9 @@ impl StateMove {
         let mut locks = Vec::new();
         for folder in [&from, &to] {
             let Ok(lock) = File::open(folder.join("lock")) else { continue };
-            lock.try_lock()
-                .map_err(|_| unusable(folder, "a running instance is using this state directory; stop it first"))?;
+            lock.try_lock().map_err(|_| {
+                unusable(folder, "a running instance is using this state directory; stop it first")
+            })?;
             locks.push(lock);
         }
 

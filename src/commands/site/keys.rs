@@ -62,7 +62,9 @@ pub(crate) fn load_issuer(file: &Path) -> Result<SigningKey, SiteError> {
 /// Parses a seed that was read from `file`.
 pub(super) fn parse_seed(text: &str, file: &Path) -> Result<SigningKey, SiteError> {
     let key = SigningKey::from_text(text).ok().filter(|key| key.ed25519_public().is_some());
-    let key = key.ok_or_else(|| unusable(file, "it is not an Ed25519 seed, which consists of 64 hexadecimal digits"))?;
+    let key = key.ok_or_else(|| {
+        unusable(file, "it is not an Ed25519 seed, which consists of 64 hexadecimal digits")
+    })?;
 
     // A public key has the same form as a seed, so only the name of the file can tell them apart.
     if file.extension().is_some_and(|ending| ending == "public") {

@@ -316,8 +316,11 @@ impl Site {
         // The operator makes provisioning.jwt, so this can only remind them.
         if self.shared.has_foreign_image {
             if self.has_other_targets() {
-                self.notes.push("Create a provisioning.jwt that lists the new brokers, and put it into your \
-                     machine images.".to_owned());
+                self.notes.push(
+                    "Create a provisioning.jwt that lists the new brokers, and put it into your \
+                     machine images."
+                        .to_owned(),
+                );
             }
             return Ok(());
         }

@@ -187,8 +187,12 @@ impl FolderArgs {
 /// Reads a file of `offline/`, which is usually kept on another machine. `alternative` ends the error
 /// message.
 fn offline(files: &Files, name: &str, alternative: &str) -> Result<Zeroizing<String>, SiteError> {
-    files.get(name)?.ok_or_else(|| SiteError::Usage(format!("this command needs {name}, which is missing: copy \
-         it back into the site directory{alternative}")))
+    files.get(name)?.ok_or_else(|| {
+        SiteError::Usage(format!(
+            "this command needs {name}, which is missing: copy \
+         it back into the site directory{alternative}"
+        ))
+    })
 }
 
 /// A site in memory: what its folder has, and the change that a command is making.

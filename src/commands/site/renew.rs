@@ -47,8 +47,11 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
     let (found, missing): (Vec<_>, Vec<_>) =
         login_files(&description, &files).into_iter().partition(|name| files.has(name));
     if found.is_empty() {
-        return Err(unusable(&args.dir, "it contains no credentials that `init` created; pass the site directory \
-             with --dir"));
+        return Err(unusable(
+            &args.dir,
+            "it contains no credentials that `init` created; pass the site directory \
+             with --dir",
+        ));
     }
 
     let mut skipped = Vec::new();
@@ -56,7 +59,8 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
         let why = how_to_read(&files.path(&name));
         skipped.push(format!(
             "{name}: {}",
-            why.as_deref().unwrap_or("the file is missing; copy it back, and run `quartermaster init --renew` again")
+            why.as_deref()
+                .unwrap_or("the file is missing; copy it back, and run `quartermaster init --renew` again")
         ));
     }
 
@@ -73,8 +77,10 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
         // The signer is the intermediate CA for servers. While the root is being replaced, the signer moves
         // to the other root before `authority` does.
         if name == "provisioner/signer.pem" && has_moved_signer(&files, &authority)? {
-            skipped.push(format!("{name}: a CA rotation is in progress, and the other root CA has signed this \
-                 certificate; renew it once the rotation reaches the phase `switch`"));
+            skipped.push(format!(
+                "{name}: a CA rotation is in progress, and the other root CA has signed this \
+                 certificate; renew it once the rotation reaches the phase `switch`"
+            ));
             continue;
         }
 
@@ -90,7 +96,10 @@ pub(crate) fn renew(args: &FolderArgs, validity: Duration) -> Result<String, Sit
                 require_accepted(&name, &renewed, &roots)?;
                 files.public(name, renewed);
             }
-            None => skipped.push(format!("{name}: this is the certificate of your own CA, which expires in {}", rounded(left))),
+            None => skipped.push(format!(
+                "{name}: this is the certificate of your own CA, which expires in {}",
+                rounded(left)
+            )),
         }
     }
 

@@ -213,8 +213,10 @@ impl Steps<'_> {
 
         let has_new_broker = after.brokers.iter().any(|broker| site.predecessor(broker).is_none());
         if after.joined && (has_new_broker || !self.changed_in("broker").is_empty()) {
-            self.add("On each broker, add the lines of broker/additions.conf to its configuration, copy the \
-                 files that those lines refer to, and restart the broker.");
+            self.add(
+                "On each broker, add the lines of broker/additions.conf to its configuration, copy the \
+                 files that those lines refer to, and restart the broker.",
+            );
         }
 
         // JetStream has to start afresh when a single broker becomes a cluster, or when a broker leaves.
@@ -361,7 +363,10 @@ impl Steps<'_> {
 
         for operator in after.operators() {
             if !self.changed_in(&operator.folder).is_empty() {
-                self.add(format!("Give the directory {}/ to the operator {}.", operator.folder, operator.name));
+                self.add(format!(
+                    "Give the directory {}/ to the operator {}.",
+                    operator.folder, operator.name
+                ));
             }
         }
 

@@ -110,7 +110,10 @@ pub(super) fn load<T: DeserializeOwned>(files: &Files, name: &str) -> Result<Opt
     let Some(text) = files.get(name)? else { return Ok(None) };
     // The parser's message could quote a secret.
     let damaged = |error: serde_json::Error| {
-        unusable(&files.path(name), format!("line {} is damaged; restore the file from a backup", error.line()))
+        unusable(
+            &files.path(name),
+            format!("line {} is damaged; restore the file from a backup", error.line()),
+        )
     };
 
     // The version is read first, so that a newer format isn't reported as damage.

@@ -67,8 +67,10 @@ impl Site {
             );
         }
         if self.shared.has_foreign_image && after.srv_domain.is_some() {
-            return Err("`srv_domain` has no effect on a provisioning.jwt that you create yourself; set the SRV \
-                 domain when you create that file");
+            return Err(
+                "`srv_domain` has no effect on a provisioning.jwt that you create yourself; set the SRV \
+                 domain when you create that file",
+            );
         }
         if self.shared.has_foreign_image && after.upgrades {
             return Err(

@@ -50,7 +50,8 @@ impl Site {
     /// Requires that brokers accept what this CA signs, for at least some of the site's servers.
     pub(super) fn check_signer(&mut self, chain: &str) -> Result<(), SiteError> {
         let roots = self.shared.trusted.as_deref().unwrap_or(chain);
-        let Some(scope) = require_accepted("the server certificates that this CA signs", chain, roots)? else {
+        let Some(scope) = require_accepted("the server certificates that this CA signs", chain, roots)?
+        else {
             return Ok(());
         };
 
@@ -66,9 +67,10 @@ impl Site {
         }
 
         for pattern in names.iter().filter(|pattern| scope.coverage(pattern) != NameCoverage::All) {
-            self.notes
-                .push(format!("Warning: the name constraints of the CA do not allow every name that matches \
-                     {pattern}."));
+            self.notes.push(format!(
+                "Warning: the name constraints of the CA do not allow every name that matches \
+                     {pattern}."
+            ));
         }
         Ok(())
     }

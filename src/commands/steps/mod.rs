@@ -81,9 +81,7 @@ pub struct InputArgs {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-#[command(
-    after_help = "Runs each provider with the argument `schema`; nothing is configured or executed."
-)]
+#[command(after_help = "Runs each provider with the argument `schema`; nothing is configured or executed.")]
 pub struct PlanArgs {
     #[command(flatten)]
     pub input: InputArgs,

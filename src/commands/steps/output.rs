@@ -127,7 +127,8 @@ impl RunView for StepsView {
             RunEvent::CallFailed(error) => say(&format!("{}\n", output.secrets.mask(&explained(error)))),
             RunEvent::Permanent(StepEntry { step, provider, .. }) => {
                 let members = vec![("step", step.as_str().into()), ("provider", provider.as_str().into())];
-                let text = format!("cannot be undone: {step} (the provider `{provider}` returned no undo action)");
+                let text =
+                    format!("cannot be undone: {step} (the provider `{provider}` returned no undo action)");
                 output.note("permanent", members, &text);
             }
             RunEvent::Left(left) => {

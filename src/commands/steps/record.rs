@@ -322,7 +322,10 @@ impl RunRecord {
         let mut file = OpenOptions::new().read(true).write(true).open(path).map_err(fail("opened"))?;
         lock(&file, path)?;
         if file.metadata().map_err(fail("read"))?.len() > MAX_BYTES {
-            return Err(fail("read")(io::Error::other(format!("the file is larger than {} GiB", MAX_BYTES >> 30))));
+            return Err(fail("read")(io::Error::other(format!(
+                "the file is larger than {} GiB",
+                MAX_BYTES >> 30
+            ))));
         }
 
         let mut text = Vec::new();

@@ -44,7 +44,8 @@ pub(super) fn sample(args: &InputArgs) -> Result<(Members, RunSecrets), StepsErr
 /// What the server last reported to a running instance, and what the rules make of that now.
 fn of_real_server(args: &InputArgs, name: &str) -> Result<Members, StepsError> {
     let name = Identity::parse(name).map_err(|error| StepsError::Usage(format!("--identity: {error}")))?;
-    let failed = |why: String| StepsError::Input(format!("cannot get the step inputs for the server {name}: {why}"));
+    let failed =
+        |why: String| StepsError::Input(format!("cannot get the step inputs for the server {name}: {why}"));
 
     let loaded = load_files(&args.file, args.choria_config.as_deref(), &system_context());
     let Some(config) = loaded.config else {
@@ -117,12 +118,12 @@ pub(super) fn refuse_unknown_values(specs: &[StepSpec], sample: &Members) -> Res
             let remedy = match root.as_str() {
                 "server" => "add --server FILE, or --identity NAME",
                 "helper" => "add --helper FILE",
-                "machine" => {
-                    "use --server FILE with a file that has the field `machine`, or --identity NAME"
-                }
+                "machine" => "use --server FILE with a file that has the field `machine`, or --identity NAME",
                 _ => "use --server FILE with a file that has the field `row`, or --identity NAME",
             };
-            return Err(StepsError::Input(format!("the steps refer to `{reference}`, but no value was provided: {remedy}")));
+            return Err(StepsError::Input(format!(
+                "the steps refer to `{reference}`, but no value was provided: {remedy}"
+            )));
         }
     }
     Ok(())

@@ -114,11 +114,14 @@ pub async fn undo(args: &UndoArgs, options: UndoOptions) -> Result<Exit, StepsEr
 /// What the operator can do about the steps that are left.
 fn advice(left: &[UnresolvedStep]) -> Option<&'static str> {
     if left.iter().any(|left| left.why == UnresolvedReason::Lost) {
-        return Some("restore the record.key file that encrypted the run record, or undo the remaining steps manually");
+        return Some(
+            "restore the record.key file that encrypted the run record, or undo the remaining steps manually",
+        );
     }
 
     let needs_decision = left.iter().any(UnresolvedStep::asks_operator);
-    needs_decision.then_some("check the outcome of the remaining steps manually, then run `undo` again with --decided")
+    needs_decision
+        .then_some("check the outcome of the remaining steps manually, then run `undo` again with --decided")
 }
 
 /// Loads a YAML file that must have these providers.

@@ -72,7 +72,8 @@ impl CfgReader<'_> {
         // components, like the Choria Provisioner.
         let main_text = main.to_string_lossy();
         if let Some(home) = self.system.home().filter(|home| main_text.starts_with(home.as_str())) {
-            let what = format!("this directory is ignored, because {main_text} is in the home directory {home}");
+            let what =
+                format!("this directory is ignored, because {main_text} is in the home directory {home}");
             self.faults.about_file(
                 Severity::Warning,
                 &folder,

@@ -26,9 +26,11 @@ pub(super) fn gaps(figures: &ServerFigures<'_>, clock_skew: Option<&Finding>) ->
     }
 
     if !figures.any(|outlook| outlook.sees_servers) {
-        let finding = Finding::note(FindingKind::Unknown, "no monitoring or renewal without a fleet connection")
-            .text("Quartermaster cannot check whether servers are still in service, and cannot \
-                renew their credentials");
+        let finding =
+            Finding::note(FindingKind::Unknown, "no monitoring or renewal without a fleet connection").text(
+                "Quartermaster cannot check whether servers are still in service, and cannot \
+                renew their credentials",
+            );
         return vec![finding.remedy(ADD_FLEET)];
     }
 
@@ -74,14 +76,16 @@ fn none_serves(figures: &ServerFigures<'_>, clock_skew: Option<&Finding>) -> Fin
     if figures.all() == 0 && figures.shut_down().is_none() {
         match clock_skew {
             Some(note) => unproven("no server has responded yet").remedy(&note.remedy),
-            None => {
-                unproven("no server has been discovered yet").remedy("start a server that has a provisioning.jwt")
-            }
+            None => unproven("no server has been discovered yet")
+                .remedy("start a server that has a provisioning.jwt"),
         }
     } else if unconfirmed > 0 && !figures.any(|outlook| outlook.sees_servers) {
-        unproven(format!("no server is failing, but the restart of {} is not confirmed", servers(unconfirmed)))
-            .text(format!("unconfirmed servers: {CANNOT_CONFIRM}"))
-            .remedy(ADD_FLEET)
+        unproven(format!(
+            "no server is failing, but the restart of {} is not confirmed",
+            servers(unconfirmed)
+        ))
+        .text(format!("unconfirmed servers: {CANNOT_CONFIRM}"))
+        .remedy(ADD_FLEET)
     } else {
         unproven("no server is known to be in service").remedy("quartermaster hosts")
     }
@@ -91,7 +95,8 @@ fn none_serves(figures: &ServerFigures<'_>, clock_skew: Option<&Finding>) -> Fin
 fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
     if !figures.any(|outlook| outlook.renews) {
         return vec![
-            Finding::note(FindingKind::NotRenewed, "renewal is disabled").remedy("set `renewal.enabled: true`"),
+            Finding::note(FindingKind::NotRenewed, "renewal is disabled")
+                .remedy("set `renewal.enabled: true`"),
         ];
     }
 
@@ -105,7 +110,8 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
 
     let mut gaps = Vec::new();
     for group in unknown {
-        let text = format!("renewal readiness is unknown for {}: {}", servers(group.hosts), group.rehearsal.detail);
+        let text =
+            format!("renewal readiness is unknown for {}: {}", servers(group.hosts), group.rehearsal.detail);
         let reason = group.rehearsal.reason.map(RehearsalReason::name);
         gaps.push(
             Finding::note(FindingKind::Unknown, &summary).reason(reason).text(text).remedy(group.remedy),
@@ -119,9 +125,10 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
         gaps.push(finding.remedy("give all instances the same `renewal` and `fleet` sections"));
     }
     if figures.any(|outlook| outlook.renews && gaps_of(outlook).is_none()) {
-        let finding = Finding::note(FindingKind::Unknown, "renewal readiness unknown")
-            .text("an instance runs an older release that does not check whether servers accept \
-                reprovision requests");
+        let finding = Finding::note(FindingKind::Unknown, "renewal readiness unknown").text(
+            "an instance runs an older release that does not check whether servers accept \
+                reprovision requests",
+        );
         gaps.push(finding.remedy("upgrade the instances"));
     }
 

@@ -32,8 +32,10 @@ impl Finding {
     pub(crate) fn silent(names: &[String]) -> Self {
         let names = names.join(", ");
         Self::bad(FindingKind::Missing, format!("{names} did not respond"))
-            .text(format!("servers in provisioning mode may be missing from this view, because \
-                {names} did not respond"))
+            .text(format!(
+                "servers in provisioning mode may be missing from this view, because \
+                {names} did not respond"
+            ))
             .remedy(LOOK_THERE)
     }
 }
@@ -47,7 +49,11 @@ fn not_ready(status: &StatusReport) -> Option<Finding> {
     } else {
         Finding::bad(FindingKind::NotConnected, "not connected to the broker")
     };
-    let remedy = if status.run_state.draining { "wait until the instance has finished draining and exited" } else { CHECK };
+    let remedy = if status.run_state.draining {
+        "wait until the instance has finished draining and exited"
+    } else {
+        CHECK
+    };
     Some(finding.text(format!("{what}: {}", status.ready.reasons.join("; "))).remedy(remedy))
 }
 
@@ -62,7 +68,8 @@ fn pause(status: &StatusReport, is_all_paused: bool) -> Option<Finding> {
 
     let finding = match status.rollout.credentials.next_expiry {
         Some(expires) => {
-            let text = format!("{}; the first server credentials expire at {}", finding.text, rfc3339(expires));
+            let text =
+                format!("{}; the first server credentials expire at {}", finding.text, rfc3339(expires));
             finding.text(text)
         }
         None => finding,
@@ -79,10 +86,10 @@ fn warnings(status: &StatusReport) -> impl Iterator<Item = Finding> {
     covered.extend(status.findings.iter().map(|finding| &finding.text));
 
     status.warnings.iter().filter(move |warning| !covered.contains(warning)).map(|warning| {
-        Finding::bad(FindingKind::Warning, shortened(warning))
-            .text(warning)
-            .remedy("fix the cause that the warning names; to check the configuration and connections, run: \
-                quartermaster check --connect")
+        Finding::bad(FindingKind::Warning, shortened(warning)).text(warning).remedy(
+            "fix the cause that the warning names; to check the configuration and connections, run: \
+                quartermaster check --connect",
+        )
     })
 }
 
@@ -97,7 +104,10 @@ fn leadership(site: &SiteReports<'_>) -> Option<Finding> {
     // election. So that alone is not a fault.
     Some(match site.instances.iter().find_map(|status| status.ready.leader.as_ref()) {
         Some(leader) => {
-            let summary = format!("this instance is on standby; only the leader {} knows whether servers are failing", leader.name);
+            let summary = format!(
+                "this instance is on standby; only the leader {} knows whether servers are failing",
+                leader.name
+            );
             Finding::new(FindingLevel::Unproven, FindingKind::Missing, summary)
                 .remedy(format!("quartermaster status --instance {}", leader.name))
         }

@@ -51,7 +51,11 @@ impl BrokerLogins {
             Some(_) => Finding::bad(FindingKind::Subscription, summary),
             None => Finding::note(FindingKind::Subscription, "the broker refuses a subscription"),
         };
-        Some(finding.text(text).remedy("allow the subscription in the broker's permissions, then restart the instance"))
+        Some(
+            finding
+                .text(text)
+                .remedy("allow the subscription in the broker's permissions, then restart the instance"),
+        )
     }
 }
 
@@ -73,6 +77,8 @@ pub(super) fn certificate(broker: &str, presented: PresentedCertificate, now: i6
     let finding =
         Finding::new(level, FindingKind::BrokerCertificate, format!("the broker's certificate {end}"))
             .text(format!("the TLS certificate of the broker {broker} {end}"));
-    Some(finding.remedy("renew the certificate (`quartermaster init --renew` if `init` created it), then \
-        restart the broker"))
+    Some(finding.remedy(
+        "renew the certificate (`quartermaster init --renew` if `init` created it), then \
+        restart the broker",
+    ))
 }

@@ -22,7 +22,10 @@ impl Finding {
                 format!("the servers in the network `{network}` cannot be scanned"),
             )
             .because(&error)
-            .remedy(format!("check that the servers are running and that `{}.collectives` is correct; see: {CHECK}", network.section())),
+            .remedy(format!(
+                "check that the servers are running and that `{}.collectives` is correct; see: {CHECK}",
+                network.section()
+            )),
             NetworkFinding::Removed { network, servers: count } => {
                 let are = by_number(count, "is", "are");
                 let summary = format!(
@@ -58,8 +61,10 @@ impl Finding {
                     format!("{} {are} in the network `{network}`, which is not monitored", servers(count));
                 Self::note(FindingKind::Absent, format!("{count} not monitored in `{network}`"))
                     .text(text)
-                    .remedy("Quartermaster neither confirms nor renews servers in an unmonitored network; see \
-                        docs/networks.md")
+                    .remedy(
+                        "Quartermaster neither confirms nor renews servers in an unmonitored network; see \
+                        docs/networks.md",
+                    )
             }
         }
     }

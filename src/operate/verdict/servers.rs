@@ -235,7 +235,8 @@ impl<'a> ServerFigures<'a> {
             return None;
         }
 
-        let summary = format!("{} must be reprovisioned once before automatic renewal can start", servers(count));
+        let summary =
+            format!("{} must be reprovisioned once before automatic renewal can start", servers(count));
         let finding = Finding::note(FindingKind::Renewal, summary);
         Some(finding.remedy("quartermaster reprovision --expiry-unknown --reason REASON"))
     }
@@ -253,7 +254,11 @@ impl<'a> ServerFigures<'a> {
             format!("{} {were} shut down in the last day, such as {}{message}", servers(count), latest.name);
 
         let finding = Finding::note(FindingKind::ShutDown, format!("{count} shut down in the last day"));
-        Some(finding.text(text).remedy("check that the shutdowns were intended: quartermaster hosts --cause shut_down"))
+        Some(
+            finding
+                .text(text)
+                .remedy("check that the shutdowns were intended: quartermaster hosts --cause shut_down"),
+        )
     }
 
     /// Servers that the site's rules or helper program have told to wait. That is normal, unless no server
@@ -291,8 +296,10 @@ impl<'a> ServerFigures<'a> {
             );
             Finding::note(FindingKind::Deferred, format!("{count} waiting for the canary rollout"))
                 .text(text)
-                .remedy("check the servers that the rollout is waiting for: quartermaster hosts \
-                    --state restarting")
+                .remedy(
+                    "check the servers that the rollout is waiting for: quartermaster hosts \
+                    --state restarting",
+                )
         })
     }
 
@@ -311,8 +318,10 @@ impl<'a> ServerFigures<'a> {
             Finding::note(FindingKind::Absent, format!("{silent} not responding")).text(text)
         };
         let filter = if absent > 0 { " --state absent" } else { "" };
-        Some(finding.remedy(format!("start these servers, or `forget` them if they were decommissioned; see: \
-            quartermaster hosts{filter}")))
+        Some(finding.remedy(format!(
+            "start these servers, or `forget` them if they were decommissioned; see: \
+            quartermaster hosts{filter}"
+        )))
     }
 
     /// Absent servers whose certificate has expired, so that they can't connect. In a *rescue*, a script on
@@ -326,8 +335,10 @@ impl<'a> ServerFigures<'a> {
         let summary = format!("{} {} locked out", servers(count), by_number(count, "is", "are"));
         let finding = Finding::bad(FindingKind::LockedOut, summary)
             .because("the token or certificate expired while the machine was offline");
-        Some(finding.remedy(format!("start each machine and wait for the rescue script to return it to \
-            provisioning mode, or `forget` it; see: {LIST_EXPIRED}")))
+        Some(finding.remedy(format!(
+            "start each machine and wait for the rescue script to return it to \
+            provisioning mode, or `forget` it; see: {LIST_EXPIRED}"
+        )))
     }
 
     /// Servers that would get something else if they were provisioned now.
@@ -335,7 +346,11 @@ impl<'a> ServerFigures<'a> {
         let count = self.count(|outlook| outlook.outdated);
         (count > 0).then(|| {
             Finding::note(FindingKind::Outdated, format!("{count} outdated"))
-                .text(format!("{} {} outdated (configuration drift)", servers(count), by_number(count, "is", "are")))
+                .text(format!(
+                    "{} {} outdated (configuration drift)",
+                    servers(count),
+                    by_number(count, "is", "are")
+                ))
                 .remedy("quartermaster diff")
         })
     }
@@ -344,9 +359,14 @@ impl<'a> ServerFigures<'a> {
     fn uncompared(&self) -> Option<Finding> {
         let count = self.count(|outlook| outlook.same_before_change);
         (count > 0).then(|| {
-            Finding::note(FindingKind::Outdated, format!("{count} not checked for drift since the last \
-                configuration change"))
-                .remedy("quartermaster diff")
+            Finding::note(
+                FindingKind::Outdated,
+                format!(
+                    "{count} not checked for drift since the last \
+                configuration change"
+                ),
+            )
+            .remedy("quartermaster diff")
         })
     }
 
@@ -356,8 +376,10 @@ impl<'a> ServerFigures<'a> {
         (count > 0).then(|| {
             Finding::note(FindingKind::Unbound, format!("{count} not bound to a host key"))
                 .text(format!("no host key is bound to the name of {}", servers(count)))
-                .remedy("a server's name is bound at its next renewal if the server attests its host key; see \
-                    docs/admission.md")
+                .remedy(
+                    "a server's name is bound at its next renewal if the server attests its host key; see \
+                    docs/admission.md",
+                )
         })
     }
 
@@ -382,9 +404,14 @@ impl<'a> ServerFigures<'a> {
 
         let stranded = self.total(|status| status.rollout.credentials.stranded);
         if stranded > 0 {
-            let summary = format!("{} {} out of service", servers(stranded), by_number(stranded, "is", "are"));
+            let summary =
+                format!("{} {} out of service", servers(stranded), by_number(stranded, "is", "are"));
             let finding = Finding::bad(FindingKind::Stranded, summary);
-            findings.push(finding.because("credentials expired, or did not come back after a restart").remedy(LIST_EXPIRED));
+            findings.push(
+                finding
+                    .because("credentials expired, or did not come back after a restart")
+                    .remedy(LIST_EXPIRED),
+            );
         }
 
         for status in &self.site.instances {

@@ -132,8 +132,11 @@ async fn good_needs_evidence() {
 #[actix::test]
 async fn unknown_is_named_and_not_bad() {
     for reason in ["helper_decides", "facts_unknown", "route_unknown"] {
-        check(&json!({"outlook": found("unknown", reason, 4)}), "✓ 9 servers in service; renewal readiness \
-            unknown for 4 servers");
+        check(
+            &json!({"outlook": found("unknown", reason, 4)}),
+            "✓ 9 servers in service; renewal readiness \
+            unknown for 4 servers",
+        );
     }
     check(
         &json!({"rollout": {"credentials": {"token_unknown": 2}}}),
@@ -172,7 +175,10 @@ async fn good_names_its_limits() {
 
 #[actix::test]
 async fn counts_alone_make_it_bad() {
-    check(&json!({"fleet": {"absent": 1}}), "✓ 9 of 10 servers in service, all ready for renewal; 1 not responding");
+    check(
+        &json!({"fleet": {"absent": 1}}),
+        "✓ 9 of 10 servers in service, all ready for renewal; 1 not responding",
+    );
     check(&json!({"fleet": {"retrying": 1}}), "✗ 1 of 10 servers needs attention");
     check(&json!({"fleet": {"serving": 0, "absent": 9}}), "✗ 9 of 9 servers stopped responding");
     check(&json!({"fleet": {"serving": 4, "absent": 5}}), "✗ 5 of 9 servers stopped responding");
@@ -211,8 +217,11 @@ async fn headline_names_a_stop_of_renewal_once() {
     };
 
     check(&stopped(0), "✗ renewal is stopped, because …");
-    check(&stopped(5), "✗ 5 servers are out of service: credentials expired, or did not come back after a \
-        restart; renewal is stopped");
+    check(
+        &stopped(5),
+        "✗ 5 servers are out of service: credentials expired, or did not come back after a \
+        restart; renewal is stopped",
+    );
 }
 
 #[actix::test]
@@ -244,7 +253,10 @@ async fn shutdowns_are_named_and_keep_the_mark() {
 async fn wording_decides_nothing() {
     let warnings = json!(["the lease expires in May"]);
     check(&json!({"warnings": warnings}), "✗ the lease expires in May");
-    check(&json!({"warnings": warnings, "advice": warnings}), "✓ Healthy: 9 servers in service, all ready for renewal");
+    check(
+        &json!({"warnings": warnings, "advice": warnings}),
+        "✓ Healthy: 9 servers in service, all ready for renewal",
+    );
 
     let status =
         report(&json!({"ready": {"reasons": ["draining.example.net is full"]}, "warnings": ["is full"]}));
@@ -261,8 +273,11 @@ async fn standbys_need_a_leader() {
     assert_eq!(line(&[&report(&changes)]), "✗ the cluster has no leader");
 
     changes["ready"]["leader"] = json!({"name": "p1", "own": false, "for_seconds": 9, "silent_seconds": 1});
-    assert_eq!(line(&[&report(&changes)]), "? this instance is on standby; only the leader p1 knows whether \
-        servers are failing");
+    assert_eq!(
+        line(&[&report(&changes)]),
+        "? this instance is on standby; only the leader p1 knows whether \
+        servers are failing"
+    );
     assert_eq!(line(&[&report(&changes), &leader]), "✓ Healthy: 9 servers in service, all ready for renewal");
 
     changes["outlook"] = found("would_fail", "caller_denied", 9);
@@ -279,7 +294,10 @@ async fn promise_needs_renewal_on_every_instance() {
 
     for outlook in [json!({"renews": false}), json!({"sees_servers": false})] {
         let other = report(&json!({"cluster": "shared", "instance": "p2", "outlook": outlook}));
-        assert_eq!(line(&[&renewing, &other]), "✓ 9 servers in service; renewal is disabled on some instances");
+        assert_eq!(
+            line(&[&renewing, &other]),
+            "✓ 9 servers in service; renewal is disabled on some instances"
+        );
     }
 }
 
@@ -388,6 +406,9 @@ async fn clock_skew_is_one_note_for_a_cluster() {
     let verdict = judge(&[&instance("p1", 256), &instance("p2", 200)], true);
 
     assert!(verdict.is_good && verdict.findings.len() == 1, "{verdict:?}");
-    assert_eq!(verdict.headline, "9 servers in service, all ready for renewal; clock skew on at least 256 servers");
+    assert_eq!(
+        verdict.headline,
+        "9 servers in service, all ready for renewal; clock skew on at least 256 servers"
+    );
     assert!(verdict.findings[0].text.contains("web2 (1 h behind), web1 (2 min ahead)"), "{verdict:?}");
 }

@@ -192,7 +192,10 @@ fn last_failure(report: &HostReport, problems: &Problems) -> Markup {
 fn figures(host: &HostView, details: Option<&ServerDetails>) -> Markup {
     let credential = host.credential.as_ref();
     let all = [
-        ("Choria version", Some(details.map_or_else(|| "unknown".to_owned(), |details| details.version.clone()))),
+        (
+            "Choria version",
+            Some(details.map_or_else(|| "unknown".to_owned(), |details| details.version.clone())),
+        ),
         ("network", host.network.clone()),
         ("credentials issued", Some(credential.map_or_else(|| "–".to_owned(), |known| clock(known.issued)))),
         ("renewal due", credential.and_then(|known| known.renews).map(clock)),

@@ -60,7 +60,11 @@ async fn a_scrape_of_a_hanging_keeper_ends_and_holds_up_no_other_page() {
     site.metrics.slot().try_send(Force(Ending::Hang)).unwrap();
     let (scrape, status) = tokio::join!(site.get("/metrics"), site.get("/api/v1/status"));
     assert_eq!((scrape.status, status.status), (503, 200));
-    assert!(scrape.body.contains("no response from the internal component metrics within"), "{}", scrape.body);
+    assert!(
+        scrape.body.contains("no response from the internal component metrics within"),
+        "{}",
+        scrape.body
+    );
     site.close().await;
 }
 

@@ -76,7 +76,10 @@ async fn changed_rehearsal_needs_another_confirmation() {
 
     *site.desk.plan.lock().unwrap() = plan("rome");
     let again = admin.press(&site, &format!("{confirmed}&why=move")).await;
-    assert!(again.body.contains("the preflight check has changed") && again.body.contains("→ rome"), "{again:?}");
+    assert!(
+        again.body.contains("the preflight check has changed") && again.body.contains("→ rome"),
+        "{again:?}"
+    );
     assert!(calls(&site).is_empty());
 
     let confirmed = confirmation(&again).unwrap();
@@ -100,7 +103,15 @@ async fn refusal_has_reason_and_remedy_but_no_confirmation() {
 
     for (plan, expected) in [
         (refused, ["its &lt;i&gt;token has expired; replace it"].as_slice()),
-        (held, &["shows that reprovisioning would fail", "no &lt;i&gt;row", "correct the table", "/runbook#would_defer"]),
+        (
+            held,
+            &[
+                "shows that reprovisioning would fail",
+                "no &lt;i&gt;row",
+                "correct the table",
+                "/runbook#would_defer",
+            ],
+        ),
         (Value::Null, &["No instance has accepted the request"]),
     ] {
         *site.desk.plan.lock().unwrap() = plan;

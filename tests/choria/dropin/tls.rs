@@ -94,7 +94,10 @@ const PATHS: &[Case] = &[
         &[(Strict, Neither("critical extension 1.2.3.4")), (IssuerWithoutCa, Both)],
     ),
     ("DIGEST=sha1 broker $NAME", &[(Strict, Neither("SHA-1"))]),
-    ("DATES=$PAST issue ca ca self $CA", &[(Strict, Neither("`CN=ca`, which is in the broker's certificate chain, expired"))]),
+    (
+        "DATES=$PAST issue ca ca self $CA",
+        &[(Strict, Neither("`CN=ca`, which is in the broker's certificate chain, expired"))],
+    ),
     ("mv ca.pem new; DATES=$PAST issue ca ca self $CA; cat new >>ca.pem", &[(Strict, Both)]),
     ("issue ca ca self $PLAIN", &[(Strict, Neither("CA:TRUE"))]),
     ("issue ca ca self $CA keyUsage=digitalSignature", &[(Strict, Neither("keyCertSign"))]),
@@ -110,7 +113,10 @@ const PATHS: &[Case] = &[
     ("through $PLAIN", &[(Strict, Neither("`CN=middle`"))]),
     ("through $CA keyUsage=digitalSignature", &[(Strict, Neither("keyCertSign"))]),
     ("through $CA extendedKeyUsage=clientAuth", &[(Strict, Neither("serverAuth"))]),
-    ("DATES=$PAST through $CA", &[(Strict, Neither("`CN=middle`, which is in the broker's certificate chain, expired"))]),
+    (
+        "DATES=$PAST through $CA",
+        &[(Strict, Neither("`CN=middle`, which is in the broker's certificate chain, expired"))],
+    ),
     ("issue ca ca self $CA,pathlen:0; through $CA", &[(Strict, Neither("pathlen"))]),
 ];
 

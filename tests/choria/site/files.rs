@@ -222,7 +222,10 @@ fn policies_follow_operators() {
     refuses(&folder, "add admin r", "Choose another name");
 
     fs::write(folder.file(RULES), "rules: []\n").unwrap();
-    has(&folder.run("quartermaster site add admin y"), "No action policy in rules.yaml mentions the caller choria=y");
+    has(
+        &folder.run("quartermaster site add admin y"),
+        "No action policy in rules.yaml mentions the caller choria=y",
+    );
 }
 
 #[test]
@@ -437,7 +440,10 @@ fn unchecked_invitations_are_reported() {
     lacks(&folder.run("quartermaster site remove reader cat"), "invitation");
 
     // No broker runs.
-    has(&folder.run("quartermaster site rename admin ann amy"), "Could not check all invitations created by ann:");
+    has(
+        &folder.run("quartermaster site rename admin ann amy"),
+        "Could not check all invitations created by ann:",
+    );
     let report = folder.run("quartermaster site set admins=admin,amy readers=bob");
     has(&report, "Could not check all invitations created by bob:");
 }

@@ -62,7 +62,11 @@ fn invalid_attributes_fail_early() {
         ("content: \"${steps.greeting.stdout}\"", "", &["requires the attribute `content`"][..]),
         ("builtin/exec", "builtin/http", &["unknown built-in provider", "exec, file"]),
         ("builtin/exec}", "builtin/exec, pin: copy}", &["does not apply to a built-in provider"]),
-        ("config: {root: \"", "config: {root: \"/not/there", &["is not the absolute path of an existing directory"]),
+        (
+            "config: {root: \"",
+            "config: {root: \"/not/there",
+            &["is not the absolute path of an existing directory"],
+        ),
     ] {
         site.write("steps.yaml", &steps.replace(from, to));
         site.run(&["steps", "apply", "steps.yaml"]).ended(1).says(said);

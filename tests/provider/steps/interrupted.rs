@@ -52,7 +52,11 @@ fn ignored_cancel_leaves_outcome_unknown() {
     begun(&site);
     running.signal(Signal::TERM);
     let applied = running.end().ended(1);
-    applied.says(&["left: step b: the outcome of the call to things make is unknown", "undone a", "interrupted"]);
+    applied.says(&[
+        "left: step b: the outcome of the call to things make is unknown",
+        "undone a",
+        "interrupted",
+    ]);
     assert!(site.things().is_empty());
 }
 

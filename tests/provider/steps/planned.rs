@@ -130,7 +130,9 @@ fn sample_server_decides_conditions() {
         .ended(1)
         .says(&["the steps refer to `server.identity`, but no value was provided: add --server FILE"]);
     let apply = [&["steps", "apply", "steps.yaml"], &server[..]].concat();
-    site.run(&apply).ended(1).says(&["the steps refer to `helper.msg`, but no value was provided: add --helper FILE"]);
+    site.run(&apply)
+        .ended(1)
+        .says(&["the steps refer to `helper.msg`, but no value was provided: add --helper FILE"]);
     site.write("reply.json", r#"{"msg":"m"}"#);
     site.run(&[&apply[..], &["--helper", "reply.json"]].concat()).ended(0).says(&["skipped other"]);
     assert_eq!(site.things(), ["id-m", "id-web1.example.net"]);

@@ -88,7 +88,9 @@ fn undo_reports_missing_key() {
     let site = site();
     site.run(&["steps", "apply", "steps.yaml", "--keep", "--helper", "reply.json"]).ended(1);
     fs::remove_file(site.path(".local/state/quartermaster/record.key")).unwrap();
-    site.undo().ended(1).says(&["the stored undo action for things cannot be read", "restore the record.key"]);
+    site.undo()
+        .ended(1)
+        .says(&["the stored undo action for things cannot be read", "restore the record.key"]);
 }
 
 #[test]

@@ -213,7 +213,8 @@ impl Account {
 
     /// Whether an automatic pause has no probes, and so lasts until an operator acts.
     pub fn asks_to_resume_revision(&self) -> bool {
-        self.status["rollout"]["renewal_held"] == "renewal is waiting, because the canary rollout of this configuration revision is paused"
+        self.status["rollout"]["renewal_held"]
+            == "renewal is waiting, because the canary rollout of this configuration revision is paused"
     }
 
     pub fn leads(&self) -> bool {

@@ -107,7 +107,9 @@ fn shows_verdict(kind: Kind, account: &Account) -> Option<bool> {
             &["not connected", "not ready", "paused"]
         }
         // The headline only counts the servers that need attention if it names something else too.
-        Kind::Clone => &["servers need", "same name as a running server", "conflicting replies", "not admitted"],
+        Kind::Clone => {
+            &["servers need", "same name as a running server", "conflicting replies", "not admitted"]
+        }
         Kind::HelperFails => &["servers need", "the helper failed", "the rules failed"],
         Kind::StepFails => &["servers need", "provider step"],
         Kind::WrongVerifyKey => &["servers need", "an invalid provisioning.jwt"],

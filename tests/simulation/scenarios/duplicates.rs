@@ -81,7 +81,8 @@ fn allowed_duplicate_is_reported() {
         clone.serves(SOON).await;
 
         site.restart(0).await;
-        site.warns(SOON, 0, "several running machines answer to the same name, such as web1.example.net").await;
+        site.warns(SOON, 0, "several running machines answer to the same name, such as web1.example.net")
+            .await;
     });
 }
 

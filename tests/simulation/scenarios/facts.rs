@@ -91,7 +91,10 @@ fn changed_facts_block_until_they_are_corrected() {
 
         set_facts(&fleet, &json!({"os": "el9"}));
         let output = site.command("reprovision --all --wait --reason test").await;
-        assert!(output.code == 1 && format!("{output:?}").contains("the server's facts have changed"), "{output:?}");
+        assert!(
+            output.code == 1 && format!("{output:?}").contains("the server's facts have changed"),
+            "{output:?}"
+        );
 
         // Neither samples nor the sweep after an unrelated edit go back to the stored facts.
         write_rules(

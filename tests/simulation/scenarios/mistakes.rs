@@ -190,7 +190,10 @@ async fn shows_known_bad_change(locations: &Locations) {
     assert!(!other_host["conditions"].to_string().contains("change_is_held"), "{other_host}");
 
     let listed = site.command(&format!("hosts {spared}")).await.out;
-    assert!(listed.contains("failed with the configuration change") && listed.ends_with("\tblocked\n"), "{listed}");
+    assert!(
+        listed.contains("failed with the configuration change") && listed.ends_with("\tblocked\n"),
+        "{listed}"
+    );
 }
 
 macro_rules! misspelt_brokers {

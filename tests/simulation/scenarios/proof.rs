@@ -181,7 +181,10 @@ fn first_key_is_proven_without_waiting() {
 fn machine_without_evidence_does_not_wait() {
     simulate(async {
         let said = first_provisioning(None).await;
-        assert!(said.contains("no verified SSH host key") && said.contains("Install quartermaster-evidence"), "{said}");
+        assert!(
+            said.contains("no verified SSH host key") && said.contains("Install quartermaster-evidence"),
+            "{said}"
+        );
     });
 }
 
@@ -264,7 +267,10 @@ async fn return_without_domain(seed: Option<u64>) -> [String; 2] {
 fn renamed_machine_is_named_and_gets_nothing() {
     simulate(async {
         let [old, new] = return_without_domain(None).await;
-        assert!(old.contains("came back under the name web1;") && old.contains("forget web1.example.net"), "{old}");
+        assert!(
+            old.contains("came back under the name web1;") && old.contains("forget web1.example.net"),
+            "{old}"
+        );
         assert!(new.contains("no rule matches") && new.contains("missing server web1.example.net"), "{new}");
     });
 }

@@ -195,7 +195,8 @@ async fn accepted_key_wins_against_a_running_server() {
     // The old machine answers every ping first.
     let new = site.servers("web", 1, showing(2, None)).await;
     new.alter(|settings| settings.reply_delay = Duration::from_millis(100));
-    let key = pending(&site, &process, "web1", "has a different host key").await["machine"]["pending_key"].take();
+    let key =
+        pending(&site, &process, "web1", "has a different host key").await["machine"]["pending_key"].take();
     order(&site, &format!("accept {WEB1} --key {key} --reason replaced")).await;
     serve(&new).await;
     serves(&process, "web1").await;

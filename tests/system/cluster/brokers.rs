@@ -125,7 +125,10 @@ async fn sharing_survives_dead_broker() {
     later.wait_until_all_provisioned(2 * PATIENCE).await.unwrap();
     let shares = shares(&later);
     assert_eq!(shares.len(), 3, "{shares:?}");
-    let replicas =
-        members[0].log().lines().find(|line| line.contains("Created the JetStream bucket")).map(str::to_owned);
+    let replicas = members[0]
+        .log()
+        .lines()
+        .find(|line| line.contains("Created the JetStream bucket"))
+        .map(str::to_owned);
     assert!(members.iter().any(|member| member.log().contains("replicas=3")), "{replicas:?}");
 }

@@ -66,7 +66,9 @@ impl Cluster {
             let verdict = self.members[0].process().status()["verdict"].take();
             verdict["is_good"] == false
                 && verdict["is_bad"] == false
-                && verdict["headline"].to_string().contains("does not include the servers handled by p2.example.net")
+                && verdict["headline"]
+                    .to_string()
+                    .contains("does not include the servers handled by p2.example.net")
                 && verdict["advice"].to_string().contains("cannot query the other instances")
         })
         .await;

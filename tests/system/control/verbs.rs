@@ -76,7 +76,10 @@ async fn an_operator_watches_pauses_resumes_and_drains_two_instances() {
     let ran = run(&["status"]).await;
     assert_eq!(
         (ran.code, ran.err.as_str()),
-        (Some(1), "error: no instance responded: no instance is running with this subject prefix or instance name\n")
+        (
+            Some(1),
+            "error: no instance responded: no instance is running with this subject prefix or instance name\n"
+        )
     );
 }
 

@@ -225,7 +225,9 @@ impl Field {
             Fate::Decided(cause, reason) => (0, 1, Some(cause), reason),
             Fate::Misreported(cause, reason) => (record.configures.max(1), 1, Some(cause), reason),
             Fate::Busy => (0, 0, Some("busy"), "Another provisioner holds the lock of"),
-            Fate::CameBack => (1, 1, Some("came_back"), "the server is still in provisioning mode after its restart"),
+            Fate::CameBack => {
+                (1, 1, Some("came_back"), "the server is still in provisioning mode after its restart")
+            }
             Fate::Quiet => (0, 0, None, ""),
         };
         must(record.configures == configures, format!("configured {} times", record.configures));

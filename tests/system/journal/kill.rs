@@ -232,9 +232,12 @@ async fn history_survives_kill() {
         .output()
         .unwrap();
     let told = String::from_utf8(told.stdout).unwrap();
-    for words in
-        ["attempt 1 (", "\n  the instance stopped during the provisioning attempt\n", "no reply was recorded", "attempt 2 ("]
-    {
+    for words in [
+        "attempt 1 (",
+        "\n  the instance stopped during the provisioning attempt\n",
+        "no reply was recorded",
+        "attempt 2 (",
+    ] {
         assert!(told.contains(words), "{words}:\n{told}");
     }
     process.signal(Signal::TERM);

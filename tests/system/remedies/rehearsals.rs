@@ -176,7 +176,9 @@ pub async fn caller_denied(scene: &mut Scene) {
 
     scene.write("fleet.jwt", &renamed);
     scene.restart("").await;
-    is_spared(scene, &machine, "caller_denied").await.says("the client identity that the server's policy allows");
+    is_spared(scene, &machine, "caller_denied")
+        .await
+        .says("the client identity that the server's policy allows");
     scene.write("fleet.jwt", &login);
     scene.restart("").await;
     scene.recovers(&machine, 2).await;

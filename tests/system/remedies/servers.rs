@@ -51,7 +51,10 @@ pub async fn invalid_jwt(scene: &mut Scene) {
     let jwt = scene.reissue("provisioning.jwt", &json!({}), "../issuer/issuer.seed");
     let machine = scene.boot(image(&jwt)).await;
 
-    scene.reports("invalid_jwt").await.says("sign the servers' provisioning.jwt with the key of `jwt_verify_cert`");
+    scene
+        .reports("invalid_jwt")
+        .await
+        .says("sign the servers' provisioning.jwt with the key of `jwt_verify_cert`");
     machine.replace_jwt(&scene.reissue("provisioning.jwt", &json!({}), "signer.seed"));
     scene.retry("invalid_jwt").await;
     scene.recovers(&machine, 1).await;

@@ -426,7 +426,10 @@ fn impossible_and_failed_updates_end_the_cycle_or_are_passed_over_when_optional(
     let no_version = || Says::Data(json!({"version": "", "upgradable": true, "facts": {}}));
     let cases: [UpdateCase; 4] = [
         ("`upgrades_repository` is not configured", Box::new(|| World { repository: None, ..upgrade("9") })),
-        ("did not report its Choria version", Box::new(move || upgrade("9").on(Step::Inventory, [no_version()]))),
+        (
+            "did not report its Choria version",
+            Box::new(move || upgrade("9").on(Step::Inventory, [no_version()])),
+        ),
         (
             "provisioning.jwt does not allow upgrades",
             Box::new(move || upgrade("9").on(Step::Inventory, [not_upgradable()])),

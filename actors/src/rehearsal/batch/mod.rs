@@ -343,7 +343,10 @@ impl<'a> RehearsalBatch<'a> {
             // With its new version, it may get another reply.
             if self.rules.as_ref().is_none_or(|rules| rules.reads_facts) {
                 signed?;
-                return Err((Reason::FactsUnknown, "facts unknown: Choria would be upgraded first, which may change them".to_owned()));
+                return Err((
+                    Reason::FactsUnknown,
+                    "facts unknown: Choria would be upgraded first, which may change them".to_owned(),
+                ));
             }
         }
 

@@ -490,8 +490,13 @@ impl CensusTaker {
             (_, RecordPhase::Expected) if !is_late => {}
             (_, RecordPhase::Configuring) if !is_late && record.is_in_cycle() => {}
             (_, RecordPhase::Expected) if is_serving && record.is_called() => {
-                self.records.call_refused(state, host, RenewalResult::Unreachable, "the reprovision request had no \
-                    effect");
+                self.records.call_refused(
+                    state,
+                    host,
+                    RenewalResult::Unreachable,
+                    "the reprovision request had no \
+                    effect",
+                );
             }
             _ if is_serving => self.confirm(state, host),
             // The news of its return was wrong, so one ping is enough.

@@ -181,8 +181,11 @@ impl CensusTaker {
             && self.scan_loss().is_none()
             && let Err(error) = self.share_census(began, &coverage).await
         {
-            tracing::debug!(component = "rollout", "could not share the fleet scan, so each instance has to run \
-                its own: {error}");
+            tracing::debug!(
+                component = "rollout",
+                "could not share the fleet scan, so each instance has to run \
+                its own: {error}"
+            );
         }
     }
 

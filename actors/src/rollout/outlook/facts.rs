@@ -67,7 +67,8 @@ fn needs_comparison(found: &Rehearsal) -> bool {
 
 /// Names the current facts as the cause of whatever doesn't happen with the stored ones.
 fn attribute_to_facts(host: &Identity, mut current: Rehearsal, stored: &Rehearsal) -> Rehearsal {
-    let changed = |detail: &str| (RehearsalReason::FactsChanged, format!("the server's facts have changed: {detail}"));
+    let changed =
+        |detail: &str| (RehearsalReason::FactsChanged, format!("the server's facts have changed: {detail}"));
     let failure = decision_failure(&current).filter(|reason| Some(*reason) != decision_failure(stored));
 
     if current.shuts_down() && !stored.shuts_down() {

@@ -277,7 +277,9 @@ impl Records {
                 sleep(GATHER).await;
             }
         };
-        timeout(3 * QUIET, read).await.map_err(|_| "still loading the cluster's server records from JetStream: try again".to_owned())
+        timeout(3 * QUIET, read)
+            .await
+            .map_err(|_| "still loading the cluster's server records from JetStream: try again".to_owned())
     }
 
     /// The servers that other instances have forgotten since the last call.

@@ -222,8 +222,12 @@ impl Records {
             return Some(format!("the server's network `{network}` is not monitored"));
         }
         let is_waiting = record.phase().is_under_way() && self.is_cut_off(record);
-        is_waiting.then(|| format!("the server cannot be confirmed as in service while its network `{network}` is \
-            unreachable"))
+        is_waiting.then(|| {
+            format!(
+                "the server cannot be confirmed as in service while its network `{network}` is \
+            unreachable"
+            )
+        })
     }
 
     /// Explains the server's state to operators.
@@ -244,9 +248,13 @@ impl Records {
             }
             (_, Some(RecordFailureKind::Retired)) => record.failure.as_deref(),
             (RecordPhase::Absent, _) => Some("the server has not responded for a long time"),
-            (RecordPhase::Expected, _) if record.is_called() => Some("sent back to provisioning mode by a \
-                reprovision request"),
-            (RecordPhase::Expected, _) => Some("upgrading Choria; the server will return with the new version"),
+            (RecordPhase::Expected, _) if record.is_called() => Some(
+                "sent back to provisioning mode by a \
+                reprovision request",
+            ),
+            (RecordPhase::Expected, _) => {
+                Some("upgrading Choria; the server will return with the new version")
+            }
             (RecordPhase::Restarting, _) => Some("configured and restarting"),
             (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer)) => Some(NOT_SEEN),
             (RecordPhase::Lost, Some(RecordFailureKind::NoReturn)) if record.away != Away::Updating => {

@@ -142,8 +142,11 @@ impl Renewal {
     /// is …".
     pub async fn takes_requests(&self) -> Result<bool, String> {
         if self.settings.servers.is_none() {
-            return Err("running without a fleet connection, which it needs to reach servers in service: add the \
-                section `fleet` to its configuration".to_owned());
+            return Err(
+                "running without a fleet connection, which it needs to reach servers in service: add the \
+                section `fleet` to its configuration"
+                    .to_owned(),
+            );
         }
         if !self.settings.staging.enabled {
             return Err(
@@ -308,8 +311,11 @@ impl Renewal {
             } else if is_met && record.is_retired() {
                 progress.retired += 1;
             } else if must_agree && says == Some(CallAnswer::Refuses) {
-                stuck.add(host, "the server is back in service, but would refuse the next reprovision request; see \
-                    `quartermaster diff`");
+                stuck.add(
+                    host,
+                    "the server is back in service, but would refuse the next reprovision request; see \
+                    `quartermaster diff`",
+                );
             } else if is_met {
                 progress.done += 1;
             } else if let Some(why) = state.assess(host, record, now).why_not_reprovisioned(&fleet, now) {

@@ -230,8 +230,10 @@ impl Brake {
             };
             let wait = rounded(settings.confirm_within);
             let good_ones_end = counted(settings.canary, "success in a row ends", "successes in a row end");
-            format!("{evidence}, so provisioning is retried after {wait}, one server at a time; {good_ones_end} \
-                the pause")
+            format!(
+                "{evidence}, so provisioning is retried after {wait}, one server at a time; {good_ones_end} \
+                the pause"
+            )
         } else {
             "Correct the rules or the helper, or run `quartermaster resume --reason REASON`".to_owned()
         }

@@ -45,8 +45,10 @@ pub enum WaitReason {
     Refused,
     #[error("provisioning is paused")]
     Paused,
-    #[error("servers with an inconclusive preflight check are reprovisioned one at a time, and another one is in \
-        progress")]
+    #[error(
+        "servers with an inconclusive preflight check are reprovisioned one at a time, and another one is in \
+        progress"
+    )]
     UnknownIsAway,
     #[error(transparent)]
     Hold(RenewalHold),

@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 
 /// What operators read about a server that is lost after its restart.
-pub const NOT_SEEN: &str = "not seen since its restart: check that the server is running and can reach its broker";
+pub const NOT_SEEN: &str =
+    "not seen since its restart: check that the server is running and can reach its broker";
 
 // Instances of version 0.2.0 store no kind, and recognise these texts.
 const NO_ANSWER: &str = "no answer after the restart";

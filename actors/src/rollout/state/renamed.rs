@@ -48,7 +48,11 @@ impl RolloutState {
     /// What they read about that machine.
     pub fn note_on_new_name(&self, host: &Identity) -> Option<String> {
         let renaming = self.open_renamings().find(|renaming| renaming.new == *host)?;
-        Some(format!("this machine has the SSH host key of the missing server {}; {}", renaming.old, renaming.remedy()))
+        Some(format!(
+            "this machine has the SSH host key of the missing server {}; {}",
+            renaming.old,
+            renaming.remedy()
+        ))
     }
 
     fn open_renamings(&self) -> impl Iterator<Item = &Renaming> {

@@ -36,8 +36,10 @@ named_enum! {
 impl RescueCause {
     pub const fn note(self) -> &'static str {
         match self {
-            Self::Configuration => "the rescue script recovered the server from a configuration that kept it out \
-                of service",
+            Self::Configuration => {
+                "the rescue script recovered the server from a configuration that kept it out \
+                of service"
+            }
             Self::Expired => "the rescue script recovered the server after its credentials had expired",
         }
     }

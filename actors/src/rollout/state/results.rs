@@ -73,7 +73,9 @@ impl ChangeResult {
             RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => match &record.put_back {
                 Some(put_back) => ChangeOutcome::PutBack(put_back.cause.clone()),
                 None if record.awaits_check() => ChangeOutcome::UnderWay,
-                None if record.failed_at().is_some() => ChangeOutcome::Lost("the server refuses reprovision requests".to_owned()),
+                None if record.failed_at().is_some() => {
+                    ChangeOutcome::Lost("the server refuses reprovision requests".to_owned())
+                }
                 None => ChangeOutcome::Confirmed,
             },
             // `Returned` is stuck in provisioning mode after we called it back; `Lost` did not come up.

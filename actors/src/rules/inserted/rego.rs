@@ -33,7 +33,9 @@ pub(super) fn check(policy: Insertion<'_>) -> InsertionResult {
         RegoContext::Comment => {
             line.without_final_break().refuse("a Rego comment", |c| is_control(c) && c != '\t')
         }
-        RegoContext::Escape => Err(InsertionProblem::Effect("form an escape sequence with the `\\` before it")),
+        RegoContext::Escape => {
+            Err(InsertionProblem::Effect("form an escape sequence with the `\\` before it"))
+        }
         RegoContext::String { quote, is_template } => {
             let is_raw = quote == '`';
             policy.refuse("a Rego string", |c| match c {

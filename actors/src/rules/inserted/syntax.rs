@@ -11,7 +11,9 @@ const LINE_LIMIT: usize = 64 << 10;
 
 pub(super) const fn check_line_length(bytes: usize) -> InsertionResult {
     if bytes >= LINE_LIMIT {
-        return Err(InsertionProblem::Effect("produce a line of 64 KiB or more, at which Choria stops reading the file"));
+        return Err(InsertionProblem::Effect(
+            "produce a line of 64 KiB or more, at which Choria stops reading the file",
+        ));
     }
     Ok(())
 }

@@ -125,7 +125,11 @@ impl LookupKeys {
                 RowSource::Http(Box::new(rows))
             }
             _ => {
-                return faults.reject("lookup", "this section needs either `file` or `url`", "see docs/inventories.md");
+                return faults.reject(
+                    "lookup",
+                    "this section needs either `file` or `url`",
+                    "see docs/inventories.md",
+                );
             }
         };
 

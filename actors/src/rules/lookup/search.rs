@@ -17,7 +17,9 @@ pub(super) enum RowSearchError {
     SeveralRows,
     #[error("the response is nested too deeply")]
     TooDeep,
-    #[error("the response has {rows}, but no column was found that contains the server's name; set `lookup.column`")]
+    #[error(
+        "the response has {rows}, but no column was found that contains the server's name; set `lookup.column`"
+    )]
     UnknownColumn { rows: &'static str },
     #[error(
         "the response is ambiguous: it could be this server's row or a list of other servers; set `lookup.format: \

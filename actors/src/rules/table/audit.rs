@@ -217,7 +217,8 @@ fn examine(probe: &StepTemplate, scope: &Scope) -> Option<Finding> {
     let cell = known(&StepTemplate::Reference(reference.clone()), scope)?;
 
     if let StepTemplate::Text(_) = probe {
-        let what = format!("`{reference}` is {} in this row, which a rule cannot insert into text", cell.kind());
+        let what =
+            format!("`{reference}` is {} in this row, which a rule cannot insert into text", cell.kind());
         let help = "give it a value, or write \"\" for an empty one";
         return scalar_text(&cell).is_none().then_some((what, help));
     }
@@ -226,7 +227,8 @@ fn examine(probe: &StepTemplate, scope: &Scope) -> Option<Finding> {
         let [StepTemplate::Reference(_), StepTemplate::Literal(default)] = items.as_slice() else {
             return None;
         };
-        let what = format!("`{reference}` is empty in this row, and `try` only replaces values that are missing");
+        let what =
+            format!("`{reference}` is empty in this row, and `try` only replaces values that are missing");
         let help = "fill it in, or write `try(VALUE, null) == null ? DEFAULT : VALUE`";
         return (is_empty(&cell) && !is_empty(default)).then_some((what, help));
     }

@@ -32,7 +32,13 @@ impl<'t> Reading<'t> {
             _ if self.layout.format == Some(TableFormat::Row) => None,
             Some(".") => return self.add_rows(document),
             Some(path) => {
-                let missing = || self.error(document, format!("the inventory data has no `{path}`"), "correct `lookup.rows`");
+                let missing = || {
+                    self.error(
+                        document,
+                        format!("the inventory data has no `{path}`"),
+                        "correct `lookup.rows`",
+                    )
+                };
                 let rows = json::at(&object, path).ok_or_else(missing)?;
                 Some((path.split('.').map(str::to_owned).collect(), rows))
             }
@@ -41,7 +47,11 @@ impl<'t> Reading<'t> {
 
         if let Some((path, rows)) = found {
             if page::is_failed_page(&object) {
-                return Err(self.error(document, "the inventory reports an error", "check the log of the inventory service"));
+                return Err(self.error(
+                    document,
+                    "the inventory reports an error",
+                    "check the log of the inventory service",
+                ));
             }
             self.page = Some(Page::new(&object, path, rows, self.layout));
             return self.add_rows(rows);

@@ -54,9 +54,10 @@ impl RowDefect {
     /// What is wrong, and what to do.
     pub const fn texts(self) -> (&'static str, &'static str) {
         match self {
-            Self::OpenQuote => {
-                ("a quote in this row is not closed", "close it; to write a quote inside a quoted cell, double it")
-            }
+            Self::OpenQuote => (
+                "a quote in this row is not closed",
+                "close it; to write a quote inside a quoted cell, double it",
+            ),
             Self::ExtraCells => (
                 "this row has more cells than the header",
                 "put a value that contains the delimiter in quotes",

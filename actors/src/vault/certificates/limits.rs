@@ -69,7 +69,8 @@ impl SignerLimits {
 
     /// Why no server can get a usable certificate.
     pub(crate) fn defect(&self) -> Option<String> {
-        self.refusal().map(|why| format!("the broker would refuse every certificate that this CA issues: {why}"))
+        self.refusal()
+            .map(|why| format!("the broker would refuse every certificate that this CA issues: {why}"))
     }
 
     /// Why this server gets no usable certificate, although others may.

@@ -340,7 +340,9 @@ fn refused(status: u16, body: &[u8]) -> VaultError {
 impl RemoteAnswer {
     fn of(body: &[u8]) -> Result<Self, VaultError> {
         let reply = serde_json::from_slice(body).map(|VaultReply { data }| data);
-        reply.map_err(|_| VaultError::PkiAnswer("the response does not come from a PKI secrets engine".to_owned()))
+        reply.map_err(|_| {
+            VaultError::PkiAnswer("the response does not come from a PKI secrets engine".to_owned())
+        })
     }
 
     /// How long the certificate outlasts this date, in Unix seconds. `None` if it doesn't.
@@ -384,7 +386,8 @@ impl RemoteAnswer {
         }
         if facts.is_for_brokers {
             return Err(
-                "the server could use it to impersonate a broker: set `server_flag=false` in the role".to_owned()
+                "the server could use it to impersonate a broker: set `server_flag=false` in the role"
+                    .to_owned(),
             );
         }
 

@@ -67,8 +67,10 @@ impl PkiReview {
                 format!("the token expires in {}, and renewal cannot extend that: {remedy}", rounded(left))
             }
             TokenLife::Renewed => {
-                format!("the Vault token does not appear to be periodic, so it may expire at Vault's maximum TTL: \
-                    {remedy}")
+                format!(
+                    "the Vault token does not appear to be periodic, so it may expire at Vault's maximum TTL: \
+                    {remedy}"
+                )
             }
             _ => "the Vault token cannot be renewed, and its expiry was not checked: grant it \
                 `auth/token/lookup-self` and `auth/token/renew-self`, as Vault's `default` policy does"

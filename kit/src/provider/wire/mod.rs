@@ -50,8 +50,10 @@ pub enum EncodeError {
         limit: usize,
     },
     /// The message would exceed [`Limits::max_depth`].
-    #[error("the protocol message was not sent, because it is nested {depth} levels deep, more than the limit \
-        of {limit}")]
+    #[error(
+        "the protocol message was not sent, because it is nested {depth} levels deep, more than the limit \
+        of {limit}"
+    )]
     TooDeep {
         /// Its nesting, including the objects around the values.
         depth: usize,

@@ -297,7 +297,10 @@ impl Demo {
             let told = std::fs::read_to_string(self.cli.dir.join(WEB).join("told")).unwrap_or_default();
             // Once for the first writing, once for the rotation. The lines are counted, and not the reports,
             // because a later report can replace the one with the notification before it is seen.
-            (format!("notified {} times, including the first write", told.lines().count()), told.lines().count() == 2)
+            (
+                format!("notified {} times, including the first write", told.lines().count()),
+                told.lines().count() == 2,
+            )
         };
         self.record("the web app was restarted once", is_once, &note);
     }

@@ -126,7 +126,8 @@ impl TemplateStore {
 fn verify_and_cache(bytes: &[u8], digest: Digest, cache: Option<&Cache>) -> LoadResult {
     let found = Digest::of(bytes);
     if found != digest {
-        let what = format!("the template archive has the digest {found}, but the module's plan requires {digest}");
+        let what =
+            format!("the template archive has the digest {found}, but the module's plan requires {digest}");
         return Err(failed(what, Some(RetryDelays::WRONG_ARCHIVE)));
     }
 
@@ -287,7 +288,9 @@ async fn fetch_object(bus: &Bus, bucket: &str, name: &str) -> Result<Vec<u8>, Fe
 
     // The ID becomes part of a subject filter, so it must have no dots or wildcards.
     if info.options.link.is_some() || !info.nuid.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
-        return Err(FetchError::Failed("the archive in the object store is a link or cannot be read".to_owned()));
+        return Err(FetchError::Failed(
+            "the archive in the object store is a link or cannot be read".to_owned(),
+        ));
     }
     if info.size > MAX_FETCHED {
         return Err(FetchError::TooLong);

@@ -67,8 +67,11 @@ async fn an_archive_is_used_only_when_it_hashes_to_the_plans_digest() {
     assert_eq!(shown(attempt), ("absent".to_owned(), Some(RetryDelays::NO_ANSWER)));
     fs::write(world.archive(), &other).unwrap();
     let attempt = world.keeper().get(&plan).await;
-    let reason =
-        format!("the template archive has the digest {}, but the module's plan requires {}", Digest::of(&other), plan.digest);
+    let reason = format!(
+        "the template archive has the digest {}, but the module's plan requires {}",
+        Digest::of(&other),
+        plan.digest
+    );
     assert_eq!(shown(attempt), (reason, Some(RetryDelays::WRONG_ARCHIVE)));
     assert!(world.cached().is_empty());
     fs::write(world.archive(), &good).unwrap();

@@ -417,8 +417,10 @@ fn timeout_for(found: &Finding) -> Duration {
 }
 
 fn starting_line(node: &str) -> String {
-    format!("{node}: the client does not know yet which modules are still installed: check that the engine \
-         (quartermaster-engine) is running there")
+    format!(
+        "{node}: the client does not know yet which modules are still installed: check that the engine \
+         (quartermaster-engine) is running there"
+    )
 }
 
 /// A line for each module that a change has taken from a machine that can't say whether it is gone.
@@ -436,7 +438,9 @@ fn unconfirmed_removals(
     let removed =
         changed.iter().filter(|(module, nodes)| nodes.contains(node) && !view.modules.contains_key(*module));
     removed
-        .map(|(module, _)| format!("{node} {module}: {}: the machine may still have the module", state.name()))
+        .map(|(module, _)| {
+            format!("{node} {module}: {}: the machine may still have the module", state.name())
+        })
         .collect()
 }
 

@@ -65,7 +65,9 @@ impl Watch {
             Some(WatchResult::Failed(reason)) => Finding::of_programs(Condition::Failed, &reason),
             Some(WatchResult::Unchecked(reason)) => Finding::of_programs(Condition::Unchecked, &reason),
             Some(WatchResult::Skipped(reason)) => Finding::skipped(&reason),
-            Some(WatchResult::Incomplete) => Finding::of_programs(Condition::Unchecked, "the module is missing a value"),
+            Some(WatchResult::Incomplete) => {
+                Finding::of_programs(Condition::Unchecked, "the module is missing a value")
+            }
         };
     }
 }

@@ -45,7 +45,9 @@ impl Writer {
                  `quartermaster-mesh export DIR --members`"
             }
         };
-        let message = format!("line {line} is damaged ({why}), and may contain the revocation of a machine's keys: {remedy}");
+        let message = format!(
+            "line {line} is damaged ({why}), and may contain the revocation of a machine's keys: {remedy}"
+        );
         io::Error::new(io::ErrorKind::InvalidData, message)
     }
 }
@@ -78,7 +80,8 @@ pub(super) fn parse(path: &Path, bytes: &[u8], writer: Writer) -> io::Result<Vec
 
         // A merge in git may have moved or repeated the first line.
         if let Ok(version) = serde_json::from_str::<Version>(line) {
-            format::check_up_to(format::MEMBERS, "the file", Some(version.format)).map_err(io::Error::other)?;
+            format::check_up_to(format::MEMBERS, "the file", Some(version.format))
+                .map_err(io::Error::other)?;
             continue;
         }
 

@@ -64,7 +64,10 @@ impl Ending {
             Self::Failed { node, reason } => rollouts.roll_back(format!("{node}: {reason}"), Some(module)),
             Self::NoneHealthy => rollouts.roll_back("no machine is healthy".to_owned(), Some(module)),
             Self::Untried => {
-                rollouts.roll_back("the machines that had to test the change first stayed offline".to_owned(), None);
+                rollouts.roll_back(
+                    "the machines that had to test the change first stayed offline".to_owned(),
+                    None,
+                );
             }
             Self::Complete if last.state == Finishing => {
                 last.state = Done;

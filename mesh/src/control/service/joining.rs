@@ -78,7 +78,10 @@ impl Service {
             Ok(reply) => reply,
             Err(MeshError::Fault(fault)) => JoinReply::Refused(fault.to_string()),
             Err(error) => {
-                tracing::warn!(error = causes(&error), "could not answer a request to join the mesh or to renew credentials");
+                tracing::warn!(
+                    error = causes(&error),
+                    "could not answer a request to join the mesh or to renew credentials"
+                );
                 return;
             }
         };

@@ -75,7 +75,10 @@ impl Service {
             let is_due = agreed.is_none_or(|(known, at)| known != current || at.elapsed() > BATCHES_EVERY);
 
             // A mesh needn't have a vault, and `status` reports one that is down.
-            if is_due && let Some(vault) = vault_batches(&self.connections).await.or_log("list the vault's batches of secrets") {
+            if is_due
+                && let Some(vault) =
+                    vault_batches(&self.connections).await.or_log("list the vault's batches of secrets")
+            {
                 if snapshot.activations(&vault).is_empty() {
                     agreed = Some((current, Instant::now()));
                 } else {

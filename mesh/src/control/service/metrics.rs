@@ -55,7 +55,10 @@ impl ServeMetrics {
 
         Ok(Self {
             connected: gauge("quartermaster_mesh_connected", "1 while `serve` is connected to a broker")?,
-            leader: gauge("quartermaster_mesh_leader", "1 while this instance of `serve` is the leader, which runs the rollouts")?,
+            leader: gauge(
+                "quartermaster_mesh_leader",
+                "1 while this instance of `serve` is the leader, which runs the rollouts",
+            )?,
             surveyed: gauge(
                 "quartermaster_mesh_surveyed",
                 "1 if the last status poll of the machines succeeded. Otherwise, the numbers of machines, \

@@ -136,7 +136,9 @@ pub(crate) async fn run(
         is_leader: watch::Sender::new(false),
         away: Mutex::default(),
         heard: Mutex::default(),
-        status: Arc::new(Mutex::new(Err("`serve` has just started, and has not polled the machines yet".to_owned()))),
+        status: Arc::new(Mutex::new(Err(
+            "`serve` has just started, and has not polled the machines yet".to_owned()
+        ))),
     });
 
     let mut tasks = Tasks::default();

@@ -46,9 +46,9 @@ pub(crate) fn page_routes(
 }
 
 fn ask_for_password() -> HttpResponse {
-    HttpResponse::Unauthorized()
-        .insert_header((WWW_AUTHENTICATE, "Basic realm=\"Quartermaster mesh\""))
-        .body("Log in with any user name, and the content of the file in --page-token-file as the password.\n")
+    HttpResponse::Unauthorized().insert_header((WWW_AUTHENTICATE, "Basic realm=\"Quartermaster mesh\"")).body(
+        "Log in with any user name, and the content of the file in --page-token-file as the password.\n",
+    )
 }
 
 fn status_page(running: &RunningService) -> HttpResponse {

@@ -207,8 +207,11 @@ impl Service {
 
         let members = restored.into_iter().filter(|was_lost| *was_lost).count();
         if members > 0 {
-            tracing::warn!(members, "the broker had lost the records of some members of the mesh, so they \
-                 were restored from the local copy");
+            tracing::warn!(
+                members,
+                "the broker had lost the records of some members of the mesh, so they \
+                 were restored from the local copy"
+            );
         }
         Ok(())
     }

@@ -26,7 +26,10 @@ impl Service {
             }
 
             for (bucket, failures) in &mut buckets {
-                failures.note("check or raise the size limit of a bucket that machines write to", self.make_room(bucket).await);
+                failures.note(
+                    "check or raise the size limit of a bucket that machines write to",
+                    self.make_room(bucket).await,
+                );
             }
         }
     }

@@ -100,7 +100,9 @@ impl Service {
     ) -> Result<(), MeshError> {
         if status.has_intruder && memory.rechecked.is_none_or(|at| at.elapsed() > RECHECK_EVERY) {
             memory.rechecked = Some(Instant::now());
-            tracing::warn!("a removed machine is still connected; sending the list of revoked keys to the brokers again");
+            tracing::warn!(
+                "a removed machine is still connected; sending the list of revoked keys to the brokers again"
+            );
             self.recheck_connections().await?;
         }
 

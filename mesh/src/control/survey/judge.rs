@@ -200,7 +200,10 @@ impl Expected<'_> {
         let mut old = Vec::new();
         for (name, used) in secrets {
             let Some(versions) = &self.versions else {
-                return settled(Unknown, "the vault does not respond, so it is unknown whether the machine's secrets are current");
+                return settled(
+                    Unknown,
+                    "the vault does not respond, so it is unknown whether the machine's secrets are current",
+                );
             };
             if let Some(current) = versions.get(&(node.to_owned(), name.clone()))
                 && current > used
@@ -214,7 +217,9 @@ impl Expected<'_> {
         let is_required = |name: &str| !matches!(name.parse(), Ok(SecretName::Pair(_)));
         let denied = old.iter().find(|(name, version)| *version == DENIED && is_required(name));
         let found = match (denied, old.first()) {
-            (Some((name, _)), _) => passing(Failed, &format!("the vault denies the machine access to the secret {name}")),
+            (Some((name, _)), _) => {
+                passing(Failed, &format!("the vault denies the machine access to the secret {name}"))
+            }
             (None, Some((name, _))) => {
                 passing(Behind, &format!("the machine has an old version of the secret {name}"))
             }
@@ -250,7 +255,10 @@ impl ExpectedModule<'_> {
         }
 
         if answer.plan != TextId::of(self.assignment(node)) {
-            return Some(lacking(Behind, "the machine has a different version of the module than the declared one"));
+            return Some(lacking(
+                Behind,
+                "the machine has a different version of the module than the declared one",
+            ));
         }
 
         let declared = self.revisions.revision(self.side).machines.get(node)?;

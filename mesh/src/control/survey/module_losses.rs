@@ -64,7 +64,10 @@ pub(crate) async fn module_losses(
     let snapshot = store.latest();
     let mut declared = modules.iter().filter_map(|module| snapshot.modules.get(module));
     if declared.any(|module| module.plans().values().any(Plan::needs_vault)) {
-        let listed = vault_batches(connections).await.or_log("list the vault's batches of secrets").unwrap_or_default();
+        let listed = vault_batches(connections)
+            .await
+            .or_log("list the vault's batches of secrets")
+            .unwrap_or_default();
         for name in listed.into_values().flat_map(|module| module.newer_secrets) {
             let loss = losses.entry(module_of(&name).to_owned()).or_default();
             loss.has_lost_revision = true;

@@ -155,7 +155,10 @@ impl Expected<'_> {
                      the values that belong with them";
                 found.set_restored(why, set_again_command(&names), requests);
             } else if has_declaration && found.state == Condition::Failed {
-                let why = format!("{}; the machine has already had a newer revision than the declared one", found.reason);
+                let why = format!(
+                    "{}; the machine has already had a newer revision than the declared one",
+                    found.reason
+                );
                 found.set_restored(&why, APPLY_NOW.to_owned(), Vec::new());
             } else if has_declaration {
                 found.state = Condition::Waiting;

@@ -64,7 +64,10 @@ impl ServiceStates {
         if needs_controller(state).await? {
             problems.insert(
                 "access",
-                ServiceProblem::with_command("some key revocations were lost when a backup was restored", INIT),
+                ServiceProblem::with_command(
+                    "some key revocations were lost when a backup was restored",
+                    INIT,
+                ),
             );
         }
 
@@ -73,7 +76,10 @@ impl ServiceStates {
                 problems.insert("vault", ServiceProblem::new(what));
             }
         } else if snapshot.needs_vault() {
-            problems.insert("vault", ServiceProblem::new("the vault does not respond, so machines get no secrets"));
+            problems.insert(
+                "vault",
+                ServiceProblem::new("the vault does not respond, so machines get no secrets"),
+            );
         } else {
             remarks.insert("vault", "not running; no module needs it");
         }

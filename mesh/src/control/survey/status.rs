@@ -53,10 +53,16 @@ fn remedy(found: &Finding, node: &str, module: &str) -> String {
     match found.state {
         // The module is no longer assigned, so `show` wouldn't list it.
         _ if found.is_leftover => format!("quartermaster-mesh report {node} {module}"),
-        Condition::Offline => format!("check that the machines are running, or decommission them: quartermaster-mesh remove {node}"),
-        Condition::Waiting => format!("set the missing values; list them with: quartermaster-mesh show {node} {module}"),
+        Condition::Offline => format!(
+            "check that the machines are running, or decommission them: quartermaster-mesh remove {node}"
+        ),
+        Condition::Waiting => {
+            format!("set the missing values; list them with: quartermaster-mesh show {node} {module}")
+        }
         Condition::Unknown => "upgrade the client on these machines, or start the vault".to_owned(),
-        Condition::Unchecked => format!("start the systemd unit on {node}, or remove it from `on-change` in module.json"),
+        Condition::Unchecked => {
+            format!("start the systemd unit on {node}, or remove it from `on-change` in module.json")
+        }
         Condition::Failed | Condition::Behind | Condition::Applied => {
             format!("quartermaster-mesh show {node} {module}")
         }

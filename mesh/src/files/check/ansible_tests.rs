@@ -210,8 +210,16 @@ fn formats_are_still_checked() {
         ("env", "A={{ secret.pw | quote }}\n", Ok("A='s3cret #'\"'\"'1'\n")),
         ("ini", "{{ ansible_managed | comment }}\n[a]\nb = 1\n", Ok("#\n# Ansible managed\n#\n[a]\nb = 1\n")),
         ("toml", "{% set a %}u:{{ secret.pw }}{% endset %}a = {{ a | toml }}", Ok("a = \"u:s3cret #'1\"")),
-        ("yaml", "a: 1\nb: {{ secret.pw }}\n", Err("line 2: secret pw: the application would read a different")),
-        ("yaml", "{% macro m() %}b: {{ 'u' ~ secret.pw }}{% endmacro %}{{ m() }}", Err("would read a different")),
+        (
+            "yaml",
+            "a: 1\nb: {{ secret.pw }}\n",
+            Err("line 2: secret pw: the application would read a different"),
+        ),
+        (
+            "yaml",
+            "{% macro m() %}b: {{ 'u' ~ secret.pw }}{% endmacro %}{{ m() }}",
+            Err("would read a different"),
+        ),
         ("ini", "[a]\nx = {{ config.lines }}\n", Err("line 2: config lines: the value would change")),
     ] {
         let result = rendered(&format!(r#"{JINJA},"format":"{format}""#), &[("t", template)], &values);

@@ -75,7 +75,8 @@ impl Filling<'_> {
             return Ok(Some((at, "the value would change other settings or make the file invalid")));
         }
         // A secret that stays in its setting must also be read back exactly as it was meant.
-        Ok(first_changed(self, path).map(|at| (at, "the application would read a different value from the file")))
+        Ok(first_changed(self, path)
+            .map(|at| (at, "the application would read a different value from the file")))
     }
 
     /// The index of the first value that changes more than its own setting.
@@ -182,7 +183,8 @@ impl ParsedTemplate {
         let has_line_break = chomped(value.meant.as_bytes()).is_some();
         let help = if value.filter == Some(ValueFilter::Quote(format)) && !has_line_break {
             "the filter cannot escape this value at this position; remove any quotes around it, or use the \
-             filter `base64`".to_owned()
+             filter `base64`"
+                .to_owned()
         } else {
             remedy(
                 format,

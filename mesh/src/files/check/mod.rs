@@ -104,10 +104,14 @@ pub fn prepare(
         let meanings = meanings(node, module, plan, &source, &mut prepared)?;
         for (placeholder, meaning) in source.template.placeholders().zip(&meanings) {
             let what = match meaning.kind() {
-                Kind::Secret => "a collection item cannot contain secrets, because it is stored in a bucket \
-                    on the broker",
-                Kind::Consumers => "a collection item cannot contain the credentials of consumers, because it \
-                    is stored in a bucket on the broker",
+                Kind::Secret => {
+                    "a collection item cannot contain secrets, because it is stored in a bucket \
+                    on the broker"
+                }
+                Kind::Consumers => {
+                    "a collection item cannot contain the credentials of consumers, because it \
+                    is stored in a bucket on the broker"
+                }
                 Kind::Collected => "a collection item cannot contain another collection",
                 _ => continue,
             };

@@ -105,7 +105,11 @@ fn check_fault(file: &str, item: &str, fault: &str) {
 fn what_can_never_be_filled_names_template_line_and_placeholder() {
     check_fault("\n${foo:bar}", "", "template `a`, line 2: foo bar: unknown kind of placeholder");
     check_fault("${v:1:2}", "", "template `a`, line 1: v 1:2: unknown kind of placeholder");
-    check_fault("${secret:x}", "", "template `a`, line 1: secret x: the module's plan does not list this secret");
+    check_fault(
+        "${secret:x}",
+        "",
+        "template `a`, line 1: secret x: the module's plan does not list this secret",
+    );
     let several = "the module's plan lists this provision more than once: add its `local` name";
     check_fault(
         "${bound:postgres:host}",
@@ -117,11 +121,19 @@ fn what_can_never_be_filled_names_template_line_and_placeholder() {
         "",
         "template `a`, line 1: bound mysql:host: the module's plan does not list this provision",
     );
-    check_fault("${bound:x}", "", "template `a`, line 1: bound x: the name must have the form <provision>:<key>");
+    check_fault(
+        "${bound:x}",
+        "",
+        "template `a`, line 1: bound x: the name must have the form <provision>:<key>",
+    );
     let collects = "the module's plan does not list this collection";
     check_fault("${collected:x}", "", &format!("template `a`, line 1: collected x: {collects}"));
     check_fault("${shell:zsh}", "", &format!("template `a`, line 1: shell zsh: {collects}"));
-    check_fault("${consumers:x}", "", "template `a`, line 1: consumers x: the module's plan does not list this service in `provides`");
+    check_fault(
+        "${consumers:x}",
+        "",
+        "template `a`, line 1: consumers x: the module's plan does not list this service in `provides`",
+    );
 }
 
 #[test]
@@ -417,7 +429,11 @@ fn probable_mistakes_are_warned_about() {
     };
     let (yaml, jinja) = (r#","format":"yaml","filters":true"#, r#","format":"toml","engine":"jinja""#);
     for (members, template, words) in [
-        ("", "\n${config:v|json}", "line 2: the whole of `v|json` is treated as the name of the value: filters need"),
+        (
+            "",
+            "\n${config:v|json}",
+            "line 2: the whole of `v|json` is treated as the name of the value: filters need",
+        ),
         ("", "${config:v:-5}", "for a default"),
         ("", "{{ config.v }}", "Jinja needs"),
         (yaml, "a: ${secret:v}", "use the filter `json`"),

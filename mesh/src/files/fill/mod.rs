@@ -290,10 +290,12 @@ impl Values<'_> {
     /// Returns the credential of a consumer, or the reason why the consumer is left out of the list.
     fn credential(&self, name: SecretName) -> Result<&str, String> {
         match self.found.get(&Want::Vault(name)) {
-            Some(ValueState::Here(StoredValue::Secret(value))) => {
-                std::str::from_utf8(value.as_bytes()).map_err(|_| "the consumer's credential is not UTF-8 \
-                    text".to_owned())
-            }
+            Some(ValueState::Here(StoredValue::Secret(value))) => std::str::from_utf8(value.as_bytes())
+                .map_err(|_| {
+                    "the consumer's credential is not UTF-8 \
+                    text"
+                        .to_owned()
+                }),
             Some(ValueState::Refused { reason, .. }) => Err(format!("the vault refused: {reason}")),
             _ => Err("the vault does not have the consumer's credential yet".to_owned()),
         }

@@ -270,7 +270,9 @@ pub enum ManagedError {
     #[error("the markers of the managed block are damaged: {detail} (line {line})")]
     Markers { detail: &'static str, line: usize },
     /// A YAML anchor is defined in one key and used in another, and the engine manages only one of them.
-    #[error("a YAML anchor links a key that the module manages to a key that it does not manage (line {line})")]
+    #[error(
+        "a YAML anchor links a key that the module manages to a key that it does not manage (line {line})"
+    )]
     Anchor { line: usize },
     /// With the engine's keys, the file would be invalid or its other keys would change.
     #[error(

@@ -206,7 +206,12 @@ fn a_merge_that_would_break_the_file_is_refused() {
     check_damaged(Format::Yaml, "a: [1,\nb: 2\n", "b: 3\n", "the file is not yaml");
     // A further line would add a line break to the value.
     check_damaged(Format::Yaml, "a: |\n  x", "b: 3\n", "its other keys would change");
-    check_damaged(Format::Ini, "[a]\nx = 1\ry = 2\n", "[a]\nx = 3\n", "carriage return but no line feed (line 2)");
+    check_damaged(
+        Format::Ini,
+        "[a]\nx = 1\ry = 2\n",
+        "[a]\nx = 3\n",
+        "carriage return but no line feed (line 2)",
+    );
     check_damaged(Format::Systemd, "[a]\nx = 1 \\", "[a]\ny = 3\n", "its other keys would change");
     check_damaged(Format::Ini, "[a]\n[b\nx = 1\n", "[a]\nx = 3\n", "not a section header (line 2)");
 }
@@ -386,7 +391,12 @@ fn json_doubts_are_refused() {
     check_damaged(Format::Json, "{\"a\":1,\"a\":2}", "{\"a\":3}", "has a duplicate of a key");
     check_damaged(Format::Json, "[1]", "{}", "the file is not json: its root");
     check_damaged(Format::Json, "{}", "{", "the new content is not json");
-    check_damaged(Format::Json, "{\"a\":1}", "{\"a\":{\"b\":1}}", "a table in the file but not in the new content");
+    check_damaged(
+        Format::Json,
+        "{\"a\":1}",
+        "{\"a\":{\"b\":1}}",
+        "a table in the file but not in the new content",
+    );
 }
 
 #[test]

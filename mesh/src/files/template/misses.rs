@@ -20,15 +20,23 @@ pub fn near_misses(bytes: &[u8], template: &Template, is_jinja: bool) -> Vec<Str
 
     let is_only_text = template.parts.iter().all(|part| matches!(part, TemplatePart::Text(_)));
     if matches!(encoding, Encoding::Utf16 { .. }) && is_only_text && text.contains("${") {
-        found.push((1, "placeholders are not recognized in a UTF-16 template: save the template as UTF-8".to_owned()));
+        found.push((
+            1,
+            "placeholders are not recognized in a UTF-16 template: save the template as UTF-8".to_owned(),
+        ));
     }
 
     if !is_jinja {
         for placeholder in template.placeholders() {
             let Some(help) = misleading_name(placeholder) else { continue };
             let name = escape_bounded(&placeholder.name, 80);
-            found.push((placeholder.line, format!("the whole of `{name}` is treated as the name of the value: \
-                {help}")));
+            found.push((
+                placeholder.line,
+                format!(
+                    "the whole of `{name}` is treated as the name of the value: \
+                {help}"
+                ),
+            ));
         }
     }
 
@@ -37,8 +45,13 @@ pub fn near_misses(bytes: &[u8], template: &Template, is_jinja: bool) -> Vec<Str
         for kind in Kind::ALL.map(Kind::name) {
             let mut places = lower.match_indices(kind).filter_map(|(at, _)| line.split_at_checked(at));
             if let Some(help) = places.find_map(|(before, rest)| miss(kind, before, rest, is_jinja)) {
-                found.push((number, format!("this looks like a placeholder, but is written to the file \
-                    literally: {help}")));
+                found.push((
+                    number,
+                    format!(
+                        "this looks like a placeholder, but is written to the file \
+                    literally: {help}"
+                    ),
+                ));
             }
         }
     }

@@ -155,7 +155,11 @@ fn update_modules(node: &Node, loading: &mut Option<BTreeSet<String>>, is_pinned
         // reason of its own, because assigning the module again wouldn't help.
         Assigned::Refused { key, version: Some(error) } if node.seen.has_serial(&key) => {
             let Some(module) = own_module(node, &key) else { return };
-            fail_if_unassigned(node, &module, &format!("the module's assignment was rejected, because {error}"));
+            fail_if_unassigned(
+                node,
+                &module,
+                &format!("the module's assignment was rejected, because {error}"),
+            );
         }
         Assigned::Refused { .. } => {}
         Assigned::Gone(key) => {

@@ -181,8 +181,10 @@ enum SessionError {
     Silent,
     #[error("the engine sent an invalid response: {0}")]
     Invalid(String),
-    #[error("the engine is configured for the machine `{node}` and protocol version {protocol}, which does \
-        not match this client")]
+    #[error(
+        "the engine is configured for the machine `{node}` and protocol version {protocol}, which does \
+        not match this client"
+    )]
     Other { node: String, protocol: u64 },
 }
 
@@ -288,7 +290,9 @@ fn hand_over(in_flight: &mut VecDeque<InFlightWrite>, reply: Reply) -> Result<()
     let reply = match reply.body {
         Body::Written(written) => EngineReply::Written(written),
         Body::Failed(failure) => EngineReply::Failed(failure),
-        Body::Checked(_) => return Err(SessionError::Invalid("an unexpected health check result".to_owned())),
+        Body::Checked(_) => {
+            return Err(SessionError::Invalid("an unexpected health check result".to_owned()));
+        }
         Body::Hello(_) => return Err(SessionError::Invalid("a second handshake".to_owned())),
     };
 

@@ -38,7 +38,9 @@ impl NodeState {
                 match Bound::read(self.mirror(Kind::Bound, provider)?.get(&key)?) {
                     Ok(Bound::Served(served)) => StoredValue::Bound(served),
                     Ok(Bound::Refused { reason }) => return refused(reason),
-                    Err(fault) => return refused(format!("the provider's entry on the broker is invalid: {fault}")),
+                    Err(fault) => {
+                        return refused(format!("the provider's entry on the broker is invalid: {fault}"));
+                    }
                 }
             }
             Want::Collection(name) => self.collection(name)?,
@@ -59,7 +61,8 @@ impl NodeState {
         }
 
         let entries = mirror.below(format!("{}.{}.", esc(&self.node), esc(name)));
-        let items = entries.filter_map(|(key, text)| CollectionItem::read(key, text).or_log("read a collection item"));
+        let items = entries
+            .filter_map(|(key, text)| CollectionItem::read(key, text).or_log("read a collection item"));
         Ok(StoredValue::Items(items.map(|item| (item.contributor, item.text)).collect()))
     }
 

@@ -246,8 +246,7 @@ impl FileWriter {
             if stays_seed || present == Some(&entry.record) {
                 return Ok(job);
             }
-            let reason =
-                "the file was not rolled back, because another process has changed it in the meantime: apply \
+            let reason = "the file was not rolled back, because another process has changed it in the meantime: apply \
                  a working revision of the module";
             return Err(FileFailure::new(FileCode::Io, reason));
         }

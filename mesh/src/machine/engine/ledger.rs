@@ -300,8 +300,7 @@ impl LedgerStore {
         });
 
         // The database library may panic if the file is damaged.
-        let damaged =
-            || LedgerError::Corrupt { detail: "the file is not a valid database".to_owned() };
+        let damaged = || LedgerError::Corrupt { detail: "the file is not a valid database".to_owned() };
         opened.unwrap_or_else(|_| Err(damaged()))
     }
 

@@ -177,7 +177,8 @@ impl FileWriter {
 
         if let Err(error) = result {
             tracing::error!(module, %error, "could not roll back an unfinished change to a module's files; will retry");
-            let reason = format!("an unfinished change to the module's files could not be rolled back: {error}");
+            let reason =
+                format!("an unfinished change to the module's files could not be rolled back: {error}");
             return Err(FileFailure::new(error.code, reason));
         }
         if !steps.is_empty() {

@@ -137,7 +137,8 @@ impl FileWriter {
             && let Ok(path) = FilePath::parse(&file.path)
         {
             self.failed_removals.insert(path, failure.clone());
-            failure.reason = format!("the file is no longer in the module's plan, but could not be removed: {failure}");
+            failure.reason =
+                format!("the file is no longer in the module's plan, but could not be removed: {failure}");
         }
     }
 

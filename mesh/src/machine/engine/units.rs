@@ -203,8 +203,9 @@ impl UnitManager {
         let is_outdated =
             family.named.state.get("NeedDaemonReload") == "yes" && !self.systemctl.may_reload_all();
         if is_outdated && matches!(named, UnitCondition::Running(_)) {
-            named =
-                UnitCondition::Unknown("the unit file has changed, and only root may reload systemd".to_owned());
+            named = UnitCondition::Unknown(
+                "the unit file has changed, and only root may reload systemd".to_owned(),
+            );
         }
 
         let mut related = BTreeMap::new();

@@ -134,7 +134,8 @@ impl FileWriter {
         };
 
         Ok(prepared.unwrap_or_else(|failure| {
-            let failure = FileFailure::new(failure.code, format!("the file could not be validated: {failure}"));
+            let failure =
+                FileFailure::new(failure.code, format!("the file could not be validated: {failure}"));
             request.verdicts.extend(jobs.iter().map(|job| (job.path.clone(), Err(failure.clone()))));
             CandidateSet::default()
         }))

@@ -247,9 +247,9 @@ impl SiteFolder {
         }
 
         let (file, unknown) = read_module_file(&read_document(&dir.join(MODULE))?)?;
-        desired.warnings.extend(
-            unknown.iter().map(|place| format!("{MODULES}/{name}: {place}: unknown field, ignored")),
-        );
+        desired
+            .warnings
+            .extend(unknown.iter().map(|place| format!("{MODULES}/{name}: {place}: unknown field, ignored")));
 
         let (bytes, reference, is_local) = match &file.reference {
             _ if dir.join(TEMPLATES).is_dir() => {

@@ -57,7 +57,9 @@ pub(crate) fn doubtful_machines(
         if let Some(module) = unassigned_module(declared, node) {
             let similar =
                 if joined.contains(node) || grouped.contains(node) { String::new() } else { others() };
-            return Some(format!("{node} has values for {module}, but that module is not assigned to it{similar}"));
+            return Some(format!(
+                "{node} has values for {module}, but that module is not assigned to it{similar}"
+            ));
         }
         if joined.contains(node) {
             return None;

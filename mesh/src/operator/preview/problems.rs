@@ -121,7 +121,8 @@ impl<'a> ProblemList<'a> {
                     }
                 }
                 Problem::Missing { kind, name } => {
-                    let text = format!("{kind} {name} is not set, so the module {module} is not applied on {names}");
+                    let text =
+                        format!("{kind} {name} is not set, so the module {module} is not applied on {names}");
                     found.missing.push(UnsetValue { machines, module: module.to_owned(), kind, name });
                     text
                 }

@@ -209,8 +209,11 @@ impl<'a> SecretReaders<'a> {
         }
 
         let lines = moved.iter().map(|((old, new), machines)| {
-            format!("the secret {new} replaces {old} on {}, which changes the files that use \
-                it", machine_names(machines))
+            format!(
+                "the secret {new} replaces {old} on {}, which changes the files that use \
+                it",
+                machine_names(machines)
+            )
         });
         lines.collect()
     }

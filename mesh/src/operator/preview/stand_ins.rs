@@ -278,7 +278,8 @@ impl Attempt<'_> {
         self.text.is_exact &= !computed.depends_on(&self.unknown, None);
         match filled {
             Ok(content) if content.len() > MAX_FILE => {
-                self.text.fault = Some(format!("the rendered file is larger than {MAX_FILE} bytes: split the file"));
+                self.text.fault =
+                    Some(format!("the rendered file is larger than {MAX_FILE} bytes: split the file"));
             }
             Ok(content) => self.text.content = Some(self.labelled(content)),
             Err(error) if self.is_certain(&error, computed) => {

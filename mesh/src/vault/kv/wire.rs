@@ -51,7 +51,9 @@ pub enum ExternalError {
     #[error("the key-value store: {0}")]
     Refused(String),
     /// The store has an older version of a value than before, so it was probably restored from a backup.
-    #[error("the key-value store was restored from a backup and has an outdated value of {0}: set the secret again")]
+    #[error(
+        "the key-value store was restored from a backup and has an outdated value of {0}: set the secret again"
+    )]
     Restored(String),
     /// Another client wrote the value at the same time.
     #[error("the key-value store was changed by another client at the same time")]
@@ -125,7 +127,8 @@ impl ValueFields<'_> {
 
         // If the string contains escapes, the library's buffer for them is not wiped.
         let text = self.value.and_then(|raw| serde_json::from_str::<String>(raw.get()).ok());
-        let text = text.map(Zeroizing::new).ok_or_else(|| refused("the entry has no string field `value`"))?;
+        let text =
+            text.map(Zeroizing::new).ok_or_else(|| refused("the entry has no string field `value`"))?;
 
         match self.encoding.as_deref() {
             None | Some("") => Ok(SecretValue::new(text.as_bytes().to_vec())),

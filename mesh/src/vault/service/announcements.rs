@@ -94,8 +94,11 @@ async fn finish_loading(service: &Arc<VaultService>, revision: u64) {
     let now = service.now();
     match service.on_vault(move |vault| Ok(vault.know_assignments(now)?)).await {
         Ok(()) => service.changed.notify_one(),
-        Err(error) => tracing::error!(error = causes(&error), "could not determine which machines use a \
-            changed secret"),
+        Err(error) => tracing::error!(
+            error = causes(&error),
+            "could not determine which machines use a \
+            changed secret"
+        ),
     }
 
     service.assigned.send_replace(Some(revision));
@@ -106,8 +109,11 @@ async fn announce_groups(service: &Arc<VaultService>, moved: Vec<(String, String
 
     match service.on_vault(move |vault| Ok(vault.announce_groups(&moved, now)?)).await {
         Ok(()) => service.changed.notify_one(),
-        Err(error) => tracing::error!(error = causes(&error), "could not notify machines of changes to their \
-            groups' secrets"),
+        Err(error) => tracing::error!(
+            error = causes(&error),
+            "could not notify machines of changes to their \
+            groups' secrets"
+        ),
     }
 }
 
@@ -117,7 +123,10 @@ pub(super) async fn announce_changes(service: &Arc<VaultService>, bus: &Bus) {
 
     loop {
         let unsent = read_unsent(service).await.unwrap_or_else(|error| {
-            tracing::error!(error = causes(&error), "could not read the unsent notifications of changed secrets");
+            tracing::error!(
+                error = causes(&error),
+                "could not read the unsent notifications of changed secrets"
+            );
             Vec::new()
         });
         if unsent.is_empty() {
@@ -137,8 +146,11 @@ pub(super) async fn announce_changes(service: &Arc<VaultService>, bus: &Bus) {
 
             let removed = service.on_vault(move |vault| Ok(vault.store.sent(&subject, change)?));
             if let Err(error) = removed.await {
-                tracing::warn!(error = causes(&error), "could not mark the notification of a changed secret \
-                    as sent, so it will be published again");
+                tracing::warn!(
+                    error = causes(&error),
+                    "could not mark the notification of a changed secret \
+                    as sent, so it will be published again"
+                );
                 tokio::time::sleep(RETRY_DELAY).await;
             }
         }

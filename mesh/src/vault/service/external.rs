@@ -336,7 +336,11 @@ impl ExternalValues<'_> {
             Ok(metadata) => metadata,
             // Requests for this value report the error. Continue with the others.
             Err(ExternalError::Refused(reason)) => {
-                tracing::warn!(name, reason, "could not read the metadata of a secret from the key-value store");
+                tracing::warn!(
+                    name,
+                    reason,
+                    "could not read the metadata of a secret from the key-value store"
+                );
                 return Ok(());
             }
             Err(error) => return Err(error.into()),
@@ -424,10 +428,10 @@ pub(super) fn check_location(store: &mut SecretStore, is_external: bool) -> Resu
 
     match (was_external, is_external) {
         (true, true) | (false, false) => Ok(()),
-        (true, false) => {
-            Err(StorageError::Elsewhere("its secrets are in an external key-value store: add --kv with that \
-                store's address"))
-        }
+        (true, false) => Err(StorageError::Elsewhere(
+            "its secrets are in an external key-value store: add --kv with that \
+                store's address",
+        )),
         (false, true) if store.list().iter().any(|(name, _)| secret_name(name).is_ok()) => {
             Err(StorageError::Elsewhere(
                 "it already contains secrets, so it cannot be combined with --kv: delete them, or use a new store file",

@@ -122,7 +122,10 @@ pub(super) async fn keep_lease(service: Arc<VaultService>, bus: Bus, mut own: Le
                 Ok(revision) => held = Some(revision),
                 Err(BrokerError::Changed(_)) => held = None,
                 Err(error) => {
-                    tracing::debug!(error = causes(&error), "could not renew the active vault's lease, will retry");
+                    tracing::debug!(
+                        error = causes(&error),
+                        "could not renew the active vault's lease, will retry"
+                    );
                 }
             }
         }

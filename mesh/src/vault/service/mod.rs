@@ -369,7 +369,8 @@ impl VaultMetrics {
         }
         registry.register(Box::new(requests.clone()))?;
 
-        let help = "Seconds from a request to its response, including the wait for the module assignments to load";
+        let help =
+            "Seconds from a request to its response, including the wait for the module assignments to load";
         let seconds =
             HistogramOpts::new("quartermaster_vault_request_seconds", help).buckets(BUCKETS.to_vec());
         let seconds = Histogram::with_opts(seconds)?;
@@ -396,8 +397,11 @@ impl VaultMetrics {
             )?,
             reachable,
             connected: gauge("quartermaster_vault_connected", "1 while the vault is connected to a broker")?,
-            standby: gauge("quartermaster_vault_standby", "1 while this vault is a standby, because another \
-                vault is active")?,
+            standby: gauge(
+                "quartermaster_vault_standby",
+                "1 while this vault is a standby, because another \
+                vault is active",
+            )?,
         })
     }
 

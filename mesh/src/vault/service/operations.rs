@@ -115,7 +115,9 @@ impl VaultService {
         } else if self.is_unavailable.load(Ordering::Relaxed) {
             Some("the key-value store is not available")
         } else if self.vault().withheld_secrets().next().is_some() {
-            Some("running, but the mesh was restored from a backup: set the secrets listed in the vault's log again")
+            Some(
+                "running, but the mesh was restored from a backup: set the secrets listed in the vault's log again",
+            )
         } else if self.is_restored.load(Ordering::Relaxed) && !self.vault().has_replaced_losses() {
             Some(
                 "running, but the vault's store was restored from a backup: repeat the changes made since the \

@@ -75,7 +75,10 @@ async fn serve(service: &Arc<VaultService>, bus: &Bus, mut gets: Subscriber, mut
         let subject = message.subject.to_string();
         let count = by_account.entry(subject.clone()).or_default();
         if *count == MAX_OF_ACCOUNT {
-            tracing::debug!(subject, "dropped a request, because the account has too many requests in progress");
+            tracing::debug!(
+                subject,
+                "dropped a request, because the account has too many requests in progress"
+            );
             service.count("dropped", Instant::now());
             continue;
         }

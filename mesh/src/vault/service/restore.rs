@@ -179,8 +179,11 @@ pub(super) async fn compare_with_broker(service: &Arc<VaultService>, bus: &Bus) 
                         service.is_comparing.send_replace(false);
                         return unmarked;
                     }
-                    Err(error) => tracing::debug!(error = causes(&error), "could not compare the vault's \
-                        store with the changes recorded on the broker"),
+                    Err(error) => tracing::debug!(
+                        error = causes(&error),
+                        "could not compare the vault's \
+                        store with the changes recorded on the broker"
+                    ),
                 }
                 failures += 1;
             }
@@ -211,8 +214,13 @@ pub(super) async fn keep_marks(service: &Arc<VaultService>, bus: &Bus, mut unmar
         while let Some(row) = unmarked.last() {
             let mark = service.vault().current_mark(row);
             if let Some(Announcement { subject, payload }) = mark
-                && publish_confirmed(&jetstream, subject, payload).await.or_log("publish a secret's version \
-                    marker").is_none()
+                && publish_confirmed(&jetstream, subject, payload)
+                    .await
+                    .or_log(
+                        "publish a secret's version \
+                    marker",
+                    )
+                    .is_none()
             {
                 sleep(RETRY_DELAY).await;
                 continue;

@@ -92,8 +92,11 @@ pub(super) async fn answer_service(
             Ok(reply) => {
                 bus.client().publish(reply_to, reply.into()).await.or_log("send a reply");
             }
-            Err(error) => tracing::warn!(error = causes(&error), "could not process a request, so no response \
-                was sent"),
+            Err(error) => tracing::warn!(
+                error = causes(&error),
+                "could not process a request, so no response \
+                was sent"
+            ),
         }
     };
 
@@ -286,8 +289,10 @@ pub(crate) async fn ask_sealed(
 ) -> Result<AdminReply, MeshError> {
     let status = connections.vault_status().await.ok_or(MeshError::NoVault)?;
     let key = verified_key(&status, login).ok_or_else(|| {
-        MeshError::refused("the vault that responds does not use the credentials in accounts/mesh-vault of \
-            this site directory")
+        MeshError::refused(
+            "the vault that responds does not use the credentials in accounts/mesh-vault of \
+            this site directory",
+        )
     })?;
 
     let text = request.encode();

@@ -70,7 +70,8 @@ impl VaultService {
                 "has no previous value in the vault: set a value, or delete the secret".to_owned()
             } else {
                 "is not empty, and the vault keeps a previous value only when a secret is emptied: set the \
-                 previous value again".to_owned()
+                 previous value again"
+                    .to_owned()
             };
             return Ok(AdminReply::Error(format!("{name} {refusal}")));
         }

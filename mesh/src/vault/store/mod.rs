@@ -138,9 +138,7 @@ impl SecretStore {
             Self::with(builder.create(path)?, path, key)
         });
         // redb may panic if the file is damaged.
-        opened.unwrap_or_else(|_| {
-            Err(StorageError::Corrupt("the file is not a valid database".to_owned()))
-        })
+        opened.unwrap_or_else(|_| Err(StorageError::Corrupt("the file is not a valid database".to_owned())))
     }
 
     /// Creates the tables that are missing, verifies all rows, and converts an earlier format.

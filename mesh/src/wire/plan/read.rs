@@ -493,7 +493,10 @@ pub(super) fn check_path(text: &str) -> Checked {
     ensure(text.starts_with('/'), "is not an absolute path")?;
     ensure(text.len() <= MAX_PATH, "is longer than the maximum length of a path")?;
     ensure(!text.contains(char::is_control), "contains control characters")?;
-    ensure(!parts().any(|part| matches!(part, "" | "." | "..")), "must not have empty components, `.` or `..`")?;
+    ensure(
+        !parts().any(|part| matches!(part, "" | "." | "..")),
+        "must not have empty components, `.` or `..`",
+    )?;
     ensure(parts().all(|part| part.len() <= 255), "has a component longer than 255 bytes")
 }
 

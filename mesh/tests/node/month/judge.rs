@@ -39,7 +39,8 @@ impl Month {
         let file = files.into_iter().next().unwrap();
         self.say(&format!("all have {file}"));
 
-        let has_paused = self.team.programs["vault"].log().contains("this standby vault has become the active vault");
+        let has_paused =
+            self.team.programs["vault"].log().contains("this standby vault has become the active vault");
         assert!(!has_paused, "the only vault has waited as a standby");
 
         self.model.rollbacks = self.reported_rollbacks();

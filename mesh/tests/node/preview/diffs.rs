@@ -100,7 +100,12 @@ async fn patched_files_equal_those_of_machines() {
     assert_says(&patch_and_apply(&team).await, &["delete /etc/job on web2 "]);
 
     declare_values(&team, "wbe3: [cron], web9: [cron]", "ports: [3]");
-    warned(&team, "diff site", &["no machine named wbe3 has joined; did you mean `web3`", "no machine named web9"]).await;
+    warned(
+        &team,
+        "diff site",
+        &["no machine named wbe3 has joined; did you mean `web3`", "no machine named web9"],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -131,7 +136,8 @@ async fn secret_of_another_group_is_named() {
     module(&team, "web", json!({"secrets": [{"name": "key", "path": "/etc/key"}]}), &[]);
     declare(&team, &["groups: {prod: [web1], test: [web2]}", "assignments: {'@all': [web]}"]);
     team.write("key", SECRET);
-    warned(&team, "apply site --secret own/web/key/@prod=key", &["has no secret own/web/key for web2:"]).await;
+    warned(&team, "apply site --secret own/web/key/@prod=key", &["has no secret own/web/key for web2:"])
+        .await;
     team.ok("apply site --secret own/web/key=key").await;
 
     declare(&team, &["groups: {prod: [web1, web2]}", "assignments: {'@all': [web]}"]);

@@ -139,7 +139,10 @@ async fn misspelled_machines_are_named() {
     );
 
     let shown = team.ok("check site").await;
-    assert_says(&shown, &["web02 is not in any group; did you mean `web2`", "wbe1 has values for web", "`web1`"]);
+    assert_says(
+        &shown,
+        &["web02 is not in any group; did you mean `web2`", "wbe1 has values for web", "`web1`"],
+    );
     assert!(!shown.contains("web4"), "{shown}");
     refused(&team, "render site wbe3", &["did you mean `web3`"]).await;
 }

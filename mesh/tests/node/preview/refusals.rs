@@ -51,8 +51,18 @@ async fn every_command_refuses() {
     assert_eq!(team.json("vault list").await, json!([]));
     team.ok("apply site --prune").await;
 
-    warned(&team, &assign("web2", "web"), &["config db is not set, so the module web is not applied on web2"]).await;
-    warned(&team, "apply site", &["web2 web is not in the directory, but is kept because --prune was not given"]).await;
+    warned(
+        &team,
+        &assign("web2", "web"),
+        &["config db is not set, so the module web is not applied on web2"],
+    )
+    .await;
+    warned(
+        &team,
+        "apply site",
+        &["web2 web is not in the directory, but is kept because --prune was not given"],
+    )
+    .await;
 }
 
 #[tokio::test]
@@ -77,7 +87,8 @@ async fn live_fault_blocks_nothing_else() {
     declare(&team, &["assignments: {web1: [web, other]}"]);
     warned(&team, "apply site", &["already failing before this change"]).await;
     refused(&team, "config set web1 web c {}", &["template `c`"]).await;
-    warned(&team, r#"config set web1 web a {"x":1}"#, &["already failing before this change", "line 2"]).await;
+    warned(&team, r#"config set web1 web a {"x":1}"#, &["already failing before this change", "line 2"])
+        .await;
     let repaired = team.run(r#"config set web1 web b {"x":1}"#).await;
     assert_eq!((repaired.code, repaired.err.as_str()), (Some(0), ""));
 }

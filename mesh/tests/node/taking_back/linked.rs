@@ -53,7 +53,10 @@ async fn slowest_module_decides_for_all() {
     write("2");
     site.assign("added, fast, keyed, other, plain, slow");
     let printed = site.0.ok(APPLY).await;
-    assert!(printed.contains("slow notifies the same service as added, fast, keyed, plain, pruned"), "{printed}");
+    assert!(
+        printed.contains("slow notifies the same service as added, fast, keyed, plain, pruned"),
+        "{printed}"
+    );
     site.reach(&["other"], "state", json!("done")).await;
 
     // A module without a policy gets that of `fast`, the first with the lowest `max_parallel`.

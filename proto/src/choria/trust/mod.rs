@@ -49,8 +49,10 @@ pub enum ChainDefect {
     Unsupported(String),
     #[error("is not allowed to sign certificates: reissue it with CA:TRUE and the key usage keyCertSign")]
     NotAuthority,
-    #[error("has pathlen:{0}, but the chain has more intermediate CAs below it: sign with a CA that is higher in \
-        the chain")]
+    #[error(
+        "has pathlen:{0}, but the chain has more intermediate CAs below it: sign with a CA that is higher in \
+        the chain"
+    )]
     PathLength(u32),
     #[error("lacks the extended key usage {0}: reissue it with that usage, or use another CA")]
     Usage(&'static str),

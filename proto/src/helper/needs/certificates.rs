@@ -106,8 +106,11 @@ impl Judge<'_> {
         // The chain doesn't reach our CA. Either its intermediate is only in `ca`, or it has another CA,
         // which the broker may trust without our knowledge.
         if certificate::leads_to(&[chain.as_slice(), &sent].concat(), &ours, now) {
-            self.unfit_here("the intermediate certificate must follow the server's certificate in `certificate`, \
-                or the broker refuses the connection".to_owned());
+            self.unfit_here(
+                "the intermediate certificate must follow the server's certificate in `certificate`, \
+                or the broker refuses the connection"
+                    .to_owned(),
+            );
         } else if let Err(refusal @ ChainRefusal::Defect { .. }) =
             verify(&chain, &sent, CertificateUse::Client, now)
         {

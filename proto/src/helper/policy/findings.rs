@@ -116,9 +116,13 @@ fn mistake_in_rule(rule: &PolicyRule<'_>, text: &str) -> Option<&'static str> {
     };
 
     if rule.is_broken() {
-        Some("denies every caller that it lists: its fourth field must be facts or `*`, and its fifth classes or `*`")
+        Some(
+            "denies every caller that it lists: its fourth field must be facts or `*`, and its fifth classes or `*`",
+        )
     } else if text.split('\t').filter(|field| !field.is_empty()).count() > 5 || has_text_after_classes(rule) {
-        Some("ends with a space, a comment or an extra field, which Choria reads as classes: remove the trailing text")
+        Some(
+            "ends with a space, a comment or an extra field, which Choria reads as classes: remove the trailing text",
+        )
     } else if rule.callers != "*" && !rule.callers.split_whitespace().all(is_caller) {
         Some(
             "has a caller that matches no client: write `*` alone, or `choria=NAME` and `/PATTERN/` separated by \

@@ -79,8 +79,10 @@ impl CallAuthority {
         }
 
         Some(if *self == Self::Token {
-            format!("it authorizes requests with `aaasvc`, and the token of the fleet connection lacks \
-                `{CALL_BACK_ACTION}` in its `agents` claim")
+            format!(
+                "it authorizes requests with `aaasvc`, and the token of the fleet connection lacks \
+                `{CALL_BACK_ACTION}` in its `agents` claim"
+            )
         } else {
             let whom = caller.id.as_deref().unwrap_or("any caller");
             format!("its `{CALL_BACK_POLICY}` does not allow `reprovision` for {whom}")

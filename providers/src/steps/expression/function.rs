@@ -142,7 +142,10 @@ fn lower(value: &Value) -> Result<Value, &'static str> {
     if let Value::List(items) = value {
         return items.iter().map(lower).collect();
     }
-    Ok(cell::text(value).ok_or("`lower` needs text or a list, but the value is a mapping")?.to_lowercase().into())
+    Ok(cell::text(value)
+        .ok_or("`lower` needs text or a list, but the value is a mapping")?
+        .to_lowercase()
+        .into())
 }
 
 /// A list stays as it is, so that one rule fits inventories with and without lists.

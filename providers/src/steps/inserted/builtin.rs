@@ -200,7 +200,9 @@ fn check_code(code: Insertion<'_>, kind: ReadAs) -> InsertionResult {
 
     let word = code.between(&[' ', '\t', '\n', ';', '|', '&', '<', '>']);
     if quote.is_none() && !word.is_from_site() && word.text().is_empty() {
-        return Err(InsertionProblem::Effect("remove an argument from the script, because it is empty and unquoted"));
+        return Err(InsertionProblem::Effect(
+            "remove an argument from the script, because it is empty and unquoted",
+        ));
     }
 
     // Without its quotes, the word is an argument of a command in the script.

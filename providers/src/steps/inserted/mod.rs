@@ -35,7 +35,9 @@ pub enum InsertionProblem {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{place}`: the value of `{reference}` {problem}; correct the value, or see docs/rules.md#inserted-values")]
+#[error(
+    "`{place}`: the value of `{reference}` {problem}; correct the value, or see docs/rules.md#inserted-values"
+)]
 pub struct InsertionError {
     place: String,
     reference: String,

@@ -227,7 +227,8 @@ fn every_invalid_text_is_reported_with_its_path() {
     assert_eq!(told(found), expected);
 
     let template = StepTemplate::read(&json(r#"{"a":["${server.x}"],"b":{"c":"${helper.x}"}}"#)).unwrap();
-    let expected = ["`a[0]`: `server.x`: this value does not exist", "`b.c`: `helper.x`: this value does not exist"];
+    let expected =
+        ["`a[0]`: `server.x`: this value does not exist", "`b.c`: `helper.x`: this value does not exist"];
     assert_eq!(told(template.evaluate(&scope()).unwrap_err()), expected);
 }
 

@@ -209,7 +209,10 @@ async fn conditions_and_references_decide_what_is_sent() {
     else {
         panic!()
     };
-    assert_eq!((step.as_str(), error.as_str()), ("wrong", "attrs: `x`: `steps.a.none`: this value does not exist"));
+    assert_eq!(
+        (step.as_str(), error.as_str()),
+        ("wrong", "attrs: `x`: `steps.a.none`: this value does not exist")
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -268,7 +268,8 @@ impl<'t> TreeBuilder<'t> {
             let what = format!("the YAML document has more than {} values", self.max_nodes);
             Err(refusal(what, place, "shorten the document; an alias counts as a copy of its value"))
         } else if self.copied_bytes > self.max_copied || self.handled_nodes / 8 > self.max_nodes {
-            let what = "the anchors, aliases and merge keys of the YAML document expand to too much data".to_owned();
+            let what =
+                "the anchors, aliases and merge keys of the YAML document expand to too much data".to_owned();
             Err(refusal(what, place, "use fewer aliases, or use them for smaller values"))
         } else {
             Ok(())
@@ -290,7 +291,8 @@ impl<'t> TreeBuilder<'t> {
     fn copy(&mut self, anchor: &str, place: TextPosition) -> Result<YamlNode, YamlError> {
         let Some((node, size)) = self.anchors.get(anchor) else {
             let what = "this alias refers to an anchor that is not defined earlier, or to a value that \
-                contains the alias".to_owned();
+                contains the alias"
+                .to_owned();
             return Err(refusal(
                 what,
                 place,

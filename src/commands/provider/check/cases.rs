@@ -113,7 +113,11 @@ pub async fn run(setup: &CheckSetup, report: &mut CheckReport) {
     }
 
     report.add("shutdown", "responds, and exits with status 0 within 5 seconds", shutdown(setup).await);
-    report.add("end of input", "exits within 5 seconds when its standard input is closed", end_of_input(setup).await);
+    report.add(
+        "end of input",
+        "exits within 5 seconds when its standard input is closed",
+        end_of_input(setup).await,
+    );
     run_extensions(setup, report).await;
 }
 
@@ -132,14 +136,18 @@ async fn still_answers(setup: &CheckSetup, process: &mut TestedProcess, verdict:
     let answer = answer.map_err(|error| format!("the next request failed: {error}"))?;
 
     if let Some(id) = process.surplus().first() {
-        return Err(Verdict::StopsOrchard(format!("the provider answered request {id}, which was never sent")));
+        return Err(Verdict::StopsOrchard(format!(
+            "the provider answered request {id}, which was never sent"
+        )));
     }
     // Orchard takes the next line for the response, so a stray line would confuse it.
     process.check_lines()?;
 
     match answer {
         Body::Error(_) => Ok(verdict),
-        Body::Result(_) => Err(Verdict::Bad(format!("the provider reported success for the nonexistent action `{NO_SUCH_ACTION}`"))),
+        Body::Result(_) => Err(Verdict::Bad(format!(
+            "the provider reported success for the nonexistent action `{NO_SUCH_ACTION}`"
+        ))),
     }
 }
 
@@ -147,9 +155,11 @@ async fn still_answers(setup: &CheckSetup, process: &mut TestedProcess, verdict:
 fn judge_error_code(body: Body, expected: &ErrorCode) -> CaseResult {
     match body {
         Body::Error(error) if error.code == *expected => Ok(Verdict::Good),
-        Body::Error(error) => {
-            Ok(Verdict::Odd(format!("the error code is `{}`, but should be `{}`", error.code, expected.as_str())))
-        }
+        Body::Error(error) => Ok(Verdict::Odd(format!(
+            "the error code is `{}`, but should be `{}`",
+            error.code,
+            expected.as_str()
+        ))),
         Body::Result(_) => Err(Verdict::Bad("the provider returned a result instead of an error".to_owned())),
     }
 }
@@ -170,7 +180,9 @@ async fn without_config(setup: &CheckSetup) -> CaseResult {
     let (id, frame) = raw_request(&mut process, "configure", "{}");
     let body = process.exchange(&[&frame], id, setup.timeout).await;
     let result = body.and_then(|body| body.configure().map_err(|error| error.to_string()));
-    result.map_err(|error| Verdict::StopsOrchard(format!("`configure` fails if the empty field `config` is omitted: {error}")))?;
+    result.map_err(|error| {
+        Verdict::StopsOrchard(format!("`configure` fails if the empty field `config` is omitted: {error}"))
+    })?;
     Ok(Verdict::Good)
 }
 
@@ -193,7 +205,9 @@ async fn unconfigured(setup: &CheckSetup) -> CaseResult {
     let mut process = setup.described().await?;
     match process.ask(harmless_call(), setup.timeout).await? {
         Body::Error(_) => Ok(Verdict::Good),
-        Body::Result(_) => Err(Verdict::Bad("the provider reported success before it was configured".to_owned())),
+        Body::Result(_) => {
+            Err(Verdict::Bad("the provider reported success before it was configured".to_owned()))
+        }
     }
 }
 
@@ -237,7 +251,9 @@ async fn large_id(setup: &CheckSetup) -> CaseResult {
     match process.exchange(&[&frame], id, setup.timeout).await {
         Ok(_) => still_answers(setup, &mut process, Verdict::Good).await,
         Err(error) => match process.surplus().first() {
-            Some(other) => Err(Verdict::Bad(format!("the provider answered request {id} with the id {other}"))),
+            Some(other) => {
+                Err(Verdict::Bad(format!("the provider answered request {id} with the id {other}")))
+            }
             None => Err(Verdict::Bad(error)),
         },
     }
@@ -298,7 +314,11 @@ async fn undo_request(setup: &CheckSetup) -> CaseResult {
 /// Executes an action that the user has named with `--try`, and its undo. `Always` goes first, because with
 /// `Auto` a provider may leave the effect in place.
 async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResult {
-    let declared = setup.schema.actions.get(action).ok_or_else(|| format!("the action `{action}` is not declared in the schema"))?;
+    let declared = setup
+        .schema
+        .actions
+        .get(action)
+        .ok_or_else(|| format!("the action `{action}` is not declared in the schema"))?;
     let attrs = declared.attrs.check(attrs).map_err(|errors| {
         format!("the attributes of `{action}` do not match the schema: {}", ValidationError::join(&errors))
     })?;
@@ -328,8 +348,11 @@ async fn attempt(setup: &CheckSetup, action: &str, attrs: &Members) -> CaseResul
 
         let Some(undo) = done.value.undo else {
             if declared.returns_undo == Some(true) {
-                odd.push("the schema declares that the action can be undone, but the provider returned no undo \
-                    action".to_owned());
+                odd.push(
+                    "the schema declares that the action can be undone, but the provider returned no undo \
+                    action"
+                        .to_owned(),
+                );
             }
             // Don't execute it again, because it couldn't be undone.
             break;
@@ -414,7 +437,10 @@ async fn in_flight(setup: &CheckSetup) -> CaseResult {
 
     let deadline = Instant::now() + setup.timeout;
     for id in ids {
-        process.answer(id, deadline).await.map_err(|error| format!("with {many} concurrent calls: {error}"))?;
+        process
+            .answer(id, deadline)
+            .await
+            .map_err(|error| format!("with {many} concurrent calls: {error}"))?;
     }
     still_answers(setup, &mut process, Verdict::Good).await
 }
@@ -442,7 +468,9 @@ async fn lookup(setup: &CheckSetup) -> CaseResult {
     let reply = process.ask(Call::Lookup { key }, setup.timeout).await?;
     match reply.lookup().map_err(|error| error.to_string())?.value {
         LookupResult::Absent => still_answers(setup, &mut process, Verdict::Good).await,
-        _ => Err(Verdict::Bad("the provider did not return `absent` for a key that was never used".to_owned())),
+        _ => {
+            Err(Verdict::Bad("the provider did not return `absent` for a key that was never used".to_owned()))
+        }
     }
 }
 

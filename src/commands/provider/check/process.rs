@@ -174,9 +174,10 @@ impl TestedProcess {
     /// Writes without waiting for a response.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<(), String> {
         match &mut self.stdin {
-            Some(pipe) => {
-                pipe.write_all(bytes).await.map_err(|error| format!("the provider stopped reading its standard input: {error}"))
-            }
+            Some(pipe) => pipe
+                .write_all(bytes)
+                .await
+                .map_err(|error| format!("the provider stopped reading its standard input: {error}")),
             None => Err("the provider's standard input is closed".to_owned()),
         }
     }

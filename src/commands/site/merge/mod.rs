@@ -119,7 +119,10 @@ pub(super) fn merge(name: &str, base: &str, edited: &str, new: &str, winner: Sid
         Some("pem") => certificates(&base, &edited, &new),
         _ => match diffy::merge(&base, &edited, &new) {
             Ok(text) => Merged::clean(text),
-            Err(_) => whole_file(winner.choose(&edited, &new), "you have edited lines that this change also modifies"),
+            Err(_) => whole_file(
+                winner.choose(&edited, &new),
+                "you have edited lines that this change also modifies",
+            ),
         },
     };
 
@@ -131,7 +134,10 @@ pub(super) fn merge(name: &str, base: &str, edited: &str, new: &str, winner: Sid
 
 /// The result for a file that can't be merged: the winner's text, and one conflict.
 fn whole_file(text: &str, why: &str) -> Merged {
-    Merged { text: text.to_owned(), conflicts: vec![format!("{why}; --keep or --overwrite applies to the whole file")] }
+    Merged {
+        text: text.to_owned(),
+        conflicts: vec![format!("{why}; --keep or --overwrite applies to the whole file")],
+    }
 }
 
 /// Keeps the roots that the operator has added.

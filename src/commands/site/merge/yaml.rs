@@ -74,8 +74,10 @@ pub(super) fn merge(base: &str, edited: &str, new: &str, winner: Side) -> Merged
         [diffy::merge(base, edited, new).ok(), replace_lines(base, edited, new), rewrite(edited, &wanted)];
     match candidates.into_iter().flatten().find(|text| has_values(text, &wanted)) {
         Some(text) => Merged { text, conflicts: merge.conflicts },
-        None => give_up("the change can't be merged into this file, for example because a changed value has a \
-             YAML anchor"),
+        None => give_up(
+            "the change can't be merged into this file, for example because a changed value has a \
+             YAML anchor",
+        ),
     }
 }
 

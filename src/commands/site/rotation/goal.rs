@@ -113,8 +113,13 @@ fn signer(site: &Site) -> Result<String, SiteError> {
         let terms = certificate_terms(site.description.validity)?;
         signer_fingerprint(&authority.try_signing("rotation.invalid", terms)?)
     };
-    found.ok_or_else(|| unusable(&site.dir.join("provisioner"), "the signing key can't be identified from \
-         signer.jwt or signer.pem; restore that file from a backup"))
+    found.ok_or_else(|| {
+        unusable(
+            &site.dir.join("provisioner"),
+            "the signing key can't be identified from \
+         signer.jwt or signer.pem; restore that file from a backup",
+        )
+    })
 }
 
 /// The fingerprint of the key that has signed this certificate of the site.

@@ -246,10 +246,15 @@ fn root_key(site: &Site, key_set: KeySide) -> Result<Zeroizing<String>, SiteErro
         }
     }
 
-    let way_out =
-        if key_set == KeySide::New { ". If the key is lost, run `quartermaster rotate rollback`" } else { "" };
-    Err(SiteError::Refused(format!("the private key of the {key_set} root CA is missing: copy {file} back into \
-         the site directory{way_out}")))
+    let way_out = if key_set == KeySide::New {
+        ". If the key is lost, run `quartermaster rotate rollback`"
+    } else {
+        ""
+    };
+    Err(SiteError::Refused(format!(
+        "the private key of the {key_set} root CA is missing: copy {file} back into \
+         the site directory{way_out}"
+    )))
 }
 
 /// Makes this root the one that signs the site's logins.

@@ -221,13 +221,17 @@ impl fmt::Display for Rotation {
 
         let side = self.target();
         match (self.kind, self.phase) {
-            (_, Phase::Trust) => write!(f, "`trust`: the {side} CA becomes trusted in addition to the other CA"),
+            (_, Phase::Trust) => {
+                write!(f, "`trust`: the {side} CA becomes trusted in addition to the other CA")
+            }
             (_, Phase::Reissue) => {
                 write!(f, "`reissue`: servers get credentials from the {side} {}", self.kind)
             }
             (KeyKind::Token, Phase::Switch) => write!(f, "`switch`: servers get the {side} provisioning.jwt"),
             (_, Phase::Switch) => write!(f, "`switch`: all certificates come from the {side} CA"),
-            (_, Phase::Retire) => write!(f, "`retire`: the {} {} is no longer accepted", side.other(), self.kind),
+            (_, Phase::Retire) => {
+                write!(f, "`retire`: the {} {} is no longer accepted", side.other(), self.kind)
+            }
         }
     }
 }

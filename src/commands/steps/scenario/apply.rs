@@ -242,7 +242,9 @@ impl ScenarioRun<'_> {
                 };
                 emit_step(output, "unknown", step, &[("why", why.as_str().into())], &format!(": {why}"));
             }
-            None => self.view.failed(output, step, "the action was canceled before it was sent to the provider"),
+            None => {
+                self.view.failed(output, step, "the action was canceled before it was sent to the provider")
+            }
         }
         Ok(false)
     }

@@ -106,8 +106,10 @@ fn report_cycle(cycle: &[usize], actions: &[Action], faults: &mut LineFaults) {
     // The first action is named again at the end, to close the circle.
     let steps = step_names(cycle.iter().chain(cycle.first()), actions);
     let line = cycle.first().and_then(|number| actions.get(*number)).map_or(1, |action| action.line);
-    let what =
-        format!("these actions form a dependency cycle: `{}`; remove one dependency", steps.join("` before `"));
+    let what = format!(
+        "these actions form a dependency cycle: `{}`; remove one dependency",
+        steps.join("` before `")
+    );
     faults.error(line, what);
 }
 
@@ -144,7 +146,8 @@ fn route<'a>(action: &'a Action, schemas: &'a Schemas, faults: &mut LineFaults) 
         [] => {
             let known: Vec<&str> =
                 schemas.values().flat_map(|schema| schema.actions.keys()).map(String::as_str).collect();
-            let help = if known.is_empty() { ": add a provider to `required_providers`" } else { "; known: " };
+            let help =
+                if known.is_empty() { ": add a provider to `required_providers`" } else { "; known: " };
             faults.reject(*line, format!("no provider has an action `{kind}`{help}{}", known.join(", ")))
         }
         several => {
@@ -203,8 +206,13 @@ fn dependencies_of(
     let mut earlier = BTreeSet::new();
     for (line, step) in referred.chain(listed) {
         if step == action.step {
-            faults.error(line, format!("`{step}` refers to itself; an action can only do that in its \
-                `teardown` block, with `self`"));
+            faults.error(
+                line,
+                format!(
+                    "`{step}` refers to itself; an action can only do that in its \
+                `teardown` block, with `self`"
+                ),
+            );
         } else if let Some(number) = numbers.get(step) {
             earlier.insert(*number);
         }

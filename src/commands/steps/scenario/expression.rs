@@ -132,8 +132,10 @@ struct Translator<'a> {
 
 impl Translator<'_> {
     fn unsupported<T>(&mut self, what: &str) -> Option<T> {
-        self.faults
-            .reject(self.line, format!("{what} is not supported; docs/reference/scenarios.md lists the supported syntax"))
+        self.faults.reject(
+            self.line,
+            format!("{what} is not supported; docs/reference/scenarios.md lists the supported syntax"),
+        )
     }
 
     /// Translates a nested expression, and keeps track of its line and depth.
@@ -143,8 +145,10 @@ impl Translator<'_> {
         self.depth += 1;
 
         let template = if self.depth > MAX_DEPTH {
-            self.faults
-                .reject(self.line, format!("the expression is nested more than {MAX_DEPTH} levels deep: simplify it"))
+            self.faults.reject(
+                self.line,
+                format!("the expression is nested more than {MAX_DEPTH} levels deep: simplify it"),
+            )
         } else {
             self.translate(hcl)
         };

@@ -82,7 +82,9 @@ impl UndoOverride for Teardowns {
         let attrs = known_members(&attrs.unwrap_or_default(), &self.output.secrets);
 
         if let Some(errors) = faults.summary() {
-            self.output.show(RunEvent::Warning(&format!("the teardown of action.{step} cannot be evaluated: {errors}")));
+            self.output.show(RunEvent::Warning(&format!(
+                "the teardown of action.{step} cannot be evaluated: {errors}"
+            )));
             // Without all its attributes, the call could remove something else. With this suffix, it is
             // recorded but never sent.
             return Some(Invocation { action: format!("{kind}{INCOMPLETE}"), attrs });

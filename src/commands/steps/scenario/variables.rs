@@ -67,8 +67,10 @@ impl VariableArgs {
         let mut given = Given::new();
         if let Some(resumed) = resumed {
             for (name, value) in &resumed.recorded.values {
-                given
-                    .insert(name.clone(), GivenValue { from: "the run record".to_owned(), value: value.clone() });
+                given.insert(
+                    name.clone(),
+                    GivenValue { from: "the run record".to_owned(), value: value.clone() },
+                );
             }
         }
         given.extend(self.given(scenario)?);
@@ -88,8 +90,10 @@ impl VariableArgs {
                     Ok(value) => Some(value),
                     Err(found) => {
                         let why = ValidationError::join(&found);
-                        errors
-                            .push(format!("{from}: the variable `{name}` must be of type {}: {why}", variable.ty));
+                        errors.push(format!(
+                            "{from}: the variable `{name}` must be of type {}: {why}",
+                            variable.ty
+                        ));
                         None
                     }
                 },
@@ -152,8 +156,10 @@ fn default_value(name: &str, ty: &Type, default: &Expression, faults: &mut LineF
     let value = constant(default, faults)?;
     match validate(ty, &value) {
         Ok(value) => Some(value),
-        Err(errors) => faults
-            .reject(default.line, format!("the default of `{name}` is invalid: {}", ValidationError::join(&errors))),
+        Err(errors) => faults.reject(
+            default.line,
+            format!("the default of `{name}` is invalid: {}", ValidationError::join(&errors)),
+        ),
     }
 }
 

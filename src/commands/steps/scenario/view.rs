@@ -134,7 +134,9 @@ impl RunView for ScenarioView {
             RunEvent::Permanent(StepEntry { step, provider, .. }) => {
                 warn(
                     output,
-                    &format!("action.{step} cannot be undone: the provider `{provider}` returned no undo action"),
+                    &format!(
+                        "action.{step} cannot be undone: the provider `{provider}` returned no undo action"
+                    ),
                 );
             }
             RunEvent::Warning(what) => warn(output, what),

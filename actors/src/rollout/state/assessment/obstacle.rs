@@ -124,8 +124,10 @@ impl fmt::Display for Obstacle<'_> {
                 "the server's provisioning.jwt has expired or is about to, so it could not be provisioned again; \
                  replace the file on the server"
             }
-            Self::ProvisioningJwtEnds { is_now: false } => "the server's provisioning.jwt expires before its \
-                renewal is due",
+            Self::ProvisioningJwtEnds { is_now: false } => {
+                "the server's provisioning.jwt expires before its \
+                renewal is due"
+            }
             Self::ProvisioningJwtUnknown => {
                 "the expiry of the server's provisioning.jwt is unknown; run \
                  `quartermaster reprovision NAME --reason REASON` once"
@@ -151,21 +153,35 @@ impl fmt::Display for Obstacle<'_> {
                  get; see `quartermaster status`"
             }
             Self::Cloned => "several running machines answer to this server's name",
-            Self::WouldRefuse => "the server refused the authorization check, so it would refuse a reprovision request",
-            Self::NotMonitored(network) => return write!(f, "the server's network `{network}` is not monitored"),
-            Self::NetworkUnreachable(network) => return write!(f, "the server's network `{network}` is unreachable"),
+            Self::WouldRefuse => {
+                "the server refused the authorization check, so it would refuse a reprovision request"
+            }
+            Self::NotMonitored(network) => {
+                return write!(f, "the server's network `{network}` is not monitored");
+            }
+            Self::NetworkUnreachable(network) => {
+                return write!(f, "the server's network `{network}` is unreachable");
+            }
             Self::DestinationUnreachable(network) => {
                 return write!(f, "the server would move to the network `{network}`, which is unreachable");
             }
             Self::LoginEnds(key) => return write!(f, "`{key}` expires before the server's renewal is due"),
-            Self::RolledBack(cause) => return write!(f, "the server was rolled back instead of renewed: {cause}"),
+            Self::RolledBack(cause) => {
+                return write!(f, "the server was rolled back instead of renewed: {cause}");
+            }
             Self::OutOfService(why) => {
-                return write!(f, "the server has been out of service since it was last configured or sent a \
-                    reprovision request: {why}");
+                return write!(
+                    f,
+                    "the server has been out of service since it was last configured or sent a \
+                    reprovision request: {why}"
+                );
             }
             Self::LockedOut { has_token } => {
                 let credential = if has_token { "token" } else { "certificate" };
-                return write!(f, "the server's {credential} expired while it was offline, so it cannot reconnect");
+                return write!(
+                    f,
+                    "the server's {credential} expired while it was offline, so it cannot reconnect"
+                );
             }
         };
         f.write_str(text)

@@ -240,9 +240,13 @@ impl<'a> MissingEvidence<'a> {
     const fn detail(self, kind: Kind) -> &'a str {
         match self {
             Self::Preflight(_, detail) => detail,
-            Self::NotAsked => "no recent authorization check shows whether the server accepts reprovision requests",
+            Self::NotAsked => {
+                "no recent authorization check shows whether the server accepts reprovision requests"
+            }
             Self::NoAnswer => "the server is running, but does not answer authorization checks",
-            Self::DidNotAgree => "the server did not pass its last authorization check, and these checks are now off",
+            Self::DidNotAgree => {
+                "the server did not pass its last authorization check, and these checks are now off"
+            }
             Self::NotObserved => not_observed(kind).0,
         }
     }
@@ -250,8 +254,10 @@ impl<'a> MissingEvidence<'a> {
     fn remedy(self, kind: Kind, host: &Identity) -> String {
         let text = match self {
             Self::Preflight(reason, _) => return reason.remedy(host.as_str()),
-            Self::NotAsked => "resume provisioning if it is paused, switch off any clone of the server, then run: \
-                quartermaster diff {host}",
+            Self::NotAsked => {
+                "resume provisioning if it is paused, switch off any clone of the server, then run: \
+                quartermaster diff {host}"
+            }
             Self::NoAnswer => {
                 "restore the server's provisioning.jwt and restart Choria on it, then run: quartermaster diff {host}"
             }
@@ -280,14 +286,18 @@ const fn not_observed(kind: Kind) -> (&'static str, &'static str) {
             "no preflight check has tested signing for this server",
             "make the helper sign certificates in dry runs too, then run: quartermaster diff {host}",
         ),
-        Kind::Steps => {
-            ("a provider step depends on a value that is only known during real provisioning", "see docs/renewal.md#check-that-servers-can-be-renewed")
-        }
+        Kind::Steps => (
+            "a provider step depends on a value that is only known during real provisioning",
+            "see docs/renewal.md#check-that-servers-can-be-renewed",
+        ),
         Kind::Decided => (
             "the server's new configuration, or the Choria upgrade that precedes it, could not be checked",
             "wait for the server's next renewal, or to test it now, run: quartermaster reprovision {host} --reason check",
         ),
         Kind::Other => ("the server's new configuration could not be checked", "quartermaster diff {host}"),
-        Kind::LastAttempt => ("the server has not been seen in service since its last provisioning", "quartermaster host {host}"),
+        Kind::LastAttempt => (
+            "the server has not been seen in service since its last provisioning",
+            "quartermaster host {host}",
+        ),
     }
 }

@@ -121,8 +121,11 @@ fn read_file(path: &Path, layout: &TableLayout, faults: &mut Faults) -> Option<D
 
     let invalid = |defect: RowDefect| {
         let is_map = defect != RowDefect::NotAMap;
-        let (what, help) =
-            if is_map { defect.texts() } else { ("the file is not a map of variables", "write `name: value`") };
+        let (what, help) = if is_map {
+            defect.texts()
+        } else {
+            ("the file is not a map of variables", "write `name: value`")
+        };
         TableError::new(1, what, help)
     };
     let keeps = |name: &str| layout.keeps(name);

@@ -317,8 +317,7 @@ impl<'a> Measurement<'a> {
     async fn wait_for_comparisons(&self) {
         let entries = u32::try_from(self.size.machines * self.size.values).unwrap_or(u32::MAX);
         let needed = COMPARED_WITHIN + COMPARED_WITHIN_PER_ENTRY * entries;
-        self.log
-            .say(&format!("waiting until the mesh's buckets have been idle for {} s", needed.as_secs()));
+        self.log.say(&format!("waiting until the mesh's buckets have been idle for {} s", needed.as_secs()));
 
         let mut last = None;
         let mut quiet_since = Instant::now();

@@ -63,7 +63,10 @@ impl Service {
             };
 
             let (subject, body) = read.request.direct_get();
-            client.publish_with_reply(subject, read.inbox, body.into()).await.or_log("forward a machine's read request");
+            client
+                .publish_with_reply(subject, read.inbox, body.into())
+                .await
+                .or_log("forward a machine's read request");
 
             in_flight += 1;
             if in_flight == IN_FLIGHT {

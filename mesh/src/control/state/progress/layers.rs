@@ -57,7 +57,8 @@ impl Layer {
             return None;
         }
 
-        let (_, machines): (u64, Changes) = unpack(&bytes, &name.sha256).or_log("read a part of a rollout's progress")?;
+        let (_, machines): (u64, Changes) =
+            unpack(&bytes, &name.sha256).or_log("read a part of a rollout's progress")?;
         Some(Arc::new(Self { name: name.clone(), bytes, machines }))
     }
 }

@@ -233,7 +233,9 @@ impl StateStore {
     async fn delete_layers(&self, unused: &ProgressRecord, used: &ProgressRecord) {
         for name in unused.layers.iter().filter(|name| !used.layers.contains(name)) {
             let chunks = kv_subject(ROLLOUTS, &layer_key(name, "*"));
-            purge(&self.bus, &kv_stream(ROLLOUTS), chunks).await.or_log("delete an unused part of a rollout's progress");
+            purge(&self.bus, &kv_stream(ROLLOUTS), chunks)
+                .await
+                .or_log("delete an unused part of a rollout's progress");
         }
     }
 }

@@ -202,9 +202,8 @@ impl IniReader<'_> {
             None if is_common => unusual_section_name(line),
             name => name,
         };
-        let name = name.ok_or_else(|| {
-            self.source.refuse("a line starts with `[`, but is not a section header", at)
-        })?;
+        let name = name
+            .ok_or_else(|| self.source.refuse("a line starts with `[`, but is not a section header", at))?;
         self.end_section(self.source.text.line_start(at));
         self.begin_section(name, at..at + line.len());
         Ok(at)

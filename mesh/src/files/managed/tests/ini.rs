@@ -118,16 +118,31 @@ fn plain_ini_edits_other_dialects() {
 #[test]
 fn sections_that_stand_for_several_things_are_refused() {
     let routes = "[Route]\nGateway=1\n[Route]\nGateway=2\n";
-    check_damaged(Format::Systemd, routes, "[Route]\nGateway=3\n", "the file repeats a section that the module manages");
+    check_damaged(
+        Format::Systemd,
+        routes,
+        "[Route]\nGateway=3\n",
+        "the file repeats a section that the module manages",
+    );
     check_damaged(Format::Ini, "", routes, "the new content repeats a section that the module manages");
     check(Format::Systemd, routes, "[Link]\nMTU=3\n", &format!("{routes}\n[Link]\nMTU=3\n"));
-    check_damaged(Format::Php, "[PHP]\nmemory_limit = 1\n", "memory_limit = 2\n", "different section of the file (line 2)");
+    check_damaged(
+        Format::Php,
+        "[PHP]\nmemory_limit = 1\n",
+        "memory_limit = 2\n",
+        "different section of the file (line 2)",
+    );
 }
 
 #[test]
 fn one_section_is_not_spread_over_peers() {
     let peers = "[Peer]\nKey = a\nShared = old\n[Peer]\nKey = b\nEndpoint = old\n";
-    check_damaged(Format::Ini, peers, "[Peer]\nShared = new\nEndpoint = new\n", "repeats a section that the module manages");
+    check_damaged(
+        Format::Ini,
+        peers,
+        "[Peer]\nShared = new\nEndpoint = new\n",
+        "repeats a section that the module manages",
+    );
 }
 
 #[test]

@@ -150,8 +150,10 @@ impl KeptLoops {
             return Ok(());
         }
         if self.0.len() >= MAX_LOOPS {
-            return Err(refuse("`loop` is stored in another value more than 1,000,000 times: store its \
-                attributes instead"));
+            return Err(refuse(
+                "`loop` is stored in another value more than 1,000,000 times: store its \
+                attributes instead",
+            ));
         }
 
         self.0.push(value.clone());

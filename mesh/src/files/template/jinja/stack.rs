@@ -48,10 +48,7 @@ pub(super) fn check_chains(source: &str, syntax: &SyntaxConfig) -> Result<(), Ji
 
         let line = usize::from(span.start_line);
         if expression.tokens > MAX_EXPRESSION_TOKENS {
-            return Err(JinjaError::new(
-                line,
-                "an expression has more than 10,000 tokens: split it",
-            ));
+            return Err(JinjaError::new(line, "an expression has more than 10,000 tokens: split it"));
         }
         if branches.count > MAX_BRANCHES {
             return Err(JinjaError::new(line, "an `if` has more than 10,000 `elif` branches: use a mapping"));

@@ -165,8 +165,13 @@ impl Writing {
                 self.accepted.insert(path, hash);
             } else {
                 self.accepted.remove(&path);
-                failure.get_or_insert_with(|| format!("{}: the file is missing from the engine's \
-                    response", shown(&path)));
+                failure.get_or_insert_with(|| {
+                    format!(
+                        "{}: the file is missing from the engine's \
+                    response",
+                        shown(&path)
+                    )
+                });
             }
         }
 

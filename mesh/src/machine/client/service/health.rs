@@ -310,8 +310,13 @@ pub(super) fn judge(
 
 fn judge_waiting(waiting: &[MissingValue]) -> (ModuleHealth, Option<Cause>) {
     if waiting.iter().any(|one| one.kind == "engine" && one.why == MissingReason::NotLoaded) {
-        return (pending("its engine has a different version of the module's plan than its \
-            client"), Some(Cause::EngineDiffers));
+        return (
+            pending(
+                "its engine has a different version of the module's plan than its \
+            client",
+            ),
+            Some(Cause::EngineDiffers),
+        );
     }
 
     let names: Vec<_> = waiting.iter().map(|one| format!("{} {}", one.kind, one.name)).collect();

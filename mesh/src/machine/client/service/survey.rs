@@ -93,7 +93,8 @@ fn without_values(node: &Node, state: &NodeState, pins: Vec<PublicNkey>) -> Surv
 /// The latest verdict on a module whose files are applied, unless it is healthy.
 fn problem_of_programs(node: &Node, module: &str) -> Option<(ModuleHealth, HealthCause)> {
     let Some(kept) = node.statuses.verdict(module) else {
-        let health = ModuleHealth::Pending("the module's services have not had a health check yet".to_owned());
+        let health =
+            ModuleHealth::Pending("the module's services have not had a health check yet".to_owned());
         return Some((health, HealthCause::Other));
     };
 

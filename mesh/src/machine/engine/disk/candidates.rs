@@ -79,8 +79,9 @@ impl CandidateFolder {
     /// The path that stands for a target, and its folder, which is created.
     pub fn prepare(&self, target: &str) -> Result<(FilePath, Arc<OpenFolder>), FileFailure> {
         let rest = target.strip_prefix(&self.real).unwrap_or(target);
-        let path = FilePath::parse(&format!("{}{rest}", self.path))
-            .map_err(|error| FileFailure::new(FileCode::PathRefused, format!("validating the file: {error}")))?;
+        let path = FilePath::parse(&format!("{}{rest}", self.path)).map_err(|error| {
+            FileFailure::new(FileCode::PathRefused, format!("validating the file: {error}"))
+        })?;
 
         // A command may give up its privileges before it reads the file, which has its own mode.
         let attributes = FileAttributes { user: geteuid().as_raw(), group: getegid().as_raw(), mode: 0o755 };

@@ -148,7 +148,8 @@ pub(super) fn set_attributes(folder: &OwnedFd, name: &str, new: FileAttributes) 
     let is_empty =
         entries.all(|entry| entry.is_ok_and(|entry| matches!(entry.file_name().to_bytes(), b"." | b"..")));
     if !is_ours || !is_private || !is_empty {
-        let reason = format!("the directory {name} was replaced by another process while it was being created");
+        let reason =
+            format!("the directory {name} was replaced by another process while it was being created");
         return Err(FileFailure::new(FileCode::PathRefused, reason));
     }
 

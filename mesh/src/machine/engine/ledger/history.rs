@@ -97,7 +97,10 @@ impl FileState {
     /// The content of a managed file.
     pub fn editable(&self) -> Result<&[u8], FileFailure> {
         if self.large.is_some() {
-            return Err(FileFailure::new(FileCode::Io, "the file is too large to be edited as a `managed` file"));
+            return Err(FileFailure::new(
+                FileCode::Io,
+                "the file is too large to be edited as a `managed` file",
+            ));
         }
         Ok(&self.content)
     }
@@ -307,14 +310,19 @@ impl LedgerStore {
     fn unseal(&self, sealed: &SealedBytes) -> Result<Zeroizing<Vec<u8>>, FileFailure> {
         let sealed = STANDARD.decode(sealed.0.as_bytes()).map_err(|_| damaged())?;
         TakenKey::beside(&self.path).open_bytes(&sealed).map_err(|error| {
-            let reason = format!("the file's previous content cannot be decrypted: {error}; restore the \
-                engine's ledger.key from a backup");
+            let reason = format!(
+                "the file's previous content cannot be decrypted: {error}; restore the \
+                engine's ledger.key from a backup"
+            );
             FileFailure::new(FileCode::Io, reason)
         })
     }
 }
 
 fn damaged() -> FileFailure {
-    FileFailure::new(FileCode::Io, "the saved copy of the file's previous content is corrupted: restore the \
-        engine's database (the file `ledger`) from a backup")
+    FileFailure::new(
+        FileCode::Io,
+        "the saved copy of the file's previous content is corrupted: restore the \
+        engine's database (the file `ledger`) from a backup",
+    )
 }

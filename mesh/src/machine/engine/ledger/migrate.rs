@@ -103,8 +103,11 @@ pub(super) fn upgrade(database: &Database, path: &Path) -> Result<(), LedgerErro
         transaction.commit()?;
 
         if !records.is_empty() {
-            tracing::info!(files = records.len(), "migrated the engine's database from the format of an \
-                earlier release");
+            tracing::info!(
+                files = records.len(),
+                "migrated the engine's database from the format of an \
+                earlier release"
+            );
         }
     }
 

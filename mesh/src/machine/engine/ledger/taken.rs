@@ -74,7 +74,12 @@ impl TakenKey {
         // The parser's message is dropped, because it could quote a secret value.
         let taken = opened
             .and_then(|text| serde_json::from_slice(&text).map_err(|_| io::ErrorKind::InvalidData.into()));
-        taken.map_err(|error| format!("the file's previous values cannot be decrypted with {}: \
-            {error}", self.path.display()))
+        taken.map_err(|error| {
+            format!(
+                "the file's previous values cannot be decrypted with {}: \
+            {error}",
+                self.path.display()
+            )
+        })
     }
 }

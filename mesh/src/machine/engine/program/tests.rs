@@ -140,7 +140,8 @@ async fn ended(pid: &str) {
 
 #[tokio::test]
 async fn killed_background_process_fails_only_on_change() {
-    const KILLED: &str = "the command left `sleep` running in the background, which the engine killed. Run a service";
+    const KILLED: &str =
+        "the command left `sleep` running in the background, which the engine killed. Run a service";
 
     let folder = tempfile::tempdir().unwrap();
     let runner = SystemRunner::new(Some(folder.path().to_owned()), false);

@@ -83,7 +83,10 @@ impl Engine {
         changes: &[Candidate],
     ) -> Result<Option<CommandFailure>, FileFailure> {
         let input = self.list_changes(changes).map_err(|error| {
-            FileFailure::new(FileCode::Io, format!("listing the changed files for the validation command: {error}"))
+            FileFailure::new(
+                FileCode::Io,
+                format!("listing the changed files for the validation command: {error}"),
+            )
         })?;
         Ok(self.runner.command(&validation.command(), input, CommandKind::Validate).await.err())
     }
@@ -184,8 +187,10 @@ impl Engine {
 
         match shown.await.and_then(|shown| shown) {
             Ok(output) => format!("{reason}: {output}"),
-            Err(error) => format!("{reason}; the command's output is hidden, because it could not be checked \
-                for secrets: {error}"),
+            Err(error) => format!(
+                "{reason}; the command's output is hidden, because it could not be checked \
+                for secrets: {error}"
+            ),
         }
     }
 }

@@ -228,7 +228,9 @@ fn parse_saved(text: &[u8]) -> BTreeMap<String, SavedAssignment> {
             Ok(assignment) => {
                 saved.insert(module, assignment);
             }
-            Err(error) => tracing::warn!(module, %error, "could not read the local copy of a module assignment"),
+            Err(error) => {
+                tracing::warn!(module, %error, "could not read the local copy of a module assignment")
+            }
         }
     }
     saved

@@ -26,8 +26,9 @@ impl Engine {
     ) -> Result<Written, Failure<RequestCode>> {
         let RevisionNotice { module, plan, revision, values, is_rollback, is_blocked, inputs, undone_files } =
             notice;
-        let plan =
-            plan.parse().map_err(|_| Failure::new(RequestCode::BadRequest, "`plan` is not a valid digest"))?;
+        let plan = plan
+            .parse()
+            .map_err(|_| Failure::new(RequestCode::BadRequest, "`plan` is not a valid digest"))?;
 
         // The declaration, the engine's own copy of the plan, is found as for a write without files.
         let lookup = Write { module: module.clone(), plan, revision, files: Vec::new() };

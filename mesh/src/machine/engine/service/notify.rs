@@ -99,7 +99,11 @@ impl Engine {
             Ok(())
         });
         if let Err(error) = recorded.await {
-            tracing::error!(module, error, "could not record a completed restart or reload, so it will be repeated");
+            tracing::error!(
+                module,
+                error,
+                "could not record a completed restart or reload, so it will be repeated"
+            );
         }
         reports
     }
@@ -214,7 +218,10 @@ impl Engine {
                     OnChange::Restart { unit, .. } | OnChange::Reload { unit, .. } => unit.clone(),
                     OnChange::Command(words) => command_line(words),
                 };
-                return Some(format!("{program} failed after the module's files were removed: {}", failure.reason));
+                return Some(format!(
+                    "{program} failed after the module's files were removed: {}",
+                    failure.reason
+                ));
             }
         }
         None

@@ -96,7 +96,11 @@ impl Engine {
         let engine = Arc::clone(self);
         tokio::spawn(async move {
             if let Err(error) = engine.remove_and_notify(&module).await {
-                tracing::error!(module, error, "could not remove files that are no longer in any module's plan");
+                tracing::error!(
+                    module,
+                    error,
+                    "could not remove files that are no longer in any module's plan"
+                );
                 *engine.removal_error.lock() = Some(error);
             }
             engine.status_changed.notify_one();

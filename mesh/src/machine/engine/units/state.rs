@@ -200,9 +200,10 @@ impl UnitState {
             "inactive" | "failed" => UnitCondition::Stopped,
             "activating" | "deactivating" if self.is_task() || is_between_runs => UnitCondition::Finished,
             "activating" | "deactivating" => UnitCondition::Changing,
-            other => {
-                UnitCondition::Unknown(format!("systemd reports the state `{}`", escape_bounded(other, MAX_ERROR)))
-            }
+            other => UnitCondition::Unknown(format!(
+                "systemd reports the state `{}`",
+                escape_bounded(other, MAX_ERROR)
+            )),
         }
     }
 }

@@ -130,9 +130,8 @@ impl Translator<'_> {
             );
             return Err(self.fault(span, &what));
         } else if Kind::from_name(name).is_some() {
-            let what = format!(
-                "the name of a value must be a literal, as in `{name}.name` or `{name}[\"a-name\"]`"
-            );
+            let what =
+                format!("the name of a value must be a literal, as in `{name}.name` or `{name}[\"a-name\"]`");
             self.require(name, span, &what);
         } else {
             let what = format!(

@@ -97,7 +97,9 @@ pub(super) fn check_padded(value: &Value) -> Outcome<()> {
     if text(value)?.is_ascii() {
         return Ok(());
     }
-    Err(refuse("a format string with a field width supports only ASCII text: use the method `ljust` or `rjust`"))
+    Err(refuse(
+        "a format string with a field width supports only ASCII text: use the method `ljust` or `rjust`",
+    ))
 }
 
 fn for_named_fields(map: &Value) -> Outcome {

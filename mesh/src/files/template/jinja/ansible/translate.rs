@@ -131,8 +131,11 @@ impl<'a> Translator<'a> {
 
         self.found.source_size += self.source.len();
         if self.found.source_size > MAX_SOURCE {
-            return Err(self.fault_in_line(1, "the template and the templates that it includes are larger than \
-                4 MiB in total"));
+            return Err(self.fault_in_line(
+                1,
+                "the template and the templates that it includes are larger than \
+                4 MiB in total",
+            ));
         }
         check_chains(self.source, self.syntax)
             .map_err(|error| self.fault_in_line(error.line, &error.what))?;

@@ -116,7 +116,11 @@ async fn an_archive_is_waited_for_or_fails() {
     assert_eq!(drive.said(), format!("waiting templates file:{} absent", file.display()));
     std::fs::write(&file, "x").unwrap();
     drive.pass(Duration::from_secs(2)).await;
-    assert!(drive.said().starts_with("failed templates: the template archive has the digest"), "{}", drive.said());
+    assert!(
+        drive.said().starts_with("failed templates: the template archive has the digest"),
+        "{}",
+        drive.said()
+    );
     drive.assign(2, FILE).await;
     drive.archive(&[("a", "x")]).await;
     assert_eq!(drive.sent(), [("/a".to_owned(), "x".to_owned())]);

@@ -161,8 +161,10 @@ impl YamlWriter {
 
         // The two emitters disagree on whether these need an escape.
         if text.contains(|c: char| c > '\u{ffff}') {
-            return Err(refuse("characters such as emoji cannot be written to YAML the way Ansible writes \
-                them: use `to_json`"));
+            return Err(refuse(
+                "characters such as emoji cannot be written to YAML the way Ansible writes \
+                them: use `to_json`",
+            ));
         }
 
         // A text that YAML would read as another type needs quotes.
