@@ -1,16 +1,15 @@
-//! Decides which instance of a cluster provisions which host. Does no I/O: time is an argument.
+//! Decides which instance of a cluster provisions which host. `ClaimHandle` and the actor in `keeper.rs` feed
+//! [`Assignments`] with discovered hosts and with the values in the claims bucket, which has a key for each running
+//! instance (a *member*) and for each claimed host. There is no I/O here, and time is an argument.
 //!
-//! It works from the values seen so far in the bucket of claims, which has a key for each running instance (a
-//! *member*) and for each claimed host.
+//! Rendezvous hashing assigns each host to one member, which takes it at once. The other members remember the host,
+//! and take it if the first hasn't started within `HEAD_START` and they have free capacity. They take only a
+//! limited number per second, so that an instance that is slow for a moment doesn't lose all its work. Assignment
+//! only spreads the work and avoids conflicts. The compare-and-set in `lease.rs` ensures that no host is
+//! provisioned twice.
 //!
-//! Rendezvous hashing assigns each host to one of the members, which takes it at once. The others remember
-//! the host, and take it if the first instance hasn't started within `HEAD_START` and they have free
-//! capacity. They take only a limited number per second, so that an instance that is slow for a moment
-//! doesn't lose all its work. This only distributes the work evenly and avoids conflicts. That no host is
-//! provisioned twice is ensured by the compare-and-set on its key.
-//!
-//! A restarted instance takes its own claims back at once, unless the host may be configured already. That
-//! host may be about to come up, so its claim has to expire first, except for a cycle that resumes the
+//! A restarted instance takes its own claims back at once, unless the host may be configured already. Such a host
+//! may be about to come up, so its claim has to expire first, except for a provisioning attempt that resumes the
 //! interrupted one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -51,7 +50,7 @@ pub enum ClaimAssignment {
     Ours,
     /// Assigned to another instance; remembered.
     Theirs,
-    /// Another instance has just finished it.
+    /// Another instance has just finished provisioning the host.
     Done,
     /// Assigned to another instance, but there is no room to remember it. The next discovery finds it again.
     Full,
@@ -62,11 +61,11 @@ pub enum ClaimAssignment {
 pub enum Claimable {
     /// Yes: the write must follow the one with this revision; 0 if the key should not exist.
     After(u64),
-    /// No, another instance has it.
+    /// No, another instance has claimed the host.
     Taken,
 }
 
-/// The view of one instance.
+/// What one instance knows about the members of its cluster and their claims.
 #[derive(Debug)]
 pub struct Assignments {
     /// The identity of this instance.
@@ -78,7 +77,7 @@ pub struct Assignments {
     max_kept: usize,
     discovery_interval: Duration,
     hosts: HashMap<Identity, KnownHost>,
-    /// The other instances that take part, and when each last said so.
+    /// The other instances that take part, and when each last wrote its member key.
     members: BTreeMap<String, Instant>,
     /// The hosts that this instance has discovered and leaves to others for now.
     kept: HashMap<Identity, Remembered>,
@@ -88,8 +87,10 @@ pub struct Assignments {
 }
 
 impl Assignments {
-    /// Creates the assignments of one instance, whose process `life` identifies. It remembers at most
-    /// `max_kept` hosts of other instances, each for two discovery intervals after it was last discovered.
+    /// Creates the assignments of one instance, whose process `life` identifies.
+    ///
+    /// The instance remembers at most `max_kept` hosts of other instances, each for two discovery intervals after
+    /// it was last discovered.
     pub fn new(identity: &str, life: &str, max_kept: usize, discovery_interval: Duration) -> Self {
         Self {
             identity: identity.to_owned(),
@@ -198,9 +199,10 @@ impl Assignments {
         }
     }
 
-    /// Whether this instance may try to claim the host. `resumed` means that it continues an attempt from
-    /// before its restart. It may then take its own claim back even if that is `Committed`, which says that
-    /// the host may be configured already.
+    /// Whether this instance may try to claim the host.
+    ///
+    /// `resumed` means that it continues an attempt from before its restart. The instance may then take its own
+    /// claim back even if the state is `Committed`, which says that the host may be configured already.
     pub(crate) fn claimable(&self, host: &Identity, resumed: bool, now: Instant) -> Claimable {
         let known = self.hosts.get(host);
         let was_committed_here = known.is_some_and(|KnownHost { record, .. }| {
@@ -257,9 +259,10 @@ impl Assignments {
         self.kept.get(host).is_some_and(|kept| now >= kept.first_seen + HEAD_START)
     }
 
-    /// The state that another instance set for the host, and when. If this instance set it before a restart,
-    /// it counts as another's only if the host was finished or may have been configured: then the host gets
-    /// the TTL of the claim to come up.
+    /// The state that another instance set for the host, and when.
+    ///
+    /// A state that this instance set before a restart counts as foreign only if the host was finished or may have
+    /// been configured: then the host gets the TTL of the claim to come up.
     fn foreign_claim(&self, host: &Identity, now: Instant) -> Option<(RecordState, Instant)> {
         let KnownHost { record, heard, .. } = self.hosts.get(host)?;
         let is_foreign = match record.state {

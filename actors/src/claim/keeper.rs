@@ -1,9 +1,10 @@
-//! The actor that keeps the claims: opens and watches the bucket, renews claims, and takes over servers of
-//! other instances.
+//! [`ClaimKeeper`] is the actor behind `ClaimHandle`. A *claim* is an instance's exclusive right to provision one
+//! server, stored in a JetStream bucket. The actor opens and watches that bucket, renews the claims of this
+//! instance, and takes over servers that other instances leave unclaimed.
 //!
-//! The bucket's values expire, so each claim has to be renewed, and so has the member key that tells the
-//! others that this instance takes part. Cycles only claim hosts once `shared.ttl` is set, which is delayed
-//! so that the watch can read the existing keys first.
+//! The bucket's values expire, so each claim has to be renewed, and so has the *member key* that tells the other
+//! instances that this one takes part. Provisioning attempts only claim hosts once `shared.ttl` is set, which is
+//! delayed so that the watch can read the existing keys first.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -34,7 +35,7 @@ const ROUND: Duration = Duration::from_secs(1);
 const REOPEN_DELAY: Duration = Duration::from_secs(2);
 /// How long to read the keys of other instances after opening the bucket before claiming any host.
 const SETTLE_DELAY: Duration = Duration::from_secs(1);
-/// So many failed writes in a row are reported.
+/// Number of consecutive failed writes of the member key after which a problem is reported.
 const MAX_FAILURES: u64 = 2;
 /// Maximum number of concurrent renewals.
 const MAX_RENEWALS: usize = 64;
@@ -58,9 +59,9 @@ struct ClaimWorker {
     member_seq: Cell<u64>,
     /// Why the bucket can't be used at present.
     trouble: RefCell<Option<String>>,
-    /// When each other instance last wrote its key. One that is paused does so too.
+    /// When each other instance last wrote its key. A paused instance writes its key too.
     heard: RefCell<HashMap<String, Instant>>,
-    /// Set if another instance with the same identity was seen: until when it may still be running.
+    /// Set if another instance with the same identity was seen: until when that instance may still be running.
     duplicate: Cell<Option<Instant>>,
 }
 
@@ -81,7 +82,7 @@ impl ClaimWorker {
         self.ttl.set(Some(ttl));
         self.shared.assignments().set_ttl(ttl);
 
-        // Cycles only claim hosts once `shared.ttl` is set. The delay lets the watch read the existing keys
+        // Attempts only claim hosts once `shared.ttl` is set. The delay lets the watch read the existing keys
         // first.
         let allow_claims = async {
             sleep(SETTLE_DELAY).await;
@@ -228,8 +229,8 @@ impl ClaimWorker {
 
             match written {
                 ClaimWritten::Yes => announced = Some((state, now)),
-                // The key has a value that we may not replace. If that names us, another process has our
-                // identity.
+                // The key has a value that we may not replace. If that value names this instance, another process
+                // has our identity.
                 ClaimWritten::Other(record, _) => {
                     if record.is_some_and(|record| record.by == *identity) {
                         self.duplicate.set(Some(Instant::now() + ttl));
@@ -296,7 +297,7 @@ impl ClaimWorker {
     fn fill_free_capacity(&self) {
         let ClaimSettings { in_flight, help: max_foreign, fleet, .. } = &self.shared.settings;
         let counts = fleet.snapshot().counts;
-        // Cycles whose host doesn't answer (`silent`) don't count against the limit `in_flight`.
+        // Attempts whose host doesn't answer (`silent`) don't count against the limit `in_flight`.
         let busy = counts.waiting + counts.provisioning - counts.silent;
         let capacity = in_flight.saturating_sub(busy);
 
@@ -309,8 +310,8 @@ impl ClaimWorker {
         }
     }
 
-    /// Tells the fleet when the key of another instance has expired. The fleet then shows operators the
-    /// failing servers that it had left to that instance.
+    /// Tells the fleet when the key of another instance has expired. The fleet then shows operators the failing
+    /// servers that the fleet had left to that instance.
     fn forget_silent_instances(&self) {
         let is_silent =
             |_: &String, heard: &mut Instant| self.ttl.get().is_none_or(|ttl| heard.elapsed() > ttl);
@@ -390,12 +391,12 @@ impl Actor for ClaimKeeper {
     }
 }
 
-/// A cycle has ended, and its claim with it.
+/// A provisioning attempt has ended, and its claim with it.
 #[derive(Debug, Message)]
 #[rtype(result = "()")]
 pub(super) struct ClaimEnded {
     pub lease: Arc<Lease>,
-    /// The number of the cycle, from [`Lease::next_round`].
+    /// The number of the attempt, from [`Lease::next_round`].
     pub round: u64,
     /// The state to write to the bucket.
     pub state: RecordState,

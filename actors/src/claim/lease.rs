@@ -1,12 +1,13 @@
-//! The claim of one host, and how it is written to the bucket. A claim covers one cycle. It is taken by
-//! compare-and-set, and expires with the bucket's TTL unless it is renewed.
+//! Writes the *claim* on one host, which is an instance's exclusive right to provision it. A claim covers one
+//! provisioning attempt, is taken by compare-and-set in a JetStream bucket, and expires with the bucket's TTL
+//! unless it is renewed. `ClaimHandle` takes claims through a [`Lease`], and `keeper.rs` renews and ends them.
 //!
-//! There is one key for each host (`host.<name>`) and one for each instance (`member.<name>`); the values are
-//! JSON. All instances have to write exactly the same format.
+//! There is one key for each host (`host.<name>`) and one for each instance (`member.<name>`); the values are JSON.
+//! All instances have to write exactly the same format.
 //!
-//! A claim holds for three quarters of the TTL, counted from when its last successful write was sent, so it
-//! ends here before it expires in the bucket. A renewal only replaces a value of this process. So deleting a
-//! key frees its host: the cycle renews its claim before it sends `configure`, and notices the loss then.
+//! A claim is valid for three quarters of the TTL, counted from when its last successful write was sent, so it ends
+//! here before it expires in the bucket. A renewal only replaces a value that this process wrote. Deleting a key
+//! therefore frees its host: the attempt renews its claim before it sends `configure`, and notices the loss then.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -30,13 +31,13 @@ const MAX_WRITE_ATTEMPTS: usize = 3;
 /// Which values may be overwritten, besides those that this process wrote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Overwrite {
-    /// No others.
+    /// Only the values that this process wrote.
     Own,
     /// Missing and free keys, and unfinished claims from before a restart of this instance, unless the host
     /// may have been configured.
     Unfinished,
-    /// Like `Unfinished`, and also claims whose host may have been configured. It is for a cycle that knows
-    /// how far the earlier process got, and so won't configure the host twice.
+    /// Like `Unfinished`, and also claims whose host may have been configured. Used by a provisioning attempt that
+    /// knows how far the earlier process got, and so won't configure the host twice.
     Resumed,
 }
 
@@ -114,13 +115,14 @@ impl ClaimShared {
     }
 }
 
-/// A claim. It is kept for as long as its value in the bucket may exist, for the next cycle of the same host.
+/// This instance's claim on one host. The lease is kept for as long as its value may exist in the bucket, so that
+/// the host's next provisioning attempt knows the revision.
 #[derive(Debug)]
 pub(super) struct Lease {
     pub host: Identity,
     /// Revision of the last write; 0 before the first.
     seq: Mutex<u64>,
-    /// Counts the cycles of the host, so that the end of one can't release the claim of the next.
+    /// Counts the attempts of the host, so that the end of one can't release the claim of the next.
     round: AtomicU64,
     /// Until when the claim is certain to be in the bucket.
     until: LeadingUntil,
@@ -128,7 +130,7 @@ pub(super) struct Lease {
     lost: AtomicBool,
     /// False while a loss of the claim would still have to be reported.
     is_loss_noted: AtomicBool,
-    /// Says whether the latest cycle may have configured the host.
+    /// Says whether the latest attempt may have configured the host.
     commitment: parking_lot::Mutex<Commitment>,
 }
 
@@ -145,7 +147,7 @@ impl Lease {
         }
     }
 
-    /// Claims the host for a new cycle. `after` is the last known revision of the key.
+    /// Claims the host for a new attempt. `after` is the last known revision of the key.
     pub(super) async fn claim(
         &self,
         shared: &ClaimShared,
@@ -197,12 +199,12 @@ impl Lease {
         self.until.extend(sent + ttl * 3 / 4);
     }
 
-    /// Starts the next cycle of the host and returns its number.
+    /// Starts the next attempt of the host and returns its number.
     pub(super) fn next_round(&self) -> u64 {
         self.round.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    /// Writes the result of this cycle to the bucket, unless the next one has started.
+    /// Writes the result of this attempt to the bucket, unless the next one has started.
     pub(super) async fn end(&self, shared: &ClaimShared, state: RecordState, round: u64, ttl: Duration) {
         let mut seq = self.seq.lock().await;
         if self.round.load(Ordering::SeqCst) != round {
@@ -251,21 +253,21 @@ impl Lease {
 const HOST: &str = "host.";
 const MEMBER: &str = "member.";
 
-/// The state in a key.
+/// The state of a host or an instance, as stored in its key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordState {
-    /// The host is being provisioned. Renewed until the cycle ends.
+    /// The host is being provisioned. Renewed until the attempt ends.
     Working,
     /// Like `Working`, but the host may already be configured.
     Committed,
-    /// A cycle failed, and the same instance will retry soon.
+    /// An attempt failed, and the same instance will retry soon.
     Resting,
     /// The host was provisioned or needs nothing.
     Done,
     /// Not claimed. Any instance may overwrite it.
     Free,
-    /// A running instance. Renewed as long as it runs.
+    /// A running instance. Renewed as long as the instance runs.
     Member,
     /// A state from a newer version. Don't overwrite it, since that instance may be working on the host.
     #[serde(other)]
@@ -275,7 +277,7 @@ pub enum RecordState {
 /// The value of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimRecord {
-    /// The identity of the instance that wrote it.
+    /// The identity of the instance that wrote the value.
     pub by: String,
     /// Identifies the process of the instance, so that a restarted instance recognizes its claims from
     /// before.

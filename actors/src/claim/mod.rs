@@ -1,11 +1,12 @@
-//! Claims let several instances work at the same time. An instance claims a host with a compare-and-set on
-//! the host's key in a JetStream bucket whose values expire.
+//! Claims let the instances of a cluster provision servers at the same time, while no server is provisioned by two
+//! of them. An instance *claims* a host with a compare-and-set on the host's key in a JetStream bucket whose values
+//! expire.
 //!
-//! [`ClaimHandle`] stands between discovery and the fleet, and passes on the hosts that `assignments.rs`
-//! gives to this instance. Each cycle then takes its claim through the handle. A *lease* (`lease.rs`) writes
-//! the claims of one host, and the actor in `keeper.rs` renews them.
+//! [`ClaimHandle`] sits between discovery and the fleet (the actor that starts provisioning attempts), and passes
+//! on the hosts that `assignments.rs` gives to this instance. Each attempt then takes its claim through the handle.
+//! A *lease* (`lease.rs`) writes the claims of one host, and the actor in `keeper.rs` renews them.
 //!
-//! A cycle whose claim was not renewed in time, for example because the process was frozen, stops at its next
+//! An attempt whose claim was not renewed in time, for example because the process was frozen, stops at its next
 //! safe point and sends its host nothing more.
 
 mod assignments;
@@ -77,7 +78,7 @@ pub struct ClaimHandle {
 /// The exclusive right to provision one host. Dropping it, even after a panic, releases the claim.
 struct Claim {
     lease: Arc<Lease>,
-    /// Tells this cycle from later ones of the same host, which share the lease.
+    /// Distinguishes this provisioning attempt from later ones of the same host, which share the lease.
     round: u64,
     shared: Arc<ClaimShared>,
     ended: AtomicBool,
@@ -124,9 +125,10 @@ impl ClaimHandle {
         self.shared.slot.ask(LeaveCluster, limit).await.is_ok()
     }
 
-    /// Claims the host, and retries for as long as the bucket can't be written. Returns `None` if another
-    /// instance has it. `resumed` says that the cycle continues one from before a restart. `commitment`
-    /// tells, as the cycle goes on, whether the host may be configured already.
+    /// Claims the host, and retries for as long as the bucket can't be written.
+    ///
+    /// Returns `None` if another instance has claimed the host. `resumed` says that the attempt continues one from
+    /// before a restart. `commitment` tells, as the attempt proceeds, whether the host may be configured already.
     async fn claim(self, host: Identity, resumed: bool, commitment: Commitment) -> Option<Claim> {
         let mut bucket_ttl = self.shared.ttl.subscribe();
         loop {
@@ -191,11 +193,11 @@ impl SeenPort for ClaimHandle {
                 if may_work { assignments.assign(host, now) } else { assignments.keep(host, now) }
             }
             SeenHost::Serves(host) => {
-                // It has come up as an ordinary server, so there is nothing left to take over.
+                // The host is in service, so there is nothing left to take over.
                 self.shared.assignments().drop_kept(host);
                 ClaimAssignment::Ours
             }
-            // All other news is not about a newly discovered host, and always goes to the fleet.
+            // All other messages are not about a newly discovered host, and always go to the fleet.
             _ => ClaimAssignment::Ours,
         };
 
@@ -264,7 +266,7 @@ impl ClaimedHost for Claim {
     }
 
     fn end(&self, how: ClaimEnd) {
-        // If the process was suspended, the cycle may end before the keeper has tried to renew its claim.
+        // If the process was suspended, the attempt may end before the keeper has tried to renew its claim.
         if self.lease.has_expired() {
             let is_new_loss = self.lease.note_loss();
             if is_new_loss {
@@ -292,7 +294,7 @@ impl Drop for Claim {
 /// The state of the claims of this instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClaimSnapshot {
-    /// Number of claims whose cycle is running.
+    /// Number of claims whose attempt is running.
     pub held: usize,
     /// Remembered hosts that are assigned to other instances.
     pub kept: usize,
@@ -302,7 +304,7 @@ pub struct ClaimSnapshot {
     pub trouble: Option<String>,
 }
 
-/// A claim, and when its cycle ended.
+/// A claim, and when its attempt ended.
 #[derive(Debug)]
 struct HeldLease {
     lease: Arc<Lease>,
@@ -314,7 +316,7 @@ struct ClaimShared {
     settings: ClaimSettings,
     /// Identifies this process in the values it writes.
     life: String,
-    /// The address of the actor, which stays valid when that restarts.
+    /// The address of the actor, which stays valid when the actor restarts.
     slot: Slot<ClaimKeeper>,
     /// The TTL of the bucket. `None` until the bucket is open and its content was read.
     ttl: watch::Sender<Option<Duration>>,
@@ -340,7 +342,7 @@ impl ClaimShared {
         self.leases.lock()
     }
 
-    /// Returns the claim for a new cycle of the host.
+    /// Returns the claim for a new attempt of the host.
     fn begin(&self, host: &Identity) -> Arc<Lease> {
         let mut leases = self.leases();
         let held = leases
@@ -350,7 +352,7 @@ impl ClaimShared {
         Arc::clone(&held.lease)
     }
 
-    /// Records the end of a claim's cycle.
+    /// Records the end of a claim's attempt.
     fn end(&self, lease: &Arc<Lease>) {
         if let Some(held) = self.leases().get_mut(&lease.host)
             && Arc::ptr_eq(&held.lease, lease)
@@ -359,8 +361,8 @@ impl ClaimShared {
         }
     }
 
-    /// Returns the claims to renew. Forgets those whose cycle ended at least two TTLs ago. Until then their
-    /// value may be in the bucket, and the host's next cycle needs the revision of that write.
+    /// Returns the claims to renew. Forgets those whose attempt ended at least two TTLs ago. Until then their value
+    /// may be in the bucket, and the host's next attempt needs the revision of that write.
     fn due(&self, ttl: Duration) -> Vec<Arc<Lease>> {
         let mut leases = self.leases();
         leases.retain(|_, held| held.ended.is_none_or(|ended| ended.elapsed() < 2 * ttl));

@@ -1,3 +1,5 @@
+//! Tests of how hosts are assigned to the instances of a cluster, with a manual clock.
+
 use std::time::Duration;
 
 use quartermaster_proto::choria::identity::Identity;

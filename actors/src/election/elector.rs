@@ -1,13 +1,11 @@
-//! The task that takes part in the leader election: sends the requests of the plan to the broker and reports
-//! changes of leadership.
+//! The task that takes part in the leader election, supervised through `ElectionHandle::child`. The leader is the
+//! instance that keeps renewing a key in a JetStream bucket. [`ElectionPlan`] decides, without I/O, when to write
+//! that key. This task sends those writes, reports changes of leadership, and listens to the writes of other
+//! instances to learn who leads.
 //!
-//! The leader is the instance that keeps renewing a key in a bucket. [`ElectionPlan`] decides, without I/O,
-//! when to write that key. This task also listens to the writes of the others, to learn who leads.
-//!
-//! Each write names the revision that it replaces (`after`, 0 for a missing key), so only one of several
-//! competing writes succeeds. An instance leads after two successes in a row, because the connection may be
-//! lost right after the first. All delays between attempts are multiplied by `scale`, which is 1 outside of
-//! tests.
+//! Each write names the revision that it replaces (`after`, 0 for a missing key), so only one of several competing
+//! writes succeeds. An instance leads after two successes in a row, because the connection may be lost right after
+//! the first. All delays between attempts are multiplied by `scale`, which is 1 outside of tests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -109,8 +107,8 @@ impl<'a> Elector<'a> {
             None => {}
         }
 
-        // This instance may only act as the leader `until` this deadline, so it has to be extended before
-        // anybody learns that it leads.
+        // This instance may only act as the leader `until` this deadline, so the deadline has to be extended before
+        // anybody learns that this instance leads.
         if let Some(end) = self.plan.holds_until() {
             until.extend(end.into());
         }
@@ -141,7 +139,7 @@ impl<'a> Elector<'a> {
         let was_leader = self.plan.leads();
         let Some(seq) = self.plan.resign() else { return true };
 
-        // The successor starts at once, so our remaining cycles must send nothing more.
+        // The successor starts at once, so our remaining provisioning attempts must send nothing more.
         until.extend(Instant::now());
         control.lead(false);
         self.publish();
@@ -164,7 +162,7 @@ impl<'a> Elector<'a> {
         let is_other_instance = !name.is_empty() && message.payload != value.as_bytes();
         if is_other_instance {
             self.shared.other_heard.send_replace(Some(Instant::now()));
-            // If it isn't heard again by then, operators see it listed as missing.
+            // If that instance isn't heard again by this time, operators see it listed as missing.
             self.shared.attendance.expect_by(&name, Instant::now() + self.plan.ttl().max(HEARD_WITHIN));
         }
 
@@ -241,7 +239,7 @@ pub(super) fn wait_for(wait: PlanWait, random: u32) -> Duration {
     }
 }
 
-/// The subject on which a stopping leader announces this. Only Quartermaster instances listen there.
+/// The subject on which a stopping leader offers its key. Only Quartermaster instances listen there.
 fn offer_subject(key: &CasKey) -> String {
     format!("quartermaster.election.{}.{}.offer", key.bucket, key.key)
 }

@@ -1,16 +1,17 @@
-//! Leader election among several instances, compatible with the Choria Provisioner: the leader is the
-//! instance that keeps renewing a key in a bucket. Instances of the Choria Provisioner may take part in the
-//! same election. A leader that stops tells the other Quartermaster instances the revision of its last write,
-//! so that one of them can take over without waiting for the key to expire.
+//! Leader election, with which only one of several instances provisions servers. The daemon starts it through
+//! [`ElectionHandle`]. As in Choria Provisioner, whose instances may take part in the same election, the leader is
+//! the instance that keeps renewing a key in a JetStream bucket. An instance stops acting as the leader before its
+//! key can expire, and a leader that loses its broker stops at its first failed renewal and drops its queue.
 //!
-//! If the leader dies, the others have to wait until its key expires; they try every 2.5 to 7.5 s. A Choria
-//! Provisioner also waits for that after a handover, and for the expiry of a delete marker. A leader that
-//! loses its broker stops at its first failed renewal, and drops its queue.
+//! A leader that shuts down tells the other Quartermaster instances the revision of its last write, so that one of
+//! them can take over at once. If the leader dies, the others have to wait until its key expires; they try every
+//! 2.5 to 7.5 s. Choria Provisioner waits for that expiry after a handover too, and for the expiry of a delete
+//! marker.
 //!
-//! A missing bucket, or one whose values don't expire, is reported and tried again. A broker can take up to
-//! 69 s after its start to create its streams.
+//! A missing bucket, or one whose values don't expire, is reported and tried again. A broker can take up to 69 s
+//! after its start to create its streams.
 //!
-//! This file has the handle and what it reports. `plan.rs` has the rules, and `elector.rs` runs them.
+//! This file has the handle and what it reports. `plan.rs` has the state machine, and `elector.rs` runs it.
 
 mod elector;
 mod plan;
@@ -149,8 +150,8 @@ pub enum ElectionState {
     /// Tries to become the leader.
     #[default]
     Candidate,
-    /// Has written the key once. It only leads after a second write, because the connection may be lost right
-    /// after the first.
+    /// Has written the key once. The instance only leads after a second write, because the connection may be lost
+    /// right after the first.
     Winning,
     /// Acts as the leader.
     Leader,
@@ -173,7 +174,7 @@ pub struct KnownLeader {
     pub name: String,
     /// Whether this instance is the leader.
     pub own: bool,
-    /// When it was first heard as the leader. It may have led before.
+    /// When we first saw a renewal by this leader. It may have led before that.
     pub since: Instant,
     /// The time of its last renewal.
     pub heard: Instant,
@@ -182,7 +183,7 @@ pub struct KnownLeader {
 }
 
 impl KnownLeader {
-    /// Whether it may still be the leader.
+    /// Whether that instance may still be the leader.
     pub fn is_current(&self, now: Instant) -> bool {
         now < self.heard + self.ttl
     }

@@ -1,17 +1,17 @@
 //! The rules of the leader election, in which instances compete for one key in a bucket whose values expire.
 //! This is a state machine without I/O: `elector.rs` makes the requests, and passes in results and the time.
 //!
-//! An instance leads after two successful writes in a row, until the first write that fails. It needs two
+//! An instance leads after two successful writes in a row, until the first write that fails. Two writes are needed
 //! because the connection may be lost right after the first.
 //!
-//! Leadership also ends three quarters of the TTL after the last successful write was sent, so a frozen
-//! leader stops before another can get the key. A suspended virtual machine whose clock stands still can't
-//! notice that. It stops at its first renewal, within a second after it resumes. A write by anybody else,
-//! such as `choria election evict`, blocks all instances, including the leader, until it expires.
+//! Leadership also ends three quarters of the TTL after the last successful write was sent, so a frozen leader
+//! stops before another can get the key. A suspended virtual machine whose clock stands still can't notice that.
+//! Such a leader stops at its first renewal, within a second after it resumes. A write by anybody else, such as
+//! `choria election evict`, blocks all instances, including the leader, until it expires.
 //!
-//! A candidate creates the key, which works once the last leader's value has expired. In two cases it
-//! replaces the last write instead, naming its revision, so that a write by anybody else in between leads to
-//! a conflict:
+//! A candidate creates the key, which works once the last leader's value has expired. In two cases the candidate
+//! replaces the last write instead, naming its revision, so that a write by anybody else in between leads to a
+//! conflict:
 //! - After a failure other than a conflict, the key may still hold the candidate's own write.
 //! - When the value has expired, the broker may have put a delete marker in its place
 //!   (`subject_delete_marker_ttl` of the stream). The marker blocks creation until it expires as well.
@@ -102,7 +102,7 @@ pub struct ElectionPlan {
     sent_at: Option<Instant>,
     /// When the last successful write was sent. A failure clears it.
     last_write: Option<Instant>,
-    /// The revision of a stopping leader's last write. It may be replaced without waiting for its expiry.
+    /// The revision of a stopping leader's last write. That write may be replaced without waiting for its expiry.
     offered: Option<u64>,
     /// Since when no leader was heard.
     quiet_since: Option<Instant>,
@@ -241,7 +241,7 @@ impl ElectionPlan {
         self.trouble = None;
         self.quiet_since = None;
 
-        // Count from when it was sent: the response may have been waiting while this process was suspended.
+        // Count from when the write was sent: the response may have been waiting while this process was suspended.
         self.last_write = Some(self.sent_at.unwrap_or(now));
         self.seq = Some(seq);
         self.phase = match self.phase {

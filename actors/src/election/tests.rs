@@ -1,3 +1,5 @@
+//! Tests of the leader election's state machine, with a manual clock and no broker.
+
 use std::time::{Duration, Instant};
 
 use super::elector::wait_for;

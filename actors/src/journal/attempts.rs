@@ -1,8 +1,8 @@
-//! The history of the attempts to provision each host, which is limited by number, size and age. The same
-//! records are stored in the journal and shown to operators.
+//! The history of finished provisioning attempts, which the journal (the instance's local database) stores and
+//! operators read. The history always stays within [`HistoryLimits`] on number, size and age.
 //!
-//! Cycles are numbered across all hosts, so that number is the key here. An attempt counts as lost if the
-//! process or its actor ended during it. Methods that remove attempts return their numbers, so that the
+//! The key of an attempt is `cycle`, a number that is unique across all hosts. An attempt counts as *lost* if the
+//! process or its actor ended during the attempt. Methods that remove attempts return their numbers, so that the
 //! caller can delete them on disk too.
 
 use std::collections::{BTreeMap, HashMap};
@@ -117,7 +117,8 @@ pub struct HistoryLimits {
     pub of_one: usize,
     /// Maximum number of attempts of all hosts.
     pub of_all: usize,
-    /// Maximum size of all attempts as JSON, in bytes. It is reached first if helpers write long error messages.
+    /// Maximum size of all attempts as JSON, in bytes. This limit is reached first if helpers write long error
+    /// messages.
     pub bytes: usize,
     /// Maximum age of an attempt since its start, in milliseconds.
     pub age_ms: i64,
@@ -135,15 +136,16 @@ impl Default for HistoryLimits {
     }
 }
 
-/// Attempts are stored as JSON, as in the file, until they are written. `reader.rs` then reads them from there.
+/// An index of the finished attempts. The JSON of an attempt stays in memory only until it is written to the file,
+/// from which `reader.rs` then reads it.
 #[derive(Debug, Default)]
 pub struct AttemptHistory {
     limits: HistoryLimits,
-    /// By the number of their cycle, so the oldest comes first.
+    /// By attempt number (`cycle`), so the oldest comes first.
     attempts: BTreeMap<u64, StoredAttempt>,
-    /// The cycles of each host's attempts, in ascending order.
+    /// The numbers of each host's attempts, in ascending order.
     of_host: HashMap<Identity, Vec<u64>>,
-    /// The attempts that ended in a shutdown, by their cycle, so that they can be found without parsing all.
+    /// The attempts that ended in a shutdown, by number, so that they can be found without parsing all.
     shutdowns: BTreeMap<u64, HostShutdown>,
     bytes: usize,
 }
@@ -152,9 +154,9 @@ pub struct AttemptHistory {
 struct StoredAttempt {
     host: Identity,
     began_ms: i64,
-    /// The length of its JSON.
+    /// The length of the attempt's JSON.
     bytes: usize,
-    /// `None` once it is in the file.
+    /// `None` once the attempt is in the file.
     json: Option<Box<str>>,
 }
 
@@ -163,7 +165,7 @@ impl AttemptHistory {
         Self { limits, ..Self::default() }
     }
 
-    /// Adds a finished attempt. Returns the cycles whose attempts were removed to make room.
+    /// Adds a finished attempt. Returns the numbers of the attempts that were removed to make room.
     pub fn add(&mut self, host: &Identity, attempt: &ExplainedAttempt, now_ms: i64) -> Vec<u64> {
         let Ok(json) = serde_json::to_string(attempt) else { return Vec::new() };
         self.put(host, attempt.record.cycle, &attempt.record, json);
@@ -211,7 +213,7 @@ impl AttemptHistory {
         self.attempts.get(&cycle)?.json.as_deref()
     }
 
-    /// All attempts that are in memory: cycle, host and stored JSON.
+    /// All attempts that are in memory: number, host and stored JSON.
     pub fn all(&self) -> impl Iterator<Item = (u64, &Identity, &str)> {
         self.attempts
             .iter()
@@ -224,7 +226,7 @@ impl AttemptHistory {
         self.texts(host).into_iter().filter_map(|(_, text)| serde_json::from_str(&text?).ok()).collect()
     }
 
-    /// The cycles of a host's attempts, oldest first, each with its JSON if that is in memory.
+    /// The numbers of a host's attempts, oldest first, each with its JSON if that is in memory.
     pub(super) fn texts(&self, host: &Identity) -> Vec<(u64, Option<Box<str>>)> {
         let cycles = self.of_host.get(host).map(Vec::as_slice).unwrap_or_default();
         cycles.iter().map(|cycle| (*cycle, self.stored(*cycle).map(Box::from))).collect()
@@ -273,7 +275,7 @@ impl AttemptHistory {
         self.of_host.keys()
     }
 
-    /// Removes a host. Returns the cycles of its attempts.
+    /// Removes a host. Returns the numbers of its attempts.
     pub fn forget(&mut self, host: &Identity) -> Vec<u64> {
         let cycles = self.of_host.remove(host).unwrap_or_default();
         for cycle in &cycles {
@@ -285,7 +287,7 @@ impl AttemptHistory {
         cycles
     }
 
-    /// Removes attempts that exceed the limits for all hosts. Returns their cycles.
+    /// Removes attempts that exceed the limits for all hosts. Returns their numbers.
     pub fn expire(&mut self, now_ms: i64) -> Vec<u64> {
         let mut gone = Vec::new();
         while let Some((cycle, oldest)) = self.attempts.first_key_value() {

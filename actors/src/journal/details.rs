@@ -1,7 +1,10 @@
-//! What a server has reported and what it was sent, without secrets. Only operators read it.
+//! The *details* of a server: the facts that it reported and the configuration that it was sent, with secrets
+//! redacted. Provisioning attempts save the details, and they are only displayed to operators; no decision depends
+//! on them.
 //!
-//! Its facts and what `configure` has given it are kept as one value for each server in the journal. Facts
-//! that the journal has in a snapshot are left out; `snapshot/in_journal.rs` adds them.
+//! The journal (the instance's local database) keeps one value for each server, and limits both its size and the
+//! total. Facts that the journal also has in the server's encrypted snapshot are left out here, and
+//! `snapshot/in_journal.rs` adds them when the details are read.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -76,7 +79,7 @@ pub struct ServerDetails {
 }
 
 impl ServerDetails {
-    /// A report without its facts.
+    /// Details with only the version and the time of the report, in Unix seconds.
     pub(crate) fn reported(version: &str, at: i64) -> Self {
         Self { at, version: escape_bounded(version, MAX_TEXT), ..Self::default() }
     }
@@ -129,7 +132,7 @@ impl ServerDetails {
         details
     }
 
-    /// Summarises a `configure` request: the sizes of credentials, the names of policies, and the settings.
+    /// Summarizes a `configure` request: the sizes of credentials, the names of policies, and the settings.
     pub(crate) fn sent(input: &ConfigureInput<'_>) -> BTreeMap<String, String> {
         let mut sent = BTreeMap::new();
         let mut room = MAX_LIST;
@@ -168,7 +171,7 @@ fn is_secret_name(name: &str) -> bool {
     SECRET_WORDS.iter().any(|word| name.contains(word))
 }
 
-/// Whether a value looks like a private key, a JWT, an address with a login or `password=…`.
+/// Whether a value looks like a private key, a JWT, a URL with credentials or `password=…`.
 fn looks_secret(text: &str) -> bool {
     let has_login =
         text.split_once('@').is_some_and(|(before, after)| before.contains(':') || after.contains(':'));
@@ -207,7 +210,7 @@ fn time_and_size(value: &StoredValue) -> (i64, usize) {
     }
 }
 
-/// Frees the memory of a value that is in the file, if it has the details of a server.
+/// Frees the memory of a value that is in the file, if the value holds the details of a server.
 pub(super) fn release_details(key: &str, value: &mut StoredValue) {
     if key.starts_with(PREFIX) {
         let (at, bytes) = time_and_size(value);
@@ -247,13 +250,15 @@ impl Journal {
 }
 
 impl JournalHandle {
-    /// Without the facts of its snapshot.
+    /// The details as they are stored, without the facts that are only in the server's snapshot.
     pub(crate) fn stored_details(&self, host: &Identity) -> Option<ServerDetails> {
         serde_json::from_str(&self.text(&format!("{PREFIX}{host}"))?).ok()
     }
 
-    /// Saves what an attempt to provision the host has learned. It may have ended before `configure`, or have
-    /// resumed an earlier one without asking for facts, so the part that it lacks stays as it was.
+    /// Saves what an attempt to provision the host has learned.
+    ///
+    /// The attempt may have ended before `configure`, or have resumed an earlier one without asking for facts, so
+    /// the part that `new` lacks keeps its stored value.
     pub(crate) fn save_details(&self, host: &Identity, new: ServerDetails) {
         let has_facts = new.at != 0;
         let is_complete = has_facts && new.sent_at.is_some();

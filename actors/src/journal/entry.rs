@@ -1,6 +1,9 @@
-//! What the journal stores of a server and of its running cycle, so that a restarted process can continue.
+//! The stored form of a server in provisioning mode and of its running provisioning attempt. The roster (an
+//! instance's list of these servers) and the attempts write these types to the journal, so that a restarted process
+//! can continue.
 //!
-//! Times are in Unix milliseconds; [`Clocks`] converts them.
+//! The JSON is part of the file format, so a change of shape needs a conversion in `migrate.rs`. Times are in Unix
+//! milliseconds, and [`Clocks`] converts them from and to instants.
 
 use std::borrow::Cow;
 use std::time::{Duration, Instant};
@@ -11,18 +14,19 @@ use super::attempts::{HelperRecord, StepRecord};
 use crate::model::failure::Failure;
 use crate::model::reason::FailureReason;
 
-/// The start of a cycle.
+/// The start of a provisioning attempt. `cycle` is its unique number, and `attempt` counts the tries for this
+/// server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CycleStarted {
     pub cycle: u64,
     pub attempt: u32,
     pub at_ms: i64,
-    /// The server before the cycle.
+    /// The server before the attempt.
     pub server: SavedServer,
 }
 
-/// A step that is about to change the server. It is stored first, so that it is known after a crash what may
-/// have happened.
+/// A step that is about to change the server. The intent is stored before the step runs, so that the next process
+/// knows after a crash what may have happened.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Intent {
     pub step: String,
@@ -38,7 +42,7 @@ pub struct SavedServer {
     pub state: SavedState,
     #[serde(flatten)]
     pub history: ServerHistory<i64>,
-    /// What the next cycle has to finish.
+    /// What the next attempt has to finish.
     pub unfinished: Option<Unfinished>,
 }
 
@@ -74,7 +78,7 @@ pub struct AttemptFailure<T> {
     pub reason: Option<crate::model::FailureReason>,
     /// The full error message, limited in length and without control characters.
     pub error: String,
-    /// The parts of the message. Missing if it has none, or is from an earlier release.
+    /// The parts of the message. Missing if the message has none, or is from an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) parts: Option<Failure>,
     #[serde(rename = "at_ms")]
@@ -148,25 +152,25 @@ pub enum LastCommand {
     Restart,
     /// Update and return in provisioning mode.
     Update,
-    /// Stop serving and return in provisioning mode.
+    /// Go out of service and return in provisioning mode.
     Reprovision,
     ShutDown,
 }
 
-/// A server's state between its cycles.
+/// A server's state between its attempts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "name", rename_all = "snake_case")]
 pub enum SavedState {
-    /// Waiting in the queue, or in a cycle.
+    /// Waiting in the queue, or in an attempt.
     Waiting,
-    /// Told to restart, update itself or shut down. Whether it came up is stored separately, by the module
-    /// `rollout`. `began_ms` is the start of its cycle.
+    /// Told to restart, update itself or shut down. Whether the server came up is stored separately, by the module
+    /// `rollout`. `began_ms` is the start of its attempt.
     Restarting { command: LastCommand, since_ms: i64, began_ms: i64 },
-    /// It has reported that it left provisioning mode. In the rows of earlier releases also: an event has
-    /// shown that.
+    /// The server has reported that it left provisioning mode. Earlier releases also stored this state if an event
+    /// had shown that.
     Serving { since_ms: i64, by_event: bool },
-    /// It has disappeared with an unfinished cycle. In the rows of earlier releases also: it was not seen in
-    /// time.
+    /// The server has disappeared with an unfinished attempt. Earlier releases also stored this state if the server
+    /// was not seen in time.
     Unconfirmed { command: LastCommand, since_ms: i64, began_ms: i64 },
     /// Waiting for the next attempt.
     Retrying { since_ms: i64, until_ms: i64, began_ms: i64, deferred: bool },
@@ -174,7 +178,7 @@ pub enum SavedState {
     Failed { since_ms: i64 },
 }
 
-/// What the next cycle has to finish, instead of starting over.
+/// What the next attempt has to finish, instead of starting over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Unfinished {
@@ -205,7 +209,7 @@ impl Clocks {
         }
     }
 
-    /// Converts a time in the past. A time in the future becomes now; it means that the wall clock was set
+    /// Converts a time in the past. A time in the future becomes now, because it means that the wall clock was set
     /// back.
     pub fn past(self, wall_ms: i64) -> Instant {
         let ago = u64::try_from(self.wall_ms.saturating_sub(wall_ms)).unwrap_or(0);

@@ -1,7 +1,9 @@
-//! Keeps the encrypted facts of servers in the journal's file.
+//! Stores the encrypted facts of servers in their own table of the journal's file. Facts belong to a server's
+//! *snapshot*, the encrypted copy of what it reported and was sent, but are too large to keep in memory for a whole
+//! fleet. The modules `snapshot` and `rollout` read and write them through [`JournalHandle`].
 //!
-//! Facts stay in memory only until they are on disk, or while there is no usable file. A row belongs to the
-//! server's snapshot among the values, and a new file gets no facts without one.
+//! Facts stay in memory only until they are on disk, or while there is no usable file. When the file is replaced,
+//! only the facts of servers that still have a snapshot are copied.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -15,13 +17,15 @@ use super::reader::JournalReader;
 use super::store::{FACTS, JournalFile, StoreError, VALUES};
 use super::{JournalHandle, Seal};
 
-/// The key of a snapshot among the values. A server's name follows.
+/// The prefix of a snapshot's key among the journal's values. The server's name follows.
 pub const SNAPSHOT: &str = "snapshot.";
-/// The key of the value with the keys of a cluster's snapshots.
+/// The key of the journal value that lists the encryption keys of a cluster's snapshots.
 pub const SITE_KEYS: &str = "site_keys";
 
-/// Takes the journal's key, the value of [`SITE_KEYS`], and the snapshot of a server. Returns that snapshot
-/// without its facts, and the facts. `None` if it has none, or can't be opened.
+/// Takes the journal's key, the value of [`SITE_KEYS`], and the snapshot of a server.
+///
+/// Returns that snapshot without its facts, and the facts. `None` if the snapshot has no facts, or can't be
+/// decrypted.
 pub type SplitSnapshot = fn(&Seal, Option<&str>, &Identity, &str) -> Option<(Arc<str>, Arc<[u8]>)>;
 
 impl JournalReader {

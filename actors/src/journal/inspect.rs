@@ -1,7 +1,9 @@
-//! Reads a journal without changing the file. Opening a database writes to it, and one that was
-//! not closed can't be opened read-only, so these writes are kept in memory.
+//! Reads a journal without changing its file. This is used to check the format at startup, to read from a full
+//! disk, and to read a file that was set aside after an error. A journal of a newer release must be rejected
+//! untouched, so that the newer release can still use it.
 //!
-//! The journal of a newer release must be refused untouched, so that the newer one can still use it.
+//! Opening a redb database writes to it, and a database that was not closed cleanly can't be opened read-only.
+//! [`Overlay`] therefore keeps these writes in memory.
 
 use std::fs::File;
 use std::io;
@@ -21,7 +23,7 @@ pub(super) fn format(path: &Path) -> Result<Option<u64>, StoreError> {
     open_database(|builder| format_of(&builder.create_with_backend(overlay)?))
 }
 
-/// The state in a journal of today's format. This works on a full disk too.
+/// The state in a journal of the current format. Reading works on a full disk too.
 pub(super) fn contents(path: &Path, limits: HistoryLimits) -> Result<Journal, StoreError> {
     let mut journal = Journal::new(limits);
     read_only(path)?.read(&mut journal)?;
@@ -34,7 +36,7 @@ pub(super) fn read_only(path: &Path) -> Result<JournalFile, StoreError> {
     Ok(JournalFile { database: database.into() })
 }
 
-/// A file that is only read, as it would be after the changes.
+/// A storage backend that never writes to its file. Reads see the file as it would be after the changes.
 #[derive(Debug)]
 struct Overlay {
     file: File,
@@ -62,7 +64,7 @@ impl Overlay {
     }
 }
 
-/// Number of bytes from one offset to another; 0 if that one comes first.
+/// Number of bytes from one offset to another; 0 if `to` comes first.
 fn distance(from: u64, to: u64) -> usize {
     usize::try_from(to.saturating_sub(from)).unwrap_or(usize::MAX)
 }

@@ -1,9 +1,11 @@
-//! The journal's state, without side effects. Each change also adds the rows to write to the file, from which
-//! the same state can be restored.
+//! The in-memory state of the journal (the instance's local database), without I/O. Callers change it through
+//! `JournalHandle::change`. Each change also queues [`RowChange`]s for `keeper.rs` to write, and replaying these
+//! rows restores the same state.
 //!
-//! A cycle records its *intent* before each request that changes its host, so that the next process knows
-//! what may have happened. *Material* is the encrypted input of `configure`, which is kept for as long as it
-//! may have to be sent again. Provider steps are recorded so that they can be undone.
+//! A provisioning attempt (`cycle` in names) records its *intent* before each request that changes its host, so
+//! that the next process knows what may have happened. *Material* is the encrypted input of the `configure`
+//! request, which is kept for as long as the request may have to be sent again. Provider steps are recorded so that
+//! they can be undone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,15 +21,15 @@ use crate::model::{AttemptResult, PausedBy};
 const CONFIGURE: &str = "configure";
 /// Error of a step that may have been executed.
 const NO_REPLY: &str = "no reply was recorded";
-/// The last step of a cycle.
+/// The last step of an attempt.
 const RESTART: &str = "restart";
 
 /// A change of the file, or a row that was read from it. Texts are JSON, and `None` deletes a row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RowChange {
-    /// An entry of a running cycle. `number` is its position within the cycle, from 0.
+    /// An entry of a running attempt. `number` is its position within the attempt, from 0.
     Cycle { cycle: u64, number: u32, text: String },
-    /// Deletes the entries of a finished cycle. `entries` is their number.
+    /// Deletes the entries of a finished attempt. `entries` is their number.
     DropCycle { cycle: u64, entries: u32 },
     /// What is known of a host.
     Server { host: Identity, text: Option<String> },
@@ -46,9 +48,9 @@ pub enum RowChange {
     Value { key: String, text: Option<Arc<str>> },
     /// The encrypted facts of a host.
     Facts { host: Identity, sealed: Option<Arc<[u8]>> },
-    /// The operator's pause.
+    /// The operator's pause of provisioning.
     Pause(Option<String>),
-    /// A copy of a row that can't be read. It is kept even if the row itself is overwritten.
+    /// A copy of a row that can't be read. The copy is kept even if the row itself is overwritten.
     Unreadable { table: String, key: String, text: String },
 }
 
@@ -58,7 +60,7 @@ impl RowChange {
     }
 }
 
-/// The stored form of an entry of a running cycle.
+/// The stored form of an entry of a running attempt.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(tag = "entry", rename_all = "snake_case")]
 enum CycleEntry {
@@ -67,7 +69,7 @@ enum CycleEntry {
     Done { step: String },
 }
 
-/// A running cycle.
+/// A running attempt.
 #[derive(Debug, Clone)]
 pub(super) struct OpenCycle {
     pub(super) host: Identity,
@@ -76,29 +78,30 @@ pub(super) struct OpenCycle {
     intent: Option<Intent>,
     /// The last such step that the host has confirmed.
     done: Option<String>,
-    /// The cycle's entries as they are stored.
+    /// The attempt's entries as they are stored.
     written: Vec<String>,
     has_unreadable_entry: bool,
 }
 
 impl OpenCycle {
-    /// What the next cycle would have to finish if the instance ended now. After `Configure`, that request
-    /// may have been sent, but no reply is known. The other two mean that the host is configured: with
-    /// `Restart` it has not been told to restart, and with `Restarted` it may have been.
+    /// What the next attempt would have to finish if the instance ended now.
+    ///
+    /// After `Configure`, that request may have been sent, but no reply is known. The other two mean that the host
+    /// is configured: with `Restart` it has not been told to restart, and with `Restarted` it may have been.
     fn unfinished(&self) -> Option<Unfinished> {
         let done = |step: &str| self.done.as_deref() == Some(step);
         match self.intent.as_ref().map(|intent| intent.step.as_str()) {
             Some(CONFIGURE) if done(CONFIGURE) => Some(Unfinished::Restart),
             Some(CONFIGURE) => Some(Unfinished::Configure),
             Some(RESTART) => Some(Unfinished::Restarted),
-            // That entry may have been the intent to configure.
+            // The unreadable entry may have been the intent to configure.
             _ if self.has_unreadable_entry => Some(Unfinished::Configure),
-            // This cycle has not changed the host yet, so what an earlier one left still applies.
+            // This attempt has not changed the host yet, so what an earlier one left still applies.
             _ => self.started.server.unfinished,
         }
     }
 
-    /// The attempt record for this cycle if `what` ends during it.
+    /// The history record for this attempt if it is lost. `what` names the instance or task that stopped.
     fn lost(&self, cycle: u64, what: &str) -> AttemptRecord {
         let intent = self.intent.as_ref();
         let mut steps = intent.map(|intent| intent.steps.clone()).unwrap_or_default();
@@ -126,7 +129,7 @@ impl OpenCycle {
     }
 }
 
-/// A host's cycle that was interrupted by the end of the instance.
+/// A host's attempt that was interrupted by the end of the instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InterruptedCycle {
     /// The last step that was about to change the host, and when (Unix milliseconds).
@@ -143,8 +146,8 @@ pub struct Journal {
     /// The encoded records of each host's provider steps, by position, until the steps are finished or
     /// undone.
     pub(super) steps: BTreeMap<Identity, BTreeMap<u32, String>>,
-    /// What other modules store by key, as JSON. It includes the *details*: what each server has reported and
-    /// was sent.
+    /// What other modules store by key, as JSON. The values include the *details*: what each server has reported
+    /// and was sent.
     pub(super) values: BTreeMap<String, StoredValue>,
     /// The changes of facts that are not in the file yet.
     pub(super) unwritten_facts: BTreeMap<Identity, Option<Arc<[u8]>>>,
@@ -170,7 +173,7 @@ impl Journal {
         std::mem::take(&mut self.writes)
     }
 
-    /// The first unused cycle number.
+    /// The first unused `cycle` number.
     pub const fn next_cycle(&self) -> u64 {
         self.last_cycle.saturating_add(1)
     }
@@ -190,7 +193,7 @@ impl Journal {
         self.materials.get(host).map(Vec::as_slice)
     }
 
-    /// Records the start of a cycle.
+    /// Records the start of an attempt.
     pub fn start_cycle(&mut self, host: Identity, started: CycleStarted) {
         let cycle = started.cycle;
         self.last_cycle = self.last_cycle.max(cycle);
@@ -208,8 +211,8 @@ impl Journal {
         self.advance(cycle, entry);
     }
 
-    /// Records that a cycle is about to execute a step that changes the host. `material` is the encrypted
-    /// input of `configure`, so that it can be sent again if the reply is lost.
+    /// Records that an attempt is about to execute a step that changes the host. `material` is the encrypted input
+    /// of `configure`, so that it can be sent again if the reply is lost.
     pub fn intend(&mut self, cycle: u64, intent: Intent, material: Option<Vec<u8>>) {
         if let Some(material) = material
             && let Some(open) = self.cycles.get(&cycle)
@@ -225,7 +228,7 @@ impl Journal {
         self.advance(cycle, CycleEntry::Done { step: step.to_owned() });
     }
 
-    /// Records the end of a cycle, and what is known of the host now; `None` if there is nothing to save.
+    /// Records the end of an attempt, and what is known of the host now; `None` if there is nothing to save.
     pub(crate) fn end_cycle(
         &mut self,
         host: Identity,
@@ -239,7 +242,7 @@ impl Journal {
         self.save(host, server);
     }
 
-    /// Records that a cycle was lost because its actor ended unexpectedly.
+    /// Records that an attempt was lost because its actor ended unexpectedly.
     pub(crate) fn lose_cycle(
         &mut self,
         host: Identity,
@@ -253,7 +256,7 @@ impl Journal {
         self.save(host, server);
     }
 
-    /// Removes a cycle whose host never answered, and everything about the host.
+    /// Removes an attempt whose host never answered, and everything about the host.
     pub(crate) fn drop_vanished(&mut self, host: Identity, cycle: u64) {
         self.drop_cycle(cycle);
         self.save(host, None);
@@ -346,9 +349,9 @@ impl Journal {
         Some(open)
     }
 
-    /// Appends an entry to a running cycle.
+    /// Appends an entry to a running attempt.
     fn advance(&mut self, cycle: u64, entry: CycleEntry) {
-        // Ignore entries of cycles that have ended or never started.
+        // Ignore entries of attempts that have ended or never started.
         let Some(open) = self.cycles.get_mut(&cycle) else { return };
         let Some(text) = text(&entry) else { return };
 
@@ -383,7 +386,7 @@ impl Journal {
         self.writes.extend(gone.into_iter().map(|cycle| RowChange::DropAttempt { cycle }));
     }
 
-    /// Restores a row from the file. Returns an error if it can't be read. Its subject then counts as
+    /// Restores a row from the file. Returns an error if it can't be read. What the row describes then counts as
     /// unknown, never as not done.
     pub(super) fn restore(&mut self, row: RowChange) -> Result<(), String> {
         let restored = self.read(&row);
@@ -413,7 +416,7 @@ impl Journal {
                 self.steps.entry(host.clone()).or_default().insert(*number, text.clone());
             }
             RowChange::Pause(Some(text)) => {
-                // This stand-in remains if the row can't be parsed, so that the instance stays paused.
+                // This default pause remains if the row can't be parsed, so that the instance stays paused.
                 let why =
                     "the pause record in the journal cannot be read, so provisioning stays paused".to_owned();
                 self.paused = Some(PausedBy { who: "unknown".to_owned(), why, since: 0, automatic: false });
@@ -463,7 +466,7 @@ impl Journal {
         self.writes.extend(gone.into_iter().map(|cycle| RowChange::DropAttempt { cycle }));
     }
 
-    /// The whole state, to write to an empty file. It lacks what only the present file has.
+    /// The whole state, to write to an empty file. Rows that are only on disk, such as facts, are not included.
     pub(super) fn all(&self) -> Vec<RowChange> {
         let mut writes = Vec::new();
         for (cycle, open) in &self.cycles {
@@ -498,16 +501,19 @@ impl Journal {
         }
 
         writes.push(RowChange::Pause(self.paused.as_ref().and_then(text)));
-        // Last, so that a pause that can't be read replaces the one that stands for it.
+        // These come last, so that an unreadable pause row overwrites the default pause that was substituted for
+        // it.
         writes.extend(self.unreadable.iter().cloned());
         writes
     }
 
-    /// Ends the cycles that were running when the instance ended. Each becomes a lost attempt, and what is
-    /// saved of the host says what the next cycle has to finish. Returns the interrupted cycles by host.
+    /// Ends the attempts that were running when the instance ended.
+    ///
+    /// Each is recorded as lost, and the host's saved state says what the next attempt has to finish. Returns the
+    /// interrupted attempts by host.
     pub(crate) fn interrupt_cycles(&mut self, now_ms: i64) -> BTreeMap<Identity, InterruptedCycle> {
-        // The unreadable rows of these cycles needn't be kept any longer. `unfinished` takes them into
-        // account through `has_unreadable_entry`, and they are deleted with their cycle.
+        // The unreadable rows of these attempts needn't be kept any longer. `unfinished` takes them into account
+        // through `has_unreadable_entry`, and they are deleted with their attempt.
         let is_open = |cycle: &u64| self.cycles.contains_key(cycle);
         self.unreadable.retain(|row| !matches!(row, RowChange::Cycle { cycle, .. } if is_open(cycle)));
 

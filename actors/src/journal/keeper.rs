@@ -1,9 +1,11 @@
-//! The actor that writes the journal to disk. Others change the state in memory and queue their entries,
-//! which it writes in batches on its own thread.
+//! [`JournalKeeper`] is the actor that writes the journal (the instance's local database) to disk. Callers of
+//! [`JournalHandle`] change the state in memory and queue their entries, and the actor commits them in batches on
+//! its own thread. A waiting caller is told that its entry is durable only after the commit.
 //!
 //! After a disk error, the journal continues in memory until the actor can write all of it to a new file. A
-//! supervisor replaces an actor that blocks, so each instance has a *generation*, and only the latest writes.
-//! A replacement also writes a new file, because a batch may have been lost with its predecessor.
+//! supervisor replaces an actor that blocks, so each instance of the actor has a *generation*, and only the latest
+//! generation writes. A replacement also writes a new file, because a batch may have been lost with its
+//! predecessor.
 
 use parking_lot::MutexGuard;
 use std::time::Duration;
@@ -29,7 +31,7 @@ const FLUSH_EVERY: Duration = Duration::from_millis(250);
 /// After a disk error, each commit tries a new file. A large state takes long to write, so the next attempt
 /// waits for this multiple of that time.
 const REST_FACTOR: u32 = 10;
-/// How often failed attempts are logged and counted. It is also the longest wait between two.
+/// How often failures to write a new file are logged and counted. Also the longest wait between two tries.
 const REPORT_EVERY: Duration = Duration::from_secs(30);
 
 pub struct JournalKeeper {
@@ -47,7 +49,7 @@ pub struct JournalKeeper {
 }
 
 impl JournalHandle {
-    /// The supervised actor: restarted at once after the first failure, then with growing delays, without a
+    /// The supervised actor: restarted at once after the first failure, then with exponential backoff, without a
     /// limit.
     pub fn owned(&self, recorder: &Recorder, wall_ms: fn() -> i64) -> ChildSpec<JournalKeeper> {
         let journal = self.clone();
@@ -71,8 +73,10 @@ impl JournalHandle {
 }
 
 impl JournalKeeper {
-    /// Locks the state, and moves all waiting callers to the batch that is about to be written. Returns
-    /// `None` if this instance was replaced while it was blocked. It must not change anything then.
+    /// Locks the state, and moves all waiting callers to the batch that is about to be written.
+    ///
+    /// Returns `None` if this instance was replaced while it was blocked. A replaced instance must not change
+    /// anything.
     fn begin_batch(&self) -> Option<MutexGuard<'_, JournalState>> {
         let mut state = self.journal.lock();
         if state.generation != self.generation {
@@ -146,7 +150,8 @@ impl JournalKeeper {
         }
     }
 
-    /// The previous file is closed without the lock, because that writes to the disk.
+    /// Replaces the reader. The previous file is closed after the lock is released, because closing writes to the
+    /// disk.
     fn set_reader(&self, mut file: JournalReader) {
         self.if_current(|state| std::mem::swap(&mut state.reader, &mut file));
     }
@@ -234,7 +239,7 @@ impl JournalKeeper {
     }
 }
 
-/// `kept` says what has become of the old file.
+/// Logs that the journal can't be written. `kept` says what has become of the old file.
 pub(super) fn log_unwritable(error: &StoreError, kept: &str) {
     tracing::error!(
         "the journal in `state_dir` cannot be written: {}; {kept}; provisioning continues with the \

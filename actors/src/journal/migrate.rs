@@ -1,12 +1,13 @@
-//! Converts the journal from the formats of earlier releases. A crash leaves either
-//! the old journal or the complete new one.
+//! Converts the journal (the instance's local database) from the formats of earlier releases, when it is opened at
+//! startup. A crash leaves either the old journal or the complete new one.
 //!
-//! `ROSTER` has each server's state, `CYCLES` the running cycles, `ATTEMPTS` the finished ones, and `STEPS`
-//! their provider steps. `VALUES` has each server's record: its credentials, and whether it is confirmed.
+//! The table `ROSTER` has each server's state, `CYCLES` the running provisioning attempts, `ATTEMPTS` the finished
+//! ones, and `STEPS` their provider steps. `VALUES` has each server's record: its credentials, and whether it is
+//! confirmed.
 //!
-//! Two releases wrote the number 1: the first with rows of format 1, and the second with rows of format 2. A
-//! file that both have used has rows of both formats, so each row is recognized by its shape. A row of
-//! neither shape stays as it is.
+//! Two releases wrote the format number 1: the first with rows of format 1, and the second with rows of format 2. A
+//! file that both have used has rows of both formats, so each row is recognized by its shape. A row of neither
+//! shape stays as it is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -16,18 +17,19 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::facts::{SplitSnapshot, split_snapshots};
-use super::folder::{FILE, StateFolder};
+use super::state_dir::{FILE, StateFolder};
 use super::store::{
     ATTEMPTS, CYCLES, FORMAT, META, ROSTER, STEPS, StoreError, UNREADABLE, VALUES, open_database,
 };
 use crate::model::reason::FailureReason;
 
-/// Replaces the folder's journal by one of today's format. After an error, the old one is unchanged.
+/// Converts the journal in the state directory to the current format. After an error, the old one is unchanged.
 pub(super) fn convert(folder: &StateFolder, old: u64, split: SplitSnapshot) -> Result<(), StoreError> {
     if old < 5 {
         folder.replace_by_copy(|path| convert_file(folder, path, old, split))?;
     } else {
-        // After a crash, a copy of a journal that knows its file would count as restored.
+        // From format 5 on, a journal stores the identity of its file (`origin.rs`). After a crash, a converted
+        // copy would count as restored from a backup, so convert in place.
         convert_file(folder, &folder.path.join(FILE), old, split)?;
     }
 
@@ -50,20 +52,20 @@ pub(super) fn convert_file(
             drop_overtaken_cycles(&transaction)?;
             convert_rows(&transaction)?;
         }
-        // Format 3 has one record for each server, where format 2 had a second value while it was
-        // unconfirmed. Format 4 adds which machine owns each name. That changes no row, but a version that
-        // would ignore it must not open the file.
+        // Format 3 has one record for each server, where format 2 had a second value while it was unconfirmed.
+        // Format 4 adds which machine owns each name. That changes no row, but a version that would ignore the
+        // ownership must not open the file.
         if old < 4 {
             merge_pending(&transaction)?;
         }
-        // Format 5 stores the reason of each failure. Its records also have new members, but `rollout` reads
-        // their earlier forms, because a cluster's bucket has them too. What `admission` has added for
-        // removed and short-lived machines changes none of its rows either.
+        // Format 5 stores the reason of each failure. Its records also have new fields, but `rollout` reads their
+        // earlier forms, because a cluster's bucket has them too. What `admission` has added for removed and
+        // short-lived machines changes none of its rows either.
         if old < 5 {
             add_reasons(&transaction)?;
         }
-        // Format 6 has the rows that 0.4.0 wrote under the number 5. Version 0.3.0 would drop their owed steps.
-        // Format 7 has the facts in a table of their own.
+        // Format 6 has the rows that 0.4.0 wrote under the number 5. Version 0.3.0 would drop their outstanding
+        // steps. Format 7 has the facts in a table of their own.
         if let Some(seal) = &folder.seal {
             split_snapshots(&transaction, seal, split)?;
         }
@@ -148,7 +150,7 @@ fn pending_record(pending: &mut Value, known: i64) -> Option<()> {
     Some(())
 }
 
-/// A server's last failure is in its own row, and in the first row of its running cycle.
+/// A server's last failure is in its own row, and in the first row of its running attempt.
 fn add_reasons(transaction: &WriteTransaction) -> Result<(), redb::Error> {
     convert_table(&mut transaction.open_table(ROSTER)?, add_reason)?;
     convert_table(&mut transaction.open_table(CYCLES)?, |row| add_reason(row.pointer_mut("/started/server")?))
@@ -157,7 +159,7 @@ fn add_reasons(transaction: &WriteTransaction) -> Result<(), redb::Error> {
 fn add_reason(server: &mut Value) -> Option<()> {
     let failure = server.get_mut("failure")?.as_object_mut()?;
     let cause = failure.get("cause")?.as_str()?;
-    // The site has only put this server off, so there is no reason to store.
+    // The rules or helper have only deferred this server, so there is no reason to store.
     if cause == "deferred" {
         return None;
     }
@@ -196,15 +198,16 @@ fn converted(text: &str, conversion: impl FnOnce(&mut Value) -> Option<()>) -> O
     (new != old).then(|| new.to_string())
 }
 
-/// Removes the cycles of format 1 whose server the second release has worked on since. That release left them
-/// in the file, because it could not read them. Continuing one now would send an outdated configuration.
-/// Their copies stay in the table `unreadable`.
+/// Removes the attempts of format 1 whose server the second release has worked on since.
+///
+/// That release left them in the file, because it could not read them. Continuing one now would send an outdated
+/// configuration. Their copies stay in the table `unreadable`.
 fn drop_overtaken_cycles(transaction: &WriteTransaction) -> Result<(), redb::Error> {
     let mut cycles = transaction.open_table(CYCLES)?;
     let roster = transaction.open_table(ROSTER)?;
     let copies = transaction.open_table(UNREADABLE)?;
 
-    // Find each host's latest cycle, whether finished or running.
+    // Find each host's latest attempt, whether finished or running.
     let mut latest = BTreeMap::new();
     let mut note = |host: &str, cycle: u64| {
         let known = latest.entry(host.to_owned()).or_insert(cycle);
@@ -224,7 +227,7 @@ fn drop_overtaken_cycles(transaction: &WriteTransaction) -> Result<(), redb::Err
         let Some(host) = entry.get("host").and_then(Value::as_str) else { continue };
         note(host, cycle);
 
-        // Only format 1 has the member `began`. A copy shows that the second release has met the row.
+        // Only format 1 has the field `began`. A copy shows that the second release has tried to read the row.
         let is_copied = copies.get(("cycles", format!("{cycle} {number}").as_str()))?.is_some();
         if is_copied && entry.get("began").is_some() {
             left_behind.push((cycle, host.to_owned()));
@@ -233,7 +236,7 @@ fn drop_overtaken_cycles(transaction: &WriteTransaction) -> Result<(), redb::Err
 
     let mut overtaken = BTreeSet::new();
     for (cycle, host) in left_behind {
-        // Only format 2 has the member `state`.
+        // Only format 2 has the field `state`.
         let is_saved_since =
             roster.get(host.as_str())?.is_some_and(|row| parsed(row.value()).get("state").is_some());
         if is_saved_since || latest.get(&host).is_some_and(|latest| *latest > cycle) {
@@ -258,7 +261,7 @@ enum Stand {
     GaveUp { since_ms: i64 },
 }
 
-/// How the successful cycle of a server in the state `Held` ended.
+/// How the successful attempt of a server in the state `Held` ended.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Ending {

@@ -1,22 +1,24 @@
-//! The journal: the history of each host, and the state that must survive a restart of the process. That is
-//! retry delays, an operator's pause, and the running cycles with their provider steps.
+//! The *journal* is an instance's local database. It has each server's history of provisioning attempts, and the
+//! state that must survive a restart of the process: retry delays, an operator's pause, and the running attempts
+//! with their provider steps. Other modules can also save JSON *values* under keys of their own, such as the
+//! servers' records. All of them use a [`JournalHandle`].
 //!
-//! The state in memory is the truth, and the file follows it. Only the methods that say so wait for the disk.
-//! Facts, details and finished attempts are the exception: `reader.rs` reads them from the file.
+//! The state in memory is authoritative, and the file follows it. Only the methods that say so wait for the disk,
+//! such as [`JournalHandle::intend`], which precedes every request that changes a server. Facts, details (what a
+//! server reported and was sent) and finished attempts are not kept in memory: `reader.rs` reads them from the
+//! file.
 //!
-//! `journal.rs` keeps the state and the changes to write, without side effects. [`JournalHandle`] is used by
-//! all other code, `keeper.rs` writes the changes in batches to the file in `store.rs`, and `folder.rs`
-//! manages the state folder. At the start, `migrate.rs` converts the file of an earlier release, and
-//! `unreadable.rs` handles rows that can't be read.
+//! `journal.rs` has the state and the changes to write, without side effects. `keeper.rs` writes the changes in
+//! batches to the file in `store.rs`, and `state_dir.rs` manages the state directory. At startup, `migrate.rs`
+//! converts the file of an earlier release, and `unreadable.rs` handles rows that can't be read.
 //!
-//! The *seal* is the folder's key for encrypting secrets. *Values* are JSON texts that other parts save under
-//! keys of their own, such as the servers' expiry dates.
+//! In names, `cycle` is a provisioning attempt or its unique number, and `seal` is the key that encrypts secrets.
 
 pub(crate) mod attempts;
 mod details;
 mod entry;
 mod facts;
-mod folder;
+mod state_dir;
 mod inspect;
 #[expect(clippy::module_inception, reason = "the file has the journal itself")]
 mod journal;
@@ -37,8 +39,8 @@ pub(crate) use details::{REDACTED, is_open_setting};
 pub(crate) use entry::{AttemptFailure, LastCommand};
 pub use entry::{Clocks, CycleStarted, Intent, SavedServer, SavedState, ServerHistory, Unfinished};
 pub(crate) use facts::{SITE_KEYS, SNAPSHOT};
-pub(crate) use folder::existing_key;
-pub use folder::{StateDirError, examine, is_in_use, read_key};
+pub(crate) use state_dir::existing_key;
+pub use state_dir::{StateDirError, examine, is_in_use, read_key};
 pub(crate) use journal::{InterruptedCycle, Journal, RowChange};
 pub use keeper::JournalKeeper;
 pub use secrets::Seal;
@@ -58,7 +60,7 @@ use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
 use self::facts::SplitSnapshot;
-use self::folder::{FILE, StateFolder, is_full, journal_format};
+use self::state_dir::{FILE, StateFolder, is_full, journal_format};
 use self::keeper::{WritesDue, log_unwritable};
 use self::reader::JournalReader;
 use self::secrets::{decode_ledger, encode_record};
@@ -72,7 +74,7 @@ use crate::model::shutdowns::HostShutdown;
 #[doc(hidden)]
 pub use crate::model::AttemptResult;
 
-/// Maximum number of queued changes. Beyond that, new cycles and steps that change a host wait for the disk.
+/// Maximum number of queued changes. Beyond that, new attempts and steps that change a host wait for the disk.
 const MAX_QUEUED: usize = 8192;
 
 /// A host that was restored from the journal at the start.
@@ -80,7 +82,7 @@ const MAX_QUEUED: usize = 8192;
 pub struct RestoredServer {
     pub host: Identity,
     pub server: SavedServer,
-    /// The host's interrupted cycle, if the instance ended during it.
+    /// The host's interrupted attempt, if the instance ended during it.
     pub interrupted: Option<InterruptedCycle>,
     /// The input of `configure`, the request with the host's settings and credentials, if it may have to be
     /// sent again and can be decrypted.
@@ -96,7 +98,7 @@ pub struct RestoredState {
     pub paused: Option<PausedBy>,
     /// Hosts of which only provider steps are known.
     pub only_steps: Vec<(Identity, Ledger)>,
-    /// The first unused cycle number; at least 1.
+    /// The first unused `cycle` number; at least 1.
     pub next_cycle: u64,
 }
 
@@ -112,9 +114,9 @@ struct JournalState {
     batch_waiters: Vec<oneshot::Sender<bool>>,
     /// Number of the actor instance that may write. An older instance that was blocked must not.
     generation: u64,
-    /// Whether to write changes to disk. False without a state folder, and after a disk error.
+    /// Whether to write changes to disk. False without a state directory, and after a disk error.
     durable: bool,
-    /// The last write has failed. This stays while a new file is being tried.
+    /// The last write has failed. Remains set while a new file is being tried.
     has_failed: bool,
     /// The file opened at the start, for the first instance of the actor.
     file: Option<JournalFile>,
@@ -144,7 +146,7 @@ impl JournalHandle {
         now_ms: i64,
         split: SplitSnapshot,
     ) -> Result<(Self, RestoredState), StateDirError> {
-        let folder = StateFolder::take(path)?;
+        let folder = StateFolder::acquire(path)?;
         let old_format = journal_format(path)?.filter(|format| *format < FORMAT);
         let found = origin::FoundFile {
             stamp: origin::stamp(&path.join(FILE)),
@@ -174,9 +176,9 @@ impl JournalHandle {
             Err(error) => (Journal::new(limits), start_over(&folder, &error, now_ms)),
         };
 
-        // A host is in doubt if a row that can't be read may say that it uses the results of its provider
-        // steps. It is not continued, but marked as failed until an operator decides.
-        origin::examine(&mut journal, path, &found, file.as_ref(), now_ms);
+        // A host is in doubt if a row that can't be read may say that it uses the results of its provider steps.
+        // Such a host is not continued, but marked as failed until an operator decides.
+        origin::pause_if_restored(&mut journal, path, &found, file.as_ref(), now_ms);
 
         let in_doubt = journal.hosts_in_doubt();
         let mut interrupted = journal.interrupt_cycles(now_ms);
@@ -238,7 +240,7 @@ impl JournalHandle {
         !self.lock().has_failed
     }
 
-    /// Returns a receiver that tells whether there is room for the entries of new cycles.
+    /// Returns a receiver that tells whether there is room for the entries of new attempts.
     pub fn room(&self) -> watch::Receiver<bool> {
         self.room.subscribe()
     }
@@ -302,12 +304,13 @@ impl JournalHandle {
         self.values(origin::RESTORED_AT).pop().map(|(_, at)| at)
     }
 
-    /// When it was last found to lack the changes before a stop, because they could not be written.
+    /// When this journal was last found to lack changes that could not be written before a stop, in Unix
+    /// milliseconds.
     pub(crate) fn outdated_at(&self) -> Option<i64> {
         self.values(origin::OUTDATED_AT).pop().map(|(_, at)| at)
     }
 
-    /// Saves a value for the next start of the process. It is written soon.
+    /// Saves a value for the next start of the process. The value is written soon.
     pub fn put(&self, key: String, value: &impl serde::Serialize) {
         if self.folder.is_some() {
             let text = serde_json::to_string(value).ok();
@@ -315,7 +318,8 @@ impl JournalHandle {
         }
     }
 
-    /// Like [`Self::put`], for a snapshot that the caller keeps too. Both then use the same memory.
+    /// Like [`Self::put`], for an encrypted snapshot that the caller keeps too. The caller and the journal share
+    /// the memory.
     pub(crate) fn put_binary(&self, key: String, bytes: Arc<[u8]>) {
         if self.folder.is_some() {
             self.change(|journal| journal.share_value(key, Some(StoredValue::Binary(bytes))));
@@ -416,20 +420,20 @@ impl JournalHandle {
     /// Changes the journal and waits until the change is on disk. Returns false if it is in memory only.
     async fn commit(&self, change: impl FnOnce(&mut Journal)) -> bool {
         let mut room = self.room();
-        // This can't fail, because this handle keeps the sender alive.
+        // Waiting can't fail, because this handle keeps the sender alive.
         drop(room.wait_for(|room| *room).await);
         self.change(change);
         self.flushed().await
     }
 
-    /// Writes everything that is queued at once. The receiver gets whether it is on disk. Returns `None` if
-    /// there is no state folder.
+    /// Writes everything that is queued at once. The receiver gets whether it is on disk. Returns `None` if there
+    /// is no state directory.
     fn flush(&self) -> Option<oneshot::Receiver<bool>> {
         self.folder.as_ref()?;
         let (waiter, written) = oneshot::channel();
         self.lock().waiters.push(waiter);
 
-        // This can fail: an actor that is down writes the queue when it starts, and a full mailbox already
+        // A failure is harmless: an actor that is down writes the queue when it starts, and a full mailbox already
         // contains a wake-up.
         let _ = self.slot.try_send(WritesDue);
         Some(written)
@@ -455,7 +459,7 @@ fn read(
     split: SplitSnapshot,
 ) -> Result<(Journal, Option<JournalFile>), StoreError> {
     // After a disk error, the last run may have renamed the file without creating a new one.
-    if let Some(outdated) = folder.outdated(limits, split) {
+    if let Some(outdated) = folder.read_set_aside(limits, split) {
         let mut journal = salvage(outdated, limits);
         journal.set_value(origin::OUTDATED_AT.to_owned(), Some(now_ms.to_string()));
         let file = folder.renew(&journal.all(), &folder.last_reader()).ok();
@@ -478,8 +482,8 @@ fn read(
     Ok((journal, Some(file)))
 }
 
-/// Takes the values and the pause from a file that was set aside. Its cycles and provider steps may have
-/// ended since, but expiry dates and a pause are better than none.
+/// Takes the values and the pause from a file that was set aside. Its attempts and provider steps may have ended
+/// since, but expiry dates and a pause are better than none.
 fn salvage(outdated: Journal, limits: HistoryLimits) -> Journal {
     tracing::warn!(
         "the journal could not be written before the last stop; expiry dates and any pause are recovered from the \
@@ -508,7 +512,7 @@ fn start_over(folder: &StateFolder, error: &StoreError, now_ms: i64) -> Option<J
     folder.open().inspect_err(refused).ok()
 }
 
-/// A host whose saved state can't be read. It is marked as failed, so that an operator sees it.
+/// A host whose saved state can't be read. The host is marked as failed, so that an operator sees it.
 fn unreadable_server(host: Identity, steps: Ledger, now_ms: i64) -> RestoredServer {
     let server = held_server(None, now_ms);
     RestoredServer { host, server, interrupted: None, material: None, steps: Some(steps) }

@@ -1,15 +1,16 @@
-//! Notices that the journal is not the one that this instance wrote last, so that servers may be newer than
-//! it.
+//! Detects at startup that the journal (the instance's local database) was restored from a backup or copied.
+//! Servers may have changed since such a journal was written, so the instance then starts paused.
 //!
-//! The journal has the *stamp* of its own file, which a copy doesn't keep. A snapshot of a whole volume does,
-//! so an operator can also say so with a file `restored`. A file `moved` says that a copy is the latest
-//! state. These files are only removed once the pause and the new stamp are on disk.
+//! The journal stores a *stamp* of its own file (birth time or inode), which a copy doesn't keep. A snapshot of a
+//! whole volume does keep it, so an operator can also declare a restore by creating the marker file `restored`. The
+//! marker file `moved` declares that a copy is the latest state. Markers are only removed once the pause and the
+//! new stamp are on disk.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use super::folder::FILE;
+use super::state_dir::FILE;
 use super::journal::{Journal, RowChange};
 use super::store::JournalFile;
 use super::value::StoredValue;
@@ -23,8 +24,8 @@ const STAMP: &str = "origin.file";
 pub(super) const RESTORED_AT: &str = "origin.restored";
 pub(super) const OUTDATED_AT: &str = "origin.outdated";
 
-/// What tells this file from a copy, as JSON. The time of its birth is preferred, because some file systems
-/// reuse inodes at once, and others renumber them.
+/// The stamp that distinguishes this file from a copy, as JSON. The birth time is preferred, because some file
+/// systems reuse inodes at once, and others renumber them.
 pub(super) fn stamp(path: &Path) -> Option<String> {
     let metadata = path.metadata().ok()?;
     let born = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
@@ -35,7 +36,7 @@ pub(super) fn stamp(path: &Path) -> Option<String> {
     })
 }
 
-/// The write that makes a new file at this path the original.
+/// The change that stores the stamp of a new file at this path, so that the file is not taken for a copy.
 pub(super) fn stamping(path: &Path) -> RowChange {
     RowChange::Value { key: STAMP.to_owned(), text: stamp(path).map(Into::into) }
 }
@@ -57,12 +58,12 @@ pub(super) fn has_run_since_restore(folder: &Path) -> bool {
 /// What was true of the journal's file before it was opened.
 pub(super) struct FoundFile {
     pub stamp: Option<String>,
-    /// It has an earlier format, and [`has_run_since_restore`].
+    /// The file has an earlier format, and [`has_run_since_restore`] is true.
     pub has_outlived_marker: bool,
 }
 
-/// Pauses a journal that was restored, and notes when.
-pub(super) fn examine(
+/// Pauses provisioning if the journal was restored or copied, and notes when. Also stores the current stamp.
+pub(super) fn pause_if_restored(
     journal: &mut Journal,
     folder: &Path,
     found: &FoundFile,

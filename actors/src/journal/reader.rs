@@ -1,8 +1,9 @@
-//! Reads the rows that the journal doesn't keep in memory once they are written: facts, the details of servers,
-//! and finished attempts. They are most of its size, and are only needed for one server at a time.
+//! Reads the rows that the journal (the instance's local database) doesn't keep in memory once they are written:
+//! facts, the details of servers, and finished attempts. These rows are most of its size, and [`JournalHandle`]
+//! only needs them for one server at a time. A row leaves memory only when its latest version is on disk.
 //!
-//! If the file has to be replaced, details and attempts are loaded again, because their total size is limited.
-//! Facts are copied from file to file (`facts.rs`).
+//! If the file has to be replaced, details and attempts are loaded into memory again, because their total size is
+//! limited. Facts are copied from file to file (`facts.rs`).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -120,7 +121,7 @@ impl Journal {
 }
 
 impl JournalHandle {
-    /// Reads a row for an operator, who gets to see nothing if that fails.
+    /// Reads a row for display to an operator. An error is logged, and the result is then `None`.
     fn read_row<T>(&self, read: impl FnOnce(&JournalReader) -> Result<Option<T>, redb::Error>) -> Option<T> {
         let reader = self.lock().reader.clone();
         let reader = match (reader, &self.folder) {

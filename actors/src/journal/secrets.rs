@@ -1,8 +1,9 @@
-//! Encrypts the secrets in the journal. Each is encrypted for one host, and doesn't open for another.
+//! Encrypts the secrets in the journal (the instance's local database). [`Seal`] is the key type, which the module
+//! `snapshot` uses too. Each secret is bound to one host's name, and can't be decrypted under another name.
 //!
-//! One kind is the input of `configure`, which must stay on disk as long as its reply may be lost. The other
-//! is in the records of provider steps. Each of these notes one event, such as that a step was sent, and
-//! replaying them gives the host's ledger.
+//! There are two kinds of secrets here. One is the input of the `configure` request, which must stay on disk as
+//! long as its reply may be lost. The other is in the records of provider steps. Each record notes one event, such
+//! as that a step was sent, and replaying the records gives the host's *ledger*, the state of all its steps.
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base64::Engine as _;

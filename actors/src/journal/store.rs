@@ -1,7 +1,9 @@
-//! The journal's file: a redb database, with one transaction per batch.
+//! The file of the journal (the instance's local database): its redb tables, and how rows are read and written.
 //!
-//! It is read once at the start, into a [`Journal`] in memory. After that it receives [`RowChange`]s, and
-//! only facts are read from it.
+//! The file is read once at startup, into a [`Journal`] in memory. After that, `keeper.rs` writes batches of
+//! [`RowChange`]s, and `reader.rs` reads the rows that don't stay in memory. Each batch is one transaction, so a
+//! crash never leaves a part of a batch. A row that can't be parsed is copied and logged, and the other rows are
+//! still used.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -16,7 +18,7 @@ use redb::{
 use super::journal::{Journal, RowChange};
 use super::secrets::public_part;
 
-/// Version of the file format, stored in the table `meta`. It also identifies the file as a journal.
+/// Version of the file format, stored in the table `meta`. The entry also identifies the file as a journal.
 pub(super) const FORMAT: u64 = 7;
 /// Size of the database's page cache, in bytes. A small one is enough, because rows are rarely read twice.
 const CACHE_BYTES: usize = 1 << 20;
@@ -24,11 +26,11 @@ const CACHE_BYTES: usize = 1 << 20;
 const COMPACT_FROM: u64 = 16 << 20;
 
 pub(super) const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
-/// The entries of running cycles, by the cycle's number and their position.
+/// The entries of running attempts, by attempt number and position.
 pub(super) const CYCLES: TableDefinition<'_, (u64, u32), &str> = TableDefinition::new("cycles");
 /// The state of each server, by its name.
 pub(super) const ROSTER: TableDefinition<'_, &str, &str> = TableDefinition::new("roster");
-/// The host and the result of each finished cycle, by its number.
+/// The host and the result of each finished attempt, by its number.
 pub(super) const ATTEMPTS: TableDefinition<'_, u64, (&str, &str)> = TableDefinition::new("attempts");
 /// Each host's encrypted configuration, while it may have to be sent again.
 const MATERIALS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("materials");
@@ -79,8 +81,8 @@ pub(super) fn format_of(database: &Database) -> Result<Option<u64>, redb::Error>
 }
 
 impl JournalFile {
-    /// Opens the file at `path`, which must exist and be empty or have today's format. Checks the integrity
-    /// of the whole file.
+    /// Opens the file at `path`, which must exist and be empty or have the current format. Checks the integrity of
+    /// the whole file.
     pub(super) fn open(path: &Path) -> Result<Self, StoreError> {
         open_database(|builder| {
             let database = builder.create(path)?;
@@ -222,7 +224,7 @@ impl JournalFile {
         Ok(())
     }
 
-    /// Writes a batch. It is on disk when this returns.
+    /// Writes a batch. The batch is on disk when this function returns.
     pub(super) fn write(&self, writes: &[RowChange]) -> Result<(), redb::Error> {
         let transaction = self.database.begin_write()?;
         {

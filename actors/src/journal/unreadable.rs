@@ -1,8 +1,10 @@
-//! Handles rows of the journal that can't be read at the start.
+//! Handles rows of the journal (the instance's local database) that can't be read. `JournalHandle::open` runs this
+//! at startup, so that nothing acts on data that could not be read.
 //!
-//! A copy of each unreadable row is kept for ever. Its server is in doubt: the row may say that the server
-//! uses the results of its provider steps, such as a DNS record, so these are not undone until an operator
-//! decides. Rows of finished attempts are only history, and put no server in doubt.
+//! A copy of each unreadable row is kept permanently. The row's server is *in doubt*: the row may say that the
+//! server uses the results of its provider steps, such as a DNS record. The server is therefore marked as failed,
+//! and its steps are not undone until an operator decides. Rows of finished attempts are only history, and put no
+//! server in doubt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,10 +16,10 @@ use super::journal::{Journal, RowChange};
 use super::secrets::public_part;
 use crate::model::reason::FailureReason;
 
-/// The cause of failure of a server whose provider steps wait for an operator because of such a row.
+/// The cause of failure of a server whose provider steps wait for an operator because of an unreadable row.
 pub(crate) const UNREADABLE_CAUSE: &str = "journal";
 
-/// A failed server with this cause.
+/// The saved state of a server that has failed with [`UNREADABLE_CAUSE`]. Keeps the history of `known`.
 pub(super) fn held_server(known: Option<&SavedServer>, now_ms: i64) -> SavedServer {
     let error = "a journal record that may belong to this server cannot be read, so its provider steps are not \
         undone; check the server, then run `retry` to undo the steps, or `forget` to keep them";
@@ -50,11 +52,11 @@ impl Journal {
         Some(RowChange::Unreadable { table, key, text: text.to_owned() })
     }
 
-    /// The hosts with provider steps that an unreadable row may concern. Must be called before the running
-    /// cycles are ended.
+    /// The hosts with provider steps that an unreadable row may concern. Must be called before the running attempts
+    /// are ended.
     pub(super) fn hosts_in_doubt(&self) -> BTreeSet<Identity> {
         let mut named = BTreeSet::new();
-        // The host of each cycle with an unreadable entry, if it is known.
+        // The host of each attempt with an unreadable entry, if it is known.
         let mut cycles: BTreeMap<u64, Option<Identity>> = BTreeMap::new();
         for row in &self.unreadable {
             match row {
@@ -77,7 +79,8 @@ impl Journal {
         let has_unnamed = cycles.values().any(Option::is_none);
         named.extend(cycles.into_values().flatten());
 
-        // A host has one cycle at a time, so a cycle without a name can't belong to one of these hosts.
+        // A host has one attempt at a time, so an attempt whose host is unknown can't belong to a host with a
+        // running attempt.
         let running: BTreeSet<_> = self.cycles.values().map(|open| &open.host).collect();
 
         let mut in_doubt = BTreeSet::new();
@@ -90,12 +93,12 @@ impl Journal {
         in_doubt
     }
 
-    /// Marks these hosts as failed, and ends the cycles whose start can't be read, so that they don't count
-    /// again at the next start. Must be called after the running cycles are ended.
+    /// Marks these hosts as failed, and ends the attempts whose start can't be read, so that they don't count again
+    /// at the next start. Must be called after the running attempts are ended.
     pub(super) fn hold_for_operator(&mut self, hosts: &BTreeSet<Identity>, now_ms: i64) {
         for host in hosts {
             let known = self.servers.get(host);
-            // The steps of a serving host are never undone, and an unreadable row of the host itself stays in
+            // The steps of a host in service are never undone, and an unreadable row of the host itself stays in
             // place.
             let is_serving = known.is_some_and(|server| matches!(server.state, SavedState::Serving { .. }));
             if !is_serving && !self.is_unreadable(host) {
@@ -124,7 +127,7 @@ fn has_unreadable_step(records: &BTreeMap<u32, String>) -> bool {
     false
 }
 
-/// The host that the unreadable start of a cycle names.
+/// The host that the unreadable start of an attempt names.
 fn host_in(entry: &str) -> Option<Identity> {
     let entry: serde_json::Value = serde_json::from_str(entry).ok()?;
     Identity::parse(entry.get("host")?.as_str()?).ok()

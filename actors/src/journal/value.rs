@@ -1,4 +1,7 @@
-//! The forms in which the journal keeps a value in memory. In the file, every value is a JSON text.
+//! The in-memory forms of a journal *value*, which is data that another module saves under a key of its choice.
+//!
+//! In the file, every value is a JSON text. `Journal` uses [`StoredValue`] to save memory on the two large kinds of
+//! values, snapshots and server details, without changing what is written to the file.
 
 use std::sync::Arc;
 
@@ -28,7 +31,7 @@ impl StoredValue {
         decoded.map_or(Self::Text(text), |bytes| Self::Binary(bytes.into()))
     }
 
-    /// `None` if it is not in memory.
+    /// The JSON text for the file; `None` if the value is not in memory.
     pub(super) fn text(&self) -> Option<Arc<str>> {
         match self {
             Self::Text(text) => Some(Arc::clone(text)),

@@ -1,8 +1,9 @@
-//! Addresses one of several machines that listen under the same name.
+//! Directs a request to one of several machines that use the same Choria identity.
 //!
-//! A machine that was removed or replaced may keep running, and then receives the requests for its successor.
-//! Two things tell them apart: the mark, which a request's fact filter can ask for, and the time at which the
-//! token in a reply was issued.
+//! A machine that was decommissioned or replaced may keep running, and then receives the requests for its
+//! successor. Admission, provisioning attempts and renewal therefore attach an [`Addressee`] to their calls, so
+//! that the old machine is not mistaken for the new one. Two things tell the machines apart: the *mark*, a piece of
+//! the host key attestation that a request's fact filter can select, and the issue time of the token in a reply.
 
 use quartermaster_proto::choria::evidence::MachineMark;
 use quartermaster_proto::choria::token::parse_server;

@@ -1,8 +1,9 @@
-//! The traits through which the link reaches a broker and its credentials. `nats.rs` implements the broker,
-//! the vault provides the credentials, and `fake.rs` replaces both in tests.
+//! The traits through which the link (the actor that owns a broker connection) reaches a broker and loads its
+//! credentials. `nats.rs` implements the broker, the vault (the actor that holds our keys) provides the
+//! credentials, and `fake.rs` replaces both in tests.
 //!
-//! A [`Session`] is one connection. It never reconnects by itself, because each connect must resolve the
-//! addresses and load the credentials again. That way a renewed certificate, token or password takes effect
+//! A [`Session`] is one connection. A session never reconnects by itself, because each connect must resolve the
+//! addresses and load the credentials again. As a result, a renewed certificate, token or password takes effect
 //! without a restart.
 
 use std::sync::Arc;
@@ -40,10 +41,10 @@ pub struct Attempt {
     pub name: String,
     /// Prefix of the client library's own inboxes.
     pub inbox_prefix: String,
-    /// Timeout for each address of the broker. The look-up of its name has the timeouts of the system.
+    /// Timeout for each address of the broker. The DNS lookup uses the system's timeouts instead.
     pub timeout: Duration,
     pub ping_interval: Duration,
-    /// Provides the login once the broker has sent its nonce.
+    /// Provides the credentials once the broker has sent its nonce.
     pub credentials: Arc<dyn BrokerCredentials>,
 }
 
@@ -74,8 +75,8 @@ impl ConnectFault {
         matches!(self, Self::Refused(_))
     }
 
-    /// Of the errors of several brokers, the most relevant is reported: a broker that answers says more than
-    /// one that doesn't.
+    /// Of the errors of several brokers, the most relevant is reported: an error from a broker that answers ranks
+    /// above a network error.
     pub(super) const fn relevance(&self) -> u8 {
         match self {
             Self::Network(_) | Self::TimedOut(_) => 0,
@@ -139,9 +140,10 @@ pub trait Session: Send + Sync + 'static {
     /// Queues a reply for sending.
     fn answer(&self, to: String, headers: Headers, payload: Bytes) -> SessionFuture<'_, ()>;
 
-    /// Checks whether clients without a login may publish below this subject. The control service relies on
-    /// the broker's permissions, and warns if anybody could send it commands. Opens a second connection for
-    /// the test and publishes to a random subject.
+    /// Checks whether unauthenticated clients may publish below this subject.
+    ///
+    /// The control service relies on the broker's permissions, and warns if anybody could send it commands. Opens a
+    /// second connection for the test and publishes to a random subject.
     fn is_open_to_all(&self, subject: String) -> BoxFuture<'_, bool>;
 
     /// Errors and warnings from the broker or the client library, for example a denied subscription. Only the
@@ -164,11 +166,13 @@ pub trait Session: Send + Sync + 'static {
     /// Closes the connection, even if others still hold this session.
     fn close(&self) -> BoxFuture<'static, ()>;
 
-    /// The client library's handle, for JetStream, key-value and micro services. `None` for a fake broker. It
-    /// ends with this session; get the next one from [`LinkHandle::client`](super::LinkHandle::client).
+    /// The client library's handle, for JetStream, key-value and micro services.
+    ///
+    /// `None` for a fake broker. The handle ends with this session; get the next one from
+    /// [`LinkHandle::client`](super::LinkHandle::client).
     fn client(&self) -> Option<async_nats::Client>;
 
-    /// What our own code uses in its place.
+    /// The client that our own code uses instead of [`Self::client`], so that the simulation can replace it.
     fn broker_client(self: Arc<Self>) -> Option<Arc<dyn BrokerClient>> {
         Some(Arc::new(NatsClient(self.client()?)))
     }
@@ -196,7 +200,7 @@ pub trait BrokerCredentials: Send + Sync + 'static {
     /// TLS.
     fn tls_config(&self) -> CredentialsFuture<Option<Arc<rustls::ClientConfig>>>;
 
-    /// The login for the next connect. `nonce` is the value to sign, if the broker sent one.
+    /// The user, password or token for the next connect. `nonce` is the value to sign, if the broker sent one.
     fn login(&self, nonce: Option<Vec<u8>>) -> CredentialsFuture<Login>;
 
     /// Signs a request. `body` must be its exact bytes.

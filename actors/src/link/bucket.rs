@@ -1,7 +1,10 @@
-//! Key-value buckets of JetStream: opening or creating one, and compare-and-set (`cas`) on one key.
+//! Access to JetStream key-value buckets: opening or creating a bucket, and compare-and-set (`cas`) on one key. The
+//! instances of a cluster use these methods for leader election, claims on servers and shared server records.
 //!
-//! Compare-and-set uses plain requests to the JetStream API. Leader election needs only the two subjects that
-//! a Choria broker opens to provisioners: the stream's information and the write to the key itself.
+//! Compare-and-set uses plain requests to the JetStream API, so that leader election needs only the two subjects
+//! that a Choria broker opens to provisioners: the stream's information and the write to the key itself. Every
+//! request has a timeout. Only [`CasFault::Conflict`] says that another client has written the key; after
+//! [`CasFault::Other`], the write may or may not have succeeded.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -130,7 +133,7 @@ impl LinkHandle {
         let names_cluster = client_of(self).is_some_and(|client| client.names_cluster());
         if wanted.is_none() && names_cluster {
             match create(CLUSTER_REPLICAS).await {
-                // A Choria broker names a cluster even if it has no peers.
+                // A Choria broker reports a cluster name even if it has no peers.
                 Err(failure) if failure.refuses_replicas => {}
                 result => return result.map_err(|failure| failure.error),
             }
@@ -182,7 +185,7 @@ fn is_not_found(error: &GetStreamError) -> bool {
     matches!(error.kind(), GetStreamErrorKind::JetStream(reason) if reason.code() == 404)
 }
 
-/// Tells a failed look-up that needs an operator from one that may be an outage.
+/// Classifies a failed lookup of the stream: `Missing` needs an operator, while `Asking` may be a temporary outage.
 fn lookup_fault(error: &GetStreamError, spec: &BucketSpec, replicas: usize) -> BucketFault {
     if let GetStreamErrorKind::JetStream(reason) = error.kind() {
         let is_temporary = reason.code() == 503 && reason.error_code() != NOT_ENABLED;
@@ -330,7 +333,7 @@ impl CasKey {
 }
 
 impl ApiError {
-    /// The sequence number that a conflict names. The JetStream API has it only in the description.
+    /// The sequence number that a conflict names. The JetStream API has that number only in the description.
     fn last_sequence(&self) -> Option<u64> {
         self.description.strip_prefix("wrong last sequence: ")?.parse().ok()
     }
@@ -440,8 +443,8 @@ impl LinkHandle {
         purge_result(&reply, bucket)
     }
 
-    /// Sends a request to JetStream and decodes the response. It also notes whether JetStream answers, so
-    /// that the link can leave a broker that has lost its peers.
+    /// Sends a request to JetStream and decodes the response. Also notes whether JetStream answers, so that the
+    /// link can leave a broker that has lost its peers.
     pub(super) async fn ask_broker<T: DeserializeOwned>(
         &self,
         subject: String,

@@ -1,6 +1,9 @@
-//! What we ask of a connection besides Choria's messages: NATS requests, and buckets of JetStream.
+//! The [`BrokerClient`] trait has everything that we need from a connection besides Choria messages: plain NATS
+//! requests, subscriptions and JetStream buckets. `bucket.rs`, `subscriptions.rs` and `values.rs` are built on it.
 //!
-//! async-nats accepts no other socket than its own, so a model of the broker has to stand in at this level.
+//! The trait exists because async-nats only works with its own sockets, so the simulation has to replace the broker
+//! at this level. A client belongs to exactly one connection, and callers fetch a new one with [`client_of`] after
+//! a reconnect.
 
 use std::sync::Arc;
 
@@ -18,7 +21,7 @@ use super::values::{BucketValue, ValueWatch};
 
 pub type ClientFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
-/// The client of one connection. Its streams end with it.
+/// The client of one connection. The client's streams end with that connection.
 pub trait BrokerClient: Send + Sync + 'static {
     /// Whether the broker says that it belongs to a cluster.
     fn names_cluster(&self) -> bool;
@@ -46,7 +49,7 @@ pub trait BrokerClient: Send + Sync + 'static {
     /// The latest entries of these keys, and then every change.
     fn watch(&self, bucket: String, keys: String) -> ClientFuture<'_, Items<kv::Entry>>;
 
-    /// The same for a whole small bucket, with fewer permissions.
+    /// Like [`Self::watch`], for all keys of a small bucket. Needs fewer broker permissions.
     fn watch_values(&self, watch: Arc<ValueWatch>) -> ClientFuture<'_, Items<BucketValue>>;
 }
 

@@ -1,9 +1,10 @@
-//! What can be wrong with a connection although it is up: the broker refuses a subject, or its certificate is
-//! about to expire.
+//! Tracks the problems that a broker connection can have while it is up: the broker denies access to a subject, or
+//! the broker's certificate is about to expire.
 //!
-//! The link records both in a [`LinkCondition`], which others read through its handle. A broker doesn't
-//! answer a request that it refuses, so a caller can also wait for the refusal instead of running into a
-//! timeout.
+//! The link (the actor that owns the connection) records both in a [`LinkCondition`], which status reports read
+//! through the handle. The condition always describes the current connection, and is empty while there is none. A
+//! broker doesn't answer a request that it denies, so a caller can wait for [`LinkHandle::refusal_of`] instead of
+//! running into a timeout.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -91,7 +92,7 @@ impl LinkInstance {
         }
 
         let (Refusal::Subscription(subject) | Refusal::Publication(subject)) = refusal;
-        // This fails if no request is waiting.
+        // Sending fails if no request is waiting.
         let _ = self.shared.refusals.send(subject);
     }
 

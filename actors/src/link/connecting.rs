@@ -1,16 +1,17 @@
-//! Keeps the link connected to a broker, and dispatches what arrives over the connection.
+//! Keeps the link (the actor that owns a broker connection) connected, and dispatches incoming messages. The actor
+//! runs [`LinkInstance::stay_connected`] for its whole life.
 //!
 //! Each *round* tries all brokers once, with freshly resolved addresses and freshly loaded credentials, and a
-//! backoff separates the rounds. The link also gives up a working connection in two cases: the broker refuses
-//! the subjects for replies (`reply_digest.rs`), or its JetStream keeps failing (`isolation.rs`).
+//! backoff separates the rounds. The link also gives up a working connection in two cases: the broker denies the
+//! subjects for replies (`reply_digest.rs`), or JetStream on that broker keeps failing (`isolation.rs`).
 //!
-//! A supervisor replaces the link if it fails or blocks, so an older instance of the actor may still be
-//! running, and has to give way.
+//! A supervisor replaces the actor if it fails or blocks, so an older instance may still be running. Only the
+//! newest instance may stay connected.
 //!
-//! Choria brokers allow a login all subjects below the digest of its caller ID. With `Inbox::OwnCalls`, which
+//! Choria brokers allow a client all subjects below the digest of its caller ID. With `Inbox::OwnCalls`, which
 //! clusters use, servers reply on `<collective>.reply.<digest>.<link>.<request>`. `<link>` is random, so that
-//! processes with one login don't get each other's replies. The inboxes for JetStream have another random
-//! token in its place.
+//! processes with the same caller ID don't get each other's replies. The inboxes for JetStream have another random
+//! token in place of `<link>`.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -137,9 +138,9 @@ impl LinkInstance {
         self.close_predecessor().await;
 
         let mut failed_rounds: usize = 0;
-        // The other brokers of the cluster, according to the last one.
+        // The other brokers of the cluster, as advertised by the last broker.
         let mut advertised = Vec::new();
-        // The broker that the link has just left because of its JetStream.
+        // The broker that the link has just left because JetStream kept failing there.
         let mut avoided: Option<String> = None;
 
         while self.shared.is_current(self.number) {
@@ -227,7 +228,7 @@ impl LinkInstance {
         let reason = found.trouble.unwrap_or_else(|| "no broker is configured".to_owned());
         let mut failure = RoundFailure { address: None, fault: ConnectFault::Network(reason) };
 
-        // This prefers the broker of another link of this process, and otherwise keeps the order.
+        // `next_broker` prefers the broker of another link of this process, and otherwise keeps the order.
         while let Some(address) = self.shared.next_broker(&mut addresses, avoided) {
             match self.attempt(&address, &caller).await {
                 Ok(connected) => {
@@ -250,7 +251,7 @@ impl LinkInstance {
         }
     }
 
-    /// Connects and logs in to one broker, without subscribing to anything.
+    /// Connects and authenticates to one broker, without subscribing to anything.
     pub(super) async fn attempt(
         &self,
         address: &ServerAddress,
@@ -272,7 +273,7 @@ impl LinkInstance {
 
         let (session, certificate) = PresentedCertificate::observe(self.parts.broker.connect(attempt)).await;
 
-        // `OwnCalls` adds a random token, so that links with one login don't get each other's replies. A
+        // `OwnCalls` adds a random token, so that links with the same caller ID don't get each other's replies. A
         // `Plain` link makes no calls to servers.
         let reply_prefix = match self.settings.inbox {
             Inbox::OwnCalls => format!("{caller_prefix}.{}", self.inbox_name),
@@ -288,7 +289,7 @@ impl LinkInstance {
         })
     }
 
-    /// Prefix of the client library's own inboxes. It adds a random token.
+    /// Prefix of the client library's own inboxes. The library appends a random token.
     fn inbox(&self, caller_prefix: &str) -> String {
         match self.settings.inbox {
             Inbox::Calls | Inbox::OwnCalls => caller_prefix.to_owned(),
@@ -316,8 +317,8 @@ impl LinkInstance {
 
         let mut arriving = futures::stream::iter(first).chain(rest);
         let mut jetstream = self.shared.jetstream.subscribe();
-        // A broker can reload its certificate and keep its connections, so this makes a new handshake now and
-        // then to see the current one.
+        // A broker can reload its certificate and keep its connections, so `follow_certificate` makes a new
+        // handshake periodically to see the current one.
         let mut following = std::pin::pin!(self.follow_certificate(connected));
         loop {
             tokio::select! {
@@ -364,7 +365,8 @@ impl LinkInstance {
         Ok(())
     }
 
-    /// Returns true if the refusal is that of our replies, and the next connection will try other subjects.
+    /// Returns true if the broker has denied the subscription for replies, and the next connection will try the
+    /// other digest of our caller ID.
     fn switch_digest(&self, connected: &Connected, refusal: &Refusal) -> bool {
         if *refusal != Refusal::Subscription(connected.permitted_replies()) {
             return false;
@@ -405,7 +407,7 @@ impl LinkInstance {
         let replies = connected.session.subscribe(subject).await?;
         streams.push(replies.map(Arrived::Reply).chain(futures::stream::iter([Arrived::Ended])).boxed());
 
-        // Our subject changes with every start, so operators are told the one to allow.
+        // The exact subject changes with every start, so report the stable pattern that operators have to allow.
         let permitted = connected.permitted_replies();
         let refusals = connected.session.refusals().map(move |refusal| match refusal {
             Refusal::Subscription(subject) if subject == own_replies => {
@@ -418,8 +420,10 @@ impl LinkInstance {
         Ok(streams)
     }
 
-    /// Sends a message to ourselves and returns whatever arrives first. A broker doesn't confirm a
-    /// subscription, but if it refuses one, it says so before it delivers or refuses that message.
+    /// Sends a message to ourselves and returns whatever arrives first.
+    ///
+    /// A broker doesn't confirm a subscription, but if it refuses one, the refusal arrives before the broker
+    /// delivers or refuses that message.
     async fn first_reaction(&self, connected: &Connected, streams: &mut Arrivals) -> Option<Arrived> {
         if self.settings.inbox == Inbox::Plain {
             return None;

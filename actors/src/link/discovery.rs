@@ -1,8 +1,10 @@
-//! Broadcast discovery: sends the request, checks the replies and decides when it ends.
+//! Broadcast discovery of servers in provisioning mode: sends the request, validates the replies and decides when
+//! to stop waiting. The `Discoverer` actor starts each discovery through `LinkHandle::discover`.
 //!
-//! A discovery pings all servers that have the provisioning agent, and passes each one that replies to the
-//! caller's sink. Nobody knows how many will reply, so it ends when the replies stop, or at its timeout.
-//! The next discovery finds those that it has missed. `scan.rs` does the same for running servers, without gaps.
+//! A discovery pings all servers that have the provisioning agent, and passes each server that replies to the
+//! caller's sink, at most once. The number of replies is not known in advance, so a discovery ends when the replies
+//! stop, or at its timeout. Missing a server is harmless, because the next discovery finds it. The fleet scan in
+//! `scan.rs` is the variant for running servers, which must not miss any.
 
 use std::collections::{BTreeSet, HashSet};
 use std::rc::Rc;
@@ -39,7 +41,7 @@ impl LinkInstance {
         let connected = self.connection(self.settings.reconnect_grace).await?;
         let ping = discovery::PING.to_vec().into();
         let filter = Filter::for_agent("choria_provision");
-        // A broadcast is no call to one host, so it has no offset for that host's clock.
+        // A broadcast goes to many hosts, so no clock offset applies.
         let (id, bytes) = self.request(&connected, None, filter, ping, 0).await?;
 
         let window =
@@ -109,7 +111,7 @@ impl LinkInstance {
 
 /// Why a discovery reply is ignored.
 pub(super) struct RejectedReply {
-    /// The sender that it claims; empty if it could not be decoded.
+    /// The sender that the reply names; empty if the reply could not be decoded.
     pub(super) host: String,
     pub(super) reason: String,
 }
@@ -143,7 +145,7 @@ pub(super) fn verify_discovery_reply(
     Ok((identity, open.token))
 }
 
-/// The time in which replies are accepted, and who has replied. It ends when no reply has arrived for
+/// The time in which replies are accepted, and who has replied. The window closes when no reply has arrived for
 /// `quiet`, or at `deadline`. Before the first reply, only `deadline` applies.
 #[derive(Debug)]
 struct Window {

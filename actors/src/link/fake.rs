@@ -1,8 +1,8 @@
-//! An in-memory broker, credentials and DNS resolver, with which tests run the link without sockets and with
-//! paused time.
+//! An in-memory broker, credentials and DNS resolver. Tests use them to run the link (the actor that owns a broker
+//! connection) without sockets and with paused time.
 //!
-//! A published message goes to the subscribers of its subject. If there are none, it is recorded and passed
-//! to the test's [`Responder`], which plays the servers.
+//! A published message goes to the subscribers of its subject. If there are none, the message is recorded and
+//! passed to the test's [`Responder`], which acts as the Choria servers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -62,7 +62,7 @@ impl Default for FakeBroker {
 }
 
 impl FakeBroker {
-    /// Accepts every login and messages of up to 1 MiB, and never responds.
+    /// Accepts all credentials and messages of up to 1 MiB, and never responds.
     pub fn new() -> Self {
         Self(Arc::new(Mutex::new(FakeState { max_payload: 1024 * 1024, ..FakeState::default() })))
     }
@@ -208,7 +208,7 @@ impl Session for FakeBroker {
                 return Ok(());
             }
 
-            // The lock is released before the responder runs, so that it may use the broker.
+            // The lock is released before the responder runs, so that the responder may use the broker.
             let responder = {
                 let mut state = self.state();
                 state.published.push(message);
@@ -264,7 +264,7 @@ impl Session for FakeBroker {
 
 type Caller = Arc<dyn Fn() -> Result<String, BrokerCredentialsError> + Send + Sync>;
 
-/// Credentials for protocol 1 without signatures, TLS or login.
+/// Credentials for protocol 1 without signatures, TLS or authentication.
 #[derive(Clone)]
 pub struct FakeCredentials(Caller);
 

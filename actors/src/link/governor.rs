@@ -1,8 +1,10 @@
-//! A client for a Choria Governor, which is a semaphore that several instances share.
+//! A client for a Choria Governor, which is a semaphore that several instances share. In a cluster, the canary
+//! rollout (`rollout/records/bucket.rs`) uses a governor to limit how many servers are configured but not yet
+//! confirmed to be in service.
 //!
-//! A governor is a JetStream stream with a limited number of messages. Publishing one takes a slot, whose
-//! number is the message's sequence number, and deleting it frees the slot. A cluster uses one to limit how
-//! many servers are unconfirmed.
+//! A governor is a JetStream stream with a maximum number of messages, so the broker enforces the limit. Publishing
+//! a message takes a *slot*, whose number is the message's sequence number, and deleting the message frees the
+//! slot. Slots expire, so a crashed instance doesn't keep its slots.
 
 use std::time::Duration;
 
@@ -112,9 +114,11 @@ impl LinkHandle {
         self.with_replicas(spec.replicas, create).await
     }
 
-    /// Takes a slot and returns its number. `None` if the governor is full, or `previous` is not its latest
-    /// slot. With `previous`, a caller that has counted the slots can keep to a lower limit of its own,
-    /// because it fails if another has taken one since.
+    /// Takes a slot and returns its number.
+    ///
+    /// `None` if the governor is full, or `previous` is not its latest slot. With `previous`, a caller that has
+    /// counted the slots can keep to a lower limit of its own, because the request fails if another instance has
+    /// taken a slot since.
     pub(crate) async fn governor_enter(
         &self,
         spec: &GovernorSpec,

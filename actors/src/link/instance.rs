@@ -1,11 +1,11 @@
-//! The link (the connection to the broker) from one restart to the next: sends calls and messages, and
-//! handles the replies.
+//! [`LinkInstance`] is the state of the link (the actor that owns a broker connection) from one restart to the
+//! next. This file sends the calls and messages that arrive through `LinkHandle`, and handles the replies.
+//! `connecting.rs`, `discovery.rs` and `scan.rs` have further methods.
+//!
+//! A call is signed, entered into the table of `pending.rs`, and published. The caller then gets exactly one
+//! result: from `handle_reply`, from `expire` at the deadline, or from `end` if the actor stops.
 //!
 //! Requests run as futures on the link's own thread. A panic in one of them fails only that request.
-//!
-//! A call is signed, entered into the table of `pending.rs`, and published. Then either `handle_reply` or
-//! `expire` sends its result to the caller. `connecting.rs`, `discovery.rs` and `scan.rs` have further methods
-//! of [`LinkInstance`].
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -37,7 +37,7 @@ use crate::vault::PresentedCertificate;
 
 /// Last subject token of the messages that the link sends to itself, to check that the broker still delivers.
 pub(super) const ECHO: &str = "echo";
-/// Timeout for such a message.
+/// How long an [`ECHO`] message may take to come back.
 const ECHO_WITHIN: Duration = Duration::from_secs(1);
 
 /// Timeout for signing a request.
@@ -63,10 +63,10 @@ pub(super) struct Connected {
     pub(super) server: String,
     /// The caller id that this connection's replies are addressed to.
     pub(super) caller: String,
-    /// What the reply subjects of all clients with this caller id begin with. Brokers grant permissions for
-    /// it.
+    /// The prefix of the reply subjects of all clients with this caller id. Brokers grant permissions for this
+    /// prefix.
     pub(super) caller_prefix: String,
-    /// What the subjects of the replies to this link begin with. It may have one more token.
+    /// The prefix of the reply subjects of this link. It may be one token longer than `caller_prefix`.
     pub(super) reply_prefix: String,
     pub(super) certificate: Option<PresentedCertificate>,
 }
@@ -83,9 +83,9 @@ pub(super) struct LinkInstance {
     pub(super) settings: Arc<LinkSettings>,
     pub(super) parts: LinkParts,
     pub(super) shared: Arc<LinkShared>,
-    /// Number of this instance. A different number in `shared` means that it has been replaced.
+    /// Number of this instance. A different number in `shared` means that this instance has been replaced.
     pub(super) number: u64,
-    /// Random name that separates this instance's inboxes from those of other clients with the same login.
+    /// Random name that separates this instance's inboxes from those of other clients with the same credentials.
     pub(super) inbox_name: String,
     pub(super) connected: RefCell<Option<Connected>>,
     pub(super) reply_digests: RefCell<ReplyDigests>,
@@ -98,7 +98,7 @@ pub(super) struct LinkInstance {
     pub(super) scans: RefCell<Scans>,
     /// When the last message of any kind arrived.
     heard_at: Cell<Instant>,
-    /// True once a message to ourselves has come back. Some logins have no permission to send one.
+    /// True once a message to ourselves has come back. Some clients have no permission to send one.
     can_echo: Cell<bool>,
     echoed: Notify,
     waiting_for_connection: Cell<usize>,
@@ -197,7 +197,8 @@ impl LinkInstance {
                 .map_err(|error| LinkError::Sign { reason: error.to_string() })?
         };
         let mut filter = Filter::for_agent(call.agent);
-        // If several machines have this name, a part of one's host key makes the others ignore the request.
+        // If several machines have this name, a filter on a part of the addressee's host key makes the other
+        // machines ignore the request.
         if let Some(mark) = &call.conflict.addressee().mark {
             filter.fact.push(mark.filter());
         }
@@ -349,7 +350,7 @@ impl LinkInstance {
         }
     }
 
-    /// Runs `log` inside the tracing span of the cycle that sent this request.
+    /// Runs `log` inside the tracing span of the provisioning attempt that sent this request.
     fn in_cycle_span(&self, id: &str, log: impl FnOnce()) {
         let flag = self.pending.borrow().cycle_of(id);
         let span = flag.and_then(|flag| flag.span()).unwrap_or_else(tracing::Span::none);
@@ -379,7 +380,8 @@ impl LinkInstance {
         }
     }
 
-    /// Sends the errors to the callers. A timeout counts as a lost connection if the broker is silent too.
+    /// Sends the errors to the callers. A timeout counts as a lost connection if the broker doesn't deliver
+    /// messages either.
     async fn fail_expired(&self, calls: Vec<(Waiter, LinkError)>) {
         let has_timeout = calls.iter().any(|(_, error)| matches!(error, LinkError::TimedOut { .. }));
         let is_cut_off = if has_timeout { !self.broker_delivers().await } else { false };

@@ -1,10 +1,11 @@
-//! Notices a broker that has lost its peers. It still accepts connections and answers some requests from its
-//! own replicas, but others keep failing.
+//! Detects a broker that is cut off from the rest of its cluster, so that the link (the actor that owns a broker
+//! connection) can move to another broker. An isolated broker still accepts connections and answers some JetStream
+//! requests from its own replicas, while other requests keep failing.
 //!
-//! The results of JetStream requests update a [`JetStreamHealth`]. When they have failed for `LEAVE_AFTER`,
-//! it becomes `Lost`, and the link connects to another broker. Its *companions*, other links of this process,
-//! prefer the same broker and leave it too, because a link that doesn't use JetStream can't notice the
-//! failure by itself.
+//! `bucket.rs` reports the result of each JetStream request, which updates a [`JetStreamHealth`]. When requests
+//! have failed for `LEAVE_AFTER`, the health becomes `Lost`, and `connecting.rs` disconnects. The link's
+//! *companions*, which are other links of this process, prefer the same broker and leave it too, because a link
+//! that doesn't use JetStream can't notice the failure by itself.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -13,14 +14,14 @@ use tokio::time::Instant;
 
 use super::{LinkHandle, LinkShared, LinkState, ServerAddress};
 
-/// A broker is left if requests fail for this long, with no longer gap between them. An election among
-/// brokers takes less.
+/// The link leaves a broker if requests fail for this long, with no longer gap between them. An election among
+/// brokers takes less time.
 const LEAVE_AFTER: Duration = Duration::from_secs(10);
 
 /// How JetStream has responded to the requests of one link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum JetStreamHealth {
-    /// It has never answered, so another broker is unlikely to help.
+    /// JetStream has never answered, so another broker is unlikely to help.
     Unused,
     Works,
     /// Contains the times of the first and the last of a series of failures.
@@ -28,7 +29,7 @@ pub(super) enum JetStreamHealth {
         since: Instant,
         last: Instant,
     },
-    /// The link is to connect to another broker.
+    /// The link has to connect to another broker.
     Lost,
 }
 
@@ -47,8 +48,8 @@ impl JetStreamHealth {
 }
 
 impl LinkShared {
-    /// Notes an answer. It doesn't end a series of failures, because an isolated broker answers some
-    /// requests.
+    /// Notes an answer from JetStream. An answer doesn't end a series of failures, because an isolated broker
+    /// answers some requests.
     pub(super) fn jetstream_answered(&self) {
         if *self.jetstream.borrow() == JetStreamHealth::Unused {
             self.jetstream.send_replace(JetStreamHealth::Works);
@@ -89,8 +90,8 @@ impl LinkShared {
         Some(next)
     }
 
-    /// Notes that the connection to this broker has ended. Returns true if its JetStream was the reason, and
-    /// then makes the companions leave it too.
+    /// Notes that the connection to this broker has ended. Returns true if JetStream failures were the reason, and
+    /// then makes the companions leave that broker too.
     pub(super) fn note_disconnect(&self, broker: &str) -> bool {
         self.target.send_replace(None);
         if *self.jetstream.borrow() != JetStreamHealth::Lost {
@@ -119,8 +120,8 @@ impl LinkShared {
 }
 
 impl LinkHandle {
-    /// Makes these links prefer one broker, and leave it together. Those that don't use JetStream would not
-    /// notice that it has lost its peers.
+    /// Makes these links prefer one broker, and leave it together. A link that doesn't use JetStream would not
+    /// notice that the broker has lost its peers.
     pub fn leave_together(links: &[&Self]) {
         let companions: Vec<_> = links.iter().map(|link| Arc::downgrade(&link.shared)).collect();
         for link in links {

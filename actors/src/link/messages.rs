@@ -1,7 +1,9 @@
-//! Requests to the link, and what it reports: replies, errors, events, state and counters.
+//! The types that callers exchange with the link (the actor that owns a broker connection): calls, replies, errors,
+//! state and counters.
 //!
-//! Its main users are cycles, each of which makes a series of [`AgentCall`]s. In Choria, an agent is a
-//! service on a server, and an action is one of its remote procedures.
+//! The main callers are provisioning attempts, each of which makes a series of [`AgentCall`]s. In Choria, an agent
+//! is a service on a server, and an action is one of its remote procedures. Requests and replies can contain
+//! secrets, so their `Debug` output omits the payload.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,12 +19,12 @@ use zeroize::Zeroizing;
 use super::{Addressee, PublishFault};
 use crate::model::LinkEvent;
 
-/// Tells a cycle about problems with its requests: two different replies to the same request, and replies
-/// that arrived after the request timed out.
+/// Tells a provisioning attempt about problems with its requests: two different replies to the same request, and
+/// replies that arrived after the request timed out.
 ///
-/// The cycle owns it and checks it before each step; the link holds only a `WeakConflictFlag`. It contains
-/// the cycle's tracing span, so that the link can log inside that span, and says for which machine the
-/// requests are.
+/// The attempt owns the flag and checks it before each step; the link holds only a `WeakConflictFlag`. The flag
+/// also contains the attempt's tracing span, so that the link can log inside that span, and says for which machine
+/// the requests are.
 #[derive(Debug, Clone, Default)]
 pub struct ConflictFlag(Arc<ConflictState>);
 
@@ -38,7 +40,7 @@ struct ConflictState {
     others: Option<Mutex<Vec<Vec<u8>>>>,
 }
 
-/// Maximum number of late replies to record per cycle. A cycle makes only a few more requests than that.
+/// Maximum number of late replies to record per attempt. An attempt makes only a few more requests than that.
 const MAX_LATE: usize = 64;
 
 /// The link's weak reference to a flag.
@@ -50,12 +52,12 @@ impl ConflictFlag {
         Self::default()
     }
 
-    /// Creates a flag for the cycle with this tracing span.
+    /// Creates a flag for the attempt with this tracing span.
     pub(crate) fn of_cycle(cycle: Span) -> Self {
         Self(Arc::new(ConflictState { cycle: Some(cycle), ..ConflictState::default() }))
     }
 
-    /// Creates another flag of the same cycle, for requests to one of several machines that share a name.
+    /// Creates another flag of the same attempt, for requests to one of several machines that share a name.
     pub(crate) fn addressed(&self, addressee: Addressee) -> Self {
         Self(Arc::new(ConflictState { cycle: self.span(), addressee, ..ConflictState::default() }))
     }
@@ -94,8 +96,8 @@ impl ConflictFlag {
         self.0.is_raised.load(Ordering::SeqCst)
     }
 
-    /// Records a reply to `action` that arrived after the request timed out. The host has executed the action
-    /// after all, and may thereby have replaced a key that the cycle got from a retry.
+    /// Records a reply to `action` that arrived after the request timed out. The host has executed the action after
+    /// all, and may thereby have replaced a key that the attempt got from a retry.
     pub fn note_late(&self, action: &'static str) {
         let mut late = self.0.late.lock();
         if late.len() < MAX_LATE {
@@ -115,7 +117,7 @@ impl ConflictFlag {
 }
 
 impl WeakConflictFlag {
-    /// Returns `None` if the cycle has ended.
+    /// Returns `None` if the attempt has ended.
     pub fn upgrade(&self) -> Option<ConflictFlag> {
         self.0.upgrade().map(ConflictFlag)
     }
@@ -151,7 +153,7 @@ pub struct AgentReply {
     pub payload: Vec<u8>,
     /// The server token whose key has signed the reply.
     pub token: Option<String>,
-    /// When it was sent, by the host's clock.
+    /// When the reply was sent, by the host's clock.
     pub time: quartermaster_kit::time::WallClock,
     /// Time from sending the request to the reply.
     pub took: Duration,
@@ -240,7 +242,7 @@ pub enum LinkState {
         rounds: u32,
         /// Error of the last attempt; empty before the first one.
         last_error: String,
-        /// True if the broker refused the login in the last attempt.
+        /// True if the broker refused the credentials in the last attempt.
         refused: bool,
     },
     /// Connected, with active subscriptions.
@@ -278,7 +280,7 @@ pub struct LinkSnapshot {
     pub since: Duration,
     /// Successful connections, including the first one.
     pub connects: u64,
-    /// Logins refused by a broker.
+    /// Connection rounds that failed because a broker refused the credentials.
     pub refused_logins: u64,
     /// Requests currently waiting for a reply.
     pub pending: u64,

@@ -1,11 +1,13 @@
-//! The link: the connection to the broker. All requests to Choria servers, their replies and events, and
-//! discoveries use it.
+//! The *link* is the actor that owns one connection to a NATS broker. All of this package's broker traffic goes
+//! through a link: requests to Choria servers and their replies, discovery, lifecycle events, and JetStream
+//! buckets. A process has one link for each connection, such as the provisioning and the fleet connection.
 //!
-//! Other parts hold a [`LinkHandle`], which sends their requests to the actor [`BrokerLink`]. A supervisor
-//! restarts that actor, so what has to outlast it is kept in `LinkShared`.
+//! Other modules hold a [`LinkHandle`], which forwards their requests to the actor [`BrokerLink`]. A handle stays
+//! valid across reconnects and restarts of the actor, because the state that must outlast the actor is in
+//! `LinkShared`.
 //!
-//! `connecting.rs` keeps it up, `instance.rs` sends requests and handles what arrives, `pending.rs` matches
-//! replies to requests.
+//! `connecting.rs` keeps the connection up, `instance.rs` sends requests and handles what arrives, and `pending.rs`
+//! matches replies to requests.
 
 mod addressee;
 mod broker;
@@ -30,7 +32,7 @@ mod signed;
 mod subscriptions;
 mod values;
 mod websocket;
-mod whereto;
+mod broker_probe;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
@@ -63,11 +65,11 @@ pub use settings::{
 pub(crate) use subscriptions::{ClientWatch, ReceivedMessage, watch_with_starts};
 pub use subscriptions::{KvSeen, listen, watch_rebuilding};
 pub(crate) use values::watch_values;
-pub(crate) use whereto::{Destination, OwnConnection, destination};
+pub(crate) use broker_probe::{Destination, OwnConnection, destination};
 
 pub use crate::vault::Login;
 
-/// What `internal` offers of this folder.
+/// The items that the module `internal` re-exports, for example for the simulation's model of a broker.
 pub(crate) mod seams {
     pub use super::broker::{ConnectFault, Headers, PublishFault, RawMessage, Session, SessionFuture};
     pub use super::bucket::{BucketFault, BucketFound, CreateFailure};
@@ -162,10 +164,10 @@ struct LinkShared {
     jetstream: watch::Sender<JetStreamHealth>,
     /// The links that leave a broker together with this one when its JetStream keeps failing.
     companions: OnceLock<Vec<Weak<Self>>>,
-    /// The broker that it is connected or connecting to.
+    /// The broker that this link is connected or connecting to.
     target: watch::Sender<Option<ServerAddress>>,
     condition: watch::Sender<LinkCondition>,
-    /// Each subject that the broker refuses.
+    /// Broadcasts each subject for which the broker reports a permission violation.
     refusals: broadcast::Sender<String>,
     /// See [`LinkHandle::divert_notices`].
     notice_sink: OnceLock<NoticeSink>,
@@ -193,7 +195,7 @@ impl LinkShared {
         *self.instance.borrow() == number
     }
 
-    /// Waits until a newer instance has started.
+    /// Waits until a newer instance of the actor has started.
     async fn replaced(&self, number: u64) {
         let mut instance = self.instance.subscribe();
         // The sender lives as long as `self`, so waiting cannot fail.
@@ -246,7 +248,8 @@ impl LinkHandle {
         self.shared.notice_sink.get_or_init(|| Box::new(sink));
     }
 
-    /// Removes each server from `skews` that answers a call, a discovery or a fleet scan.
+    /// Removes a server from the table of clock skews whenever the server answers a call, a discovery or a fleet
+    /// scan.
     pub(crate) fn report_answers(&self, skews: &Arc<ClockSkews>) {
         self.shared.clock_skews.get_or_init(|| Arc::clone(skews));
     }
@@ -256,7 +259,7 @@ impl LinkHandle {
         &self.slot
     }
 
-    /// Host names of this provisioner and its brokers, for which no server may get a certificate.
+    /// Host names of this instance and its brokers, for which no server may get a certificate.
     pub fn reserved_names(&self) -> ReservedNames {
         self.settings.reserved_names.clone()
     }
@@ -273,7 +276,7 @@ impl LinkHandle {
         BrokerLink { instance: Rc::new(LinkInstance::new(self.clone())), _notice: notice }
     }
 
-    /// Runs `request` on the link's thread. It may take `timeout`, plus a grace period for a reconnect.
+    /// Runs `request` on the link's thread. The request may take `timeout`, plus a grace period for a reconnect.
     async fn ask<T: Send + 'static>(
         &self,
         timeout: Duration,
@@ -368,8 +371,8 @@ impl LinkHandle {
         ClientWatch { sessions: self.shared.session.subscribe() }
     }
 
-    /// Checks whether clients without a login may publish below this subject; false while there is no
-    /// connection. This is how operators are warned that anybody can send commands to an instance.
+    /// Checks whether unauthenticated clients may publish below this subject; false while there is no connection.
+    /// This is how operators are warned that anybody can send commands to an instance.
     pub async fn is_open_to_all(&self, subject: String) -> bool {
         let Some(session) = self.shared.session.borrow().clone() else { return false };
         session.is_open_to_all(subject).await
@@ -398,7 +401,7 @@ impl Actor for BrokerLink {
         // `expire` fails the requests whose deadline has passed.
         ctx.spawn(Rc::clone(&self.instance).expire().into_actor(self));
 
-        // This only ends when a newer instance of the actor has taken over.
+        // `stay_connected` only ends when a newer instance of the actor has taken over.
         let connecting = Rc::clone(&self.instance).stay_connected().into_actor(self);
         ctx.spawn(connecting.map(|(), _, ctx| ctx.stop()));
     }

@@ -1,10 +1,10 @@
-//! The real broker connection, based on async-nats.
+//! The production implementation of the [`Broker`] and [`Session`] traits, based on async-nats. The link (the actor
+//! that owns a broker connection) calls [`NatsBroker`] for each connection attempt.
 //!
-//! async-nats can reconnect by itself, but only with the TLS configuration and the server pool of the first
-//! connect. We therefore create a new client for each connection, and the client must end with its
-//! connection. async-nats has no option for that, so the reconnect callback does it: the pool contains a
-//! second address on which nothing can listen, and the callback selects it for every connect except the
-//! first. Together with `max_reconnects(1)`, this ends the client without sending a packet.
+//! A client must end with its first connection, because async-nats would reconnect with the TLS configuration and
+//! the server pool of the first connect. async-nats has no option for that, so the reconnect callback does it: the
+//! pool contains a second address on which nothing can listen, and the callback selects that address for every
+//! connect except the first. Together with `max_reconnects(1)`, this ends the client without sending a packet.
 
 use std::error::Error;
 use std::io;
@@ -117,7 +117,7 @@ async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
     }))
 }
 
-/// Options that ask `credentials` for the login once the broker has sent its nonce.
+/// Options that get the password, token or signature from `credentials` once the broker has sent its nonce.
 fn login_options(credentials: Arc<dyn BrokerCredentials>) -> ConnectOptions {
     ConnectOptions::with_auth_callback(move |nonce| {
         let credentials = Arc::clone(&credentials);
@@ -154,12 +154,12 @@ fn forward_event(event: &Event, notices: &mpsc::Sender<String>, refusals: &mpsc:
         Event::ServerError(ServerError::Other(error)) => Refusal::parse(error),
         _ => None,
     };
-    // Many logins may not send to themselves, and the link works without that.
+    // Many clients may not send to themselves, and the link works without that.
     let is_echo = |subject: &str| subject.rsplit('.').next() == Some(ECHO);
     let is_expected = matches!(&refusal, Some(Refusal::Publication(subject)) if is_echo(subject));
 
     if let Some(refusal) = refusal {
-        // If the channel is full, it has enough to report.
+        // A full channel already holds enough refusals to report.
         let _ = refusals.try_send(refusal);
     }
 
@@ -205,7 +205,7 @@ fn tls_error(error: &async_nats::ConnectError) -> Option<&rustls::Error> {
     })
 }
 
-/// Explains the TLS errors that have a known cause. A `TlsDefect` says itself what to do, while `Tls` later
+/// Explains the TLS errors that have a known cause. The text of a `TlsDefect` contains the fix, while `Tls` later
 /// gets a hint at our TLS settings.
 fn tls_fault(error: &rustls::Error) -> Option<ConnectFault> {
     match error {
@@ -299,10 +299,10 @@ fn publish_fault(error: impl Error) -> PublishFault {
 }
 
 impl NatsSession {
-    /// Publishes below `subject` from a second connection without a login, and returns the message if it
-    /// arrives on this one. Waits forever if the broker drops it.
+    /// Publishes below `subject` from a second, unauthenticated connection, and returns the message if it arrives
+    /// on this connection. Waits forever if the broker drops it.
     async fn receive_from_anonymous(&self, subject: String) -> Option<async_nats::Message> {
-        // A broker that requires a login announces it on connect.
+        // A broker that requires authentication announces that on connect.
         if self.client.server_info().auth_required {
             return None;
         }
@@ -364,7 +364,7 @@ impl Session for NatsSession {
         self.client.publish_with_headers(to, map, payload).map_err(publish_fault).boxed()
     }
 
-    /// Tests whether anybody could send us commands without a login, so that operators can be warned.
+    /// Tests whether anybody could send us commands without credentials, so that operators can be warned.
     fn is_open_to_all(&self, subject: String) -> BoxFuture<'_, bool> {
         Box::pin(async move {
             let received =

@@ -1,13 +1,14 @@
-//! The table of open requests. Decides what an arriving reply means. The current time is a parameter.
+//! The table of open requests, with which `instance.rs` matches replies to calls. It does no I/O, and the current
+//! time is a parameter.
 //!
-//! A reply is accepted if its hash is valid and its request id, sender and agent match the request. An
-//! invalid reply never ends a call, so an attacker cannot make a call fail by sending garbage before the host
-//! replies. It only shortens the deadline, so that a call to a broken host ends early.
+//! A reply is accepted if its hash is valid and its request id, sender and agent match the request. An invalid
+//! reply never ends a call, so an attacker cannot make a call fail by sending garbage before the host replies. An
+//! invalid reply only shortens the deadline, so that a call to a broken host ends early.
 //!
-//! Answered requests are remembered for a while: a second reply with a different payload means a clone or a
-//! forgery, and sets the cycle's [`ConflictFlag`]. A reply that arrives after its request timed out is
-//! recorded in the same flag. The host may have executed that request after later ones, because a suspended
-//! broker can deliver queued messages when it resumes.
+//! Answered requests are remembered for a while: a second reply with a different payload means a cloned machine or
+//! a forgery, and sets the [`ConflictFlag`] of the provisioning attempt that sent the request. A reply that arrives
+//! after its request timed out is recorded in the same flag. The host may have executed that request after later
+//! ones, because a suspended broker can deliver queued messages when it resumes.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -24,7 +25,7 @@ pub(crate) const MAX_EXAMINED: u8 = 16;
 
 /// Number of ended requests to check for removal whenever a request is answered.
 const SWEEP_ON_ANSWER: usize = 4;
-/// The same for each call of [`PendingRequests::expire`].
+/// Number of ended requests to check for removal in each call of [`PendingRequests::expire`].
 const SWEEP_ON_EXPIRY: usize = 256;
 
 /// An open request and the caller that waits for it.
@@ -52,7 +53,7 @@ pub enum ReplyVerdict<T> {
     },
     /// A copy of the accepted reply, or an expected one from another machine with the name.
     Repeated,
-    /// Differs from the accepted reply. The cycle's flag is set.
+    /// Differs from the accepted reply. The attempt's flag is set.
     Conflict { identity: Identity, agent: &'static str, action: &'static str },
     /// Ignored because too many replies to this request have arrived.
     Excess,
@@ -70,7 +71,7 @@ struct CallDeadline {
 
 struct WaitingCall<T> {
     expected: Expected<T>,
-    /// Its key in `deadlines`.
+    /// The key of this call in `deadlines`.
     deadline: CallDeadline,
     sent: Instant,
     /// Number of replies that were decoded.
@@ -89,7 +90,7 @@ struct EndedCall {
     conflict: WeakConflictFlag,
     /// SHA-256 of the accepted payload; `None` if the request timed out.
     digest: Option<Vec<u8>>,
-    /// When it is forgotten.
+    /// When the request is removed from the table.
     until: Instant,
     examined: u8,
 }
@@ -172,7 +173,7 @@ impl<T> PendingRequests<T> {
         }
     }
 
-    /// The flag of the cycle that sent this request; `None` if the cycle has ended.
+    /// The flag of the attempt that sent this request; `None` if the attempt has ended.
     pub(crate) fn cycle_of(&self, id: &str) -> Option<ConflictFlag> {
         match self.waiting.get(id) {
             Some(waiting) => Some(waiting.expected.conflict.clone()),
@@ -317,7 +318,7 @@ impl<T> PendingRequests<T> {
 }
 
 impl EndedCall {
-    /// The flag of its cycle; `None` if further replies no longer matter.
+    /// The flag of the provisioning attempt that sent the request; `None` if further replies no longer matter.
     fn flag(&self, now: Instant) -> Option<ConflictFlag> {
         if now < self.until { self.conflict.upgrade() } else { None }
     }

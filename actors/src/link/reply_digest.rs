@@ -1,8 +1,11 @@
-//! Finds out which reply subjects a broker allows.
+//! Remembers which reply subjects each broker allows. `connecting.rs` consults [`ReplyDigests`] before every
+//! connect.
 //!
-//! Choria lets a login subscribe below a digest of its caller ID. Older brokers only know MD5, those in FIPS
-//! mode only SHA-256, and none announces which. So the link tries one, and connects again with the other if
-//! that is refused: the client library fixes the prefix of its inboxes when it connects.
+//! Choria lets a client subscribe below a digest of its caller ID. Older brokers only know MD5, those in FIPS mode
+//! only SHA-256, and none announces which. The link therefore tries one digest, and reconnects with the other if
+//! the subscription is denied. A reconnect is needed because the client library fixes the prefix of its inboxes
+//! when it connects. The digest is switched only once per broker until a connection is lost, so a broker that
+//! denies both causes no loop.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,8 @@
-//! Reads resolv.conf as Go programs do. Libraries refuse files that the system accepts, such as one without a
-//! name server or with an unusual search domain, so lines and options that mean nothing here are skipped.
+//! Parses `/etc/resolv.conf` for `resolver.rs`, with the same rules as Go's standard library. Choria is written in
+//! Go, and Quartermaster should find the same brokers as Choria does.
 //!
-//! Choria is written in Go, and `resolver.rs` should find the same brokers as it does.
+//! Parsing never fails: unknown lines and options are skipped. DNS libraries reject files that the system accepts,
+//! such as a file without a name server or with an unusual search domain.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -21,9 +22,9 @@ pub(super) struct ResolvConf {
     search: Vec<String>,
     /// A name with fewer dots is tried in the search domains first.
     ndots: u16,
-    /// For one question to one server.
+    /// Timeout of one query to one name server.
     pub timeout: Duration,
-    /// How often each server is asked.
+    /// How often each name server is queried.
     pub attempts: u16,
     pub uses_tcp: bool,
 }

@@ -1,8 +1,8 @@
-//! Looks up SRV and PTR records as Go programs do: each name of the search list, at one name server after the
-//! other.
+//! The DNS resolver for SRV records, which name the brokers, and for PTR records, which give the name of an
+//! address. The link (the actor that owns a broker connection) uses [`SystemResolver`] to find its brokers.
 //!
-//! SRV records name the brokers, and a PTR record gives the name of an address. Addresses themselves are
-//! looked up by the C library instead.
+//! Lookups follow the same order as in Go programs such as Choria: each name of the search list, at one name server
+//! after the other. Nothing is cached. Host names are resolved to addresses by the C library instead.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -52,8 +52,8 @@ impl SystemResolver {
         })
     }
 
-    /// The records of the first name of the search list that has some. Fails if there are none and a question
-    /// had no answer.
+    /// The records of the first name of the search list that has some. Fails if there are none and a query got no
+    /// response.
     async fn records(&self, name: &str, kind: RecordType) -> Result<Vec<RData>, String> {
         let conf = self.fixed.clone().unwrap_or_else(ResolvConf::of_system);
 

@@ -1,8 +1,9 @@
-//! The broadcast of a fleet scan, which finds all running servers of a collective.
+//! The broadcast of a fleet scan, which finds all running servers of a collective. The module `rollout` starts
+//! scans through [`LinkHandle::scan`].
 //!
-//! Unlike a discovery, which the next one makes up for, a scan is used to conclude that a server is missing.
-//! So it continues for as long as replies arrive, and the link keeps track of every way in which it can lose
-//! one. The latest scan is complete unless [`LinkHandle::scan_loss`] says why it is not.
+//! A server that a discovery misses is found by the next one, but a scan is used to conclude that a server is
+//! absent. A scan therefore continues for as long as replies arrive, and the link keeps track of every way in which
+//! a reply can be lost. The latest scan is complete unless [`LinkHandle::scan_loss`] says why it is not.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::rc::Rc;
@@ -82,7 +83,7 @@ struct RunningScan {
     loss: Option<ScanLoss>,
 }
 
-/// What is needed to notice a loss afterwards.
+/// What is kept of the latest scan, to notice late replies or a dead connection afterwards.
 struct EndedScan {
     id: String,
     ended: Instant,
@@ -161,7 +162,7 @@ impl LinkHandle {
         self.ask(timeout, move |link| Box::pin(link.scan(Box::new(sink)))).await
     }
 
-    /// Why the latest scan is incomplete. That may only become known after it has ended.
+    /// Why the latest scan is incomplete. The reason may only become known after the scan has ended.
     pub(crate) fn scan_loss(&self) -> Option<ScanLoss> {
         self.shared.scan_loss.lock().clone()
     }
@@ -230,8 +231,8 @@ impl LinkInstance {
         let Some(scan) = scans.latest.as_mut().filter(|scan| scan.id == id) else { return false };
         self.count(|counters| counters.late += 1);
 
-        // No scan would wait for an even slower server, so it counts as silent. Otherwise a single one could
-        // make every scan incomplete.
+        // No scan would wait for an even slower server, so that server counts as not responding. Otherwise a single
+        // slow server could make every scan incomplete.
         let pause = scan.last_reply.elapsed();
         if pause < MAX_QUIET {
             scan.last_reply = Instant::now();

@@ -1,7 +1,8 @@
-//! Finds the brokers to connect to before each connection round: in a list of addresses or in SRV records.
+//! Parses broker addresses, and finds the brokers to try in a list of addresses or in SRV records. `connecting.rs`
+//! calls [`candidates`] before each round of connection attempts.
 //!
-//! As in NATS, a *server* here is a broker. The link notes the names that it finds in [`ReservedNames`], so
-//! that no provisioned machine gets a certificate with which it could pose as a broker.
+//! As in NATS, the *server* in these type names is a broker. The link adds the names that it finds to
+//! [`ReservedNames`], so that no provisioned machine gets a certificate with which it could pose as a broker.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -116,8 +117,8 @@ impl ServerAddress {
         if self.is_websocket() { Self { scheme: Scheme::Wss, ..self } } else { self }
     }
 
-    /// Parses an address that this broker advertises. It has no scheme, and a WebSocket client is told the
-    /// WebSocket ports.
+    /// Parses an address that this broker advertises. Such an address has no scheme, and brokers advertise their
+    /// WebSocket ports to WebSocket clients.
     pub(super) fn advertised(&self, text: &str) -> Option<Self> {
         let scheme = if self.is_websocket() { self.scheme } else { Scheme::Nats };
         Some(Self { scheme, ..Self::parse(text).ok()? })
@@ -155,7 +156,7 @@ impl fmt::Display for ServerAddress {
 #[derive(Debug, Clone, Default)]
 pub struct ReservedNames {
     reserved: Arc<Mutex<BTreeSet<String>>>,
-    /// The exceptions that the site has chosen.
+    /// The exceptions that the operator has configured.
     allowed: Arc<[String]>,
 }
 
@@ -163,7 +164,7 @@ fn normalize(name: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
-/// Compares two normalized names. If only one of them has a domain, that is ignored.
+/// Compares two normalized names. If only one of them has a domain, the domain is ignored.
 fn is_same_host(left: &str, right: &str) -> bool {
     match (left.split_once('.'), right.split_once('.')) {
         (None, Some((host, _))) => host == left,
@@ -216,7 +217,7 @@ pub struct SrvError {
     pub reason: String,
 }
 
-/// Looks up SRV records, and where their names lead. Tests use a fake.
+/// Looks up SRV records and addresses, and reads the greetings of brokers. Tests use a fake.
 pub trait SrvResolver: Send + Sync + 'static {
     /// Returns all records of `name`, in any order; empty if there are none.
     fn srv(&self, name: String) -> BoxFuture<'static, Result<Vec<SrvTarget>, SrvError>>;
@@ -226,14 +227,14 @@ pub trait SrvResolver: Send + Sync + 'static {
         Box::pin(std::future::ready(None))
     }
 
-    /// The addresses of a host and port; empty if the look-up fails.
+    /// The addresses of a host and port; empty if the lookup fails.
     fn addresses(&self, name: (String, u16)) -> BoxFuture<'static, Vec<SocketAddr>> {
         Box::pin(async { tokio::net::lookup_host(name).await.map(Iterator::collect).unwrap_or_default() })
     }
 
     /// The first line that a server at this address sends to whoever connects.
     fn greeting(&self, address: SocketAddr) -> BoxFuture<'static, Option<String>> {
-        Box::pin(super::whereto::first_line(address))
+        Box::pin(super::broker_probe::first_line(address))
     }
 }
 

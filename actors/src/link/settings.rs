@@ -1,5 +1,9 @@
-//! The settings of a link, which is one connection to the broker: where it connects, what it subscribes to,
-//! and its timeouts. They don't change while it runs and contain no secrets.
+//! The settings of a link (the actor that owns one broker connection): where it connects, what it subscribes to,
+//! and its timeouts. The daemon and the commands build a [`LinkSettings`] for each connection and pass it to
+//! `LinkHandle::new`.
+//!
+//! The settings don't change while the link runs, and they contain no secrets. Credentials are loaded separately
+//! for each connect.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,8 +52,8 @@ pub enum Inbox {
     Calls,
     /// The usual `_INBOX.…` prefix of NATS clients. There is no subscription for remote calls.
     Plain,
-    /// Like `Calls`, but the reply subjects have one more token, so links with one login don't hear each
-    /// other.
+    /// Like `Calls`, but the reply subjects have one more token, so links with the same caller ID don't receive
+    /// each other's replies.
     OwnCalls,
 }
 
@@ -70,7 +74,7 @@ pub struct ConnectFailure {
     pub what: String,
     /// `None` if the error itself names the file or says what to do.
     pub hint: Option<Hint>,
-    /// No broker has answered. Otherwise the login or TLS has failed.
+    /// No broker has answered. If false, authentication or TLS has failed.
     pub is_unreachable: bool,
 }
 
@@ -83,7 +87,7 @@ pub struct ConnectHints {
     pub tls: Hint,
     /// For a broker without TLS.
     pub no_tls: Hint,
-    /// For a refused login.
+    /// For refused credentials.
     pub login: Hint,
 }
 

@@ -1,8 +1,9 @@
-//! Lets equal requests to different servers share one signature.
+//! Lets identical requests to different servers share one signature. `instance.rs` encodes every request through
+//! [`SharedRequests`].
 //!
-//! Protocol 1 signs with RSA, which costs more than the rest of a call. The signed body doesn't name its
-//! recipient, and Choria's own clients send one body to many servers. The reply subject is not signed, so
-//! each call still has a random one: knowing the ID of a request doesn't enable a server to answer for
+//! Choria's protocol 1 signs with RSA, which costs more CPU time than the rest of a call. The signed body doesn't
+//! name its recipient, and Choria's own clients also send one body to many servers. The reply subject is not
+//! signed, so each call still has a random one: knowing the ID of a request doesn't enable a server to answer for
 //! another.
 
 use std::collections::{HashMap, HashSet};
@@ -18,8 +19,8 @@ use super::AgentCall;
 
 /// The actions whose input is usually the same for all servers.
 const COMMON_ACTIONS: [&str; 4] = ["jwt", "inventory", "restart", "ping"];
-/// In the last token of a reply subject, it separates the call's own part from a shared ID. No ID contains
-/// it.
+/// Separates the call's random part from the shared ID in the last token of a reply subject. No ID contains this
+/// character.
 const SEPARATOR: char = '_';
 
 /// A request that is ready for its signature.
@@ -54,8 +55,8 @@ impl SharedRequest {
 pub(super) struct SharedRequests(HashMap<&'static str, SharedRequest>);
 
 impl SharedRequests {
-    /// Encodes the request of a call or a broadcast. It gets the ID of the latest one if nothing else
-    /// differs.
+    /// Encodes the request of a call or a broadcast. The request reuses the ID of the latest request for the same
+    /// action if nothing else differs.
     pub(super) fn encode(
         &mut self,
         generation: Generation,

@@ -1,8 +1,9 @@
-//! A watch on a small bucket that needs a single permission: to create a consumer.
+//! A watch on a small JetStream bucket that needs only one permission: to create a consumer. `claim/keeper.rs` uses
+//! it to follow the claims of all instances. The watch never skips an update silently: a gap is reported as an
+//! error, and the latest values then arrive again.
 //!
-//! The client library's watch also publishes replies for flow control and deletes consumers, and stalls
-//! without an error if the broker refuses that. Large buckets need flow control, so they use
-//! [`super::watch_rebuilding`].
+//! The client library's watch also publishes replies for flow control and deletes consumers, and stalls without an
+//! error if the broker denies that. Large buckets need flow control, so they use [`super::watch_rebuilding`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -41,7 +42,7 @@ pub(crate) fn watch_values(clients: ClientWatch, bucket: &str) -> Items<BucketVa
 pub struct ValueWatch {
     pub bucket: String,
     /// A consumer with a name is requested on `CONSUMER.CREATE.<stream>.>`, and one without on
-    /// `CONSUMER.CREATE.<stream>`. A login may be allowed only one of them.
+    /// `CONSUMER.CREATE.<stream>`. Our credentials may allow only one of these subjects.
     names_consumer: AtomicBool,
 }
 
@@ -70,8 +71,8 @@ impl ValueWatch {
             ..push::Config::default()
         };
 
-        // A broker doesn't answer a request that it refuses. Asking for the stream first tells that from an
-        // outage.
+        // A broker doesn't answer a request that it refuses. Fetching the stream first distinguishes a refusal from
+        // an outage.
         let stream = jetstream::new(client).get_stream(format!("KV_{}", self.bucket)).await?;
         let created = stream.create_consumer(config).await;
         let may_be_refused = created.as_ref().is_err_and(|error| error.kind() == ConsumerErrorKind::TimedOut);

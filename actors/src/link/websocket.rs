@@ -1,7 +1,8 @@
-//! Reads the greeting of a broker's WebSocket port, for the preflight check in `whereto.rs`.
+//! Reads the greeting (the NATS `INFO` line) of a broker's WebSocket port, for the preflight check in
+//! `broker_probe.rs`.
 //!
-//! Unlike a NATS port, a WebSocket port only greets after the TLS and HTTP handshakes. The greeting only
-//! identifies the broker and no credentials are sent, so its certificate is not verified.
+//! Unlike a NATS port, a WebSocket port only sends its greeting after the TLS and HTTP handshakes. The greeting
+//! only identifies the broker and no credentials are sent, so the broker's certificate is not verified.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,7 +1,9 @@
-//! Separates a server's facts from its snapshot, so that instances need not keep them in memory.
+//! Separates a server's facts from its snapshot (the encrypted copy of what it reported and was sent), so that
+//! instances need not keep the facts of a whole fleet in memory. `SnapshotKeys` calls this module when it encrypts
+//! and decrypts a snapshot.
 //!
-//! The facts are encrypted with a random key that only their snapshot contains. They therefore open with that
-//! snapshot and no other, and need no new encryption when the key of the snapshots changes.
+//! The facts are encrypted with a random key that only their snapshot contains. They can therefore be decrypted
+//! with that snapshot and no other, and need no new encryption when the key of the snapshots changes.
 
 use std::io::Read as _;
 use std::sync::Arc;
@@ -29,7 +31,7 @@ impl ServerSnapshot {
         self.decrypt_facts(facts).is_some()
     }
 
-    /// Whether its facts are stored separately, and have not been added.
+    /// Whether the facts are stored separately, and have not been added to this snapshot.
     pub(crate) const fn has_separate_facts(&self) -> bool {
         self.facts_key.is_some()
     }
@@ -67,14 +69,14 @@ impl ServerSnapshot {
     }
 }
 
-/// Seals the snapshot without its facts, and attaches them. Both together have to fit into one record, which
-/// contains them during a renewal.
+/// Encrypts the snapshot and its facts separately, and attaches the facts to the result. Both must fit into the
+/// server's record together, because the record contains the facts during a renewal.
 pub(super) fn seal_apart(
     key: &Seal,
     host: &Identity,
     snapshot: &mut ServerSnapshot,
 ) -> Option<SealedSnapshot> {
-    // The facts that it refers to are stored already.
+    // The facts that the snapshot refers to are stored already.
     if snapshot.has_separate_facts() {
         return seal_whole(key, host, snapshot);
     }

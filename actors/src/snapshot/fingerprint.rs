@@ -1,12 +1,14 @@
-//! Fingerprints: short names for keys, which instances and commands compare and show.
+//! Computes fingerprints: short identifiers for provisioning tokens, signing keys and CAs. Instances report them,
+//! and key rotation and `diff` compare them to find out who still has an old key.
 //!
-//! They are stored with what each server was sent, so the way in which they are computed must not change.
+//! Fingerprints are stored in the summary of what each server was sent, so the way in which they are computed must
+//! not change.
 
 use quartermaster_proto::choria::certificate::{self, CERTIFICATE};
 
 use super::short_digest;
 
-/// A shorter token might be guessed from its fingerprint. In bytes.
+/// Minimum length of a token that gets a fingerprint, in bytes. A shorter token might be guessed from it.
 const MIN_TOKEN: usize = 32;
 
 /// The fingerprint of a provisioning token, or `short` if it could reveal the token.

@@ -1,11 +1,13 @@
-//! Keeps snapshots in the journal: all those of a single instance, and in a cluster those of the servers that
-//! this instance has configured.
+//! Stores snapshots (encrypted copies of what servers reported and were sent) in the journal, the instance's local
+//! database. The module `rollout` stores all snapshots there on a single instance, and in a cluster those of the
+//! servers that this instance has configured.
 //!
-//! A server's facts are stored once. While the journal has a snapshot and its facts, its details have none, and
-//! are completed when they are read. The facts are copied into the details before the snapshot is deleted.
+//! A server's facts are stored only once. While the journal has a snapshot and its facts, the server's *details*
+//! (the redacted view for operators) have no facts, and are completed when they are read. The facts are copied into
+//! the details before the snapshot is deleted.
 //!
-//! A cluster's snapshots are sealed with a site key. The journal keeps that key, encrypted with its own, so
-//! that it can be read without the site's configuration.
+//! A cluster's snapshots are encrypted with a deployment key (`keys.rs`). The journal keeps a copy of that key,
+//! encrypted with the journal's own key, so that the journal can be read without the deployment's configuration.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -30,7 +32,7 @@ fn parse_site_keys(text: Option<&str>) -> Vec<String> {
     text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }
 
-/// The first result of `open`, with the site keys and then the journal's `own`.
+/// The first result of `open`, with the deployment keys and then with `own`, the journal's key.
 fn try_keys<T>(own: &Seal, site_keys: &[String], open: impl Fn(&Seal) -> Option<T>) -> Option<T> {
     let with_site_key = |text: &String| {
         let encrypted = STANDARD_NO_PAD.decode(text).ok()?;
@@ -40,7 +42,7 @@ fn try_keys<T>(own: &Seal, site_keys: &[String], open: impl Fn(&Seal) -> Option<
     site_keys.iter().find_map(with_site_key).or_else(|| open(own))
 }
 
-/// Converts a snapshot in the journal of an earlier release. It keeps its key.
+/// Converts a snapshot in the journal of an earlier release. The snapshot keeps its encryption key.
 fn split_stored(
     own: &Seal,
     site_keys: Option<&str>,
@@ -54,8 +56,9 @@ fn split_stored(
 }
 
 impl JournalHandle {
-    /// Locks the state folder and reads its journal, after converting it if an earlier release wrote it. A
-    /// damaged journal is renamed and logged. An unusable folder, a journal of a newer version and a failed
+    /// Locks the state directory and reads its journal, after converting it if an earlier release wrote it.
+    ///
+    /// A damaged journal is renamed and logged. An unusable directory, a journal of a newer version and a failed
     /// conversion are errors.
     pub fn open(
         path: &Path,
@@ -69,7 +72,8 @@ impl JournalHandle {
         self.details_from_snapshot(host).or_else(|| self.stored_details(host))
     }
 
-    /// `None` if the details have facts of their own, or are newer than the snapshot.
+    /// The details with the facts from the snapshot. `None` if the details have facts of their own, or are newer
+    /// than the snapshot.
     fn details_from_snapshot(&self, host: &Identity) -> Option<ServerDetails> {
         let sealed = self.snapshot(host)?;
         let stored = self.stored_details(host).filter(|stored| stored.facts.is_empty())?;
@@ -91,7 +95,8 @@ impl JournalHandle {
         Some(details.with_facts(&snapshot.input.inventory))
     }
 
-    /// Makes sure that [`Self::details`] could read facts from this snapshot. Returns false if it could not.
+    /// Stores the snapshot's key if necessary, so that [`Self::details`] can read its facts. Returns false if that
+    /// key is not available.
     pub(crate) fn learn_key(&self, host: &Identity, snapshot: &SealedSnapshot, keys: &SnapshotKeys) -> bool {
         let Some(own) = self.seal() else { return false };
         let is_known = self.try_keys(|key| snapshot.has_key(key, host).then_some(())).is_some();
@@ -119,7 +124,7 @@ impl JournalHandle {
         parse_site_keys(self.text(SITE_KEYS).as_deref())
     }
 
-    /// It shares the journal's memory, and has no facts attached.
+    /// The server's stored snapshot, which shares the journal's memory and has no facts attached.
     pub(crate) fn snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
         let key = format!("{SNAPSHOT}{host}");
         match self.binary(&key) {
@@ -137,7 +142,7 @@ impl JournalHandle {
         self.keys(SNAPSHOT).iter().filter_map(|name| Identity::parse(name).ok()).collect()
     }
 
-    /// Shares the snapshot's memory. The same snapshot is not written again.
+    /// Stores a snapshot and shares its memory. The same snapshot is not written again.
     pub(crate) fn put_snapshot(&self, host: &Identity, snapshot: &SealedSnapshot) {
         let key = format!("{SNAPSHOT}{host}");
         match snapshot.bytes() {
@@ -146,7 +151,8 @@ impl JournalHandle {
         }
     }
 
-    /// Like [`Self::put_snapshot`], for one of a cluster. If none of `keys` opens it, the facts stay as they were.
+    /// Like [`Self::put_snapshot`], for a snapshot from a cluster's bucket. If none of `keys` decrypts it, the old
+    /// snapshot is deleted and the details keep the old facts.
     pub(crate) fn put_shared_snapshot(
         &self,
         host: &Identity,
@@ -165,7 +171,7 @@ impl JournalHandle {
         }
     }
 
-    /// Also deletes its facts.
+    /// Deletes the server's snapshot and its encrypted facts, after copying the redacted facts into the details.
     pub(crate) fn delete_snapshot(&self, host: &Identity) {
         if let Some(details) = self.details_from_snapshot(host) {
             self.save_details(host, details);

@@ -1,9 +1,10 @@
-//! Compresses and encrypts snapshots. They have a server's facts and provisioning.jwt, and so may be secret.
-//! A sealed snapshot only opens under the name of its server.
+//! Compresses and encrypts (*seals*) snapshots, the copies of what servers reported and were sent. A snapshot
+//! contains a server's facts and provisioning.jwt, which may be secret. Everything that stores, sends or reads a
+//! snapshot uses [`SnapshotKeys`]. A sealed snapshot can only be decrypted under the name of its server.
 //!
-//! There are two kinds of keys. *Site keys* are derived from secrets of the configuration, so other instances
-//! and commands have them too. The instance's *own key* is that of its journal. Opening tries all of them, so
-//! that a secret can be replaced.
+//! There are two kinds of keys. *Deployment keys* are derived from secrets in the configuration, so other instances
+//! and commands have them too. The instance's *own key* is the key of its journal (its local database). Decryption
+//! tries all keys, so that a secret can be rotated.
 
 use std::io::Read as _;
 use std::num::NonZeroU32;
@@ -36,12 +37,13 @@ pub(super) const MAX_OPEN: usize = 1 << 20;
 /// encrypted with it.
 const PBKDF2_ROUNDS: NonZeroU32 = NonZeroU32::MIN.saturating_add(99_999);
 
-/// An encrypted snapshot, which is serialized in Base64. It only opens under the name of its server.
+/// An encrypted snapshot, which is serialized in Base64. It can only be decrypted under the name of its server.
 #[derive(Clone, Deserialize)]
 #[serde(from = "String")]
 pub struct SealedSnapshot {
     content: SealedContent,
-    /// Its separate facts, on their way to or from their store. They are neither serialized nor compared.
+    /// The separately encrypted facts, while they are being stored or loaded. They are neither serialized nor
+    /// compared.
     facts: Option<SealedFacts>,
 }
 
@@ -49,7 +51,7 @@ pub struct SealedSnapshot {
 enum SealedContent {
     /// The journal shares this memory.
     Encrypted(Arc<[u8]>),
-    /// A text that is no Base64. It is stored again as it is.
+    /// Text that is not valid Base64, which is stored again unchanged.
     Damaged(Arc<str>),
 }
 
@@ -70,7 +72,7 @@ impl SealedSnapshot {
         }
     }
 
-    /// Whether one record has room for both.
+    /// Whether one server record has room for both snapshots.
     pub(crate) fn fits_beside(&self, other: &Self) -> bool {
         self.size() + other.size() <= MAX_SEALED
     }
@@ -79,7 +81,7 @@ impl SealedSnapshot {
         Self { content: SealedContent::Encrypted(bytes), facts: None }
     }
 
-    /// Attaches facts, unless it has some.
+    /// Attaches facts, unless some are attached already.
     pub(crate) fn with_facts(self, facts: Option<SealedFacts>) -> Self {
         Self { content: self.content, facts: self.facts.or(facts) }
     }
@@ -88,7 +90,7 @@ impl SealedSnapshot {
         self.facts.take()
     }
 
-    /// `None` if it is damaged.
+    /// The encrypted bytes; `None` if the snapshot is damaged.
     pub(super) const fn bytes(&self) -> Option<&Arc<[u8]>> {
         match &self.content {
             SealedContent::Encrypted(bytes) => Some(bytes),
@@ -142,8 +144,7 @@ impl std::fmt::Debug for SealedSnapshot {
     }
 }
 
-/// A key that follows from a secret of the configuration. Deriving it is slow, so that waits for its first
-/// use.
+/// A key that is derived from a secret in the configuration. Derivation is slow, so it happens on first use.
 struct SiteKey {
     secret: SecretString,
     derived: OnceLock<Option<DerivedKey>>,
@@ -178,12 +179,12 @@ impl SiteKey {
 }
 
 pub struct SnapshotKeys {
-    /// The preferred one comes first.
+    /// The deployment keys, with the preferred one first.
     site: Vec<SiteKey>,
-    /// That of the journal, or one for the life of this process.
+    /// The journal's key, or else a random key for the life of this process.
     own: Option<Seal>,
-    /// Whether other instances read our records of servers. If not, they are sealed with our own key, which
-    /// still works after the site's passwords have changed.
+    /// Whether other instances read our records of servers. If not, they are sealed with our own key, which still
+    /// works after the deployment's passwords have changed.
     is_shared: bool,
 }
 
@@ -195,7 +196,7 @@ impl SnapshotKeys {
         Self { site, own, is_shared }
     }
 
-    /// The key for what others have to read.
+    /// The key for data that other instances or commands have to read.
     fn common(&self) -> Option<&Seal> {
         self.site.first().and_then(SiteKey::seal).or(self.own.as_ref())
     }
@@ -219,7 +220,8 @@ impl SnapshotKeys {
         seal_apart(self.for_records()?, host, snapshot)
     }
 
-    /// Converts the result of [`Self::seal`] to that of [`Self::seal_apart`]. `None` if it contains no facts.
+    /// Converts the result of [`Self::seal`] to that of [`Self::seal_apart`]. `None` if the snapshot contains no
+    /// facts.
     pub(crate) fn split(&self, host: &Identity, whole: &SealedSnapshot) -> Option<SealedSnapshot> {
         split(self.for_records()?, host, self.open(host, whole)?)
     }
@@ -231,33 +233,33 @@ impl SnapshotKeys {
         self.seal(host, &mut snapshot).filter(|_| snapshot.has_facts())
     }
 
-    /// `None` if it has no reply, or can't be opened.
+    /// Seals the snapshot again without its rollback configuration. `None` if it has none, or can't be decrypted.
     pub(crate) fn without_reply(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
         let mut snapshot = self.open(host, sealed)?;
         snapshot.reply.take()?;
         self.seal(host, &mut snapshot)
     }
 
-    /// `None` if it was encrypted with none of these keys.
+    /// Decrypts a snapshot. `None` if it was encrypted with none of these keys.
     pub fn open(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<ServerSnapshot> {
         sealed.decode(&self.decrypt(host, sealed)?)
     }
 
-    /// Encrypts the snapshot again for a command, which has the site's configuration but not our own key.
-    /// No command needs the reply, which may have secrets.
+    /// Encrypts the snapshot again for a command, which has the deployment's configuration but not our own key. No
+    /// command needs the rollback configuration, which may have secrets.
     pub(crate) fn for_command(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
         let mut snapshot = self.open(host, sealed)?;
         snapshot.reply = None;
         seal_whole(self.common()?, host, &mut snapshot)
     }
 
-    /// The site key that opens this snapshot.
+    /// The deployment key that decrypts this snapshot.
     pub(super) fn site_key_of(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<&[u8]> {
         let mut keys = self.site.iter().filter_map(SiteKey::derived);
         keys.find(|key| sealed.has_key(&key.seal, host)).map(|key| key.bytes.as_slice())
     }
 
-    /// Whether no other instance can read it.
+    /// Whether the snapshot is encrypted with our own key, so that no other instance can read it.
     pub(crate) fn is_only_ours(&self, host: &Identity, sealed: &SealedSnapshot) -> bool {
         self.own.as_ref().is_some_and(|own| sealed.has_key(own, host))
     }
@@ -272,7 +274,7 @@ impl SnapshotKeys {
         encrypt(key, host, &self.decrypt(host, sealed)?)
     }
 
-    /// Encrypts another part of a record. It only opens with the same `label`.
+    /// Encrypts another part of a server's record, which can only be decrypted with the same `label`.
     pub(crate) fn seal_part(&self, label: &str, part: &impl Serialize) -> Option<String> {
         Some(STANDARD_NO_PAD.encode(self.for_records()?.close_bytes(label, &compress(part)?)?))
     }
@@ -285,7 +287,7 @@ impl SnapshotKeys {
         decompress(&self.all().find_map(|key| key.open_bytes(label, &encrypted))?)
     }
 
-    /// The likeliest key comes first.
+    /// All keys to try for decryption, with the likeliest first.
     fn all(&self) -> impl Iterator<Item = &Seal> {
         let others = self.own.iter().chain(self.site.iter().filter_map(SiteKey::seal));
         self.for_records().into_iter().chain(others)
@@ -296,7 +298,7 @@ impl SnapshotKeys {
     }
 }
 
-/// Leaves the facts out if the snapshot is too large, and then the reply.
+/// Seals the snapshot as one value. If it is too large, drops the facts, and then the rollback configuration.
 pub(super) fn seal_whole(
     key: &Seal,
     host: &Identity,
@@ -323,7 +325,7 @@ pub(super) fn seal_whole(
     seal(snapshot)
 }
 
-/// `None` if the snapshot has no facts, or would lose them.
+/// Seals the snapshot and its facts separately. `None` if the snapshot has no facts, or would lose them.
 pub(super) fn split(key: &Seal, host: &Identity, mut snapshot: ServerSnapshot) -> Option<SealedSnapshot> {
     if !snapshot.has_facts() {
         return None;
@@ -358,8 +360,8 @@ fn decompress<T: DeserializeOwned>(compressed: &[u8]) -> Option<T> {
     value
 }
 
-/// Binds a snapshot to its server. It has a prefix because the journal's key also encrypts other things,
-/// under the bare name.
+/// The associated data that binds a snapshot to its server. The label has a prefix because the journal's key also
+/// encrypts other things, under the bare name.
 fn label(host: &Identity) -> String {
     format!("snapshot of {host}")
 }

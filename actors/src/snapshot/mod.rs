@@ -1,13 +1,15 @@
-//! A snapshot has what a server reported when it was last provisioned, and what it was sent. A rehearsal
-//! repeats the decisions from it, to predict what the server would get now.
+//! A *snapshot* is a copy of what a server reported when it was last provisioned, and of what it was sent. Each
+//! provisioning attempt (`host/snapshot.rs`) takes one, which is stored with the server's record. The preflight
+//! check runs the rules or helper on the snapshot to predict the configuration that the server would get now,
+//! `diff` compares the two, and renewal rollback takes the previous configuration from it.
 //!
-//! Facts and provisioning.jwt may be secret, so a snapshot is encrypted wherever it is kept or sent
+//! Facts and provisioning.jwt may be secret, so a snapshot is encrypted (*sealed*) wherever it is stored or sent
 //! (`keys.rs`). The facts are most of its size, and are stored separately (`facts.rs`).
 
 mod facts;
 mod fingerprint;
 mod in_journal;
-mod kept;
+mod rollback;
 mod keys;
 mod recent;
 mod sent;
@@ -23,7 +25,7 @@ use zeroize::Zeroize as _;
 
 pub(crate) use self::facts::{FACTS_LIMIT, SealedFacts};
 pub use self::fingerprint::{key_fingerprint, root_fingerprints, signer_fingerprint, token_fingerprint};
-pub(crate) use self::kept::KeptReply;
+pub(crate) use self::rollback::KeptReply;
 pub use self::keys::{SealedSnapshot, SnapshotKeys};
 pub(crate) use self::recent::RecentSnapshots;
 pub(crate) use self::sent::{SentParts, Signer};
@@ -31,46 +33,49 @@ pub(crate) use crate::digest::short_digest;
 
 #[derive(Default, Serialize, Deserialize)]
 pub struct ServerSnapshot {
-    /// Unix seconds.
+    /// When the snapshot was taken, in Unix seconds.
     pub taken: i64,
-    /// The input of the site's rules or helper program. It lacks the claims, which follow from
-    /// `provisioning_jwt`. The inventory, which has the facts, is as the server sent it, or empty if it is
-    /// stored separately or was too large.
+    /// The input of the rules or helper.
+    ///
+    /// The input lacks the claims, which follow from `provisioning_jwt`. The inventory, which has the facts, is as
+    /// the server sent it, or empty if it is stored separately or was too large.
     pub(crate) input: HelperInput,
-    /// The server's login for provisioning mode, which also names its brokers. Empty if it was not fetched.
+    /// The server's token for provisioning mode, which also names its brokers. Empty if the token was not fetched.
     pub(crate) provisioning_jwt: String,
     pub(crate) version: String,
     pub(crate) is_upgradable: bool,
     pub(crate) route: RouteNote,
-    /// A summary of what it got, with which `diff` compares what it would get now.
+    /// A summary of what the server was sent, which `diff` compares with what the server would get now.
     pub(crate) sent: SentParts,
-    /// Its certificate came from us, and not from the helper.
+    /// Quartermaster signed the server's certificate, and not the helper.
     pub(crate) is_certified: bool,
-    /// The policy that decides who may send it back into provisioning mode, if that policy came from us.
+    /// The action policy that decides who may reprovision the server, if we sent that policy.
     policy: Option<String>,
-    /// It takes a caller's rights from the caller's token instead.
+    /// The server takes a caller's permissions from the caller's token, instead of from a policy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     trusts_tokens: bool,
-    /// Only with `renewal.put_back`, and if we have signed its credentials.
+    /// The configuration for a rollback. Only set with `renewal.put_back`, and if we signed the server's
+    /// credentials.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) reply: Option<KeptReply>,
-    /// The key of its facts in Base64, while they are not in `input`.
+    /// The encryption key of the facts in Base64, while they are not in `input`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     facts_key: Option<String>,
-    /// Its facts were not stored, because they exceed [`FACTS_LIMIT`].
+    /// The facts were not stored, because they exceed [`FACTS_LIMIT`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_oversized_facts: bool,
 }
 
-/// What we knew about the brokers in a server's provisioning.jwt when the server last reached us through
-/// them. A rehearsal compares that with the present, to warn of a server that could not return.
+/// What we knew about the brokers in a server's provisioning.jwt when the server last reached us through them.
+///
+/// The preflight check compares that with the present state, to warn of a server that could not come back.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RouteNote {
     /// A digest of our own setting for the brokers.
     pub(crate) brokers: u64,
-    /// Our own probe of their addresses arrived at our brokers. Behind a load balancer or with other name
-    /// servers it doesn't, although they work for the server.
+    /// Our own probe of their addresses arrived at our brokers. The probe can fail behind a load balancer or with
+    /// other name servers, although the addresses work for the server.
     pub(crate) was_visible: bool,
 }
 
@@ -84,7 +89,7 @@ impl ServerSnapshot {
         })
     }
 
-    /// The claims of its provisioning.jwt, as a helper gets them.
+    /// The claims of the server's provisioning.jwt, as a helper gets them.
     pub(crate) fn claims(&self) -> Option<Box<RawValue>> {
         parse_provisioning(&self.provisioning_jwt).ok()?.helper_json().ok()
     }

@@ -1,8 +1,8 @@
-//! Keeps in memory what servers have reported if it isn't stored elsewhere, for example because provisioning
-//! them has failed. `quartermaster helper test` reads these snapshots to try a helper with a server's real
-//! facts.
+//! An in-memory cache of the snapshots (encrypted copies of what servers reported) that are stored nowhere else,
+//! for example because provisioning has failed. The module `rollout` fills it, so that `quartermaster helper test`
+//! can try a helper with a server's real facts.
 //!
-//! Two generations bound the memory: when the newer one is full, it replaces the older one.
+//! Two generations of `MAX_BYTES` each bound the memory: when the newer one is full, it replaces the older one.
 
 use std::collections::HashMap;
 

@@ -1,7 +1,9 @@
-//! A summary of what a server gets, part by part, so that `diff` can show what would change.
+//! A summary of the configuration that a server is sent, part by part. Provisioning attempts store one in the
+//! server's snapshot, and the preflight check computes a new one, so that `diff` can show what would change.
 //!
-//! A *part* is a setting, or something else with a name in brackets, such as a policy or `(signer)`. What is
-//! new each time a server is provisioned is left out: keys, signatures and dates.
+//! A *part* is a Choria setting, or something else with a name in brackets, such as a policy or `(signer)`. Values
+//! that may be secret are only kept as digests. Data that is new each time a server is provisioned is left out:
+//! keys, signatures and dates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,17 +18,18 @@ use crate::model::PartChange;
 
 const SIGNER: &str = "(signer)";
 const ROOTS: &str = "(roots)";
-/// Of longer values, only the digest is kept. In bytes.
+/// Maximum length of a displayed value, in bytes. Of longer values, only the digest is kept.
 const MAX_SHOWN: usize = 300;
 
-/// Who has signed a token or a certificate.
+/// The fingerprint of the signing key of a token, or of the CA that issued a certificate.
 #[derive(Debug, Clone)]
 pub struct Signer(String);
 
 impl Signer {
     pub fn of_token(token: &str) -> Option<Self> {
         let issuer = parse_server(token).ok()?.standard.iss?;
-        // A signer's own token gets a new ID when it is renewed. Its key stays, and comes last.
+        // The issuer claim has the ID of the signing key's own token, which changes when that token is renewed. The
+        // key stays the same, and is the last part of the claim.
         let key = issuer.rsplit('.').next()?;
         Some(Self(key_fingerprint(key)))
     }
@@ -52,8 +55,7 @@ pub struct SentParts {
 }
 
 impl SentParts {
-    /// Summarizes what the site's rules or helper program have decided. Settings that may be secret are
-    /// hidden.
+    /// Summarizes the configuration that the rules or helper have produced. Settings that may be secret are hidden.
     pub fn of(reply: &HelperReply) -> Self {
         let mut parts = Self::default();
         for (name, value) in &reply.configuration {
@@ -83,7 +85,7 @@ impl SentParts {
         parts
     }
 
-    /// Without a signer, nothing changes.
+    /// Records the signing key or CA. `None` changes nothing.
     pub fn set_signer(&mut self, signer: Option<Signer>) {
         if let Some(Signer(name)) = signer {
             self.show(SIGNER, name);
@@ -111,7 +113,7 @@ impl SentParts {
         self.shown.get(ROOTS).cloned()
     }
 
-    /// What is left without the server's own name, which servers of one kind have in common.
+    /// This summary with the server's own name masked, so that servers of the same kind compare as equal.
     pub fn shape(&self, name: &Identity) -> Self {
         let shown = self.shown.iter().map(|(part, value)| (part.clone(), without_name(value, name)));
         Self { shown: shown.collect(), hidden: self.hidden.clone() }
@@ -138,7 +140,8 @@ impl SentParts {
                 continue;
             }
 
-            // A signer or roots that `new` lacks are not removed but unknown, as they are when Vault signs.
+            // If `new` lacks the signing key or the root CAs, they are unknown and not removed. That happens when
+            // Vault signs.
             let to = new.text(name);
             let is_unknown = to.is_none() && [SIGNER, ROOTS].contains(&name.as_str());
             if !is_unknown {
@@ -160,7 +163,7 @@ impl SentParts {
     /// What operators see of a part. `None` if there is no such part.
     fn text(&self, name: &str) -> Option<String> {
         if let Some(value) = self.shown.get(name) {
-            // An earlier release may have taken it for harmless.
+            // An earlier release may have stored a value that now counts as secret.
             let is_open = name.starts_with('(') || is_open_setting(name, value);
             return Some(if is_open { value.clone() } else { REDACTED.to_owned() });
         }
@@ -175,7 +178,7 @@ impl SentParts {
         }
     }
 
-    /// The order of the items doesn't count.
+    /// Shows the items sorted and without duplicates, so that their order doesn't count as a change.
     fn show_list<'a>(&mut self, name: &str, items: impl IntoIterator<Item = &'a str>) {
         let items = Vec::from_iter(BTreeSet::from_iter(items));
         if !items.is_empty() {

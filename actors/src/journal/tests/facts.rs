@@ -1,4 +1,5 @@
-//! Tests that facts, details and attempts are kept in the journal's file and not in memory, also when that file is replaced.
+//! Tests that facts, details and attempts are kept in the journal's file and not in memory, even when that file is
+//! replaced.
 
 use quartermaster_proto::choria::identity::Identity;
 
@@ -16,8 +17,8 @@ fn commit(journal: &JournalHandle) {
     state.journal.note_written(&writes);
 }
 
-fn with_facts(directory: &std::path::Path, names: &[&str]) -> JournalHandle {
-    let (journal, _) = JournalHandle::open(directory, HistoryLimits::STANDARD, 0).unwrap();
+fn with_facts(home: &std::path::Path, names: &[&str]) -> JournalHandle {
+    let (journal, _) = JournalHandle::open(home, HistoryLimits::STANDARD, 0).unwrap();
     for name in names {
         journal.put(format!("snapshot.{name}"), &"sealed");
         journal.put_facts(&host(name), name.as_bytes().into());
@@ -28,15 +29,15 @@ fn with_facts(directory: &std::path::Path, names: &[&str]) -> JournalHandle {
 
 #[test]
 fn written_facts_leave_memory_and_are_deleted_with_their_snapshot() {
-    let directory = tempfile::tempdir().unwrap();
-    let journal = with_facts(directory.path(), &["web1", "web2"]);
+    let home = tempfile::tempdir().unwrap();
+    let journal = with_facts(home.path(), &["web1", "web2"]);
     assert!(journal.lock().journal.unwritten_facts.is_empty());
 
     journal.delete_snapshot(&host("web2"));
     commit(&journal);
     drop(journal);
 
-    let journal = with_facts(directory.path(), &[]);
+    let journal = with_facts(home.path(), &[]);
     let found = ["web1", "web2"].map(|name| journal.facts(&host(name)).unwrap());
     assert_eq!(found, [Some(b"web1".as_slice().into()), None]);
     assert!(journal.lock().journal.unwritten_facts.is_empty());
@@ -44,19 +45,19 @@ fn written_facts_leave_memory_and_are_deleted_with_their_snapshot() {
 
 #[test]
 fn facts_outlast_a_stop_with_a_full_disk() {
-    let directory = tempfile::tempdir().unwrap();
-    let journal = with_facts(directory.path(), &["web1"]);
+    let home = tempfile::tempdir().unwrap();
+    let journal = with_facts(home.path(), &["web1"]);
     journal.folder.as_ref().unwrap().set_aside(0);
     drop(journal);
 
-    let journal = with_facts(directory.path(), &[]);
+    let journal = with_facts(home.path(), &[]);
     assert_eq!(journal.facts(&host("web1")).unwrap().as_deref(), Some(b"web1".as_slice()));
 }
 
 #[test]
 fn details_and_attempts_leave_memory_and_reach_a_new_file() {
-    let directory = tempfile::tempdir().unwrap();
-    let journal = with_facts(directory.path(), &[]);
+    let home = tempfile::tempdir().unwrap();
+    let journal = with_facts(home.path(), &[]);
     let web1 = host("web1");
     let attempt = r#"{"attempt": 1, "cycle": 7, "began_ms": 5, "took_ms": 1, "ending": "provisioned"}"#;
     let attempt: AttemptRecord = serde_json::from_str(attempt).unwrap();
@@ -76,7 +77,7 @@ fn details_and_attempts_leave_memory_and_reach_a_new_file() {
     }
     drop(journal);
 
-    let journal = with_facts(directory.path(), &[]);
+    let journal = with_facts(home.path(), &[]);
     assert_eq!(journal.lock().journal.history.stored(7), None);
     assert_eq!((journal.history(&web1), journal.details(&web1)), expected);
 }

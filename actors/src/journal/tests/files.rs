@@ -1,4 +1,4 @@
-//! Tests of the state folder and its files, including damaged ones.
+//! Tests of the state directory and its files, including damaged ones.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,7 +11,7 @@ use redb::{Database, ReadableDatabase as _, StorageBackend, TableDefinition};
 
 use crate::journal::attempts::{AttemptRecord, HistoryLimits};
 use crate::journal::entry::{CycleStarted, SavedServer, SavedState, ServerHistory, Unfinished};
-use crate::journal::folder::{FILE, StateFolder};
+use crate::journal::state_dir::{FILE, StateFolder};
 use crate::journal::journal::{Journal, RowChange};
 use crate::journal::secrets::Seal;
 use crate::journal::store::{JournalFile, StoreError};
@@ -70,7 +70,7 @@ fn aside(folder: &Path) -> Vec<String> {
 fn what_was_written_is_read() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("state");
-    let folder = StateFolder::take(&path).unwrap();
+    let folder = StateFolder::acquire(&path).unwrap();
     let writes = some_writes();
     folder.open().unwrap().write(&writes).unwrap();
     let mut found = read(&folder.open().unwrap());
@@ -87,12 +87,12 @@ fn what_was_written_is_read() {
 #[test]
 fn a_second_instance_on_one_folder_is_refused() {
     let home = tempfile::tempdir().unwrap();
-    let first = StateFolder::take(home.path()).unwrap();
-    let refused = StateFolder::take(home.path()).unwrap_err();
+    let first = StateFolder::acquire(home.path()).unwrap();
+    let refused = StateFolder::acquire(home.path()).unwrap_err();
     assert!(matches!(refused, StateDirError::Taken { .. }), "{refused}");
     assert!(refused.to_string().contains("another instance"), "{refused}");
     drop(first);
-    StateFolder::take(home.path()).unwrap();
+    StateFolder::acquire(home.path()).unwrap();
 }
 
 #[test]
@@ -100,7 +100,7 @@ fn a_folder_that_cannot_be_made_is_refused() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("file");
     std::fs::write(&file, "").unwrap();
-    let refused = StateFolder::take(&file.join("state")).unwrap_err();
+    let refused = StateFolder::acquire(&file.join("state")).unwrap_err();
     assert!(matches!(refused, StateDirError::Unusable { .. }), "{refused}");
 }
 
@@ -109,7 +109,7 @@ fn a_folder_that_cannot_be_made_is_refused() {
 fn check_spoilt(spoil: impl FnOnce(&Path)) {
     let home = tempfile::tempdir().unwrap();
     {
-        let folder = StateFolder::take(home.path()).unwrap();
+        let folder = StateFolder::acquire(home.path()).unwrap();
         folder.open().unwrap().write(&some_writes()).unwrap();
     }
     let file = home.path().join(FILE);
@@ -180,7 +180,7 @@ fn write_future(folder: &Path) {
 #[test]
 fn rows_of_a_newer_version_are_kept_and_count_as_unknown_and_the_rest_is_used() {
     let home = tempfile::tempdir().unwrap();
-    StateFolder::take(home.path()).unwrap().open().unwrap().write(&some_writes()).unwrap();
+    StateFolder::acquire(home.path()).unwrap().open().unwrap().write(&some_writes()).unwrap();
     write_future(home.path());
     let (journal, found) = JournalHandle::open(home.path(), HistoryLimits::STANDARD, NOW).unwrap();
     assert!(journal.is_durable() && aside(home.path()).is_empty());
@@ -212,7 +212,7 @@ fn assert_copied(folder: &Path) {
 #[test]
 fn a_new_file_after_a_disk_error_has_the_rows_of_a_newer_version_too() {
     let home = tempfile::tempdir().unwrap();
-    let folder = StateFolder::take(home.path()).unwrap();
+    let folder = StateFolder::acquire(home.path()).unwrap();
     folder.open().unwrap().write(&some_writes()).unwrap();
     write_future(home.path());
     let store = folder.open().unwrap();
@@ -237,7 +237,7 @@ fn a_new_file_after_a_disk_error_has_the_rows_of_a_newer_version_too() {
 #[test]
 fn only_the_newest_few_are_kept_aside() {
     let home = tempfile::tempdir().unwrap();
-    let folder = StateFolder::take(home.path()).unwrap();
+    let folder = StateFolder::acquire(home.path()).unwrap();
     for second in 0..8 {
         drop(folder.open().unwrap());
         folder.rename(NOW + second * 1000).unwrap().unwrap();
@@ -251,7 +251,7 @@ fn only_the_newest_few_are_kept_aside() {
 #[test]
 fn a_new_file_takes_the_place_of_whatever_is_there() {
     let home = tempfile::tempdir().unwrap();
-    let folder = StateFolder::take(home.path()).unwrap();
+    let folder = StateFolder::acquire(home.path()).unwrap();
     std::fs::write(home.path().join(FILE), "no database").unwrap();
     drop(folder.renew(&some_writes(), &folder.last_reader()).unwrap());
     assert_eq!(read(&folder.open().unwrap()).len(), some_writes().len() + 1, "with the stamp of the file");
@@ -317,7 +317,7 @@ fn a_full_disk_is_an_error_that_says_so() {
 #[test]
 fn a_file_that_sees_twenty_thousand_cycles_does_not_grow_for_ever_slow() {
     let home = tempfile::tempdir().unwrap();
-    let folder = StateFolder::take(home.path()).unwrap();
+    let folder = StateFolder::acquire(home.path()).unwrap();
     let store = folder.open().unwrap();
     let mut journal =
         Journal::new(HistoryLimits { of_one: 3, of_all: 500, bytes: usize::MAX, age_ms: i64::MAX });

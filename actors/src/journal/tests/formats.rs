@@ -7,7 +7,7 @@ use quartermaster_proto::choria::identity::Identity;
 use redb::{Database, ReadableDatabase as _, WriteTransaction};
 use serde_json::{Value, json};
 
-use crate::journal::folder::{FILE, StateFolder};
+use crate::journal::state_dir::{FILE, StateFolder};
 use crate::journal::store::{ATTEMPTS, CYCLES, META, ROSTER, STEPS, UNREADABLE};
 use crate::journal::{
     HistoryLimits, JournalHandle, LastCommand, RestoredState, SavedState, StateDirError, Unfinished, examine,
@@ -17,10 +17,10 @@ use crate::model::reason::FailureReason;
 
 const NOW: i64 = 1000;
 
-/// A state folder whose journal has this format and these rows.
+/// A state directory whose journal has this format and these rows.
 pub(super) fn folder(format: u64, fill: impl FnOnce(&WriteTransaction)) -> tempfile::TempDir {
     let home = tempfile::tempdir().unwrap();
-    drop(StateFolder::take(home.path()).unwrap().open().unwrap());
+    drop(StateFolder::acquire(home.path()).unwrap().open().unwrap());
     let database = Database::open(home.path().join(FILE)).unwrap();
     let transaction = database.begin_write().unwrap();
     transaction.open_table(META).unwrap().insert("format", format).unwrap();
@@ -147,7 +147,7 @@ fn every_old_ending_is_converted() {
     assert_eq!(stored_format(home.path()), 7);
 }
 
-/// The reasons that are restored for a failure: from a server's own row, and from the start of its cycle.
+/// The reasons that are restored for a failure: from a server's own row, and from the start of its attempt.
 fn restored_reasons(format: u64, mut failure: Value) -> Vec<Option<FailureReason>> {
     failure["at_ms"] = 4.into();
     failure["since_ms"] = 4.into();
@@ -201,7 +201,7 @@ fn row_of_neither_format_stays() {
     assert_eq!(roster.get("web1").unwrap().unwrap().value(), row);
 }
 
-/// The second release copied the cycles that it could not read, and went on without them.
+/// The second release copied the attempts that it could not read, and went on without them.
 #[test]
 fn cycle_overtaken_by_second_release_is_not_continued() {
     let home = folder(1, |transaction| {

@@ -1,6 +1,6 @@
-//! Tests of the journal.
-mod cuts;
-mod doubts;
+//! Tests of the journal, which is an instance's local database.
+mod interruptions;
+mod unreadable;
 mod facts;
 mod files;
 mod formats;

@@ -1,4 +1,4 @@
-//! Tests that a restored journal is told from the one that an instance wrote last.
+//! Tests that an instance starts paused if its journal was restored or copied.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::journal::{HistoryLimits, JournalHandle};
 
-/// Whether an instance starts paused with this folder.
+/// Whether an instance starts paused with this directory.
 fn starts_paused(folder: &Path) -> bool {
     let (_journal, restored) = JournalHandle::open(folder, HistoryLimits::STANDARD, 1000).unwrap();
     restored.paused.is_some()

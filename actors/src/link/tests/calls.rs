@@ -1,3 +1,5 @@
+//! Tests of calls to a single server: replies, timeouts, forged replies and limits.
+
 use std::time::Duration;
 
 use tokio::time::Instant;

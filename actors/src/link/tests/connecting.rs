@@ -1,3 +1,5 @@
+//! Tests of connecting and reconnecting: backoff, refused credentials, SRV lookups and lost connections.
+
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;

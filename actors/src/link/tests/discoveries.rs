@@ -1,3 +1,5 @@
+//! Tests of broadcast discovery and of event subscriptions.
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

@@ -1,3 +1,5 @@
+//! Tests of the table of open requests: which replies are accepted, and when requests expire.
+
 use std::time::{Duration, Instant};
 
 use quartermaster_kit::time::WallClock;

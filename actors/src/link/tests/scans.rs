@@ -1,4 +1,4 @@
-//! A fleet scan gets every reply, or says why it has not.
+//! Tests that a fleet scan receives every reply, or reports why it is incomplete.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -82,7 +82,7 @@ async fn late_reply_is_a_loss_and_the_next_scan_waits_for_it() {
     let (found, ..) = scan(&rig, reply_at(&rig, [100, 7_000])).await;
     assert_eq!((found, rig.link.scan_loss()), (2, None));
 
-    // No scan waits this long, so that server is silent.
+    // No scan waits this long, so that server counts as not responding.
     let (found, ..) = scan(&rig, reply_at(&rig, [100, 40_000])).await;
     assert_eq!((found, rig.link.scan_loss()), (1, None));
 }

@@ -1,3 +1,5 @@
+//! Tests of broker addresses, the order in which brokers are tried, and reserved names.
+
 use futures::future::BoxFuture;
 
 use crate::link::fake::FakeResolver;
@@ -150,7 +152,7 @@ fn allowed_name_is_not_reserved() {
     assert!(names.contains("broker1.example.org"));
 }
 
-/// Knows the domain of the machine from the second question on.
+/// Knows the domain of the machine from the second lookup on.
 #[derive(Default)]
 struct LateDomain(std::sync::atomic::AtomicBool);
 

@@ -1,3 +1,5 @@
+//! Tests that identical requests share a signature, and that no server can use this to answer for another.
+
 use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
@@ -15,7 +17,7 @@ use crate::link::broker::CredentialsFuture;
 use crate::link::fake::reply_to;
 use crate::link::{AgentCall, BrokerCredentials, ConflictFlag, LinkError, Login};
 
-/// Its signature is a copy of the body.
+/// Credentials whose signature is a copy of the body.
 #[derive(Default)]
 struct Signer {
     signatures: AtomicUsize,

@@ -1,3 +1,5 @@
+//! The test rig for the link: the real actor with a fake broker and resolver.
+
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 

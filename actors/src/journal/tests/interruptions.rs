@@ -1,5 +1,5 @@
-//! Tests of interruptions after each entry. The journal is also restored from the rows it would write, and
-//! the cycles of several hosts are interleaved in any order.
+//! Tests what a restart finds if the process is interrupted after any journal entry. The journal is restored from
+//! the rows that it would write, and the provisioning attempts of several hosts are interleaved in any order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,7 +67,7 @@ fn ended(host: &str, cycle: u64, ending: AttemptResult, after: SavedServer) -> E
     Box::new(move |journal| journal.end_cycle(host.clone(), attempt.clone(), Some(after.clone()), NOW))
 }
 
-/// What is saved of `web1` outside of a cycle.
+/// What is saved of `web1` outside of an attempt.
 fn stands(server: Option<SavedServer>) -> Entry {
     Box::new(move |journal| journal.save(id("web1"), server.clone()))
 }
@@ -84,7 +84,7 @@ fn retrying(failures: u32, unfinished: Option<Unfinished>) -> SavedServer {
     )
 }
 
-/// The entries of a successful cycle.
+/// The entries of a successful attempt.
 fn good(host: &str, cycle: u64) -> Vec<Entry> {
     vec![
         started(host, cycle, None),
@@ -147,8 +147,8 @@ fn has_open_cycles(journal: &Journal) -> bool {
     journal.all().iter().any(|row| matches!(row, RowChange::Cycle { .. }))
 }
 
-/// Summarizes what a restart finds of one host: how its last attempt ended, its state, what the next cycle
-/// has to finish, and whether the input of `configure` is available.
+/// Summarizes what a restart finds of one host: how its last attempt ended, its state, what the next attempt has to
+/// finish, and whether the input of `configure` is available.
 fn found(entries: &[Entry], host: &str) -> String {
     let mut journal = reread(entries);
     journal.interrupt_cycles(NOW);
@@ -311,13 +311,15 @@ fn cycles_are_never_numbered_twice() {
 fn what_is_over_leaves_one_attempt_and_one_standing() {
     let entries: Vec<_> = (1..=500).flat_map(|cycle| good("web1", cycle)).collect();
     let rows = file(&entries);
-    // Twenty attempts of one host and its state, but no entries of any cycle.
+    // Twenty attempts of one host and its state, but no entries of a running attempt.
     assert_eq!(rows.len(), 21);
 }
 
 proptest! {
-    /// Interleaves the cycles of several hosts in any order and interrupts them anywhere. Every started cycle must be
-    /// found exactly once, and a new file with the whole state must give the same journal.
+    /// Interleaves the attempts of several hosts in any order and interrupts them anywhere.
+    ///
+    /// Every started attempt must be found exactly once, and a new file with the whole state must give the same
+    /// journal.
     #[test]
     fn any_order_cut_anywhere_loses_no_host(order in prop::collection::vec(0usize..4, 0..40), cut in 0usize..40) {
         let names = ["a", "b", "c", "d"];

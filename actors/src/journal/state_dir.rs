@@ -1,7 +1,9 @@
-//! The state folder: its lock, the journal, and the key that encrypts the secrets in it.
+//! Manages the state directory (`state_dir`): its lock, the journal's file, and the key that encrypts the secrets
+//! in that file. `JournalHandle::open` acquires the directory at startup, and the lock keeps a second instance out.
 //!
-//! A damaged journal or a full disk must not stop provisioning. The file is then *set aside* under another
-//! name, and the instance works from memory until it can write a new one.
+//! A damaged journal or a full disk must not stop provisioning. The file is then *set aside* under another name,
+//! and the instance works from memory until it can write a new file. A new file replaces the old one by an atomic
+//! rename.
 
 use std::fs::{File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Read as _, Seek as _, Write as _};
@@ -26,22 +28,22 @@ pub(super) const FILE: &str = "journal.redb";
 const NEW_FILE: &str = "journal.redb.new";
 /// Prefix of the name of a renamed, unusable journal. The time follows.
 const ASIDE: &str = "journal.redb.aside-";
-/// Locked by the instance that uses the folder.
+/// Locked by the instance that uses the directory.
 const LOCK: &str = "lock";
 /// The key that encrypts secrets in the journal.
 const KEY: &str = "journal.key";
 /// Maximum number of unusable journals to keep. The oldest ones are deleted.
 const MAX_ASIDE: usize = 5;
 
-/// Why the state folder can't be used. The program does not start in this case.
+/// Why the state directory can't be used. The daemon does not start in this case.
 #[derive(Debug, thiserror::Error)]
 pub enum StateDirError {
     #[error("another instance uses the state directory {}: give each instance its own `state_dir`", path.display())]
     Taken { path: PathBuf },
-    /// The folder can't be created or accessed.
+    /// The directory can't be created or accessed.
     #[error("cannot use the state directory {}", path.display())]
     Unusable {
-        /// The folder, or the file in it that can't be accessed.
+        /// The directory, or the file in it that can't be accessed.
         path: PathBuf,
         #[source]
         source: io::Error,
@@ -66,8 +68,8 @@ pub enum StateDirError {
     },
 }
 
-/// The format of the journal in this folder, without changing it. `None` if there is no usable journal, and
-/// an error if a newer version wrote it.
+/// The format of the journal in this directory, without changing it. `None` if there is no usable journal, and an
+/// error if a newer version wrote it.
 pub(super) fn journal_format(folder: &Path) -> Result<Option<u64>, StateDirError> {
     let path = folder.join(FILE);
     match inspect::format(&path) {
@@ -81,7 +83,7 @@ pub(super) fn journal_format(folder: &Path) -> Result<Option<u64>, StateDirError
     }
 }
 
-/// A state folder that is locked for this instance until this is dropped.
+/// A state directory that is locked for this instance until this value is dropped.
 #[derive(Debug)]
 pub(super) struct StateFolder {
     pub(super) path: PathBuf,
@@ -91,8 +93,8 @@ pub(super) struct StateFolder {
 }
 
 impl StateFolder {
-    /// Creates the folder if it is missing, and locks it.
-    pub(super) fn take(path: &Path) -> Result<Self, StateDirError> {
+    /// Creates the directory if it is missing, and locks it.
+    pub(super) fn acquire(path: &Path) -> Result<Self, StateDirError> {
         let unusable = |path: &Path| {
             let path = path.to_owned();
             |source| StateDirError::Unusable { path, source }
@@ -180,7 +182,8 @@ impl StateFolder {
         made
     }
 
-    /// Renames the journal so that a new one can be created. Returns what happened to it, for the log.
+    /// Renames the journal so that a new one can be created. Returns a text for the log that says what happened to
+    /// the file.
     pub(super) fn set_aside(&self, now_ms: i64) -> String {
         match self.rename(now_ms) {
             Ok(Some(aside)) => format!("the old file is kept as {}", aside.display()),
@@ -197,7 +200,7 @@ impl StateFolder {
             return Ok(None);
         }
 
-        let aside = self.path.join(format!("{ASIDE}{}", stamp(now_ms)));
+        let aside = self.path.join(format!("{ASIDE}{}", file_name_time(now_ms)));
         durable::rename(&file, &aside)?;
 
         let kept = self.files_aside()?;
@@ -225,9 +228,9 @@ impl StateFolder {
         JournalReader::of(last.and_then(|path| inspect::read_only(&path).ok()).as_ref())
     }
 
-    /// The last file that was set aside, if no new one could be written since. It is out of date, but still
-    /// says when the credentials of servers expire and whether the instance was paused.
-    pub(super) fn outdated(&self, limits: HistoryLimits, split: SplitSnapshot) -> Option<Journal> {
+    /// Reads the last file that was set aside, if no new one could be written since. That file is out of date, but
+    /// still says when the credentials of servers expire and whether the instance was paused.
+    pub(super) fn read_set_aside(&self, limits: HistoryLimits, split: SplitSnapshot) -> Option<Journal> {
         let last = self.files_aside().ok()?.pop()?;
         if self.path.join(FILE).exists() {
             return None;
@@ -242,7 +245,7 @@ impl StateFolder {
     }
 }
 
-/// Checks whether an instance could use this folder, without changing anything.
+/// Checks whether an instance could use this directory, without changing anything.
 pub fn examine(path: &Path) -> Result<(), StateDirError> {
     let check_access = |path: &Path, wanted| {
         let path = path.to_owned();
@@ -250,7 +253,7 @@ pub fn examine(path: &Path) -> Result<(), StateDirError> {
     };
 
     if !path.is_dir() {
-        // The folder will be created below the nearest existing one.
+        // The directory will be created below the nearest existing one.
         let above = path.ancestors().find(|above| above.exists()).unwrap_or(path);
         return check_access(above, Access::WRITE_OK | Access::EXEC_OK);
     }
@@ -266,7 +269,7 @@ pub fn examine(path: &Path) -> Result<(), StateDirError> {
     journal_format(path).map(drop)
 }
 
-/// True if an instance is using this folder.
+/// True if an instance is using this directory.
 pub fn is_in_use(path: &Path) -> bool {
     File::open(path.join(LOCK))
         .is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
@@ -311,13 +314,13 @@ pub fn read_key(path: &Path) -> io::Result<Option<Seal>> {
     Ok(Seal::new(&key))
 }
 
-/// The key in this state folder, if it has one that we may read.
+/// The key in this state directory, if it has one that we may read.
 pub fn existing_key(folder: &Path) -> Option<Seal> {
     Seal::new(&quartermaster_runtime::file::read_bytes(folder.join(KEY), KEY_BYTES as u64).ok()?)
 }
 
 /// Formats a UTC time for a file name. The names sort by time.
-fn stamp(now_ms: i64) -> String {
+fn file_name_time(now_ms: i64) -> String {
     let format = format_description!("[year][month][day]T[hour][minute][second].[subsecond digits:3]Z");
     OffsetDateTime::from_unix_timestamp_nanos(i128::from(now_ms) * 1_000_000)
         .ok()

@@ -1,4 +1,8 @@
-//! The reply that a server was last configured with, kept so that it can be put back.
+//! The configuration that a server was last provisioned with, kept in its encrypted snapshot for renewal rollback.
+//! `host/rollback.rs` sends it again if a reprovisioned server can't get a new configuration.
+//!
+//! Only settings, policies, CA certificates and token claims are kept. A rollback always issues new credentials,
+//! and never repeats an upgrade.
 
 use std::collections::BTreeMap;
 
@@ -8,17 +12,18 @@ use quartermaster_proto::helper::HelperReply;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
 
-/// It has no field for a key, a certificate, an upgrade or the expiry of a token, so none of them can come back.
+/// The reusable part of a response of the rules or helper. There is no field for a key, a certificate, an upgrade
+/// or the expiry of a token, so a rollback can't restore any of them.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct KeptReply {
-    /// When the credentials end that came with it, in Unix seconds.
+    /// When the credentials that came with this configuration expire, in Unix seconds.
     pub expires: i64,
-    /// A digest of our own brokers when it was sent.
+    /// A digest of our own brokers when the configuration was sent.
     pub own_brokers: u64,
     configuration: BTreeMap<String, String>,
     action_policies: BTreeMap<String, String>,
     opa_policies: BTreeMap<String, String>,
-    /// Empty if the server got our own roots, which are then those of today.
+    /// Empty if the server got our own root CAs. A rollback then sends the current ones.
     ca: String,
     ssldir: String,
     claims: Option<KeptClaims>,

@@ -11,7 +11,7 @@ use redb::{Database, ReadableDatabase as _, ReadableTable as _, WriteTransaction
 use super::formats::folder;
 use crate::fleet::{RetryPolicy, Roster, RosterSettings, Sighting};
 use crate::host::Resume;
-use crate::journal::folder::{FILE, StateFolder};
+use crate::journal::state_dir::{FILE, StateFolder};
 use crate::journal::secrets::encode_record;
 use crate::journal::store::{CYCLES, FORMAT, ROSTER, STEPS, UNREADABLE};
 use crate::journal::{
@@ -26,11 +26,11 @@ fn web1() -> Identity {
     Identity::parse("web1").unwrap()
 }
 
-/// A journal in which `web1` has done a step that can be undone, in a cycle or outside of one, and then these
+/// A journal in which `web1` has done a step that can be undone, in an attempt or outside of one, and then these
 /// changes.
 fn journal(in_cycle: bool, spoil: impl FnOnce(&WriteTransaction)) -> tempfile::TempDir {
     let home = folder(FORMAT, |_| {});
-    let state = StateFolder::take(home.path()).unwrap();
+    let state = StateFolder::acquire(home.path()).unwrap();
     let mut journal = Journal::default();
     if in_cycle {
         let server =

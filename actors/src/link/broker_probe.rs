@@ -1,13 +1,13 @@
-//! Finds out whether a list of broker addresses leads to our own brokers, as seen from this machine.
+//! Probes whether a list of broker addresses leads to our own brokers, as seen from this machine. The preflight
+//! check (`preflight/route.rs`) passes the addresses to which a server will connect when it is reprovisioned. If
+//! they don't lead to one of our brokers, the server never comes back.
 //!
-//! Only a broker that answers counts, because one with our own name may be down. It is ours if it has one of our
-//! addresses, or the ID of one of ours in the greeting that it sends to whoever connects. This logs in nowhere,
-//! and sends nothing to a broker except the handshakes that a WebSocket port needs.
+//! Only a broker that answers counts, because a broker with the right name may be down. A broker is ours if it has
+//! one of our addresses, or if its greeting (the NATS `INFO` line that every client receives) has the ID of one of
+//! ours. The probe never authenticates, and sends nothing except the handshakes that a WebSocket port needs.
 //!
-//! A broker logs each such visit as a failed handshake. So an address at which we have a connection is not visited.
-//!
-//! The list is where a server will connect if we send it back to be provisioned again. If that is not one of
-//! our brokers, the server never arrives.
+//! A broker logs each probe as a failed handshake, so an address to which we already have a connection is not
+//! probed.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout};
 use super::servers::candidates_with;
 use super::{LinkHandle, LinkState, ServerAddress, Servers, SrvResolver, websocket};
 
-/// Timeout of each look-up and connection.
+/// Timeout of each lookup and connection.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of names, and of addresses, that are followed for one list.
 const MAX_ADDRESSES: usize = 32;
@@ -38,15 +38,15 @@ pub enum Destination {
     Ours,
     /// Only brokers that are not ours and belong to no cluster.
     OtherBroker,
-    /// Its names have no address, although look-ups work.
+    /// The names in the list have no address, although lookups work.
     NoAddress,
     /// Nothing answers there, while our brokers do.
     NoAnswer,
-    /// A broker that may be in a cluster with ours, or we can't see our own either.
+    /// A broker that may be in a cluster with ours, or our own brokers don't answer either.
     Unclear,
 }
 
-/// What a NATS broker says to everybody who connects.
+/// The `INFO` line that a NATS broker sends to every client that connects.
 #[derive(Deserialize)]
 struct Greeting {
     server_id: String,
@@ -59,11 +59,11 @@ struct Endpoint {
     socket: SocketAddr,
 }
 
-/// The connection on which we listen for servers.
+/// The provisioning connection, on which we listen for servers in provisioning mode.
 pub struct OwnConnection {
     link: LinkHandle,
-    /// The number of a connection, and the first addresses that were found for its broker. The name may get
-    /// others while the connection stays open.
+    /// The number of a connection, and the first addresses that were found for its broker. The broker's name may
+    /// resolve to other addresses while the connection stays open.
     resolved: Mutex<(u64, Vec<SocketAddr>)>,
 }
 
@@ -72,7 +72,7 @@ impl OwnConnection {
         Self { link, resolved: Mutex::default() }
     }
 
-    /// It goes to one of these addresses. Empty while it is closed.
+    /// The addresses of the connected broker, one of which the connection uses. Empty while there is no connection.
     pub async fn addresses(&self, resolver: &dyn SrvResolver) -> Vec<SocketAddr> {
         let (number, known) = &mut *self.resolved.lock().await;
         let link = self.link.snapshot();
@@ -107,8 +107,8 @@ pub async fn destination(
         return Destination::Unclear;
     }
     if their_addresses.is_empty() {
-        // The system doesn't say whether a name is unknown or its look-up has failed. But look-ups work if
-        // our own addresses have needed one, and none has timed out.
+        // The system doesn't say whether a name is unknown or its lookup has failed. But lookups work if our own
+        // addresses have needed one, and none has timed out.
         let has_found_a_name = our_names.iter().all(|broker| broker.host().parse::<IpAddr>().is_err());
         let lookups_work = has_found_a_name && !their_names.is_empty() && began.elapsed() < TIMEOUT;
         let is_gone = lookups_work || name_server_answers(servers, resolver).await;
@@ -147,7 +147,7 @@ fn compare_greetings(found: &[Greeting], ours: &[Greeting]) -> Destination {
     }
 }
 
-/// Whether DNS answers a question about the first name, even if it has no records.
+/// Whether DNS answers a query for the first name, even if it has no records.
 async fn name_server_answers(servers: &Servers, resolver: &dyn SrvResolver) -> bool {
     let name = match servers {
         Servers::List(addresses) => addresses.first().map(|address| address.host().to_owned()),
@@ -170,7 +170,7 @@ async fn names(servers: &Servers, resolver: &dyn SrvResolver) -> Vec<ServerAddre
     brokers
 }
 
-/// Resolves all names at once, and skips those whose look-up fails or times out.
+/// Resolves all names at once, and skips those whose lookup fails or times out.
 async fn endpoints(brokers: &[ServerAddress], resolver: &dyn SrvResolver) -> Vec<Endpoint> {
     let lookups: Vec<_> = brokers.iter().map(|broker| resolve(broker, resolver)).collect();
     join_all(lookups).await.into_iter().flatten().take(MAX_ADDRESSES).collect()
