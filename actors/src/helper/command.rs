@@ -1,10 +1,15 @@
-//! The parts of a helper's command line: an interpreter, one of our wrappers, and the site's own helper.
+//! Finds the operator's own helper in a command line that may also have an interpreter or one of our wrappers.
+//!
+//! A *wrapper* is a provider of ours (`preload.py`, `preload.rb` or `quartermaster provider wrap`) that stays running
+//! and loads the helper for each run. Error messages and `check` need the helper's name. The daemon needs its files,
+//! to notice a change and to compute the *revision*, which identifies the helper's version for the canary rollout.
+//! Nothing here runs the command.
 
 use std::path::{Path, PathBuf};
 
 use quartermaster_runtime::child::find_program;
 
-/// If the helper is one of these programs, its script is among the arguments. Revisions depend on this list.
+/// If the helper is one of these commands, its script is among the arguments. Revisions depend on this list.
 const INTERPRETERS: [&str; 12] = [
     "env",
     "sh",
@@ -30,14 +35,14 @@ const PRELOAD_INTERPRETERS: [&str; 4] = ["python", "platform-python", "pypy", "r
 /// Other files among the arguments may be logs or data, which change all the time.
 const CODE_EXTENSIONS: [&str; 8] = ["py", "rb", "pl", "js", "mjs", "php", "sh", "jar"];
 
-/// The program and its arguments.
+/// The helper's command line: the executable and its arguments.
 pub struct HelperWords(pub Vec<String>);
 
-/// A provider of ours that reads the site's helper for each run.
+/// A provider of ours that loads the operator's helper for each run.
 pub struct HelperWrapper<'a> {
-    /// All that precedes the helper.
+    /// The words of the command that precede the helper.
     pub words: &'a [String],
-    /// `None` if it runs any program.
+    /// The language of the helpers that the wrapper can load. `None` if it runs any executable.
     pub language: Option<&'static str>,
 }
 
@@ -50,7 +55,7 @@ impl HelperWrapper<'_> {
         self.words.iter().any(|word| is_named(word) && !Path::new(word).is_dir())
     }
 
-    /// Whether the command begins with a program that is neither an interpreter nor the wrapper.
+    /// Whether the command begins with an executable, such as `sudo`, that is neither an interpreter nor the wrapper.
     pub fn has_launcher(&self) -> bool {
         self.words.first().is_some_and(|first| !is_interpreter(first))
     }
@@ -61,6 +66,7 @@ impl HelperWords {
         Self([&[program.to_owned()], arguments].concat())
     }
 
+    /// The wrapper at the start of the command, if a helper follows it.
     pub fn wrapper(&self) -> Option<HelperWrapper<'_>> {
         (1..self.0.len()).find_map(|length| {
             let last = self.0.get(length - 1)?;
@@ -85,7 +91,7 @@ impl HelperWords {
         self.0.iter().any(|word| PRELOADERS.iter().any(|(name, _)| *name == file_name(word)))
     }
 
-    /// The word by which messages name the site's helper.
+    /// The word by which messages name the helper.
     pub fn name(&self) -> &str {
         let [program, arguments @ ..] = self.unwrapped() else { return "" };
         if !is_interpreter(program) {
@@ -96,7 +102,7 @@ impl HelperWords {
         candidates.find(|word| is_script(word)).unwrap_or(program)
     }
 
-    /// The file with the helper's code: its script, or else the program itself.
+    /// The file with the helper's code: its script, or else the executable itself.
     pub fn file(&self) -> PathBuf {
         let Some((program, arguments)) = self.0.split_first() else { return PathBuf::new() };
         let script = arguments.iter().find(|word| is_script(word)).filter(|_| is_interpreter(program));
@@ -109,7 +115,7 @@ impl HelperWords {
             return Vec::new();
         }
 
-        // The program may only start the helper, as `sudo`, `bundle` and `java` do.
+        // The executable may only start the helper, as `sudo`, `bundle` and `java` do.
         let arguments = self.0.iter().skip(1).filter(|word| !is_interpreter(word));
         let code = arguments.filter_map(|word| {
             let is_code = word.rsplit_once('.').is_some_and(|(_, end)| CODE_EXTENSIONS.contains(&end));
@@ -127,7 +133,7 @@ fn file_name(word: &str) -> &str {
     word.rsplit('/').next().unwrap_or(word)
 }
 
-/// Whether a word names an interpreter, with any folder and version, such as `/usr/bin/python3.12`.
+/// Whether a word names an interpreter, with any directory and version, such as `/usr/bin/python3.12`.
 fn is_interpreter(word: &str) -> bool {
     INTERPRETERS.contains(&without_version(word))
 }

@@ -1,9 +1,10 @@
-//! Runs the site's helper. Each run is a process that reads its input from standard input and writes the
-//! reply to standard output, a call to a provider, or an evaluation of the site's file of rules.
+//! The helper runner: runs whatever produces a server's configuration. That is a helper process, which reads JSON
+//! from standard input and writes its response to standard output, or a call to a provider, or the built-in rules.
 //!
-//! Each run needs one of a fixed number of slots, and waits in a queue until it gets one. [`HelperRunner`]
-//! manages both, [`execute()`] is one run, and [`quartermaster_runtime::child`] handles the process. The
-//! content of the reply is not interpreted here.
+//! Provisioning attempts request runs through a [`HelperHandle`], and preflight checks request dry runs. Each run
+//! needs one of a fixed number of slots (`workers`), and waits in a bounded queue until it gets one. [`HelperRunner`]
+//! manages both, [`execute()`] is one run, and [`quartermaster_runtime::child`] handles the process. The response is
+//! parsed here, but its content is not interpreted.
 
 pub(crate) mod command;
 mod run;
@@ -82,7 +83,7 @@ impl HelperSettings {
         Self { program: program.into(), arguments, environment, ..Self::default() }
     }
 
-    /// What errors call the helper: the site's own file, and not its interpreter or wrapper.
+    /// The helper's name in errors: the operator's own file, and not its interpreter or wrapper.
     fn name(&self) -> String {
         HelperWords::new(&self.program, &self.arguments).name().to_owned()
     }
@@ -93,7 +94,7 @@ impl HelperSettings {
     }
 }
 
-/// A request to run the site's helper for a host.
+/// A request to run the helper for a host.
 pub struct RunHelper {
     pub identity: Identity,
     /// The helper's standard input: JSON text. Contains secrets of the host.
@@ -119,20 +120,21 @@ pub struct HelperRun {
     pub took: Duration,
     /// Time in the queue before that.
     pub waited: Duration,
-    /// Its last lines on standard error, oldest first; escaped and limited in length.
+    /// The helper's last lines on standard error, oldest first; escaped and limited in length.
     pub stderr_tail: Vec<String>,
 }
 
+/// The result of a dry run for a preflight check.
 pub(crate) enum DryRun {
     Replied(Box<HelperReply>),
-    /// The helper was not run, because it would take the run for a real one.
+    /// The helper was not run, because it would mistake the dry run for a real one. The text says why.
     Withheld(&'static str),
 }
 
 #[derive(Debug)]
 pub struct FailedRun {
     pub error: HelperError,
-    /// Time since it got a slot; zero if it got none.
+    /// Time since the run got a slot; zero if it got none.
     pub took: Duration,
 }
 
@@ -203,13 +205,14 @@ impl HelperHandle {
 
         let runner = self.slot.addr().ok_or(HelperError::Down)?;
         let (answer, answered) = oneshot::channel();
-        let cycle = tracing::Span::current();
-        runner.do_send(QueueRun { identity, input, since: Instant::now(), cycle, answer });
+        let attempt_span = tracing::Span::current();
+        runner.do_send(QueueRun { identity, input, since: Instant::now(), attempt_span, answer });
 
         self.slot.answer_of(&runner, answered).await.unwrap_or(Err(HelperError::Lost.into()))
     }
 
-    /// Runs the helper for a rehearsal, behind real runs, and tells it so in its input.
+    /// Runs the helper for a preflight check. Real runs have priority, and the input tells the helper that this is a
+    /// dry run.
     pub(crate) async fn dry_run(
         &self,
         identity: Identity,

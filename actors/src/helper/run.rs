@@ -1,6 +1,7 @@
-//! One run of the helper, and its errors.
+//! One run of the helper, and its errors. `runner.rs` calls these functions once a run has a slot.
 //!
-//! A run is a new process, or a call if the helper is a provider. Dropping the future ends the run.
+//! A run is a new process, or a call if the helper is a provider. Every run has a timeout, and dropping its future
+//! stops it. No error contains the helper's standard output, which may have secrets.
 
 use std::io;
 use std::os::unix::process::ExitStatusExt as _;
@@ -108,8 +109,8 @@ pub fn longest(settings: &HelperSettings) -> Duration {
     settings.timeout + settings.grace + settings.pipe_grace + KILL_WAIT
 }
 
-/// Asks the provider for the decision about one host. The timeout starts when the provider has received the
-/// call: if its process is being restarted, the host waits.
+/// Asks the provider for the configuration of one server. The timeout starts when the provider has received the call:
+/// if its process is being restarted, the host waits.
 pub(super) async fn provision(
     settings: &HelperSettings,
     provider: &ProviderHandle,
@@ -170,8 +171,8 @@ pub(super) fn failed(settings: &HelperSettings, mut error: CallError) -> HelperE
     HelperError::Provider { program, source: error, stderr }
 }
 
-/// Why a helper run gave no reply. `program` is the site's helper as configured, or the program that could
-/// not be started. No text contains the helper's standard output, which may be secret.
+/// Why a helper run returned no response. `program` is the helper as configured, or the executable that could not be
+/// started. No text contains the helper's standard output, which may be secret.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum HelperError {
@@ -189,22 +190,22 @@ pub enum HelperError {
     Lost,
     #[error("failed to start helper `{program}`")]
     Start { program: String, source: io::Error },
-    /// Its pipes or its exit could not be monitored.
+    /// The helper's pipes or its exit could not be monitored.
     #[error("failed to monitor helper `{program}`")]
     Follow { program: String, source: io::Error },
-    /// It didn't finish in time and was stopped together with everything it started.
+    /// The helper didn't finish in time and was stopped together with everything it started.
     #[error("helper `{program}` was stopped: it did not finish within {}{}", rounded(*.after), last_stderr_line(.stderr))]
     TimedOut { program: String, after: Duration, stderr: Vec<String> },
-    /// It wrote too much to standard output and was stopped.
+    /// The helper wrote too much to standard output and was stopped.
     #[error("helper `{program}` was stopped: it wrote more than {limit} bytes to standard output{}", last_stderr_line(.stderr))]
     TooMuchOutput { program: String, limit: usize, stderr: Vec<String> },
-    /// It exited with an error.
+    /// The helper exited with an error.
     #[error("helper `{program}` exited with status {code}{}", last_stderr_line(.stderr))]
     Exited { program: String, code: i32, stderr: Vec<String> },
-    /// It was killed by a signal that we didn't send.
+    /// The helper was killed by a signal that we didn't send.
     #[error("helper `{program}` was killed by signal {signal}{}", last_stderr_line(.stderr))]
     Killed { program: String, signal: i32, stderr: Vec<String> },
-    /// It exited successfully without any output.
+    /// The helper exited successfully without any output.
     #[error("zero bytes received from helper `{program}`{}", last_stderr_line(.stderr))]
     Silent { program: String, stderr: Vec<String> },
     /// The helper is a provider, and the call failed.
@@ -213,7 +214,7 @@ pub enum HelperError {
     /// Rules take the place of the helper.
     #[error(transparent)]
     Rules(#[from] RulesError),
-    /// Its output is not a valid reply.
+    /// The helper's output is not a valid response.
     #[error("the response of helper `{program}` is invalid{}", last_stderr_line(.stderr))]
     Reply { program: String, source: HelperReplyError, stderr: Vec<String> },
 }
@@ -245,7 +246,8 @@ impl HelperError {
     }
 }
 
-/// A provider that has answered with an error explains it in its own message.
+/// The end of the error message for a failed call. Empty if the provider returned an error, whose own message is the
+/// better explanation.
 fn unless_answered(error: &CallError, stderr: &[String]) -> String {
     if error.outcome == CallOutcome::Failed { String::new() } else { last_stderr_line(stderr) }
 }

@@ -1,8 +1,9 @@
-//! Runs helpers, in the order of the requests. A semaphore of slots limits how many run at once.
+//! The actor that runs helpers, in the order of the requests. A semaphore of slots limits how many run at once.
 //!
-//! Requests come from [`super::HelperHandle`], and each becomes a task of the [`HelperRunner`] actor.
-//! Dropping the runner ends these tasks and kills their process groups. The permits that limit the queue
-//! belong to the callers, so they aren't lost with it.
+//! Requests come from [`super::HelperHandle`], and each becomes a task of the [`HelperRunner`] actor. Dropping the
+//! runner ends these tasks and kills their process groups. The permits that limit the queue belong to the callers, so
+//! they aren't lost when the actor restarts. Dry runs, which preflight checks request, may only use some of the slots
+//! and yield to real runs.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -32,13 +33,13 @@ use crate::rules::{Rules, RulesDecision};
 const START_RETRY_LIMIT: Duration = Duration::from_secs(5);
 const START_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// How long a dry run gives way to real ones. Then it queues like them, or a rush of new machines would hold up
-/// all renewals.
+/// How long a dry run yields to real ones. Then it queues like them, or a rush of new machines would delay all
+/// renewals.
 const DRY_RUN_PATIENCE: Duration = Duration::from_secs(10);
-/// How often it looks for a slot that no real run wants.
+/// How often a waiting dry run looks for a slot that no real run wants.
 const DRY_RUN_POLL: Duration = Duration::from_millis(20);
 
-/// What a run does.
+/// What produces the configuration in a run.
 enum HelperKind {
     Process,
     Provider(ProviderHandle),
@@ -109,7 +110,7 @@ impl HelperParts {
     }
 }
 
-/// Rules need no JSON, so an input is only encoded for a program.
+/// Rules need no JSON, so an input is only encoded for a helper process or a provider.
 pub enum RunInput {
     Json(Zeroizing<Vec<u8>>),
     Plain(Box<HelperInput>),
@@ -132,11 +133,11 @@ pub struct QueueRun {
     pub input: RunInput,
     pub since: Instant,
     /// The tracing span of the caller's attempt to provision the server.
-    pub cycle: tracing::Span,
+    pub attempt_span: tracing::Span,
     pub answer: oneshot::Sender<Result<HelperRun, FailedRun>>,
 }
 
-/// A run for a rehearsal. It is neither counted nor logged, and a pause doesn't stop it.
+/// A dry run for a preflight check. It is neither counted nor logged, and a pause doesn't stop it.
 #[derive(Message)]
 #[rtype(result = "()")]
 pub(super) struct QueueDryRun {
@@ -193,10 +194,10 @@ impl Handler<QueueRun> for HelperRunner {
 
         let must_panic = self.panic_for.take_if(|host| *host == run.identity).is_some();
 
-        let cycle = run.cycle.clone();
+        let attempt_span = run.attempt_span.clone();
         let parts = Arc::clone(&self.parts);
         let slots = Arc::clone(&self.slots);
-        self.runs.spawn_local(wait_and_run(parts, slots, run, must_panic).instrument(cycle));
+        self.runs.spawn_local(wait_and_run(parts, slots, run, must_panic).instrument(attempt_span));
     }
 }
 
@@ -270,8 +271,8 @@ async fn serve(parts: &HelperParts, mut run: QueueRun, must_panic: bool) {
     let _ = run.answer.send(answer);
 }
 
-/// Returns the helper's reply and the lines that explain it: the end of a program's standard error, or the
-/// rules that have matched.
+/// Returns the helper's response and the lines that explain it: the end of a process's standard error, or the rules
+/// that have matched.
 async fn perform(
     parts: &HelperParts,
     host: &str,

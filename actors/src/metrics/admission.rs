@@ -1,4 +1,7 @@
-//! Metrics and log lines of admission, which decides whether a machine may have the name that it claims.
+//! The metrics and log lines of admission, which decides whether a machine may have the name that it claims.
+//!
+//! Admission and provisioning attempts call these `Recorder` methods. A name is *bound* to the SSH host key of the
+//! machine that was admitted under it. The comments in `metric_group!` are the help texts that users see.
 
 use prometheus::{IntCounter, IntGauge};
 
@@ -21,28 +24,34 @@ metric_group! {
 }
 
 impl Recorder {
+    /// A name was bound to the host key `key`.
     pub(crate) fn name_bound(&self, host: &str, key: &str) {
         self.metrics.admission.bound.inc();
         log_event!(self, info, host, key; "The name {host} now belongs to the machine {key}");
     }
 
+    /// The binding of an ephemeral machine was removed, because the machine stayed absent.
     pub(crate) fn ephemeral_forgotten(&self, host: &str) {
         log_event!(self, info, host; "Forgot the ephemeral machine {host}, which has stayed away");
     }
 
+    /// Several machines answer under one name, and the attempt continues with the one that has this host key.
     pub(crate) fn machine_singled_out(&self, host: &str, key: &str) {
         log_event!(self, warn, host, key; "Several machines answer as {host}; continuing with the machine {key}");
     }
 
+    /// Sets the number of reprovisioned servers that now wait for admission. Not logged.
     pub(crate) fn pending_counted(&self, called_back: usize) {
         set(&self.metrics.admission.called_back, called_back);
     }
 
+    /// A machine was refused without being listed as pending, because that list is full. Not logged.
     pub(crate) fn pending_dropped(&self) {
         self.metrics.admission.unlisted.inc();
     }
 
-    /// `is_forged`: the bucket had a value that is not authentic.
+    /// A binding or invitation was written back to the cluster's bucket. `is_forged` says that the bucket had a value
+    /// that failed authentication, as opposed to none.
     pub(crate) fn admission_restored(&self, key: &str, is_forged: bool) {
         self.metrics.admission.restored.inc();
         if is_forged {

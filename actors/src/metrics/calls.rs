@@ -1,7 +1,8 @@
-//! Metrics and log lines of calls to servers, and of runs of the helper.
+//! The metrics and log lines of RPC calls to servers, and of runs of the helper or the rules. Provisioning attempts
+//! and the helper runner report them.
 //!
-//! Their durations are recorded twice: in a histogram, and in a summary with the name that it has in the
-//! Choria Provisioner, so that dashboards for that program keep working.
+//! Each duration is recorded twice: in a histogram, and in a summary with the name that it has in the Choria
+//! Provisioner, so that existing dashboards keep working. Only the actions in `CALLS` have series.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -90,8 +91,8 @@ impl Recorder {
         }
     }
 
-    /// A helper run has ended after the time `took`, which includes the start of the process. Before that, it
-    /// had `waited` in the queue. `error` is `None` if the helper returned a valid reply.
+    /// A helper run has ended after the time `took`, which includes the start of the process. Before that, it had
+    /// `waited` in the queue. `error` is `None` if the helper returned a valid response.
     pub fn helper_ended(&self, host: &str, took: Duration, waited: Duration, error: Option<&str>) {
         self.count_decision(took, waited, error.is_some());
 

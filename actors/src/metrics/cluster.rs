@@ -1,4 +1,8 @@
-//! Metrics and log lines of a cluster, whose instances either elect a leader or share the work by claims.
+//! The metrics and log lines of a cluster, reported by the modules `election` and `claim` and their users.
+//!
+//! The instances of a cluster either elect one leader that does all the work, or share the work by *claims*: a claim
+//! is an expiring lock that lets one instance change one server. The election's metrics only exist if the recorder
+//! was created for an election.
 
 use std::time::Duration;
 
@@ -40,7 +44,7 @@ pub(super) struct ElectionMetrics {
     interval: Gauge,
     /// Has one series, whose label names the leader. The label is empty if no leader is known.
     leader_age: GaugeVec,
-    /// The last leader whose renewal was heard.
+    /// The last leader that was seen renewing its lease.
     last_leader: Mutex<Option<Leader>>,
 }
 
@@ -99,13 +103,13 @@ struct Leader {
 }
 
 impl Recorder {
-    /// Another instance has claimed the server, so its cycle ends before the first call.
+    /// Another instance has claimed the server, so this provisioning attempt ends before its first RPC call.
     pub(crate) fn claim_contended(&self, host: &str) {
         self.metrics.claims.contended.inc();
         log_event!(self, debug, host; "Another instance has claimed this host");
     }
 
-    /// A claim was lost during its cycle.
+    /// A claim was lost during the server's provisioning attempt.
     pub(crate) fn claim_lost(&self, host: &str) {
         self.metrics.claims.lost.inc();
         log_event!(self, warn, host; "Lost the claim on this host; its cycle ends at the next safe point");
@@ -128,7 +132,7 @@ impl Recorder {
         }
     }
 
-    /// The next such attempt follows after this time. Not logged.
+    /// The next campaign follows after this time. Not logged.
     pub fn campaign_due(&self, after: Duration) {
         if let Some(election) = &self.metrics.election {
             election.interval.set(after.as_secs_f64());
@@ -157,8 +161,8 @@ impl Recorder {
         log_event!(self, info, "election"; "Leadership was handed over");
     }
 
-    /// A renewal by the leader was heard, which has led `since` and will lead `until` then unless it renews
-    /// again. This happens twice a second, so only a new leader is logged.
+    /// The leader was seen renewing its lease, which began at `since` and now expires at `until`. This happens twice
+    /// a second, so only a new leader is logged.
     pub(crate) fn leader_heard(&self, leader: &str, is_new: bool, since: Instant, until: Instant) {
         if let Some(election) = &self.metrics.election {
             let leader = Leader { name: escape_bounded(leader, MAX_NAME), since, until };

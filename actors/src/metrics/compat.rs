@@ -1,5 +1,5 @@
-//! Labels and label values of the first release. They are still exported, so that its dashboards and alerts
-//! find their series.
+//! Labels and label values of the first release. `instance.rs` and `servers.rs` still export them, so that dashboards
+//! and alerts written for that release find their series. Nothing here may be removed.
 
 /// The earlier name of the label `stage`, which says which full queue has dropped a discovered server. Both
 /// are on the same series, so that sums count nothing twice.

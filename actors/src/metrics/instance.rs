@@ -1,5 +1,8 @@
-//! Metrics and log lines of this instance: discoveries (the broadcasts that find waiting servers), its broker
-//! connection, the journal (its state on disk), pauses, and the ends of actors.
+//! The metrics and log lines about this instance itself: discovery (the broadcast that finds servers in provisioning
+//! mode), the broker connection, the journal (its state on disk), pauses, and actors that exit.
+//!
+//! Each of those parts calls its `Recorder` methods here. Labels only take values from fixed lists, so the number of
+//! series is bounded.
 
 use std::time::Duration;
 
@@ -147,7 +150,7 @@ impl Recorder {
         }
     }
 
-    /// The instance was paused by an operator or is on standby, or works again.
+    /// This instance was paused by an operator or went on standby, or has resumed.
     pub fn paused(&self, paused: bool) {
         self.metrics.instance.paused.set(i64::from(paused));
         if paused {
@@ -161,7 +164,7 @@ impl Recorder {
         self.metrics.instance.draining.set(i64::from(is_draining));
     }
 
-    /// An actor has ended, and its owner has decided what to do.
+    /// An actor has exited, and its supervisor has decided what to do.
     pub fn actor_ended(&self, part: &str, cause: ExitCause, decision: &str) {
         self.metrics.instance.actor_endings.with_label_values(&[actor_label(part), cause.name()]).inc();
         log_event!(self, error, "provisioner", decision; "The {part} actor ended: {decision}";

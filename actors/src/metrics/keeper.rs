@@ -1,5 +1,7 @@
-//! The actor that renders the metrics on its own thread, so that scrapes don't delay anything else, and its
-//! handle.
+//! The actor that renders the metrics for the HTTP listener, and its handle.
+//!
+//! The actor runs on its own thread, so that scrapes don't delay anything else. It holds no values, so a restart
+//! loses nothing. Scrapes are limited in number and in time.
 
 use std::time::Duration;
 

@@ -1,9 +1,11 @@
-//! Logs and counts events.
+//! The log lines and Prometheus metrics of the provisioner. All other parts report their events here.
 //!
-//! A [`Recorder`] can be cloned and used anywhere. It has one method for each event, which writes the log
-//! line and updates the metrics. The methods are in the file of their subject, such as `servers.rs`. The
-//! metrics are atomics, so recording never blocks, and nothing is lost when an actor restarts. The
-//! [`MetricsKeeper`] only renders them.
+//! A [`Recorder`] can be cloned and used anywhere. It has one method for each event, which both writes the log line
+//! and updates the metrics. The methods are in the file of their subject, such as `servers.rs`. The metrics are
+//! atomics, so recording never blocks, and nothing is lost when an actor restarts. The [`MetricsKeeper`] only renders
+//! them.
+//!
+//! External text is escaped and truncated before it is logged, and the names of servers never become labels.
 
 mod admission;
 mod calls;
@@ -47,10 +49,11 @@ const SECONDS: [f64; 17] = [
     0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 120.0, 600.0,
 ];
 
-/// Writes an event to the log, with its component, its message and further fields. The component is a
-/// literal, or the name of the server that the event is about, as in the Choria Provisioner. Messages that it
-/// also writes have exactly the same text. The listed variables are escaped and truncated first, because they
-/// may come from other systems.
+/// Writes an event to the log, with its component, its message and further fields.
+///
+/// The component is a literal, or the name of the server that the event is about, as in the Choria Provisioner.
+/// Messages that the Choria Provisioner also writes have exactly the same text. The listed variables are escaped and
+/// truncated first, because they may come from other systems.
 macro_rules! log_event {
     ($recorder:expr, $level:ident, $component:literal $(, $text:ident)*; $message:literal $(; $($fields:tt)+)?) => {{
         $(let $text = text($text);)*
@@ -115,7 +118,7 @@ struct Metrics {
     rollout: RolloutMetrics,
     admission: AdmissionMetrics,
     calls: CallMetrics,
-    /// Changes to other systems, such as DNS, by result. External programs, the *providers*, make them.
+    /// Provider steps by result. A step changes another system, such as DNS.
     steps: IntCounterVec,
     instance: InstanceMetrics,
     claims: ClaimMetrics,

@@ -1,5 +1,7 @@
-//! Metrics of the build and the standard `process_*` metrics. Unlike those of the Prometheus library, the CPU
-//! time has fractions of seconds.
+//! The metric of the build and the standard `process_*` metrics, which `metrics/mod.rs` registers once.
+//!
+//! The values are read from `/proc` at each scrape, and one that can't be read is omitted instead of being reported
+//! as 0. The collector of the Prometheus library isn't used, because its CPU time has no fractions of seconds.
 
 use prometheus::core::{Collector, Desc, Describer as _};
 use prometheus::{Counter, Gauge, Opts, Registry};
@@ -113,8 +115,8 @@ fn max_files() -> Option<f64> {
     status_field(&read("/proc/self/limits")?, "Max open files")
 }
 
-/// A field of `/proc/self/stat` by its number in proc(5). The program name may contain spaces and
-/// parentheses, so the fields are counted from the last parenthesis, which is followed by field 3.
+/// A field of `/proc/self/stat` by its number in proc(5). The process name may contain spaces and parentheses, so the
+/// fields are counted from the last parenthesis, which is followed by field 3.
 fn stat_field(stat: &str, number: usize) -> Option<f64> {
     let (_, rest) = stat.rsplit_once(')')?;
     rest.split_ascii_whitespace().nth(number.checked_sub(3)?)?.parse().ok()

@@ -1,7 +1,8 @@
-//! Events of providers and of a server's provider steps. The series are created for each provider in the
-//! configuration. Their number is limited by the configuration and the actions in the schemas.
+//! The metrics of providers, and the metrics and log lines of the provider steps that provisioning attempts run.
 //!
-//! Each `LedgerRecord` is one change of a server's ledger.
+//! A *provider* is a long-running process that changes another system, such as DNS. A server's *ledger* has the state
+//! of its steps, and each `LedgerRecord` is one change of it. Labels come from the configuration and from the actions
+//! in the providers' schemas, so the number of series is bounded.
 
 use prometheus::{HistogramVec, IntCounterVec, IntGaugeVec};
 use quartermaster_providers::provider::ProviderEvent;
@@ -166,8 +167,8 @@ impl Recorder {
         self.metrics.steps.with_label_values(&[result]).inc();
     }
 
-    /// Provider steps could not be undone. `asks_operator`: an operator has to check them; otherwise the undo
-    /// is retried.
+    /// Provider steps could not be undone. With `asks_operator`, an operator has to check them; otherwise the undo is
+    /// retried.
     pub(crate) fn step_left(&self, host: &str, what: &str, asks_operator: bool) {
         if asks_operator {
             self.metrics.steps.with_label_values(&["unknown"]).inc();

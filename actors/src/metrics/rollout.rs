@@ -1,4 +1,9 @@
-//! Metrics and log lines of staging, renewal and rehearsals.
+//! The metrics and log lines of the canary rollout, of renewal and of preflight checks. The module `rollout` reports
+//! them.
+//!
+//! Counters are incremented by events. Most gauges are set together from a summary of the fleet, so they can't drift
+//! from it. Released metric names and labels keep older words: `staging` is the canary rollout, `stranded` means out
+//! of service, and `held` means that renewal is stopped or backing off.
 
 use prometheus::{GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
@@ -61,6 +66,7 @@ metric_group! {
 }
 
 impl RolloutMetrics {
+    /// Sets the gauges that come from the renewal forecast, which summarizes the preflight checks of all servers.
     pub(super) fn count_outlook(&self, outlook: &FleetOutlook) {
         set(&self.outdated, outlook.outdated);
         set(&self.locked_out, outlook.locked_out);
@@ -72,6 +78,7 @@ impl RolloutMetrics {
         }
     }
 
+    /// Sets the gauges of the canary rollout and of expiring credentials. `now` is in Unix seconds.
     pub(super) fn count(&self, view: &RolloutView, pause: Option<&PausedBy>, now: i64) {
         let credentials = &view.credentials;
         set(&self.unconfirmed, view.unconfirmed);
@@ -111,7 +118,7 @@ impl RolloutMetrics {
 }
 
 impl Recorder {
-    /// `now` is Unix time in seconds.
+    /// Updates the gauges from the current state of the rollout. `now` is in Unix seconds. Not logged.
     pub(crate) fn rollout_counted(
         &self,
         view: &RolloutView,
@@ -132,8 +139,7 @@ impl Recorder {
         log_event!(self, error, "staging", reason; "Pausing, because {reason}");
     }
 
-    /// JetStream, in which a cluster counts its unconfirmed servers, can't be used for this reason, or works
-    /// again.
+    /// JetStream, in which a cluster counts its unconfirmed servers, has become unusable (`error`) or works again.
     pub(crate) fn governor_changed(&self, error: Option<&str>) {
         if let Some(error) = error {
             log_event!(self, warn, "staging", error; "No server is configured until JetStream can be used: {error}");
@@ -146,23 +152,29 @@ impl Recorder {
         self.metrics.rollout.count_outlook(outlook);
     }
 
+    /// A preflight check shows that reprovisioning this server would fail.
     pub(crate) fn call_would_fail(&self, host: &str, reason: &str) {
         log_event!(self, warn, host, reason; "Calling {host} back would fail: {reason}");
     }
 
+    /// An emergency renewal: the server is reprovisioned despite a failed preflight check, because its credentials
+    /// are about to expire.
     pub(crate) fn last_call(&self, host: &str) {
         log_event!(self, warn, host; "The credentials of {host} are about to expire, so it is called back although that will probably fail");
     }
 
+    /// The rules or the helper shut down a server that was being reprovisioned.
     pub(crate) fn host_retired(&self, host: &str) {
         self.metrics.rollout.renewals.with_label_values(&[RenewalResult::Retired.name()]).inc();
         log_event!(self, info, host; "{host} was shut down after its call, and counts as retired");
     }
 
+    /// A reprovision request is being sent to this server.
     pub(crate) fn calling_back(&self, host: &str) {
         log_event!(self, info, host; "Calling {host} back into provisioning mode");
     }
 
+    /// This server is not reprovisioned now, for this reason.
     pub(crate) fn call_skipped(&self, host: &str, reason: &str) {
         log_event!(self, warn, host, reason; "Not calling {host} back: {reason}");
     }
@@ -176,8 +188,8 @@ impl Recorder {
         }
     }
 
-    /// A server needs a valid provisioning.jwt to log in when it is called back. The first one for which that
-    /// file is unknown has not returned, so `others` of them are not called back.
+    /// The first reprovisioned server with an unknown provisioning.jwt did not come back, so the `others` of that
+    /// kind are not reprovisioned. A server needs that file to connect in provisioning mode.
     pub(crate) fn probe_lost(&self, host: &str, others: usize) {
         log_event!(self, error, host;
             "{host} did not return; check its provisioning.jwt. Other servers whose provisioning.jwt is unknown are not called back"; others);
@@ -188,7 +200,7 @@ impl Recorder {
         log_event!(self, warn, host; "{host} is in provisioning mode again, although it was not called back");
     }
 
-    /// A server that could not log in, because of its configuration or expired credentials, has returned to
+    /// A server that could not connect, because of its configuration or expired credentials, has returned to
     /// provisioning mode.
     pub(crate) fn host_rescued(&self, host: &str, cause: &str, reason: &str) {
         self.metrics.rollout.rescues.with_label_values(&[cause]).inc();
@@ -207,6 +219,7 @@ impl Recorder {
         log_event!(self, info, host; "Forgetting {host}, which has been absent since before its credentials expired");
     }
 
+    /// A machine in provisioning mode has the name of a running server. With `is_allowed`, it is provisioned anyway.
     pub(crate) fn duplicate_found(&self, host: &str, is_allowed: bool) {
         self.metrics.rollout.duplicates.inc();
         let effect = if is_allowed {
@@ -217,6 +230,7 @@ impl Recorder {
         log_event!(self, warn, host; "{host} is running, and another machine with its name is in provisioning mode. That one {effect}");
     }
 
+    /// For this many `names`, of which `host` is one, several running machines have answered.
     pub(crate) fn names_shared(&self, host: &str, names: usize) {
         self.metrics.rollout.duplicates.inc_by(names as u64);
         log_event!(self, warn, host; "Several running machines answer to the name {host}, such as clones of one disk"; names);

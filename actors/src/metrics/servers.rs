@@ -1,8 +1,8 @@
-//! Metrics and log lines of servers: how they are found, how their cycles end, and whether they come up
-//! afterwards.
+//! The metrics and log lines of servers: how they are discovered, how their provisioning attempts end, and whether
+//! they come into service afterwards. The modules `fleet`, `host` and `rollout` report them.
 //!
-//! Metrics named `choria_provisioner_*` exist in the Choria Provisioner too, whose dashboards should keep
-//! working.
+//! Metrics named `choria_provisioner_*` exist in the Choria Provisioner too. They keep its names and meanings, so
+//! that its dashboards keep working. In names, a *cycle* is a provisioning attempt.
 
 use std::time::Duration;
 
@@ -84,7 +84,7 @@ impl Recorder {
         log_event!(self, info, "hosts", host; "Adding {host} to the provision list after receiving an event"; host);
     }
 
-    /// A cycle has started after the server had `waited` in the queue.
+    /// A provisioning attempt has started after the server had `waited` in the queue.
     pub fn cycle_started(&self, host: &str, attempt: u32, waited: Duration) {
         self.metrics.servers.queue_wait.observe(waited.as_secs_f64());
         log_event!(self, info, host; "Provisioning {host}"; attempt, waited_ms = waited.as_millis());
@@ -96,7 +96,8 @@ impl Recorder {
         log_event!(self, warn, host, message; "Shutting down {host}: {message}");
     }
 
-    /// A cycle has ended. `retry_in` is the delay before the next attempt; `None` if there won't be one.
+    /// A provisioning attempt has ended. `retry_in` is the delay before the next attempt; `None` if there won't be
+    /// one.
     pub fn cycle_ended(
         &self,
         host: &str,
@@ -148,22 +149,22 @@ impl Recorder {
                 let error = &error.message();
                 log_event!(self, error, host, error; "Could not provision {host}: {error}"; cause, attempt, retry_in);
             }
-            // These cycles did not try to provision the server: another instance has it, or they only undid
-            // what an earlier cycle had changed in other systems.
+            // These attempts did not try to provision the server: another instance has it, or they only undid what an
+            // earlier attempt had changed in other systems.
             CycleOutcome::Elsewhere | CycleOutcome::Undone => return,
         }
 
         metrics.cycle_ends.with_label_values(&[outcome.label()]).inc();
     }
 
-    /// A server came up as an ordinary server, this long after the start of its cycle.
+    /// A server was seen in service, this long after the start of its provisioning attempt.
     pub(crate) fn host_confirmed(&self, host: &str, took: Duration) {
         self.metrics.servers.confirmed.inc();
         self.metrics.servers.confirm_seconds.observe(took.as_secs_f64());
         log_event!(self, info, host; "Confirmed {host} as a server after its restart"; took_ms = took.as_millis());
     }
 
-    /// A server was not seen in time after its restart. `others_seen`: other servers were. If not, this
+    /// A server was not seen in time after its restart. `others_seen` says that other servers were. If not, this
     /// instance may lack the permission to see running servers.
     pub fn host_unconfirmed(&self, host: &str, others_seen: bool) {
         self.metrics.servers.unconfirmed.inc();

@@ -1,7 +1,7 @@
-//! Changes the expressions of rules so that they read cells by their meaning, whatever the table's format.
+//! Rewrites the expressions of rules and provider steps, so that an inventory means the same in every format.
 //!
-//! A *cell* is a value in the inventory's row for a server, such as `row.enabled`. In CSV every cell is text,
-//! while JSON and YAML also have numbers and booleans. So when the rules are read, a cell that serves as a
+//! A *cell* is a value in the inventory's row for a server, such as `row.enabled`. In CSV every cell is text, while
+//! JSON and YAML also have numbers and booleans. So when the rules are read (`file.rs`), a cell that is used as a
 //! condition is wrapped in the function `CellFlag`, and a comparison with a cell becomes `CellEquals`.
 //!
 //! `CellFlag` takes `true`, `yes`, `on`, `y` and `1` as true, and their opposites as false.
@@ -11,8 +11,10 @@ use quartermaster_providers::steps::{BinaryOperator, StepFunction, StepReference
 
 use super::file::Rule;
 
-/// A name in the scope that rules can't write. It is true if `row` is a whole response of an HTTP inventory
-/// that lists no match. Rules that read `row.count` need that response, but `row == null` must still be true.
+/// A hidden variable that is true if `row` is the whole response of an HTTP inventory that lists no match.
+///
+/// Rules that read `row.count` need that response, but `row == null` must still be true. The space in the name keeps
+/// rules from referring to it.
 pub const EMPTY_PAGE: &str = "empty page";
 
 const NULL: StepTemplate = StepTemplate::Literal(Value::Null);

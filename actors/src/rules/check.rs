@@ -1,11 +1,11 @@
-//! Finds mistakes in rules before a server meets them.
+//! Finds mistakes in the rules whenever their file is read (`file.rs`), before any server is affected.
 //!
-//! Whenever the file of rules is read, each expression is evaluated with unknown values in place of `server`,
-//! `machine` and `row` (the server's row in the inventory), which reveals wrong names and types. Rules that
-//! are valid but risky get a warning, such as those that grant permissions by facts that a server can forge.
+//! Each expression is evaluated with unknown values in place of `server`, `machine` and `row` (the server's row in
+//! the inventory), which reveals wrong names and types. An error rejects the file. Rules that are valid but risky get
+//! a warning, such as those that grant permissions by facts that a server can forge.
 //!
-//! The first rule whose `names` and `when` match decides. Its endings may put the server off or stop it.
-//! Otherwise it gives a reply from its `own` keys and those `shared` by all rules in the section `all`.
+//! The first rule whose `names` and `when` match applies. Its *endings*, `defer` and `shutdown`, may defer the server
+//! or shut it down. Otherwise the rule produces a configuration from its `own` keys and the `shared` ones of `all`.
 
 use quartermaster_kit::provider::{Field, Segment, Type, Value};
 use quartermaster_kit::text::escape_bounded;
@@ -22,10 +22,10 @@ use super::file::{Rule, RuleSet, report};
 use super::reply::{RulesSite, merge, tidy};
 use super::{fleet, typos};
 
-/// The members of `server`.
+/// The fields of `server`.
 pub(super) const SERVER: [&str; 7] =
     ["facts", "inventory", "version", "identity", "jwt", "csr", "ed25519_pubkey"];
-/// The members of `server` that a server chooses freely.
+/// The fields of `server` that a server chooses freely.
 const SELF_REPORTED: [&str; 3] = ["facts", "inventory", "version"];
 /// The keys of a reply that say what a server or its callers may do.
 const PERMISSIONS: [&[&str]; 4] =
@@ -52,7 +52,7 @@ impl RuleSet {
 
             let configures = rule.may_configure(&scope);
             is_selected_by_facts |= rule.conditions().any(|condition| self.depends_on_facts(condition));
-            // The site vouches for both: it writes the inventory, and `machine` has its verified host key and
+            // A server can't forge either: operators write the inventory, and `machine` has the verified host key and
             // the labels that an operator gave it.
             is_name_verified |= rule
                 .conditions()
@@ -78,7 +78,8 @@ impl RuleSet {
         }
     }
 
-    /// The title and the reply of each rule that configures servers. What depends on the server is taken to be right.
+    /// The title and the output of each rule that configures servers, for `quartermaster check`. Values that depend
+    /// on the server are assumed to be valid.
     pub(super) fn known_replies(&self, site: &RulesSite) -> Vec<(String, HelperReply)> {
         let mut scope = self.unknown_scope(&mut Faults::default());
         self.set_fleet(&mut scope, &site.network);
@@ -157,7 +158,7 @@ impl RuleSet {
         permissions.any(|permission| self.depends_on_facts(permission))
     }
 
-    /// Warns about a look-up that no rule uses, and about a table that has none of the rules' servers.
+    /// Warns about a lookup that no rule uses, and about a table that has none of the rules' servers.
     fn check_lookup(&self, steps: &[StepTemplate], faults: &mut Faults) {
         let Some(lookup) = &self.lookup else { return };
         if !self
@@ -279,7 +280,7 @@ fn check_reply(key: &str, reply: &StepTemplate, scope: &Scope, faults: &mut Faul
     check_members(key, reply, &["server_claims", "permissions"], &CLAIMED_PERMISSIONS, faults);
 }
 
-/// Refuses the members of the map at `path` that are not among `known`.
+/// Rejects the fields of the mapping at `path` that are not among `known`.
 fn check_members(key: &str, reply: &StepTemplate, path: &[&str], known: &[&str], faults: &mut Faults) {
     let Some(StepTemplate::Object(members)) = part(reply, path) else { return };
 
@@ -303,7 +304,7 @@ fn permissions_in(reply: &StepTemplate) -> impl Iterator<Item = &StepTemplate> {
     PERMISSIONS.into_iter().filter_map(move |path| part(reply, path))
 }
 
-/// The type of an object whose members all have the type `ty`.
+/// The type of an object whose fields all have the type `ty`.
 fn object<'a>(names: impl IntoIterator<Item = &'a str>, ty: &Type) -> Type {
     Type::Object(
         names.into_iter().map(|name| (name.to_owned(), Field { ty: ty.clone(), optional: false })).collect(),
@@ -329,7 +330,8 @@ fn uses_facts(template: &StepTemplate) -> bool {
     })
 }
 
-/// Lets each policy allow everything whose text is only known later.
+/// Replaces each policy whose text depends on the server with one that allows everything, so that checks report no
+/// false problem.
 pub(super) fn with_open_policies(mut reply: PartialValue) -> PartialValue {
     let PartialValue::Object(members) = &mut reply else { return reply };
 
@@ -346,7 +348,7 @@ pub(super) fn with_open_policies(mut reply: PartialValue) -> PartialValue {
     reply
 }
 
-/// What is only known later becomes null.
+/// Converts to a plain value, with null for each part that depends on the server.
 pub(super) fn known_parts(value: &PartialValue) -> Value {
     match value {
         PartialValue::Known(value) => value.clone(),

@@ -1,12 +1,12 @@
-//! Finds the first rule that matches a server, and evaluates it.
+//! Finds the first rule that matches a server, and evaluates it. `Rules` and `PinnedRules` both do that here.
 //!
-//! Rules are the built-in alternative to a helper program, so they take a helper's input and give a helper's
-//! reply. A rule matches by `names` and `when`. Unless it has an *ending* (`defer` or `shutdown`) that
-//! applies, its reply has three layers: the site's defaults, the section `all`, and the rule's own keys on
-//! top.
+//! Rules are the built-in alternative to a helper, so they take a helper's input and produce a helper's response. A
+//! rule matches by `names` and `when`, and a server that no rule matches is deferred. Unless the rule has an *ending*
+//! (`defer` or `shutdown`) that applies, the response has three layers: the deployment's defaults, the section `all`,
+//! and the rule's own keys on top.
 //!
-//! Expressions can read `server` (what it reports), `machine` (what was verified about it) and `row` (its
-//! entry in the site's inventory).
+//! Expressions can read the variables, or *roots*, `server` (what it reports), `machine` (what was verified about
+//! it), `row` (its entry in the inventory) and `fleet`.
 
 use std::fmt;
 
@@ -21,23 +21,23 @@ use super::reply::{RulesSite, merge, tidy};
 use super::{RulesError, RulesFailure, fleet};
 use crate::vault::KnownNetwork;
 
-/// The reply for one server, and how the rules arrived at it.
+/// The response for one server, and how the rules arrived at it.
 pub struct RulesDecision {
-    /// One verdict for each rule, up to the one that matched.
+    /// The result of each rule that was tried, up to the one that matched.
     pub verdicts: Vec<RuleVerdict>,
     pub reply: Result<RulesReply, RulesError>,
 }
 
 pub struct RulesReply {
     pub reply: HelperReply,
-    /// The same, as a helper would have written it.
+    /// The same response as JSON, as a helper would have written it.
     pub value: Value,
 }
 
 /// Whether one rule matched a server, and why.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RuleVerdict {
-    /// Its number and line.
+    /// The rule's number and line.
     pub rule: String,
     pub matches: bool,
     pub why: &'static str,
@@ -50,7 +50,8 @@ impl fmt::Display for RuleVerdict {
 }
 
 impl RuleSet {
-    /// Adds a verdict for each rule that it tries. A server that no rule matches is deferred.
+    /// Evaluates the first matching rule, and adds an entry to `verdicts` for each rule tried. A server that no rule
+    /// matches is deferred.
     pub(super) async fn first_match(
         &self,
         input: &HelperInput,
@@ -119,7 +120,7 @@ impl RuleSet {
         ])))
     }
 
-    /// The roots that the look-up of this server adds.
+    /// Looks the server up in the inventory, and returns the variables that this adds to the scope.
     pub(super) async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesFailure> {
         let Some(lookup) = &self.lookup else { return Ok(Members::new()) };
         lookup.roots(&self.scope(input)?).await
@@ -170,7 +171,7 @@ impl Rule {
         Some(site.destination(&merge(part(&self.shared)?, part(&self.own)?)))
     }
 
-    /// The reply of this rule for a server that it matches.
+    /// The response of this rule for a server that it matches.
     fn value(&self, scope: &Scope, defaults: impl FnOnce(&Value) -> Value) -> Result<Value, RulesError> {
         // After an ending, the rest of the reply isn't needed, and may refer to a row that is missing.
         if let Some(reply) = self.ending_reply(scope)? {
@@ -189,7 +190,7 @@ impl Rule {
             })?;
         }
 
-        // `tidy` removes nulls, and turns the values that a helper would write as text into text.
+        // `normalize_reply` removes nulls, and turns the values that a helper would write as text into text.
         Ok(tidy(&merge(defaults(&written), written)))
     }
 

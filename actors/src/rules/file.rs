@@ -1,10 +1,10 @@
-//! Reads the YAML file of rules, which decide what each server gets, into a [`RuleSet`].
+//! Parses the rules file into a [`RuleSet`]. `Rules` does that at startup and after each change, and so does `check`.
 //!
-//! The file has three sections: `lookup` names an inventory, `all` has the part of the reply that all rules
-//! share, and `rules` lists the rules in the order in which they are tried. Every problem is an error with
-//! its line, because a rule that is half understood may match too much.
+//! The file is YAML with three sections: `lookup` names an inventory, `all` has the keys that all rules share, and
+//! `rules` lists the rules in the order in which they are tried. A rule's keys have the form of a helper's response.
 //!
-//! A rule's reply has the form in which a helper program would write it.
+//! Anything that isn't understood is an error with its line, and rejects the whole file, because a rule that is half
+//! understood may match too much.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -26,9 +26,9 @@ use super::{RulesSources, SeenFiles, fleet, typos};
 /// Maximum size of the file, in bytes.
 // limit: a rules file: {bytes}
 const MAX_FILE: u64 = 4 << 20;
-/// The keys of a reply that end the attempt without configuring the server: they put it off, or stop it.
+/// The keys of a response that end the attempt without configuring the server: they defer it, or shut it down.
 pub(super) const ENDINGS: [&str; 2] = ["defer", "shutdown"];
-/// Its other keys.
+/// The other keys of a response.
 const REPLY_KEYS: [&str; 11] = [
     "msg",
     "configuration",
@@ -47,6 +47,7 @@ const TEXT_KEYS: [&str; 4] = ["configuration", "upgrade", "revision", "msg"];
 /// An empty value of these would change what a rule does without saying so.
 const NEVER_EMPTY: [&str; 4] = ["names", "when", "defer", "shutdown"];
 
+/// One parsed version of the rules file, with its inventory.
 pub(super) struct RuleSet {
     /// SHA-256 of the file's text, followed by `admins`.
     pub digest: Vec<u8>,
@@ -57,11 +58,11 @@ pub(super) struct RuleSet {
 }
 
 pub(super) struct Rule {
-    /// Its key in the file, such as `rules[0]`.
+    /// The rule's key in the file, such as `rules[0]`.
     pub key: String,
     /// For messages, such as `rule 1 (line 4)`.
     pub title: String,
-    /// Empty: every name.
+    /// Patterns for the server's name. An empty list matches every name.
     pub names: Vec<String>,
     /// A condition that a server must meet besides its name.
     pub when: Option<StepTemplate>,
@@ -194,8 +195,8 @@ impl RuleSet {
             table.clone_into(file);
         }
 
-        // Expressions can read what the `server` reports, the verified host key and the labels of its
-        // `machine`, and its `row` in the inventory. Without a look-up, `row` is an unknown name.
+        // Expressions can read what the `server` reports, the verified host key and the labels of its `machine`, and
+        // its `row` in the inventory. Without a lookup, `row` is an unknown name.
         let roots: &[&str] = if lookup.is_some() {
             &["server", "machine", fleet::ROOT, "row"]
         } else {
@@ -211,7 +212,8 @@ impl RuleSet {
             rules.push(rule);
         }
 
-        // While the inventory is read, this tries the rules' conditions on its values, to warn of misfits.
+        // While the inventory is read, the audit tries the rules' conditions on its values, and warns of those that
+        // they may misread.
         let mut audit = CellAudit::of(rules.iter().flat_map(Rule::templates).chain(steps));
         for reply in rules.iter().flat_map(|rule| [&rule.shared, &rule.own]) {
             audit.check_insertions(reply);

@@ -1,4 +1,10 @@
-//! What the rules read of one server. That shows which of their failures the server may have caused.
+//! Works out which of a server's inputs the rules read.
+//!
+//! Provisioning attempts use that to tell which failures of the rules the server itself may have caused, and
+//! preflight checks to tell which stored data they need. The answers come from the references in expressions, and may
+//! include rules that a server would not reach.
+//!
+//! In this file, `inventory` is Choria's RPC action that returns facts and version, and not the table of `lookup`.
 
 use quartermaster_kit::provider::Segment;
 use quartermaster_proto::choria::Identity;
@@ -9,23 +15,24 @@ use super::Rules;
 use super::evaluate::refers_to;
 use super::file::{Rule, RuleSet};
 
-/// The members of `server` that are known without its inventory.
+/// The fields of `server` that are known before the `inventory` RPC.
 const BEFORE_INVENTORY: [&str; 4] = ["identity", "jwt", "csr", "ed25519_pubkey"];
 
-/// Whether it needs a part of `server` that comes from its inventory, such as its facts or its version.
+/// Whether this reference reads a part of `server` that comes from the `inventory` RPC, such as facts or version.
 pub fn is_in_inventory(reference: &StepReference) -> bool {
     reference.below("server").is_some_and(
         |path| !matches!(path.first(), Some(Segment::Key(name)) if BEFORE_INVENTORY.contains(&name.as_str())),
     )
 }
 
-/// The same, or `machine`, whose evidence is among the facts.
+/// Whether this reference needs the `inventory` RPC, or reads `machine`, whose host key attestation is among the
+/// facts.
 pub fn comes_with_facts(reference: &StepReference) -> bool {
     is_in_inventory(reference) || reference.below("machine").is_some()
 }
 
 impl Rules {
-    /// The references of the look-up's key, and of the rules that may be tried for this server.
+    /// The references of the lookup key, and of the rules that may be tried for this server.
     pub(crate) fn references(&self, name: &Identity) -> Vec<StepReference> {
         let set = self.in_use();
         let mut templates: Vec<_> = set.lookup.iter().map(|lookup| &lookup.key).collect();

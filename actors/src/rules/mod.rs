@@ -1,10 +1,11 @@
-//! The site's rules: a YAML file that decides what each server gets, in place of a helper program. See
-//! docs/rules.md.
+//! The rules: a YAML file that produces each server's configuration, in place of a helper. See docs/rules.md.
 //!
-//! [`Rules`] keeps the last valid version of the rules and their *table*, the site's inventory with a row for
-//! each server. `file` reads the rules and `check` looks for mistakes in them; `lookup` finds the row of a
-//! server in a `table` or over HTTP; `evaluate` finds the rule for a server, and `reply` completes what it
-//! says.
+//! The helper runner evaluates [`Rules`] for provisioning attempts, and preflight checks evaluate a pinned version.
+//! The rules and their *table*, the inventory with a row for each server, are reloaded when their files change. A
+//! version that has errors or is still being written never replaces the last valid one.
+//!
+//! `file` parses the rules and `check` looks for mistakes in them. `lookup` finds a server's row in a `table` or over
+//! HTTP. `evaluate` finds the matching rule, `inserted` checks the values that it inserts, and `reply` adds defaults.
 
 mod cells;
 mod check;
@@ -47,13 +48,13 @@ pub use self::reply::RulesSite;
 use crate::model::conditions::InventoryOutage;
 use crate::vault::Stamp;
 
-/// How often the files are looked at while no server asks.
+/// How often the files are checked for changes between evaluations.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
 /// A changed file is only read after it has stayed the same for this long, so that half of a table is not
 /// taken for all of it.
 const SETTLING: Duration = Duration::from_millis(250);
 
-/// Why the rules gave no reply for a server. No message contains values, which may be secret.
+/// Why the rules produced no response for a server. No message contains values, which may be secret.
 #[derive(Debug, thiserror::Error)]
 pub enum RulesError {
     #[error("the input of the rules is not valid")]
@@ -68,7 +69,7 @@ pub enum RulesError {
     Reply { place: String, source: HelperReplyError },
 }
 
-/// A [`RulesError`], and whether it only means that the inventory could not be asked.
+/// A [`RulesError`], and whether it only means that the inventory was unavailable.
 #[derive(Debug)]
 pub(crate) struct RulesFailure {
     pub error: RulesError,
@@ -103,7 +104,7 @@ impl SeenFiles {
 /// The last version of the rules that had no errors.
 struct ActiveRules {
     set: Arc<RuleSet>,
-    /// What is wrong with the files, if they are newer.
+    /// Why the newer version in the files was rejected, if there is one.
     reload_error: Option<String>,
 }
 
@@ -120,14 +121,15 @@ pub(crate) struct RulesSources {
     pub skips_secrets: bool,
 }
 
+/// A rules file and its inventory, which are reloaded when they change.
 pub struct Rules {
     path: PathBuf,
     sources: Arc<RulesSources>,
     site: RulesSite,
-    /// How often changed files have come into use.
+    /// The number of successful reloads.
     readings: AtomicU64,
     current: RwLock<ActiveRules>,
-    /// Locked while changed files are read.
+    /// The files as they were last read. Locked during a reload.
     seen: Mutex<SeenFiles>,
 }
 
@@ -137,7 +139,7 @@ impl Rules {
         Self::open_with_table(path, None, site)
     }
 
-    /// The same with another file for `lookup.file`.
+    /// Like [`Self::open`], with another file in place of `lookup.file`.
     pub fn open_with_table(path: &Path, table: Option<&Path>, site: RulesSite) -> (Option<Self>, Faults) {
         Self::read(path, RulesSources { table: table.map(Path::to_owned), ..RulesSources::default() }, site)
     }
@@ -155,7 +157,7 @@ impl Rules {
         (rules, faults)
     }
 
-    /// Decides on the server with this helper input.
+    /// Evaluates the rules for one server. `input` is the JSON that a helper would get.
     pub async fn decide(&self, input: &[u8]) -> RulesDecision {
         match serde_json::from_slice(input) {
             Ok(input) => self.decide_on(&input).await,
@@ -171,7 +173,7 @@ impl Rules {
         RulesDecision { verdicts, reply: reply.map_err(|failure| failure.error) }
     }
 
-    /// Looks a server up for its steps.
+    /// Looks a server up in the inventory, and returns the variables that its provider steps can read.
     pub(crate) async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesError> {
         self.in_use().row_roots(input).await.map_err(|failure| failure.error)
     }
@@ -182,7 +184,7 @@ impl Rules {
         PinnedRules::new(self.in_use(), &self.site)
     }
 
-    /// A number that changes with the rules or their table.
+    /// The number of successful reloads, which changes whenever the rules or their table do.
     pub(crate) async fn readings(&self) -> u64 {
         self.refresh().await;
         self.readings.load(Ordering::SeqCst)
@@ -192,8 +194,8 @@ impl Rules {
         self.in_use().lookup.as_ref().is_some_and(lookup::RowLookup::is_over_http)
     }
 
-    /// The digest of the rules in use. Rules with a new digest are first tried on a few servers. A new row
-    /// should not cause that, so the table is left out.
+    /// The digest of the rules in use. A new digest starts a canary rollout. A new row in the inventory should not
+    /// cause that, so the table is left out.
     pub fn digest(&self) -> Vec<u8> {
         self.in_use().digest.clone()
     }
@@ -209,7 +211,7 @@ impl Rules {
         current.reload_error.clone().or_else(|| current.set.lookup.as_ref()?.warning())
     }
 
-    /// What is known of the reply of each rule without a server.
+    /// The title and the output of each rule, as far as it doesn't depend on a server.
     pub(crate) fn known_replies(&self) -> Vec<(String, HelperReply)> {
         self.in_use().known_replies(&self.site)
     }
@@ -225,7 +227,7 @@ impl Rules {
         self.current.read().reload_error.clone()
     }
 
-    /// Notices changes while no server asks, such as corrected rules during a pause. Never ends.
+    /// Reloads changed files between evaluations, such as corrected rules during a pause. Never returns.
     pub(crate) async fn watch(self: Arc<Self>) {
         loop {
             sleep(WATCH_EVERY).await;

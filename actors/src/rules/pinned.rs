@@ -1,7 +1,8 @@
-//! One version of the rules and their table, for rehearsals.
+//! One fixed version of the rules and their inventory, for preflight checks.
 //!
-//! A rehearsal predicts from stored data what a server would get. It keeps one version for a whole batch of
-//! servers, and needs to know which inputs the rules read, because some of them may not be stored.
+//! A preflight check predicts from stored data which configuration a server would get. A whole batch of servers is
+//! checked against the same version, even if the files change meanwhile. The check also needs to know which inputs
+//! the rules read, because some of them may not be stored.
 
 use std::sync::Arc;
 
@@ -17,11 +18,11 @@ use super::{RulesFailure, RulesSite, is_in_inventory};
 pub struct PinnedRules<'a> {
     set: Arc<RuleSet>,
     site: &'a RulesSite,
-    /// They refer to `machine`: a server's verified host key, and the labels that an operator gave it.
+    /// Whether the rules refer to `machine`: a server's verified host key, and the labels that an operator gave it.
     pub reads_machine: bool,
-    /// They read a part of `server` that comes from its inventory, such as its facts or its version.
+    /// Whether the rules read a part of `server` that comes from the `inventory` RPC, such as facts or version.
     pub reads_facts: bool,
-    /// Of `server`, they read nothing but its identity.
+    /// Whether the rules read nothing of `server` but its identity.
     pub needs_only_name: bool,
 }
 

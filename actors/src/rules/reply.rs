@@ -1,8 +1,8 @@
-//! Completes a rule's reply with everything that Quartermaster knows already.
+//! Completes the output of a rule with everything that Quartermaster knows already, for `evaluate.rs` and the checks.
 //!
-//! [`RulesSite`] builds the default reply: the server's name, its brokers, its security settings, and a
-//! policy that lets us send it back into provisioning mode. [`merge`] puts a rule's keys on top of that, and
-//! [`tidy`] gives the result the form that a helper program would have written.
+//! [`RulesSite`] builds the default response: the server's name, its brokers, its security settings, and a policy
+//! that lets us reprovision it. [`merge`] puts a rule's keys on top, so a rule always overrides a default.
+//! `normalize_reply` gives the result the form that a helper would have written.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use quartermaster_proto::helper::{HelperInput, NetworkTrust};
 use crate::model::network::BROKERS;
 use crate::vault::KnownNetwork;
 
-/// What the default reply needs to know about the site.
+/// What the default response needs to know about the deployment.
 #[derive(Debug, Clone, Default)]
 pub struct RulesSite {
     pub network: Arc<KnownNetwork>,
@@ -33,7 +33,8 @@ impl RulesSite {
         self.network.of_brokers(brokers.as_str())
     }
 
-    /// The reply of a rule that says nothing, except perhaps the brokers in `written`.
+    /// The default response. Of the keys that the rule has `written`, only the brokers matter: they select the
+    /// network.
     pub(super) fn defaults(&self, input: &HelperInput, written: &Value) -> Value {
         let destination = self.destination(written);
         let network = destination.current();
@@ -52,8 +53,8 @@ impl RulesSite {
             set("collectives", collective);
         }
 
-        // Servers log in either with a token or with a certificate. For a token, the server has sent a public
-        // key, and for a certificate a CSR, each with the folder in which it keeps its credentials.
+        // Servers authenticate either with a token or with a certificate. For a token, the server has sent a public
+        // key, and for a certificate a CSR, each with the directory in which it keeps its credentials.
         let uses_tokens = !self.is_insecure && !matches!(network.trust, NetworkTrust::Certificates { .. });
         if uses_tokens && let Some(key) = &input.ed25519_pubkey {
             let organisation =
@@ -83,16 +84,15 @@ impl RulesSite {
         reply.into()
     }
 
-    /// Allows our instances, and nobody else, to send the server back into provisioning mode, where it waits
-    /// for a new configuration. That is how its credentials are renewed.
+    /// The policy that allows our instances, and nobody else, to reprovision the server. Renewal depends on it.
     pub(super) fn default_policies(network: &KnownNetwork) -> Value {
         let callers = network.callers().join(" ");
         let policy = format!("policy default deny\nallow\t{callers}\treprovision\t*\t*\n");
         Value::object([("choria_provision.policy", policy.into())])
     }
 
-    /// The public key of the network's issuer: that of our own token, or else the key that verifies
-    /// provisioning.jwt, the token with which new servers log in.
+    /// The public key of the network's issuer: that of our own token, or else the key that verifies provisioning.jwt,
+    /// the token with which new servers authenticate.
     fn issuer(&self, trust: &NetworkTrust) -> Option<[u8; 32]> {
         if let NetworkTrust::Issuer { public_key: Some(key) } = trust {
             return Some(*key);
@@ -102,7 +102,7 @@ impl RulesSite {
     }
 }
 
-/// Maps are merged member by member. Any other value replaces the one below it.
+/// Merges `above` over `below`. Mappings are merged field by field, and any other value replaces the one below it.
 pub(super) fn merge(below: Value, above: Value) -> Value {
     match (below, above) {
         (Value::Object(mut below), Value::Object(above)) => {

@@ -1,5 +1,4 @@
-//! Tests rules through their files. `tests/helper/rules.rs` has the commands, look-ups over HTTP and tables
-//! of other programs.
+//! Tests rules through their files. `tests/helper/rules.rs` covers commands, HTTP lookups and exports of other tools.
 
 use quartermaster_proto::helper::HelperReply;
 use serde_json::json;
@@ -291,7 +290,7 @@ async fn outage_of_the_inventory_differs_from_an_answer() {
         let rules = rules.unwrap_or_else(|| panic!("{faults:?}"));
         let input = serde_json::from_value(json!({"identity": "web1", "inventory": "{}"})).unwrap();
 
-        // After `Retry-After`, the second look-up fails without a request.
+        // After `Retry-After`, the second lookup fails without a request.
         for _ in 0..2 {
             let failure = rules.pin().await.decide(&input).await.err().unwrap();
             assert!(matches!(failure.error, RulesError::Lookup(_)), "{head}");

@@ -1,5 +1,8 @@
-//! Decodes the files of rules and inventories as editors and spreadsheets save them: in UTF-8, in UTF-16 with
-//! a byte order mark, or else in Windows-1252. They may contain secrets, so the texts are wiped when dropped.
+//! Decodes rules files, inventory files and the responses of HTTP inventories as editors and spreadsheets save them:
+//! in UTF-8, in UTF-16 with a byte order mark, or else in Windows-1252.
+//!
+//! Files are read up to a size limit, and get a warning if their encoding was guessed. The texts may contain secrets,
+//! so they are wiped when dropped.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -46,7 +49,7 @@ pub(super) fn read_text(file: &Path, limit: u64, faults: &mut Faults) -> Option<
     Some(text)
 }
 
-/// Also returns the first line that was read as Windows-1252. UTF-8 is not copied.
+/// Returns the text, and the number of the first line that was read as Windows-1252. UTF-8 is not copied.
 pub(super) fn decode_text(mut bytes: Zeroizing<Vec<u8>>) -> (Zeroizing<String>, Option<usize>) {
     if bytes.starts_with(BYTE_ORDER_MARK) {
         bytes.drain(..BYTE_ORDER_MARK.len());

@@ -1,4 +1,5 @@
-//! Warns about text in rules that is valid, but almost certainly not what its author meant.
+//! Warns about text in rules that is valid, but almost certainly not what its author meant. `check.rs` calls this
+//! whenever the rules are read. Nothing here is an error, so it never rejects a file.
 //!
 //! Choria ignores a setting that it doesn't know, and `{{ … }}` is ordinary text, so both mistakes would otherwise
 //! only show on a server. `choria-settings.txt` has the names that Choria 0.30 reads.
@@ -47,14 +48,14 @@ pub(super) fn check_braces(key: &str, value: &StepTemplate, faults: &mut Faults)
     }
 }
 
-/// The braces must begin with a name. That leaves out nested sets of Rego, and Go templates such as `{{ .Name }}`,
-/// which a plugin on the server may evaluate.
+/// Whether the text has `{{ name }}`. Requiring a name leaves out nested sets of Rego, and Go templates such as
+/// `{{ .Name }}`, which a plugin on the server may evaluate.
 pub(super) fn has_placeholder_in_braces(text: &str) -> bool {
     let mut enclosed = text.split("{{").skip(1).filter_map(|rest| rest.split_once("}}"));
     enclosed.any(|(inside, _)| inside.trim_start_matches([' ', '-']).starts_with(char::is_alphabetic))
 }
 
-/// The section `all` is checked with every rule.
+/// Adds a warning unless it is already there, because the section `all` is checked with every rule.
 fn warn_once(key: &str, what: &str, help: &str, faults: &mut Faults) {
     if !faults.warnings().any(|known| known.key.as_deref() == Some(key) && known.what == what) {
         faults.warning(key, what, help);

@@ -35,7 +35,7 @@ const MAX_KEY: usize = 255;
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct RowCounts {
     pub configured: usize,
-    /// By a rule, or because no rule matches.
+    /// Deferred by a rule, or because no rule matches.
     pub deferred: usize,
     pub shut_down: usize,
     pub failed: usize,
@@ -166,6 +166,7 @@ impl RuleSet {
     }
 }
 
+/// What the rules do with one row; see [`RowCounts`].
 #[derive(Clone, Copy)]
 enum RowResult {
     Configured,

@@ -1,9 +1,10 @@
-//! The NATS service through which operators control an instance: it receives requests, passes them to a
-//! handler and sends the responses.
+//! The NATS service through which operators control an instance: it receives requests, passes them to a handler and
+//! sends the responses. The daemon supplies the endpoints and the handler (`src/app/service.rs`), and runs one
+//! service for `control` and one for admins and readers.
 //!
-//! The service implementation of the client library isn't used for two reasons. It belongs to one connection,
-//! so that a reconnect would start a new service with empty statistics. And it puts every endpoint into a
-//! queue group, so that only one instance would answer a request to all.
+//! The service's ID and statistics survive reconnects and restarts, and a request to all instances is answered by
+//! each. That is why the implementation in the NATS client library isn't used: it belongs to one connection, and it
+//! puts every endpoint into a queue group.
 
 mod serve;
 #[cfg(test)]
@@ -29,7 +30,7 @@ pub use crate::service::{EndpointReply as Reply, EndpointRequest as Request};
 /// What survives a restart of the task.
 struct ServiceShared {
     settings: ServiceSettings,
-    /// Whether it answers the discovery requests of the NATS service protocol. Such a service relies on the
+    /// Whether the service answers the discovery requests of the NATS service protocol. Such a service relies on the
     /// broker's permissions; in an unlisted one, the handler checks each caller.
     is_listed: bool,
     /// Identifies this process. Stays the same on new connections.
@@ -115,7 +116,7 @@ pub struct Endpoint {
 pub struct EndpointRequest {
     pub endpoint: &'static str,
     pub payload: Bytes,
-    /// It was sent to every instance, not to this one alone.
+    /// Whether the request was sent to every instance, and not to this one alone.
     pub is_for_all: bool,
     /// The largest response that the broker accepts, in bytes.
     pub most: usize,
@@ -171,9 +172,9 @@ pub const OPEN_TO_ALL: &str = "everybody who can reach the broker can control th
 /// The state of the service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ServiceSnapshot {
-    /// Whether it is subscribed.
+    /// Whether the service is subscribed.
     pub listening: bool,
-    /// Whether clients without a login may send commands.
+    /// Whether clients without credentials may send commands.
     pub open_to_all: bool,
     /// Number of requests in progress.
     pub under_way: usize,

@@ -1,8 +1,11 @@
-//! The task of a service: subscribes again on every new connection, passes requests to the handler, sends the
-//! responses, and answers `PING`, `INFO` and `STATS` of the NATS service protocol.
+//! The task behind a `ServiceHandle`: subscribes again on every new connection, passes operators' requests to the
+//! handler, and sends the responses.
 //!
-//! Operators control an instance through it. Only a *listed* service answers those three requests, and it
-//! relies on the broker's permissions. In an unlisted one, the handler checks each caller.
+//! Commands and queries have separate limits, so that neither can block the other, and excess requests get the
+//! response `busy`. Responses are only sent to inbox subjects.
+//!
+//! A *listed* service also answers `PING`, `INFO` and `STATS` of the NATS service protocol, and relies on the
+//! broker's permissions. In an unlisted one, the handler checks each caller.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,6 +57,7 @@ struct RequestQueues {
     queries: Requests,
 }
 
+/// A service with the semaphores that limit its concurrent commands and queries.
 struct Server {
     service: Arc<ServiceShared>,
     commands: Arc<Semaphore>,
@@ -133,7 +137,7 @@ impl Server {
         std::future::pending::<()>().await;
     }
 
-    /// Warns if clients without a login may send commands.
+    /// Warns if clients without credentials may send commands.
     async fn check_permissions(&self, session: &dyn Session) {
         if !self.service.is_listed {
             return;

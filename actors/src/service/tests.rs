@@ -1,3 +1,5 @@
+//! Tests the NATS service with a fake broker: routing, limits, panics and reconnects.
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

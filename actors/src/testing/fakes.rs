@@ -1,7 +1,7 @@
-//! Fakes for tests of cycles: the hosts, the helper and the vault.
+//! Fake servers, a fake helper and a fake vault, for the tests of provisioning attempts in `actors/tests`.
 //!
-//! They implement the traits through which a cycle reaches the outside world, so a test needs no broker and
-//! no child process. They wait on tokio's clock, which a test can pause.
+//! They implement the traits through which an attempt reaches the outside world, so a test needs no broker and no
+//! child process. They only wait on tokio's clock, which a test can pause.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -31,10 +31,10 @@ use crate::vault::{IssuedCertificate, SealedKey};
 /// How long a call to an unreachable host takes: the timeouts of the Choria Provisioner, 20 s and 2 s.
 const NO_REPLY_AFTER: Duration = Duration::from_secs(22);
 
-/// The behaviour and the counters of a fake host.
+/// The behavior and the counters of a fake host.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FakeHost {
-    /// Whether it never answers.
+    /// Whether the host never answers.
     pub vanished: bool,
     /// How often `configure` fails before it succeeds.
     pub configure_fails: u32,
@@ -210,7 +210,7 @@ impl HelperPort for FakeHelper {
     }
 }
 
-/// An empty vault, for cycles without tokens and keys.
+/// An empty vault, for provisioning attempts without tokens and keys.
 #[derive(Debug, Clone, Copy)]
 pub struct FakeVault;
 
@@ -233,7 +233,7 @@ impl VaultPort for FakeVault {
 }
 
 impl FakeFleet {
-    /// What cycles use, with this helper, an empty vault and none of the optional features.
+    /// The context for provisioning attempts, with this helper, an empty vault and none of the optional features.
     pub fn context(
         &self,
         helper: &FakeHelper,

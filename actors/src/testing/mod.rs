@@ -1,5 +1,5 @@
-//! Fakes for tests of provisioning: hosts, the helper that decides on their configuration, and the vault that
-//! signs their credentials.
+//! Fakes for the tests in `actors/tests`: servers, the helper that produces their configuration, and the vault that
+//! signs their credentials. This module only exists with the feature `testing`.
 
 mod fakes;
 

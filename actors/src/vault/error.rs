@@ -1,5 +1,8 @@
-//! Errors of the vault, the part of this process that holds the keys and signs with them. Only the variants
-//! that begin with `Pki` concern HashiCorp Vault. No message contains a secret.
+//! The error that requests to `VaultHandle` return.
+//!
+//! The vault is the part of this process that holds the keys and signs with them. Only the variants that begin with
+//! `Pki` concern HashiCorp Vault. Callers log these errors and show them to operators, so no message contains a
+//! secret.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,12 +1,12 @@
 //! Checks all keys, tokens and certificates of the configuration before they are needed: at startup, and for
 //! `quartermaster check`.
 //!
-//! These are our own login to the broker, and the signer that issues tokens or certificates for servers.
-//! Checks continue after a problem, so that an operator sees all of them at once, each with the name of its
+//! These are our own credentials for the broker, and the key or CA that signs for servers. The checks only read
+//! files. They continue after a problem, so that an operator sees all problems at once, each with the name of its
 //! setting.
 //!
-//! The file choria.cfg has our login: a certificate in Choria's protocol 1, or a token and its seed (private
-//! key) in protocol 2. Brokers only accept tokens that derive from one key, the issuer.
+//! choria.cfg names our credentials: a certificate in Choria's protocol 1, or a token and its seed (private key) in
+//! protocol 2. Brokers only accept tokens that derive from one key, the *issuer*.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -52,8 +52,8 @@ pub struct VaultFault {
 /// Checks every key, token and certificate in the settings. Doesn't need the actor. `now` is used to find
 /// expired tokens and certificates. The problems are in the order of the settings.
 ///
-/// `foreign_signer` is the severity of a signer whose tokens the brokers of choria.cfg
-/// refuse, which does no harm if servers are sent to another network.
+/// `foreign_signer` is the severity to report if the brokers of choria.cfg would refuse tokens from the signing key.
+/// That does no harm if servers are sent to another network.
 pub fn examine_keys(
     settings: &VaultSettings,
     foreign_signer: VaultSeverity,
@@ -89,13 +89,13 @@ pub fn examine_keys(
     faults.found
 }
 
-/// Like `examine_keys`, for the token of `fleet`, a second login with which we confirm that configured servers
-/// have come up. `shared`: a cluster also uses it for JetStream.
+/// Like `examine_keys`, for the token of the fleet connection, which reaches servers that are in service. `shared`
+/// says that a cluster also uses that connection for JetStream.
 pub fn examine_fleet(token_file: &Path, seed_file: &Path, shared: bool, now: WallClock) -> Vec<VaultFault> {
     let mut faults = VaultFaults { found: Vec::new(), now };
     let granted = faults.check_client_token("fleet.token_file", token_file, "fleet.seed_file", seed_file);
     let Some(granted) = granted else { return faults.found };
-    // An administrator needs none of the single permissions.
+    // An administrator needs none of the individual permissions.
     if granted.org_admin {
         return faults.found;
     }
@@ -122,6 +122,7 @@ pub fn own_certificate(path: &Path) -> Option<CertificateFacts> {
     CertificateFacts::first(&files::try_read(path)?)
 }
 
+/// Collects the problems that the checks find.
 struct VaultFaults {
     found: Vec<VaultFault>,
     now: WallClock,
@@ -399,14 +400,14 @@ impl VaultFaults {
             return;
         }
 
-        // Without a token of its own, the signer must be the issuer itself.
+        // Without a token of its own, the signing key must be the issuer's key.
         let Some(signer) = try_read_key(key_file) else { return };
         let public_key = signer.ed25519_public();
         if public_key == Some(issuer) {
             return;
         }
 
-        // Another key may be the issuer of another network, but that of our own login belongs to this one.
+        // Another key may be the issuer of another network, but our own client key certainly belongs to this network.
         let is_own_login = match &settings.security {
             Security::Choria { seed_file, .. } => {
                 try_read_key(seed_file).is_some_and(|seed| seed.ed25519_public() == public_key)
@@ -475,7 +476,7 @@ impl VaultFaults {
     }
 }
 
-/// For a key whose problems another check reports.
+/// Reads a key and ignores errors, because another check reports them.
 fn try_read_key(path: &Path) -> Option<SigningKey> {
     SigningKey::from_text(&files::try_read(path)?).ok()
 }

@@ -1,5 +1,8 @@
-//! Reads when an instance's own tokens and certificates expire, so that operators can be warned in time.
-//! These are the files with which it logs in to the broker, and the local CA that signs for servers.
+//! Reads when this instance's own tokens and certificates expire.
+//!
+//! These are its credentials for the broker, the CAs that it trusts, and the local CA that signs for servers. The
+//! daemon uses the dates to warn operators in time, and renewal uses them to know how long a new certificate can be
+//! valid. An unreadable file gives no date and no error here, because the code that uses the file reports that.
 
 use std::path::PathBuf;
 
@@ -11,6 +14,7 @@ use super::{ClientTls, Security, files};
 use crate::model::{OwnCredential, VAULT_CA};
 use crate::vault::settings::VaultSettings;
 
+/// What a file contains, which decides how its expiry is read.
 #[derive(Debug, Clone, Copy)]
 enum LoginKind {
     Token,
@@ -21,6 +25,7 @@ enum LoginKind {
     Authorities,
 }
 
+/// A file with one of this instance's own credentials or CAs.
 #[derive(Debug, Clone)]
 pub struct LoginFile {
     /// The setting that names the file.
@@ -30,6 +35,7 @@ pub struct LoginFile {
 }
 
 impl VaultSettings {
+    /// The files in these settings that have an expiry date.
     pub fn login_files(&self) -> Vec<LoginFile> {
         let ClientTls { certificate, ca, .. } = self.client_tls();
         let [certificate_key, _, ca_key] = tls_keys(self);
@@ -62,13 +68,13 @@ impl LoginFile {
         Self { key, path, kind: LoginKind::Token }
     }
 
-    /// `None` if it never expires, or can't be read. The login that uses it reports the latter.
+    /// Reads the expiry. `None` if there is none, or if the file can't be read, which the code that uses it reports.
     pub fn read(&self) -> Option<OwnCredential> {
         let text = files::try_read(&self.path)?;
         let expires = match self.kind {
             LoginKind::Token => {
                 let claims = files::parse_token(self.key)(&text, &self.path).ok()?.claims.standard;
-                // A token also ends when its issuer does.
+                // A token also expires when its issuer does.
                 claims.exp.into_iter().chain(claims.issexp).min()
             }
             LoginKind::Chain => certificate::expiry_dates(&text).min(),
@@ -78,8 +84,8 @@ impl LoginFile {
     }
 }
 
-/// The latest expiry that this instance can give a certificate: that of its signer, unless the roots end
-/// first. `None` if it has no signer.
+/// The latest expiry that a new certificate can have, in Unix seconds: that of the signing CA, or of the trusted
+/// roots if that is earlier. `None` without a signing CA.
 pub(crate) fn signing_ends(logins: &[OwnCredential]) -> Option<i64> {
     let expiry_of = |key: &str| logins.iter().find(|login| login.key == key).map(|login| login.expires);
 

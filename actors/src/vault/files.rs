@@ -1,6 +1,8 @@
-//! Reads and parses keys, tokens and NATS credentials, again whenever their files change.
+//! Reads and parses the keys, tokens and NATS credentials that the rest of the vault uses.
 //!
-//! [`WatchedFile`] looks at a file's metadata on each use, so that a renewed credential needs no restart.
+//! [`WatchedFile`] caches the parsed value and checks the file's metadata on each use, so a renewed credential needs
+//! no restart. A file that fails to parse is an error, and the previous value is not used instead.
+//!
 //! Throughout this file, `what` is the name of a file in error messages.
 
 use std::fs::{File, Metadata};
@@ -73,7 +75,7 @@ pub(super) struct WatchedFile<T> {
 
 #[derive(Debug)]
 struct ParsedFile<T> {
-    /// `None` if it was read so soon after a change that the stamp can't be trusted.
+    /// `None` if the file was read so soon after a change that the stamp can't be trusted.
     stamp: Option<Stamp>,
     digest: Digest,
     value: Arc<T>,
@@ -265,7 +267,7 @@ mod tests {
         let at = |seconds| WallClock::from_seconds(changed + seconds);
         let trusts_stamp = || watched.last.lock().as_ref().unwrap().stamp.is_some();
         let first = get(at(1));
-        // The clock may also be put back.
+        // The clock may also be set back.
         for (seconds, is_trusted) in [(1, false), (-5, false), (4, true)] {
             assert!(Arc::ptr_eq(&first, &get(at(seconds))), "the same text is parsed once");
             assert_eq!(trusts_stamp(), is_trusted, "{seconds}");

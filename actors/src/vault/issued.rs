@@ -1,4 +1,5 @@
-//! The lists of issued tokens and certificates in the state directory, with one JSON line for each.
+//! The audit log of issued tokens and certificates: files in the state directory with one JSON line for each.
+//! `store.rs` and `certificates/mod.rs` append to them.
 //!
 //! Choria cannot revoke these credentials, so after an incident an operator needs to know which ones exist. A
 //! line is written before the credential is sent, and never contains the credential itself.
@@ -22,7 +23,8 @@ pub(super) fn record_token(list: Option<&Path>, claims: &ServerClaims) {
     }
 }
 
-/// A full disk must not stop renewals, so a failure is only a warning. The log still has the same facts.
+/// Appends one line. A full disk must not stop renewals, so a failure is only a warning. The log still has the same
+/// facts.
 pub(super) fn append(path: &Path, kind: &str, line: &Value) {
     let file = std::fs::File::options().create(true).append(true).open(path);
     if let Err(error) = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes())) {

@@ -1,14 +1,12 @@
-//! The vault: the only part that reads private keys, tokens and passwords. It signs, encrypts and issues
-//! tokens for the rest of the process. "Vault" with a capital letter is HashiCorp's, which it can ask for
-//! certificates.
+//! The vault: the actor that reads private keys, tokens and passwords, and signs, encrypts and issues credentials for
+//! the rest of the process. "Vault" with a capital letter is HashiCorp's, which this one can ask for certificates.
 //!
-//! [`VaultKeeper`] is the actor that receives requests and limits their number. The work, mostly signing,
-//! runs on the threads of `workers.rs`, so that no actor waits for a signature or a disk. Files are
-//! checked on each use and read again if they have changed: a renewed certificate, key or token needs no
-//! restart. `examine_keys` finds all problems with the files in advance, for `quartermaster check` and at
-//! startup.
+//! Broker connections, provisioning attempts, preflight checks and fleet scans send requests through a
+//! [`VaultHandle`]. [`VaultKeeper`] limits their number, and the work runs on the threads of `workers.rs`, so that no
+//! actor waits for a signature or a disk. Files are read again when they change, so renewed credentials need no
+//! restart. `examine_keys` finds problems with the files in advance, for `quartermaster check` and at startup.
 //!
-//! Nothing here reveals a secret: no `Debug` output and no error contains key material, tokens or passwords.
+//! No other module reads signing keys, and no `Debug` output or error contains a key, a token or a password.
 
 pub(crate) mod certificates;
 mod error;
@@ -190,18 +188,18 @@ impl VaultHandle {
         self.ask(|store| Ok(store.provisioning_token())).await
     }
 
-    /// The earlier token, which some servers still expect after the site has changed it.
+    /// The earlier token, which some servers still expect after an operator has changed it.
     pub(crate) fn previous_token(&self) -> Option<&SecretString> {
         let token: &SecretString = &self.previous_token;
         if token.expose_secret().is_empty() { None } else { Some(token) }
     }
 
-    /// The certificates for the next connect. Fails if it could not use them.
+    /// The certificates for the next connect. Fails if TLS could not be set up with them.
     pub(crate) async fn tls_certificates(&self) -> Result<tls::TlsCertificates, VaultError> {
         self.ask(Store::tls_certificates).await
     }
 
-    /// Verifies a host's provisioning.jwt, the login of unconfigured servers, with the configured key.
+    /// Verifies a host's provisioning.jwt, the token of servers in provisioning mode, with the configured key.
     pub async fn verify_provisioning(
         &self,
         jwt: impl Into<String> + Send,
@@ -219,18 +217,18 @@ impl VaultHandle {
         self.ask(move |store| store.verify_server_tokens(&shown)).await
     }
 
-    /// Expiry of `jwt_signing_token`, the token that entitles us to issue those of servers, in Unix seconds.
+    /// Expiry of `jwt_signing_token`, the chain issuer token that lets us issue server tokens, in Unix seconds.
     pub async fn signer_expires(&self) -> Result<Option<i64>, VaultError> {
         self.ask(Store::signer_expires).await
     }
 
     /// Issues and records a server token. Logs a warning for the host if the validity had to be corrected.
     pub async fn issue_server_token(&self, order: ServerTokenOrder) -> Result<SecretString, VaultError> {
-        let cycle = tracing::Span::current();
-        self.ask(move |store| cycle.in_scope(|| store.issue_server_token(&order, None))).await
+        let attempt_span = tracing::Span::current();
+        self.ask(move |store| attempt_span.in_scope(|| store.issue_server_token(&order, None))).await
     }
 
-    /// Issues a token that ends at this Unix time in seconds, or with that of its signer.
+    /// Issues a token that expires at `until`, in Unix seconds, or with the signing token if that is earlier.
     pub(crate) async fn issue_token_until(
         &self,
         order: ServerTokenOrder,
@@ -248,8 +246,8 @@ impl VaultHandle {
         })
     }
 
-    /// The inner error says why the broker would refuse what the local CA has signed. With `until`, in Unix
-    /// seconds, the certificate ends no later.
+    /// Like [`Self::certify`]. The inner error says why the broker would refuse what the local CA has signed. `until`
+    /// is the latest expiry, in Unix seconds.
     pub(crate) async fn certify_or_refuse(
         &self,
         name: Identity,
@@ -276,7 +274,7 @@ impl VaultHandle {
         Ok(Ok(issued))
     }
 
-    /// `None` unless Vault signs.
+    /// The client for HashiCorp Vault. `None` unless Vault signs the certificates.
     async fn remote_ca(&self) -> Result<Option<Arc<RemoteCa>>, VaultError> {
         self.ask(|store| store.certifier().map_or(Ok(None), Certifier::remote)).await
     }
@@ -290,7 +288,8 @@ impl VaultHandle {
         Ok(())
     }
 
-    /// Shows whether a token can be issued, with one for a key that nobody has. It is not recorded.
+    /// Tests the signing key by issuing a token for a public key whose private key nobody has. The token is not
+    /// recorded.
     pub(crate) async fn trial_token(&self) -> Result<SecretString, VaultError> {
         let order = ServerTokenOrder {
             identity: TRIAL_NAME.to_owned(),
@@ -304,7 +303,8 @@ impl VaultHandle {
         self.ask(move |store| Ok(store.sign_server_token(&order, None)?.jwt)).await
     }
 
-    /// Shows whether a local CA can sign. Of Vault, it only reads the CAs; see [`TrialCertificate::ask_vault`].
+    /// Tests a local CA by signing with it. If HashiCorp Vault signs, only its CAs are read; see
+    /// [`TrialCertificate::ask_vault`].
     pub(crate) async fn trial_certificate(&self) -> Result<TrialCertificate, VaultError> {
         let mut vault = None;
         if let Some(remote) = self.remote_ca().await? {
@@ -314,7 +314,7 @@ impl VaultHandle {
         self.ask(move |store| store.certifier()?.try_signing(vault)).await
     }
 
-    /// Signs a token and drops it.
+    /// Checks that a server token could be signed. None is issued to a server.
     pub async fn check_token_signer(&self) -> Result<(), VaultError> {
         self.trial_token().await.map(drop)
     }

@@ -1,8 +1,11 @@
-//! What our own login tells about the network that servers are to join.
+//! Describes the broker network that servers will join, as far as our own configuration and credentials show it.
 //!
-//! A Choria network trusts either a CA or an issuer of tokens. Our login in choria.cfg shows which, so
-//! replies for servers can be completed and checked without further settings. The login `fleet` is a second
-//! one, with which we call servers back; their policies must allow its caller ID.
+//! A Choria network trusts either a CA or an issuer of tokens, and our credentials in choria.cfg show which. The
+//! rules use [`KnownNetwork`] to complete a server's configuration. Provisioning attempts and preflight checks use it
+//! to verify one: the server must be able to connect, and its policies must accept reprovision requests from the
+//! caller ID of our *fleet connection* (the section `fleet`).
+//!
+//! A file that can't be read leaves its part unknown, and is never an error here.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -21,7 +24,7 @@ use crate::digest::short_digest;
 use crate::vault::settings::VaultSettings;
 
 const BROKERS: &str = "plugin.choria.middleware_hosts";
-/// The caller ID that `init` and the documentation give the login `fleet` in a network with tokens.
+/// The caller ID that `init` and the documentation give the fleet connection in a network with tokens.
 const FLEET_CALLER: &str = "choria=quartermaster";
 
 /// The network as our files describe it. They are read again when they change.
@@ -38,11 +41,13 @@ pub struct KnownNetwork {
     /// Whether choria.cfg lists its brokers, as opposed to finding them by SRV records.
     lists_brokers: bool,
     brokers: Option<OwnBrokers>,
-    /// The groups of running servers that the login `fleet` reaches.
+    /// The collectives (Choria's groups of servers) that the fleet connection reaches.
     collectives: Vec<String>,
+    /// The further networks of `fleet.networks`; see `networks.rs`.
     pub(crate) declared: DeclaredNetworks,
 }
 
+/// The file that shows what the network trusts.
 #[derive(Debug, Default)]
 enum TrustSource {
     #[default]
@@ -72,14 +77,15 @@ impl VaultSettings {
 }
 
 impl KnownNetwork {
-    /// Adds whether choria.cfg names its brokers, and the collectives and the token of the login `fleet`.
+    /// Adds whether choria.cfg names its brokers, and the collectives and the token of the fleet connection.
     #[must_use]
     pub fn with(self, lists_brokers: bool, collectives: Vec<String>, fleet_token: Option<&PathBuf>) -> Self {
         let fleet_token = fleet_token.map(|path| WatchedFile::new("fleet.token_file", path));
         Self { fleet_token, lists_brokers, collectives, ..self }
     }
 
-    /// Adds the brokers that accept our login. Only replies that name these are judged by its CA or issuer.
+    /// Adds the brokers that accept our credentials. Only configurations that name these brokers are checked against
+    /// our CA or issuer.
     #[must_use]
     pub fn with_brokers(self, brokers: OwnBrokers) -> Self {
         Self { brokers: Some(brokers), ..self }
@@ -97,18 +103,18 @@ impl KnownNetwork {
         self.brokers.as_ref().is_none_or(|brokers| brokers.are_destination_of(reply))
     }
 
-    /// Why no instance, or not every one, could call a server with this reply back.
+    /// Why at least one instance could not reprovision a server that has this configuration.
     pub(crate) fn call_back_obstacle(&self, reply: &HelperReply) -> Option<String> {
         call_back_obstacle(reply, &self.current(), &self.logins())
     }
 
-    /// Those of all instances, our own first.
+    /// The client identities of all instances' fleet connections, our own first.
     pub(crate) fn logins(&self) -> Vec<PolicyCaller> {
         let others = self.listed_callers.iter().map(|id| PolicyCaller::named(id));
         std::iter::once(self.login()).chain(others).collect()
     }
 
-    /// Changes with the brokers of our own login.
+    /// A digest of the addresses and the SRV domain of our own brokers.
     pub(crate) fn brokers_digest(&self) -> u64 {
         let OwnBrokers { addresses, srv_domain } = self.brokers.clone().unwrap_or_default();
         let addresses = addresses.iter().map(|(host, port)| format!("{host}:{port}"));
@@ -136,7 +142,8 @@ impl KnownNetwork {
         issuer_of_client(&token, self.verify_key().as_ref()) == Some(ours)
     }
 
-    /// A file that can't be read leaves its part unknown; the login that needs it reports that.
+    /// The network as the files describe it now. An unreadable file leaves its part unknown, and the connection that
+    /// needs the file reports the error.
     pub fn current(&self) -> ServerNetwork {
         let now = clock::now();
         let trust = match &self.source {
@@ -162,7 +169,7 @@ impl KnownNetwork {
         }
     }
 
-    /// The key that verifies provisioning.jwt, the login of new servers. In a network with tokens, it is the
+    /// The key that verifies provisioning.jwt, the token of new servers. In a network with tokens, it is the
     /// issuer's.
     pub(crate) fn verify_key(&self) -> Option<VerifyKey> {
         let given = self.verify_key.as_deref()?;
@@ -181,13 +188,13 @@ impl KnownNetwork {
         callers.into_iter().collect()
     }
 
-    /// The caller ID with which this instance calls servers back. It is in the token of `fleet`. If there is
-    /// none, or it can't be read, the usual ID for this kind of network is assumed.
+    /// The caller ID with which this instance sends reprovision requests, from `fleet.token_file`. Without a readable
+    /// token, the usual ID for this kind of network is assumed.
     pub fn caller(&self) -> String {
         self.login().id.unwrap_or_default()
     }
 
-    /// What servers know of our login `fleet` when they decide about a call.
+    /// The client identity of our fleet connection, as the policies of a server see it.
     pub(crate) fn login(&self) -> PolicyCaller {
         let parse = |text: &str, path: &Path| {
             let claims = files::parse_token("")(text, path)?.claims;

@@ -1,7 +1,8 @@
-//! Extends [`KnownNetwork`] to the entries of `fleet.networks`.
+//! Extends [`KnownNetwork`] to deployments with several broker networks (`fleet.networks`).
 //!
-//! Each network can have its own collectives, CA or issuer, and client identity. A configuration is completed and
-//! checked with those of the network to which it sends its server.
+//! Each network can have its own collectives, CA or issuer, and client identity. The rules and the checks of a
+//! configuration call these methods to pick the network to which that configuration sends its server. In them, `self`
+//! is the network `default`, which is also the fallback. A network is *monitored* if we have a connection to it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use quartermaster_proto::internal::out_of_reach;
 use super::KnownNetwork;
 use crate::model::network::{BrokerSettings, NetworkDirectory, NetworkName, Placement};
 
+/// The networks of `fleet.networks`.
 #[derive(Debug, Default)]
 pub struct DeclaredNetworks {
     pub directory: Arc<NetworkDirectory>,
@@ -24,6 +26,7 @@ impl KnownNetwork {
         &self.declared.directory
     }
 
+    /// The network to which this configuration sends its server.
     pub(crate) fn placement_of(&self, reply: &HelperReply) -> Placement {
         self.directory().place(BrokerSettings::of(reply))
     }

@@ -1,7 +1,7 @@
-//! The certificate that a broker presents, so that operators can be warned before it expires.
+//! Captures the certificate that a broker presents, so that operators can be warned before it expires.
 //!
-//! The NATS client doesn't show it. But our TLS verifier runs in the task that connects, so it passes the
-//! certificate on in a task-local variable.
+//! The NATS client doesn't expose the certificate. But our TLS verifier runs in the task that connects, so it passes
+//! the certificate to `link` in a task-local variable. Only a chain that the verifier has accepted is reported.
 
 use std::cell::Cell;
 
@@ -16,7 +16,7 @@ const WARNING_SECONDS: i64 = 30 * 24 * 3600;
 pub struct PresentedCertificate {
     pub issued: i64,
     pub expires: i64,
-    /// False if the login has no CA, and so accepts an expired certificate too.
+    /// False if the connection has no CA configured, and so accepts an expired certificate too.
     pub is_verified: bool,
 }
 
@@ -25,7 +25,8 @@ tokio::task_local! {
 }
 
 impl PresentedCertificate {
-    /// Whether an operator should be told, which is in its last 30 days.
+    /// Whether the certificate expires within 30 days, so that an operator should be warned. `now` is in Unix
+    /// seconds.
     pub const fn ends_soon(&self, now: i64) -> bool {
         self.expires.saturating_sub(now) < WARNING_SECONDS
     }

@@ -1,8 +1,9 @@
-//! Verifies the tokens that running servers show in a fleet scan, and remembers the valid ones.
+//! Verifies and caches the tokens that running servers present in a fleet scan, which learns their expiry from them.
 //!
-//! A server shows the same token in every scan for weeks, and its chain of signatures costs more than the rest
-//! of the scan. The result only depends on the token and on `jwt_verify_cert`, because a token is verified as of
-//! the time when it was issued. It includes the expiry, which callers compare with the current time.
+//! A server presents the same token in every scan for weeks, and verifying its chain of signatures costs more than
+//! the rest of the scan. Caching is safe because a token is verified as of the time when it was issued, so the result
+//! only depends on the name, the token and `jwt_verify_cert`. An expired token therefore passes, and callers compare
+//! its expiry with the current time.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ pub(crate) struct VerifiedServerToken {
     /// The short digest of its text.
     pub id: u64,
     pub issued: i64,
-    /// Its own expiry, or that of its signer if that is earlier. It may be in the past.
+    /// Its own expiry, or that of its chain issuer if that is earlier. It may be in the past.
     pub expires: Option<i64>,
 }
 
@@ -105,7 +106,8 @@ fn digest_of(host: &Identity, jwt: &str) -> Option<[u8; 32]> {
     digest.finish().as_ref().try_into().ok()
 }
 
-/// An expired token passes. It serves to learn the dates of a running server's credentials, not to let anybody in.
+/// An expired token passes. The result is used to learn the dates of a running server's credentials, not to let
+/// anybody in.
 fn verify_signatures(host: &Identity, jwt: &str, key: &VerifyKey) -> Option<VerifiedServerToken> {
     let issued = parse_server(jwt).ok()?.standard.iat?;
     let claims = verify_server(jwt, key, WallClock::from_seconds(issued)).ok()?;

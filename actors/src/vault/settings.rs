@@ -1,8 +1,9 @@
-//! The settings of the vault, the part of this process that holds the keys and signs with them. Its clock and
-//! its random numbers are here too, because tests replace them.
+//! The settings of the vault, the part of this process that holds the keys and signs with them. Its clock and its
+//! random numbers are here too, because tests replace them.
 //!
-//! In `section!`, the first block has keys of the configuration file. The program sets the fields after
-//! `and`. `(+)` marks a key that the Choria Provisioner doesn't have.
+//! In `section!`, the first block has keys of the configuration file, whose comments are shown to users. `(+)` marks
+//! a key that the Choria Provisioner doesn't have. The daemon sets the fields after `and`, mostly from choria.cfg.
+//! Keys are given as paths and passwords as `SecretString`, so the `Debug` output contains no secret.
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;

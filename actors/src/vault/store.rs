@@ -1,7 +1,7 @@
-//! This instance's keys and tokens, and the operations on them: logging in, signing requests, verifying the
-//! tokens of servers, and issuing new ones.
+//! This instance's keys and tokens, and the operations on them: authenticating to the broker, signing requests,
+//! verifying the tokens of servers, and issuing new ones.
 //!
-//! The methods of [`Store`] read files and compute signatures, so they block. The vault's actor calls them on
+//! The methods of [`Store`] read files and compute signatures, so they block, and `VaultKeeper` only calls them on
 //! its signing threads. Each key and token is read on first use, and again when its file changes.
 
 use std::collections::VecDeque;
@@ -30,7 +30,7 @@ use super::{Login, SealedKey, Security, TlsMode, VaultEnvironment, VaultError, i
 use crate::vault::settings::VaultSettings;
 
 /// What requests are signed with.
-enum Signer {
+enum RequestSigner {
     /// Requests are not signed.
     Insecure,
     /// Version 1 of Choria's protocol, with X.509 certificates.
@@ -65,7 +65,7 @@ impl ClientFiles {
 pub(super) struct Store {
     settings: VaultSettings,
     environment: VaultEnvironment,
-    signer: Signer,
+    signer: RequestSigner,
     nats: Option<WatchedFile<NatsCredentials>>,
     verify: Option<VerifyKeySource>,
     verified: TokenCache,
@@ -84,12 +84,12 @@ enum VerifyKeySource {
 impl Store {
     pub(super) fn new(settings: VaultSettings, environment: VaultEnvironment) -> Self {
         let signer = match &settings.security {
-            Security::Insecure => Signer::Insecure,
-            Security::File { certificate, key, .. } => Signer::File {
+            Security::Insecure => RequestSigner::Insecure,
+            Security::File { certificate, key, .. } => RequestSigner::File {
                 certificate: WatchedFile::new("client certificate", certificate),
                 key: WatchedFile::new("private key", key),
             },
-            Security::Choria { token_file, seed_file, .. } => Signer::Choria(ClientFiles {
+            Security::Choria { token_file, seed_file, .. } => RequestSigner::Choria(ClientFiles {
                 token: WatchedFile::new("client token", token_file),
                 seed: WatchedFile::new("seed", seed_file),
             }),
@@ -116,8 +116,8 @@ impl Store {
     pub(super) fn sign_request(&self, body: &[u8]) -> Result<Proof, VaultError> {
         let now = self.environment.now();
         match &self.signer {
-            Signer::Insecure => Ok(Proof::Insecure),
-            Signer::File { certificate, key } => {
+            RequestSigner::Insecure => Ok(Proof::Insecure),
+            RequestSigner::File { certificate, key } => {
                 let key = key.key(now)?;
                 let certificate = certificate.get(now, |text, path| {
                     // The file may also contain the private key, so only its certificates are sent.
@@ -129,7 +129,7 @@ impl Store {
                     certificate_pem: String::clone(&certificate),
                 })
             }
-            Signer::Choria(files) => {
+            RequestSigner::Choria(files) => {
                 let (token, seed) = files.read(now)?;
                 Ok(Proof::V2 {
                     signature: seed.sign(body).map_err(VaultError::Sign)?,
@@ -139,8 +139,10 @@ impl Store {
         }
     }
 
-    /// Combines all configured logins for the broker, which has sent `nonce` to be signed. There is room for
-    /// one JWT and one signature, so those of a NATS credentials file replace those of the client token.
+    /// Combines all configured credentials for the broker, which has sent `nonce` to be signed.
+    ///
+    /// There is room for one JWT and one signature, so those of a NATS credentials file replace those of the client
+    /// token.
     pub(super) fn login(&self, nonce: Option<&[u8]>) -> Result<Login, VaultError> {
         let mut login = Login::default();
         if let Some(password) = &self.settings.broker_password {
@@ -149,7 +151,7 @@ impl Store {
             login.password = Some(password.clone());
         }
 
-        if let Signer::Choria(files) = &self.signer {
+        if let RequestSigner::Choria(files) = &self.signer {
             let (token, seed) = files.read(self.environment.now())?;
             login.token = Some(token.jwt.clone());
             login.jwt = Some(token.jwt.clone());
@@ -167,12 +169,12 @@ impl Store {
 
     pub(super) fn caller(&self) -> Result<String, VaultError> {
         match &self.signer {
-            Signer::Insecure | Signer::File { .. } => Ok(format!("choria={}", self.settings.certname)),
-            Signer::Choria(files) => Ok(files.token.token(self.environment.now())?.claims.callerid.clone()),
+            RequestSigner::Insecure | RequestSigner::File { .. } => Ok(format!("choria={}", self.settings.certname)),
+            RequestSigner::Choria(files) => Ok(files.token.token(self.environment.now())?.claims.callerid.clone()),
         }
     }
 
-    /// The shared secret that waiting servers expect in our requests. It is not their JWT.
+    /// The shared secret that servers in provisioning mode expect in our requests. It is not their JWT.
     pub(super) fn provisioning_token(&self) -> SecretString {
         self.settings.provisioning_token.clone()
     }
@@ -227,7 +229,7 @@ impl Store {
         Ok(token.jwt)
     }
 
-    /// With `until`, in Unix seconds, the token ends then instead of after `server_jwt_validity`.
+    /// With `until`, in Unix seconds, the token expires then instead of after `server_jwt_validity`.
     pub(super) fn sign_server_token(
         &self,
         order: &ServerTokenOrder,
@@ -272,8 +274,8 @@ impl Store {
     }
 }
 
-/// Size of the cache. Sites have one token for each kind of server; beyond this number, the oldest is
-/// verified again.
+/// Size of the cache. Deployments have one token for each kind of server; beyond this number, the oldest is verified
+/// again.
 const CACHED_TOKENS: usize = 16;
 
 /// A verified token, identified by the digest of its text.

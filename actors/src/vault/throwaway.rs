@@ -1,4 +1,8 @@
-//! Certificate requests for a key that only this process has, and that is never used for anything else.
+//! Creates certificate requests (CSRs) where no server is there to send one: for the dry runs of preflight checks,
+//! and for trial certificates from HashiCorp Vault.
+//!
+//! All requests use one key that only this process has, and that is never used for anything else. So nobody can use a
+//! certificate that is issued for them.
 
 use std::sync::OnceLock;
 
@@ -6,7 +10,7 @@ use quartermaster_proto::choria::agents::CsrReply;
 use quartermaster_proto::internal::{ThrowawayError, ThrowawayKey};
 use quartermaster_runtime::internal::spawn_blocking;
 
-/// A new key for each request would take a hundred times as long.
+/// Generated once, because a new key for each request would take a hundred times as long.
 static KEY: OnceLock<ThrowawayKey> = OnceLock::new();
 
 /// See [`ThrowawayKey::request`].

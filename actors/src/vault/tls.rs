@@ -1,5 +1,8 @@
-//! Builds the TLS configuration for a connection to the broker. The files are read each time, so a reconnect
-//! uses a renewed certificate.
+//! Builds the TLS configuration for a connection to the broker. `link` requests it through the vault for each
+//! connect.
+//!
+//! The files are read each time, so a reconnect uses a renewed certificate. Certificates are verified (`verifier.rs`)
+//! and offered as go-choria does it, so that the files of an existing Choria client work unchanged.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,7 +1,9 @@
-//! Verifies a broker's certificate as go-choria does.
+//! Verifies a broker's certificate as go-choria does. `tls.rs` installs this verifier in place of that of rustls, so
+//! that we accept the brokers that other Choria clients accept.
 //!
-//! webpki finds and validates the path to a CA. Names are compared by Go's rules, the issuers on the path
-//! must meet Go's requirements too, and a certificate that is itself in the CA file needs no path.
+//! webpki finds and validates the path to a CA. Names are compared by Go's rules, the issuers on the path must meet
+//! Go's requirements too, and a certificate that is itself in the CA file needs no path. A refusal names the
+//! certificate that is at fault.
 
 use std::cell::RefCell;
 use std::net::IpAddr;
@@ -47,6 +49,7 @@ pub(crate) enum BrokerRefusal {
     Path(String, String),
 }
 
+/// The CAs and the naming rules against which a broker's certificate is verified.
 #[derive(Debug)]
 pub(super) struct BrokerTrust {
     authorities: Vec<CertificateDer<'static>>,
@@ -150,7 +153,7 @@ fn explain(
 
     let defect = match error {
         Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => None,
-        // It is self-signed, so the real problem is that the CA file lacks it.
+        // The certificate is self-signed, so the real problem is that the CA file lacks it.
         Error::CaUsedAsEndEntity if own.subject() == own.issuer() => None,
         Error::CaUsedAsEndEntity => Some("is marked as a CA (CA:TRUE)".to_owned()),
         Error::UnsupportedCertVersion => {
@@ -188,7 +191,8 @@ impl ExtendedKeyUsageValidator for CheckedUsage {
 #[derive(Debug)]
 pub(super) struct BrokerVerifier {
     algorithms: &'static [&'static dyn SignatureVerificationAlgorithm],
-    /// Verifies the signatures of the handshake. Its name only refers to certificates, which `check` judges.
+    /// Verifies the signatures of the handshake. Despite its name, `Unverified` only skips the certificates, which
+    /// `check` verifies.
     handshake: Unverified,
     /// `None` accepts any certificate, like the Choria Provisioner without a CA.
     trust: Option<BrokerTrust>,

@@ -1,4 +1,7 @@
-//! The threads on which the vault reads files and signs.
+//! The thread pool on which the vault reads files and signs, so that this blocking work never delays an actor.
+//!
+//! `VaultKeeper` passes each request here. All threads share one `Store`. A panic fails only its own request, and the
+//! thread stays in the pool.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -11,7 +14,7 @@ use super::{VaultError, VaultRequest};
 
 pub(super) enum Workers {
     Threads(Addr<Worker>),
-    /// A simulation has a single thread.
+    /// Runs each request on the caller's thread, because a simulation has only one.
     InPlace(Worker),
 }
 

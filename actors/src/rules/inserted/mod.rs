@@ -1,12 +1,13 @@
 //! Keeps the values that rules insert with `${…}` from becoming syntax, as in an injection attack.
 //!
-//! This file picks the check for each part of a reply, by the way in which Choria reads that part. An
-//! [`Insertion`] is one inserted value with the text before and after it. It is *whole* if that text is
-//! blank. Values that come from the site, such as those of its inventory, may do more than those that a
-//! server reports: a whole one is *meant as syntax*. See docs/rules.md#inserted-values.
+//! Every evaluation of a rule is checked here, and so is each cell of an inventory file when that is read. This file
+//! picks the check for each part of the response, by how Choria parses that part. An [`Insertion`] is one inserted
+//! value with the text before and after it, and is *whole* if that text is blank.
 //!
-//! `check_word` and `refuse` take the name of the syntax, for the error message, and the characters that the
-//! value must not contain.
+//! Values that operators control, such as inventory cells, are *trusted* (`is_from_site`), and a whole one is *meant
+//! as syntax*. A value that a server reports never is. See docs/rules.md#inserted-values.
+//!
+//! `check_word` and `refuse` take the name of the syntax, for the error message, and the forbidden characters.
 
 mod policy;
 mod rego;
@@ -17,7 +18,7 @@ use quartermaster_providers::steps::{
     Insertion, InsertionError, InsertionResult, Scope, StepTemplate, TracedValue,
 };
 
-/// `reply` has been evaluated in `scope` without errors.
+/// Checks every value that this part of a rule inserts. `reply` must have been evaluated in `scope` without errors.
 pub(super) fn check(reply: &StepTemplate, scope: &Scope) -> Result<(), InsertionError> {
     if reply.references().is_empty() {
         return Ok(());
@@ -58,7 +59,7 @@ fn check_members(key: &str, map: &TracedValue<'_>) -> Result<(), InsertionError>
     Ok(())
 }
 
-/// A line break could begin a further PEM block, and so make the server trust a further authority.
+/// A line break could begin a further PEM block, and so make the server trust another CA.
 fn check_pem(pem: Insertion<'_>) -> InsertionResult {
     let line = pem.between(&['\n']);
     let is_own_line_of_site = pem.is_from_site() && line.before.trim().is_empty();
@@ -78,7 +79,7 @@ fn check_file_name(name: Insertion<'_>) -> InsertionResult {
     name.check_path_part()
 }
 
-/// The server makes it a part of the address from which it downloads a program.
+/// The server makes the version a part of the URL from which it downloads its new binary.
 fn check_version(version: Insertion<'_>) -> InsertionResult {
     if version.is_meant_as_syntax() || version.value.is_empty() {
         return Ok(());

@@ -1,12 +1,14 @@
 //! Checks that a value which a rule inserts into an action policy can't change the policy's structure.
+//! `inserted/mod.rs` calls this for each value in `action_policies`, Choria's files that say who may run which RPC
+//! action.
 //!
 //! A line of a policy has fields between tabs: `allow` or `deny`, callers, actions, facts and classes. A
 //! field is `*`, or has words between spaces. There is no quoting, so unsafe values are refused. An
 //! [`Insertion`] is the value with the text around it, and `between` narrows that text to the value's line,
 //! field or word.
 //!
-//! The site's own values are trusted more than what a server reports: one that fills a whole word or line is
-//! meant as syntax.
+//! A value that operators control, such as an inventory cell, is *trusted*: if it fills a whole word or line, it is
+//! meant as syntax. A value that a server reports never is.
 
 use quartermaster_providers::steps::{Insertion, InsertionProblem, InsertionResult};
 
@@ -69,7 +71,7 @@ pub(super) fn check_groups(groups: Insertion<'_>) -> InsertionResult {
 /// check.
 fn statement(file: Insertion<'_>) -> Result<Option<Insertion<'_>>, InsertionProblem> {
     let line = file.between(&['\n']).without_final_break();
-    // Whole lines from the site are policy that it has written itself.
+    // Whole lines from a trusted value are policy that an operator has written.
     if is_lines_of_site(file) || line.text().is_empty() {
         return Ok(None);
     }
@@ -80,9 +82,10 @@ fn statement(file: Insertion<'_>) -> Result<Option<Insertion<'_>>, InsertionProb
     Ok((!is_comment).then_some(line))
 }
 
-/// Keeps a value from changing how a condition is parsed. It must not make it compound, with `and` or
-/// parentheses, because Choria skips such a line even if it denies. Nor may it add a comparison, because
-/// Choria splits at the last one.
+/// Keeps a value from changing how a condition is parsed.
+///
+/// The value must not make the condition compound, with `and` or parentheses, because Choria skips such a line even
+/// if it denies. Nor may it add a comparison, because Choria splits at the last one.
 fn check_condition(word: Insertion<'_>) -> InsertionResult {
     let is_operand = word.before.contains(['=', '<', '>']);
     let forbidden = if is_operand { "=<>!~()" } else { "=<>!~()*?#|@" };

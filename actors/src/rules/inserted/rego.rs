@@ -1,8 +1,9 @@
 //! Checks the values that rules insert into policies in Rego, the language of the Open Policy Agent.
+//! `inserted/mod.rs` calls this for each value in `opa_policies`.
 //!
-//! The text before a value shows whether it stands in code, in a comment or in a string. A value is refused
-//! if it could leave that context. Only the site's own values, such as those of its inventory, may be code,
-//! and not those that a server reports.
+//! The text before a value shows whether it stands in code, in a comment or in a string. A value is refused if it
+//! could leave that context. Only *trusted* values, which operators control (`is_from_site`), may be code. Those that
+//! a server reports may not.
 
 use quartermaster_providers::steps::{Insertion, InsertionProblem, InsertionResult};
 
@@ -57,8 +58,8 @@ fn is_control(character: char) -> bool {
     character.is_control() || character == '\u{feff}'
 }
 
-/// Outside of strings, a site's value can only be meant as code. A server's value may be a number or a
-/// boolean, or complete a name that the policy has begun, as in `data.roles.${…}`.
+/// Outside of strings, a trusted value can only be meant as code. A server's value may be a number or a boolean, or
+/// complete a name that the policy has begun, as in `data.roles.${…}`.
 fn check_code(code: Insertion<'_>) -> InsertionResult {
     let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
     if code.before.ends_with(|c| is_name(c) || c == '.') && !code.is_from_site() {

@@ -1,10 +1,12 @@
-//! Checks the values that rules insert into a server's configuration.
+//! Checks the values that rules insert into a server's configuration. `inserted/mod.rs` calls this for each setting
+//! in `configuration`.
 //!
 //! Choria has no quoting there, so a value is refused if it would add an item to a list or change the meaning
 //! of one. The name of the setting says what its items are. Line breaks need no check here: the code that
 //! reads a reply refuses them in every setting.
 //!
-//! A value from the site is meant as syntax if it is a whole item. One that a server reports never is.
+//! A value that operators control, such as an inventory cell, is *trusted*, and is meant as syntax if it is a whole
+//! item. A value that a server reports never is.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_providers::steps::{
@@ -26,7 +28,7 @@ enum ItemKind {
     Path,
 }
 
-/// How the names of Choria's settings for one file or folder end.
+/// How the names of Choria's settings for one file or directory end.
 const PATH_ENDINGS: [&str; 16] = [
     "file",
     "dir",
@@ -124,8 +126,8 @@ pub(super) fn check(place: &str, name: &str, value: &TracedValue<'_>) -> Result<
     })
 }
 
-/// The site may insert several items at once, such as a list of brokers from one cell of its inventory.
-/// So separators are allowed, but wildcards in a collective and patterns that are empty are still refused.
+/// A trusted value may have several items, such as a list of brokers in one inventory cell. So separators are
+/// allowed, but wildcards in a collective and patterns that are empty are still refused.
 fn check_items_of_site(kind: ItemKind, items: Insertion<'_>) -> InsertionResult {
     match kind {
         ItemKind::Collective => items.refuse("a NATS subject", |c| c == '*' || c == '>'),
@@ -153,8 +155,8 @@ fn check_item(kind: ItemKind, item: Insertion<'_>) -> InsertionResult {
 pub(super) fn check_name(name: Insertion<'_>) -> InsertionResult {
     check_line_length(name.text().len())?;
 
-    // Dots separate the parts of a name, so a server must not add any to one that the rule has begun. Those
-    // in its host name and in the site's values are expected.
+    // Dots separate the parts of a name, so a server must not add any to one that the rule has begun. Those in its
+    // host name and in trusted values are expected.
     let allows_dots = name.may_have_dots() || name.is_whole();
     name.check_word("the name of a setting", if allows_dots { "=#" } else { "=#." })
 }

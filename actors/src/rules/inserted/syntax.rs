@@ -1,8 +1,10 @@
-//! Checks that keep a value from changing the NATS subject, pattern or line into which a rule inserts it.
+//! Checks that keep a value from changing the NATS subject, pattern or line into which a rule inserts it. The other
+//! files of `inserted` share them.
 //!
-//! A whole [`Insertion`] from the site is meant as syntax; one that a server reports never is. Only the
-//! site's values and the server's host name may have dots where these are syntax, unless the value is a whole
-//! subject.
+//! An [`Insertion`] is the value with the text around it, and is *whole* if that text is blank. A value that
+//! operators control is *trusted* (`is_from_site`), and a whole one is meant as syntax; a value that a server reports
+//! never is. Where dots are syntax, only trusted values and the server's host name may have them, unless the value is
+//! a whole subject.
 
 use quartermaster_providers::steps::{Insertion, InsertionProblem, InsertionResult};
 
@@ -18,7 +20,7 @@ pub(super) const fn check_line_length(bytes: usize) -> InsertionResult {
     Ok(())
 }
 
-/// Whether the value is any number of whole lines that the site has written.
+/// Whether the value is trusted, and consists of whole lines.
 pub(super) fn is_lines_of_site(text: Insertion<'_>) -> bool {
     let line = text.between(&['\n']);
     let is_complete = line.value.is_empty() || line.value.ends_with('\n');
@@ -32,8 +34,8 @@ pub(super) fn check_subject(subject: Insertion<'_>) -> InsertionResult {
     check_tokens(subject, subject.may_have_dots() || subject.is_whole())
 }
 
-/// The names of a server's collectives (Choria's groups of servers) and of its organisation become a part of
-/// the subjects that the broker permits to it, so a wildcard in them would permit more.
+/// The names of a server's collectives (Choria's groups of servers) and of its organization become a part of the
+/// subjects that the broker permits to it, so a wildcard in them would permit more.
 pub(super) fn check_collective(name: Insertion<'_>) -> InsertionResult {
     // The check of the reply reports a missing name, where one is needed.
     if name.text().trim().is_empty() {
@@ -60,7 +62,7 @@ pub(super) fn check_pattern(pattern: Insertion<'_>) -> InsertionResult {
         return Err(InsertionProblem::Effect("leave a part of a pattern empty, so that it matches more"));
     }
 
-    // The site may give a whole pattern, or a whole alternative of one.
+    // A trusted value may be a whole pattern, or a whole alternative of one.
     let opens = pattern.before.trim().is_empty() || pattern.before.ends_with(['/', '^', '(', '|', '~']);
     let closes = pattern.after.trim().is_empty() || pattern.after.starts_with(['/', '$', ')', '|']);
     if pattern.is_from_site() && opens && closes {

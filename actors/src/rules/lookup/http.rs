@@ -1,7 +1,10 @@
-//! Asks the site's inventory over HTTP for the row of a server. It is used when the rules have `lookup.url`.
+//! Fetches a server's row from an HTTP inventory. `RowLookup` uses this if the rules have `lookup.url`.
 //!
-//! The key replaces `{key}` in the address. The response may be one row or a list with several pages. This
-//! file fetches the pages, and [`Search`] picks the row from them.
+//! The lookup key replaces `{key}` in the URL. The response may be one row or a list with several pages. This file
+//! fetches all pages, and [`Search`] picks the row from them.
+//!
+//! The token only goes to the configured origin: neither a server's name, a redirect nor a link to the next page can
+//! send it elsewhere. A failed or incomplete response is an error, and never means that the server is unknown.
 
 use std::path::{Path, PathBuf};
 
@@ -68,6 +71,7 @@ pub(super) enum HttpLookupError {
     Incomplete,
 }
 
+/// The client for one HTTP inventory.
 pub(super) struct HttpRows {
     client: HttpClient,
     url: String,
@@ -77,8 +81,8 @@ pub(super) struct HttpRows {
 }
 
 impl HttpRows {
-    /// Checks the settings without sending a request. Paths are relative to `folder`, and are added to
-    /// `seen`, so that the rules are read again when one of these files changes.
+    /// Checks the settings without sending a request. Paths are relative to `directory`, and are added to `seen`, so
+    /// that the rules are read again when one of these files changes.
     pub fn open(
         keys: &LookupKeys,
         layout: TableLayout,
@@ -130,7 +134,7 @@ impl HttpRows {
     }
 
     /// The value of the header `Authorization`.
-    pub fn login(&self) -> Result<Option<Zeroizing<String>>, String> {
+    pub fn authorization(&self) -> Result<Option<Zeroizing<String>>, String> {
         let Some(file) = &self.token_file else { return Ok(None) };
         let text = read_credential(file, is_closed_to_others).map_err(|error| chain(&error))?;
 
@@ -159,7 +163,8 @@ impl HttpRows {
         Ok(found)
     }
 
-    /// `None` if the error is an answer of the inventory about the server.
+    /// Whether this error means that the inventory is down or rate-limits us. `None` if it is an answer about the
+    /// server.
     pub fn outage(&self, error: &HttpLookupError) -> Option<InventoryOutage> {
         use HttpLookupError::{Denied, Request, Status};
 
@@ -204,9 +209,9 @@ impl HttpRows {
             None | Some(TableFormat::Json | TableFormat::Row) => "application/json",
             Some(_) => "*/*",
         };
-        let login = self.login().map_err(HttpLookupError::Request)?;
+        let authorization = self.authorization().map_err(HttpLookupError::Request)?;
         let mut headers = vec![("accept", accepted)];
-        headers.extend(login.as_ref().map(|login| ("authorization", login.as_str())));
+        headers.extend(authorization.as_ref().map(|authorization| ("authorization", authorization.as_str())));
 
         let response = self.client.get_page(url, &headers).await;
         let ((status, body), link) = response.map_err(|error| HttpLookupError::Request(error.0))?;

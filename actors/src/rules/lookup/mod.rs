@@ -1,7 +1,9 @@
-//! The section `lookup` of the rules: finds a server in the site's inventory, which is a file or an HTTP API.
+//! The section `lookup` of the rules: finds a server in the deployment's inventory, which is a file or an HTTP API.
 //!
-//! [`LookupKeys`] is the section as it is written, and [`RowLookup`] the opened inventory. For each server,
-//! it evaluates a *key*, by default the server's name, and gives the rules the entry with that key as `row`.
+//! [`LookupKeys`] is the section as it is written, and [`RowLookup`] the opened inventory. When a rule or a provider
+//! step reads `row`, the lookup evaluates a *key*, by default the server's name, and returns the entry with that key.
+//!
+//! `row` is only null if the inventory doesn't list the server. An ambiguous or unreadable entry is an error.
 
 mod http;
 mod search;
@@ -74,8 +76,8 @@ enum FoundRow {
 }
 
 impl LookupKeys {
-    /// Paths are relative to `folder`. `audit` knows which columns the rules read, and checks their values.
-    /// `seen` collects the files to watch for changes.
+    /// Opens the inventory. Paths are relative to `directory`. `audit` knows which columns the rules read, and checks
+    /// their values. `seen` collects the files to watch for changes.
     pub(super) fn open(
         mut self,
         folder: &Path,
@@ -119,7 +121,7 @@ impl LookupKeys {
                     self.ca = None;
                 }
                 let rows = HttpRows::open(&self, layout, folder, faults, seen)?;
-                if !skips_secrets && let Err(what) = rows.login() {
+                if !skips_secrets && let Err(what) = rows.authorization() {
                     return faults.reject("lookup.token_file", what, "");
                 }
                 RowSource::Http(Box::new(rows))
@@ -195,8 +197,8 @@ impl RowLookup {
         }))
     }
 
-    /// The root `row`, which is null if there is none. The hidden name `EMPTY_PAGE` makes `row == null`
-    /// true even if `row` is a response that lists no match.
+    /// Looks the server up, and returns the variable `row`, which is null if there is none. The hidden name
+    /// `EMPTY_PAGE` makes `row == null` true even if `row` is a response that lists no match.
     pub(super) async fn roots(&self, scope: &Scope) -> Result<Members, RulesFailure> {
         let found = self.find(scope).await?;
         let is_empty_page = matches!(found, FoundRow::EmptyPage(_));

@@ -1,5 +1,6 @@
-//! Picks a server's row from the pages of an HTTP inventory's response. A search for a key may also return
-//! similar names, and an inventory that doesn't know a filter may return all of its rows.
+//! Picks a server's row from the pages that `http.rs` has fetched from an inventory. A search for a key may also
+//! return similar names, and an inventory that doesn't know a filter may return all of its rows. A response that
+//! could be read in several ways is an error, and doesn't make the server count as unknown.
 //!
 //! Most rules see that row as `row`. Some read the page around it instead, as in `row.results[0]`. They get
 //! the first page, changed so that it lists only the matching row.
@@ -37,11 +38,11 @@ pub(super) struct Search<'a> {
     found: Option<Value>,
     /// The key of the first row that has one. While it is `None`, no column of keys was found.
     example: Option<String>,
-    /// Only if the rules read the page itself.
+    /// Only kept if the rules read the page itself.
     first_page: Option<FirstPage>,
     /// What the first response means if no row matches.
     without_match: Unmatched,
-    /// That response, if it is then the server's row.
+    /// The first response as a whole, if it counts as the server's row when no row in it matches.
     own_row: Option<Value>,
     /// A part of a response that was not understood, and may be about the server.
     doubt: Option<TableError>,
@@ -52,7 +53,7 @@ struct FirstPage {
     page: Page,
     /// The complete response.
     whole: Value,
-    /// Only used if it is the search's single row.
+    /// The last row of the page. Only used if the search returned exactly one row.
     last_row: Value,
 }
 
@@ -84,7 +85,7 @@ impl<'a> Search<'a> {
         }
 
         if self.count == 0 {
-            // The address of one server may answer with a list of its own things.
+            // The address of one server may answer with a list that belongs to that server, such as its interfaces.
             let is_unclear_list =
                 self.layout.has_key_in_path && self.layout.column.is_none() && table.is_json_list();
             self.without_match = match &table.page {
@@ -156,7 +157,7 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Whether the only row has the key in any member, or its name with or without a domain.
+    /// Whether the only row has the key in any field, or its name with or without a domain.
     fn resembles(&self, row: &Value) -> bool {
         let key = normal(self.key);
         let name = self.example.as_deref().unwrap_or_default();

@@ -1,10 +1,10 @@
-//! Tries the conditions of the site's rules on each cell while their inventory, a table with a row for each
-//! server, is read. It finds cells that they would fail on or may misread. Messages don't contain cells,
-//! which may be secret.
+//! Warns about inventory values that the rules would fail on or may misread, before their servers arrive.
 //!
-//! A *probe* is a part of a rule's expression that reads nothing but one column, such as `row.site == "ams"`.
-//! It can be evaluated without a server, so that a cell such as `AMS` gets a warning before its server
-//! arrives.
+//! The readers of each format pass every *cell* (one value of a row) to `CellAudit`, and `file.rs` reports its
+//! warnings. The audit rejects nothing, and its messages don't contain cells, which may be secret.
+//!
+//! A *probe* is a part of a rule's expression that reads nothing but one column, such as `row.site == "ams"`. It can
+//! be evaluated without a server, so that a cell such as `AMS` gets a warning.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ type Finding = (String, &'static str);
 #[derive(Default)]
 pub(in crate::rules) struct CellAudit {
     columns: BTreeMap<String, ColumnAudit>,
-    /// Each with the first row that has it.
+    /// The problems found, each with the first row that has it.
     findings: BTreeMap<Finding, Span>,
     /// An expression uses all of `row`, and doesn't only compare it with null.
     pub reads_whole_row: bool,
@@ -63,7 +63,7 @@ impl CellAudit {
         audit
     }
 
-    /// Makes it also find the cells that would become syntax in this reply of a rule.
+    /// Also audits for cells that would become syntax when they are inserted into this output of a rule.
     pub fn check_insertions(&mut self, reply: &StepTemplate) {
         for (name, column) in &mut self.columns {
             if let Some(part) = with_only(reply, name)

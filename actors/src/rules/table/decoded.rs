@@ -1,7 +1,8 @@
-//! Cells that are decoded and audited once, however many rows have them.
+//! Inventory values (*cells*) that are decoded and audited once, however many rows have them. The readers of JSON and
+//! of Ansible inventories use them, so that a large value doesn't cost time and memory for each host.
 //!
-//! Rows share a [`DecodedCell`] if they inherit it from a group of Ansible, or if they repeat its text, as
-//! aliases of YAML and the output of `ansible-inventory --list` do.
+//! Rows share a [`DecodedCell`] if they inherit it from an Ansible group, or if they repeat its text, as YAML aliases
+//! and the output of `ansible-inventory --list` do. The cache of repeated texts is bounded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,9 +24,9 @@ pub(super) type DecodedCells = BTreeMap<String, Arc<DecodedCell>>;
 
 pub(super) struct DecodedCell {
     pub value: Value,
-    /// It is a template or encrypted, so its real value is only known during a play of Ansible.
+    /// Whether the value is a template or encrypted, so that its real value is only known during an Ansible play.
     pub needs_ansible: bool,
-    /// Rules can read a cell under two names, and each name has its own probes.
+    /// Rules can read a cell by its name as written or in lower case, and each name is audited separately.
     is_audited_as_written: AtomicBool,
     is_audited_in_lower_case: AtomicBool,
 }
@@ -52,7 +53,7 @@ impl DecodedCell {
     }
 }
 
-/// Only the values that are shared with other rows are copied.
+/// Converts cells to the fields of a row. Only the values that are shared with other rows are copied.
 pub(super) fn into_members(cells: DecodedCells) -> Members {
     let value = |cell| match Arc::<DecodedCell>::try_unwrap(cell) {
         Ok(own) => own.value,
@@ -70,7 +71,7 @@ pub(super) struct RecentCells<'t> {
 }
 
 impl<'t> RecentCells<'t> {
-    /// Calls `decode` with the text of the member, unless an earlier row had the same member.
+    /// Calls `decode` with the text of the field, unless an earlier row had the same name and text.
     pub fn get_or_decode(
         &mut self,
         member: &Member<'t>,

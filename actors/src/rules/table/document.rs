@@ -1,10 +1,10 @@
-//! Finds the rows in JSON: a list of rows, a map from keys to rows, or a page around one of these.
+//! Finds the rows in a JSON inventory, for `Table::parse`. They may be a list, a mapping from keys to rows, or one of
+//! these inside a *page*, the object in which an API wraps its results.
 //!
-//! Rows are added to the table's index as slices of the text, and [`row`] decodes one when its server needs
-//! it.
+//! Rows are added to the table's index as slices of the text, and [`row`] decodes one when its server needs it.
+//! `layout` has what the rules say about the inventory, such as the columns that they read.
 //!
-//! The `layout` has what the site's rules say about the inventory, such as the columns that they read. A row
-//! with a defect is indexed too, so that its server gets an error and doesn't count as unknown.
+//! A row with a defect is indexed too, so that its server gets an error and doesn't count as unknown.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -26,8 +26,8 @@ impl<'t> Reading<'t> {
     pub(super) fn add_document(&mut self, document: &'t str, count: usize) -> Result<(), TableError> {
         let Some(object) = json::members(document) else { return self.add_rows(document) };
 
-        // `found` is the path and the text of the rows within a page. The site can rule out a page: with the
-        // format `row` the object is one row, and with the path `.` it holds the rows directly.
+        // `found` is the path and the text of the rows within a page. The section `lookup` can rule out a page: with
+        // the format `row` the object is one row, and with the path `.` it holds the rows directly.
         let found = match self.layout.rows.as_deref() {
             _ if self.layout.format == Some(TableFormat::Row) => None,
             Some(".") => return self.add_rows(document),
@@ -57,7 +57,7 @@ impl<'t> Reading<'t> {
             return self.add_rows(rows);
         }
 
-        // It is not a page. So it is one row of several, the HTTP response for one key, or a file's map of
+        // The object is not a page. So it is one row of several, the HTTP response for one key, or a file's map of
         // rows.
         match self.requested {
             _ if count > 1 => self.add_row(None, document),
@@ -105,7 +105,7 @@ impl<'t> Reading<'t> {
     fn add_map(&mut self, map: &'t str, object: &[Member<'t>]) {
         // PowerShell writes a list of one row as that row. In a real map of rows, most values are objects.
         let rows = object.iter().filter(|(_, json)| json.starts_with('{')).count();
-        // `requested` is the one key that an HTTP look-up has asked for, so a single row is likely then.
+        // `requested` is the one key that an HTTP lookup has asked for, so a single row is likely then.
         let may_be_row = self.requested.is_some() || rows * 2 < object.len();
         if may_be_row && self.key_of(object).is_some() {
             return self.add_row(None, map);
@@ -116,7 +116,7 @@ impl<'t> Reading<'t> {
         }
     }
 
-    /// Without `key`, the row names itself.
+    /// Audits and indexes one row. Without `key`, the key is taken from the row's own key column.
     fn add_row(&mut self, key: Option<&str>, row: &'t str) {
         self.count += 1;
         self.last_row = Span::of(row, self.text);
@@ -145,7 +145,8 @@ impl<'t> Reading<'t> {
         }
     }
 
-    /// A row of YAML that is indented too far becomes a member of the one before it.
+    /// Notes fields that look like hosts, because a YAML row that is indented too far becomes a field of the previous
+    /// row.
     pub(super) fn note_nested_hosts(&mut self, members: &[Member<'_>], row: &str) {
         for (name, json) in members {
             if (json.starts_with('{') || *json == "null") && is_host_name(name) {

@@ -1,10 +1,11 @@
-//! Reads the inventory that the rules name in `lookup.file`, and reports its problems for `check` and
+//! Reads the inventory file that the rules name in `lookup.file`, whenever the rules are loaded. `RowLookup` then
+//! looks servers up in it. This module also detects the file's format, and reports its problems for `check` and
 //! `status`.
 //!
 //! There are three grades of problems. An *error* refuses the whole file. A *defect* concerns one row and
 //! fails only the server of that row. A *remark* fails nothing. Defects and remarks are reported as warnings.
 //!
-//! The audit adds warnings about values that the rules may misread, and about columns that no row has.
+//! The audit (`audit.rs`) adds warnings about values that the rules may misread, and about columns that no row has.
 
 use std::path::{Path, PathBuf};
 
@@ -94,7 +95,7 @@ impl TableFile {
         Some(format!("servers with an invalid inventory row cannot be provisioned or renewed: {defect}"))
     }
 
-    /// The keys of the rules that don't apply to its format.
+    /// The keys of the rules that don't apply to this file's format.
     pub const fn unused_keys(&self) -> &'static [&'static str] {
         match self.table.decoder {
             RowDecoder::Json => &[],
@@ -178,7 +179,7 @@ impl Table {
         defects
     }
 
-    /// Fails as a look-up of this key would.
+    /// Fails as a lookup of this key would.
     fn examine(
         &self,
         key: &str,

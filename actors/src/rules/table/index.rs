@@ -1,8 +1,9 @@
-//! The index of an inventory: finds the rows for a key, such as a server's name, in the inventory's text.
+//! The index of an inventory: finds the rows for a key, such as a server's name, in the inventory's text. The reader
+//! of each format fills it, and `Table` searches it.
 //!
-//! To keep large tables small, it stores positions and sorted hashes in place of a map of strings. Keys are
-//! compared in their [`normal`] form. Repeated and defective rows are indexed too, so that a look-up can
-//! report them.
+//! To keep large tables small, the index stores positions and sorted hashes in place of a map of strings. Keys are
+//! compared after `normalize_key`. Repeated and defective rows are indexed too, so that a lookup reports them instead
+//! of taking the server for unknown.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
@@ -25,7 +26,7 @@ impl Span {
         text.get(start..start + self.length as usize).unwrap_or_default()
     }
 
-    /// Counts from the start of the text, so it is only for messages.
+    /// The line number of the span. Counting starts at the top of the text, so use this only for messages.
     pub fn line(self, text: &str) -> usize {
         let before = text.get(..self.start as usize).unwrap_or_default();
         let lone_returns = before.split('\r').skip(1).filter(|rest| !rest.starts_with('\n')).count();
@@ -99,7 +100,7 @@ pub(super) struct Entry {
 struct HashedEntry {
     /// The hash of the entry's key.
     hash: u32,
-    /// Its position in [`RowIndex::entries`].
+    /// The entry's position in [`RowIndex::entries`].
     position: u32,
 }
 

@@ -1,7 +1,9 @@
-//! Takes JSON apart into slices of its text, so that only the row of one server becomes a value.
+//! Takes JSON apart into slices of its text, so that only the row of one server is decoded. The inventory readers use
+//! this for JSON, and for YAML after converting it.
 //!
-//! An inventory can be large, and a tree of all its values would be much larger. [`documents`] checks the
-//! syntax; the other functions expect the text of one valid value, without white space around it.
+//! An inventory can be large, and a tree of all its values would be much larger. [`documents`] checks the syntax; the
+//! other functions expect the text of one valid value, without white space around it. Decoding is limited in size and
+//! depth.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -16,7 +18,7 @@ use super::index::RowDefect;
 pub(super) const MAX_VALUE: usize = 4 << 20;
 const MAX_DEPTH: usize = Limits::PROVIDER.max_depth;
 
-/// A name, and the JSON of its value.
+/// A field of an object: its name, and the JSON text of its value.
 pub(super) type Member<'t> = (Cow<'t, str>, &'t str);
 
 /// Checks the syntax. A text may have several values in a row, such as pages or JSON Lines.
@@ -25,7 +27,7 @@ pub(super) fn documents(text: &str) -> Result<Vec<&str>, serde_json::Error> {
     stream.map(|document| document.map(RawValue::get)).collect()
 }
 
-/// The members in the order of the text, including repeated names. `None` if this is not an object.
+/// The fields in the order of the text, including repeated names. `None` if this is not an object.
 pub(super) fn members(json: &str) -> Option<Vec<Member<'_>>> {
     if !json.starts_with('{') {
         return None;

@@ -1,11 +1,11 @@
-//! The one reader of inventories, for files and for HTTP responses. See docs/inventories.md.
+//! The one reader of inventories, which `lookup` uses for files and for HTTP responses. See docs/inventories.md.
 //!
-//! A [`Table`] keeps its text and an `index` of the keys, and decodes a row when a server needs it.
-//! `spreadsheet` finds the rows in CSV, `document` those in JSON, and `ansible` the hosts of its inventories.
-//! `yaml` is converted to JSON first. `file` reads a table from disk and reports on it.
+//! A [`Table`] keeps its text and an `index` of the keys, and decodes a row when a server needs it. A server only
+//! counts as unknown if no defective or skipped part of the text may be about it.
 //!
-//! A *page* is the object in which an API wraps its rows, with members such as their total. The *layout*
-//! comes from the section `lookup` of the rules.
+//! `spreadsheet` finds the rows in CSV, `document` those in JSON, and `ansible` the hosts of an Ansible inventory.
+//! `yaml` is converted to JSON first. `file` reads a table from disk and reports its problems. A *page* is the object
+//! in which an API wraps its rows, with fields such as their total. The *layout* comes from the rules.
 
 mod ansible;
 mod audit;
@@ -58,26 +58,27 @@ choices! {
 #[derive(Clone)]
 pub(super) struct TableLayout {
     pub format: Option<TableFormat>,
-    /// Where the rows are within JSON or YAML, as a path of members.
+    /// Where the rows are within JSON or YAML, as a path of field names.
     pub rows: Option<String>,
     /// The column with the keys.
     pub column: Option<String>,
     /// The columns that rules refer to, in lower case.
     pub wanted: BTreeSet<String>,
-    /// They also use the row as a whole.
+    /// Whether the rules also use the row as a whole.
     pub wants_all: bool,
-    /// The keys come from the names of servers.
+    /// Whether the keys come from the names of servers.
     pub is_by_name: bool,
-    /// Each key has an HTTP address of its own, and is not a term of a search.
+    /// Whether the key is in the path of the URL, as opposed to being a search term in its query.
     pub has_key_in_path: bool,
 }
 
 impl TableLayout {
+    /// Whether a rule refers to this column.
     fn wants(&self, column: &str) -> bool {
         self.wanted.contains(&column.trim().to_lowercase())
     }
 
-    /// Whether a row must have this column.
+    /// Whether decoded rows must include this column.
     fn keeps(&self, column: &str) -> bool {
         self.wants_all || self.wants(column)
     }
@@ -98,7 +99,7 @@ impl TableError {
     }
 }
 
-/// Something doubtful in a row that doesn't fail a server, and what to do.
+/// A warning about a row that doesn't fail its server: what is doubtful, and how to fix it.
 type Remark = (&'static str, &'static str);
 
 /// The rows to which one remark applies.
@@ -107,11 +108,11 @@ struct RemarkedRows {
     count: usize,
 }
 
-/// What is collected during the one pass over the rows.
+/// The state of the one pass over a table's text. The reader of each format adds its rows here.
 struct Reading<'t> {
     text: &'t str,
     layout: &'t TableLayout,
-    /// The key that this text is the response to.
+    /// The lookup key, if the text is an HTTP response. `None` for a file.
     requested: Option<&'t str>,
     /// Collects warnings about values that the rules may misread.
     audit: &'t mut CellAudit,
@@ -125,7 +126,7 @@ struct Reading<'t> {
 }
 
 impl Reading<'_> {
-    /// Here and below, `row` is a slice of the text.
+    /// Indexes a row under this key. Here and below, `row` is a slice of the text.
     fn add(&mut self, key: &str, row: &str, kind: EntryKind) {
         if key.trim().is_empty() {
             self.remark(row, NO_NAME);
@@ -252,15 +253,17 @@ impl Table {
         }
     }
 
+    /// Fails if a part of the text that could not be read may be about one of these keys.
     pub fn rule_out(&self, keys: &[&str]) -> Result<(), TableError> {
         self.unread.rule_out(keys, &self.text)
     }
 
-    /// Whether some of what was taken for rows are no maps, as the cells of a single row are.
+    /// Whether some of the supposed rows are not objects, which suggests that they are the cells of a single row.
     pub fn has_loose_values(&self) -> bool {
         self.index.entries().iter().any(|entry| entry.kind == EntryKind::Defect(RowDefect::NotAMap))
     }
 
+    /// The row that has one of these keys, without regard to the parts that could not be read.
     pub fn listed_row(&self, keys: &[&str]) -> Result<Option<Value>, TableError> {
         let entries = self.entries(keys)?;
         let Some(first) = entries.first() else { return Ok(None) };
@@ -276,8 +279,8 @@ impl Table {
         Ok(Some(row))
     }
 
-    /// The last row of JSON, whatever its key. Like `whole`, it serves rules that read an API's page
-    /// themselves, and rely on its search to have found the server.
+    /// The last row of JSON, whatever its key. Like `whole`, this is for rules that read an API's page themselves,
+    /// and rely on its search to have found the server.
     pub fn last_row(&self) -> Option<Value> {
         document::row(self.last_row.within(&self.text), &self.layout).ok()
     }
@@ -335,7 +338,7 @@ impl Table {
     }
 }
 
-/// Turns YAML into JSON, and recognises the inventories of Ansible.
+/// Turns YAML into JSON, and recognizes the inventories of Ansible.
 fn convert(
     text: Zeroizing<String>,
     format: TableFormat,

@@ -1,9 +1,12 @@
-//! Recognises the object that an API puts around a list of rows, and reads what it says about further pages.
+//! Recognizes a *page*, the object that an API puts around a list of rows, and reads what it says about further
+//! pages. `document.rs` finds the rows with it, and HTTP lookups follow the pagination.
 //!
-//! An inventory may answer with the row of one server, or with a page such as `{"count": 1, "results": […]}`.
-//! No standard tells them apart, so this file goes by usual names, and by the members that the site's rules
-//! read (`layout.wants`). The *envelope* is the members that describe the response itself. Values are slices
-//! of JSON.
+//! An inventory may answer with the row of one server, or with a page such as `{"count": 1, "results": […]}`. No
+//! standard tells them apart, so this file goes by common names, and by the fields that the rules read
+//! (`layout.wants`). A response that may be either is `Unmatched::Unclear`, which fails the lookup unless a row
+//! matches.
+//!
+//! The *envelope* is the fields that describe the response itself. Values are slices of JSON text.
 
 use std::borrow::Cow;
 
@@ -21,9 +24,9 @@ const AMBIGUOUS_LISTS: &str = "hosts devices nodes servers";
 const OWN_LISTS: &str = "tags labels groups roles classes aliases collectives interfaces addresses disks";
 /// Names of the number of matches, the most exact first. Foreman's `total` counts all hosts.
 const TOTALS: &str = "subtotal totalcount totalresults totalelements totalsize odatacount total count";
-/// Members in which the total may be.
+/// Fields in which the total may be.
 const TOTAL_PLACES: [&str; 4] = ["meta", "pagination", "paging", "meta.pagination"];
-/// Other members that describe a response, and not a server.
+/// Other fields that describe a response, and not a server.
 const ENVELOPE: &str = "next previous prev page pages perpage pagesize limit offset size search sort query meta \
                         metadata links pagination paging hasmore cursor nextcursor nextpagetoken nexttoken status \
                         success ok code message msg detail error errors found took kind apiversion odatacontext \
@@ -52,7 +55,7 @@ pub(in crate::rules) struct Page {
     pub path: Vec<String>,
     /// The number of rows in all pages.
     pub total: Option<usize>,
-    /// It has no rows, although its `count` says that some match.
+    /// Whether the page has no rows, although its `count` says that some match.
     pub lacks_counted_rows: bool,
     /// The number of this page.
     pub number: Option<usize>,
@@ -63,19 +66,21 @@ pub(in crate::rules) struct Page {
     pub without_match: Unmatched,
 }
 
+/// What a response means if none of its rows has the lookup key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(in crate::rules) enum Unmatched {
-    /// It lists other servers, or none.
+    /// The response lists other servers, or none.
     #[default]
     UnknownServer,
-    /// It is the server's own row, which has a list.
+    /// The response is the server's own row, which happens to contain a list.
     OwnRow,
-    /// It may be either.
+    /// The response may be either.
     Unclear,
 }
 
 impl Unmatched {
-    /// For the list `rows` at `path`, which only its name and its surroundings have made a page.
+    /// Classifies a response whose list `rows`, at `path`, was found by its name and its neighbors, and not by
+    /// `lookup.rows`.
     fn of_guess(object: &[Member<'_>], path: &[String], rows: &str, layout: &TableLayout) -> Self {
         let list = path.last().map_or("", String::as_str);
         let is_usual = is_among(list, LISTS);
@@ -166,7 +171,7 @@ impl Page {
     }
 }
 
-/// `names` has words with spaces between them.
+/// Whether `name` is one of the space-separated `names`, ignoring case and punctuation.
 fn is_among(name: &str, names: &str) -> bool {
     let letters = || name.bytes().filter(u8::is_ascii_alphanumeric).map(|letter| letter.to_ascii_lowercase());
     names.split(' ').any(|known| known.bytes().eq(letters()))
@@ -197,7 +202,7 @@ fn is_empty(json: &str) -> bool {
     json == "null" || json.strip_prefix(['[', '{']).is_some_and(|rest| rest.trim_start().len() == 1)
 }
 
-/// An empty list counts too.
+/// Whether this is a list that begins with an object, or an empty list.
 fn is_list_of_maps(json: &str) -> bool {
     json.strip_prefix('[').is_some_and(|rest| rest.trim_start().starts_with(['{', ']']))
 }
@@ -212,7 +217,7 @@ fn find_below<'t>(
     layout: &TableLayout,
     depth: usize,
 ) -> Option<(Vec<String>, &'t str)> {
-    // A map from names to rows has many members, and a page has few.
+    // A map from names to rows has many fields, and a page has few.
     const MAX_MEMBERS: usize = 64;
     if object.len() > MAX_MEMBERS || depth > MAX_DEPTH {
         return None;
@@ -258,8 +263,8 @@ fn find_below<'t>(
     None
 }
 
-/// Whether the object looks like a row that merely has the member `list`: it names a server, or the rules
-/// read another of its members. `is_counted` says that it has a total.
+/// Whether the object looks like a row that merely has the field `list`: it names a server, or the rules read another
+/// of its fields. `is_counted` says that it has a total.
 fn is_row_around(object: &[Member<'_>], list: &str, is_counted: bool, layout: &TableLayout) -> bool {
     // A page and its rows may both have a `status`, but a server may also have a `status` and `devices`.
     let may_be_own_list = !is_counted && (!is_among(list, LISTS) || is_among(list, AMBIGUOUS_LISTS));
@@ -315,7 +320,7 @@ pub(super) fn reports_error(object: &[Member<'_>]) -> bool {
     object.iter().any(|(name, json)| is_among(name, "error errors") && is_set(json))
 }
 
-/// The same for a page. In a row, these members may be about the server.
+/// Whether a page reports a failure, also by its status. Not for rows, in which these fields may describe the server.
 pub(super) fn is_failed_page(object: &[Member<'_>]) -> bool {
     let denies = |(name, json): &Member<'_>| {
         let value = json::scalar(json).unwrap_or_default();

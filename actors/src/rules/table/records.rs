@@ -1,4 +1,4 @@
-//! Splits an inventory in CSV into records, each with its slice of the text.
+//! Splits an inventory in CSV into records, each with its slice of the text. `spreadsheet.rs` turns them into rows.
 //!
 //! The crate `csv` lets a quote that is not closed swallow the rows after it. [`Records`] notices that, marks
 //! the one line, and starts again at the next, so that a typing mistake only affects one server.
@@ -8,11 +8,11 @@ use csv::{Reader, ReaderBuilder, StringRecord};
 const LINE_ENDS: [char; 2] = ['\r', '\n'];
 
 pub(super) struct Record<'t> {
-    /// Without its line end.
+    /// The text of the record, without its line ending.
     pub text: &'t str,
-    /// All text after it.
+    /// All text after the record.
     pub rest: &'t str,
-    /// If so, `text` is one line, and only the cells before the quote are right.
+    /// Whether a quote is not closed. If so, `text` is one line, and only the cells before the quote are right.
     pub has_open_quote: bool,
     cells: StringRecord,
 }
@@ -22,7 +22,7 @@ impl Record<'_> {
         self.cells.len()
     }
 
-    /// Empty beyond the end of the record.
+    /// The trimmed cell at this position. Empty beyond the end of the record.
     pub fn cell(&self, position: usize) -> &str {
         trimmed(self.cells.get(position).unwrap_or_default())
     }
@@ -31,7 +31,7 @@ impl Record<'_> {
         self.cells.iter().map(trimmed)
     }
 
-    /// Whether it begins like a comment.
+    /// Whether the record begins with `#`, as a comment does.
     pub fn is_marked(&self) -> bool {
         self.text.trim_start_matches(' ').starts_with('#')
     }

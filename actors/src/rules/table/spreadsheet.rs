@@ -1,8 +1,8 @@
-//! Reads the site's inventory of servers from CSV as spreadsheets save it: with any usual delimiter, and with
-//! titles and empty rows around the data. A column is *wanted* if the rules that configure servers read it.
+//! Reads an inventory from CSV as spreadsheets save it: with any common delimiter, and with titles and empty rows
+//! around the data. `Table::parse` calls this reader. A column is *wanted* if the rules read it.
 //!
-//! It finds the header and the column with the keys, and adds each row to the table's index. A row with a
-//! defect fails only its own server, and a remark is just a warning.
+//! The reader finds the header and the column with the lookup keys, and adds each row to the table's index. A row
+//! with a *defect* fails only its own server, which must not count as unknown. A *remark* is just a warning.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -137,7 +137,7 @@ impl Spreadsheet {
             } else if record.width() < self.header.len() {
                 narrow_row.get_or_insert(record.text);
             }
-            // Its key may have moved to another column, or have lost its delimiter.
+            // The row's key may have moved to another column, or have lost its delimiter.
             let may_be_shifted = self.key > 0 || record.cell(self.key).contains(char::is_whitespace);
             if may_be_shifted && record.width() != self.header.len() {
                 reading.note_unread(record.text);
@@ -155,7 +155,7 @@ impl Spreadsheet {
             }
         }
 
-        // Some programs end every row with a delimiter, so a long row is only suspect beside an exact one.
+        // Some tools end every row with a delimiter, so a long row is only suspect beside an exact one.
         if has_exact_row && let Some(row) = long_row {
             reading.remark(row, LONG_ROW);
         }
@@ -186,8 +186,8 @@ impl Spreadsheet {
         places.len() > 1 && places.iter().any(|(old, new)| old != new)
     }
 
-    /// A *marked* line begins with `#`, but so may a first cell, as in `#12`. So unless the key has the `#`,
-    /// the line must also read like prose and not like a row.
+    /// A comment begins with `#`, but so may a first cell, as in `#12`. So unless the key has the `#`, the line must
+    /// also read like prose and not like a row.
     fn is_comment(&self, record: &Record<'_>) -> bool {
         let key = record.cell(self.key);
         if key.starts_with('#') {
@@ -266,7 +266,7 @@ fn key_names(layout: &TableLayout) -> Vec<String> {
 struct HeaderScore {
     /// One for a column of keys, and one for each column that the rules read.
     expected_names: usize,
-    /// It has such a name, and is not a comment.
+    /// Whether the row has such a name, and is not a comment.
     is_plain_header: bool,
     /// A title has only one cell, and so has a row that is split at the wrong delimiter.
     has_several_cells: bool,

@@ -1,5 +1,8 @@
-//! The parts of an inventory that were skipped or may have been misread, such as a row without a name or a range of
-//! hosts with a typing mistake. A server that may be meant there gets an error, and doesn't count as unknown.
+//! Tracks the parts of an inventory that were skipped or may have been misread, such as a row without a name or a
+//! range of hosts with a typing mistake.
+//!
+//! The reader of each format adds them, and `Table` searches them when a key has no row. A server that may be meant
+//! there gets an error instead of counting as unknown, because the rules may shut unknown servers down.
 
 use super::TableError;
 use super::index::{Span, normal};

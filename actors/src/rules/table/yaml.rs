@@ -1,7 +1,8 @@
-//! Converts an inventory in YAML to JSON with the same line numbers, so that one reader serves both formats.
+//! Converts an inventory in YAML to JSON with the same line numbers, so that `Table::parse` needs only one reader for
+//! both formats and its errors still name the right line.
 //!
-//! A tree would need many times the memory of a large table, so the JSON is written straight from the
-//! parser's events. Only if that fails is the text read again as a tree.
+//! A tree would need many times the memory of a large table, so the JSON is written straight from the parser's
+//! events. Only if that fails is the text read again as a tree. Nesting and the bytes that aliases copy are limited.
 
 use std::collections::{HashMap, HashSet};
 use std::io::{BufReader, Read as _};
@@ -27,7 +28,7 @@ const TYPE_TAGS: [&str; 4] = ["int", "float", "bool", "null"];
 /// Gives text without quotes its type.
 pub(super) type PlainScalar = fn(&str) -> Value;
 
-/// What YAML would change, such as `no` or `1.10`, stays text.
+/// Gives an unquoted scalar its type. Text that YAML would change, such as `no` or `1.10`, stays text.
 pub(super) fn as_written(text: &str) -> Value {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
@@ -37,7 +38,7 @@ pub(super) fn as_written(text: &str) -> Value {
     }
 }
 
-/// The result is empty if the text has no document.
+/// Converts YAML to JSON. The result is empty if the text has no document.
 pub(super) fn to_json(text: &str, plain: PlainScalar) -> Result<Zeroizing<String>, TableError> {
     let mut writer = JsonWriter::new(text);
     if writer.stream(text, plain).is_some() {
@@ -91,7 +92,7 @@ struct Collection {
     merged: Vec<String>,
 }
 
-/// Its methods return `None` for invalid YAML and beyond the limits.
+/// Writes the JSON. Its methods return `None` for invalid YAML and beyond the limits.
 struct JsonWriter {
     out: Zeroizing<String>,
     /// The line that the output has reached.
@@ -121,7 +122,7 @@ impl JsonWriter {
         parser.set_input(BufReader::new(text.as_bytes().chain(line_end.as_bytes())));
 
         loop {
-            // It panics on a few invalid texts.
+            // The parser panics on a few invalid texts.
             let event = catch_unwind(AssertUnwindSafe(|| parser.parse())).ok()?.ok()?;
             let line = usize::try_from(event.start_mark.line).ok()? + 1;
 
@@ -239,12 +240,12 @@ impl JsonWriter {
         self.complete(collection.start, collection.anchor)
     }
 
-    /// Adds the merged members that the map at the end of the output doesn't have itself.
+    /// Adds the merged fields that the map at the end of the output doesn't have itself.
     fn merge(&mut self, map: &Collection) -> Option<()> {
         let own = json::members(self.out.get(map.start..)?)?;
         let mut names: HashSet<String> = own.into_iter().map(|(name, _)| name.into_owned()).collect();
 
-        // Open the map again. Members are added from the last, because of repeated names the last one counts.
+        // Open the map again. Fields are added from the last, because of repeated names the last one counts.
         self.out.pop();
         for merged in map.merged.iter().filter(|merged| *merged != "null") {
             for (name, value) in json::members(merged)?.into_iter().rev() {
@@ -277,7 +278,7 @@ impl JsonWriter {
             }
             Expected::Value => parent.expected = Expected::Key,
             Expected::Merged => {
-                // Take the value of `<<` out again, until the map's own members are known.
+                // Take the value of `<<` out again, until the map's own fields are known.
                 let merged = self.out.split_off(start);
                 self.line -= merged.matches('\n').count();
                 let maps = json::items(&merged).unwrap_or_else(|| vec![merged.as_str()]);

@@ -1,7 +1,10 @@
 //! Predicts which servers can get a certificate that their broker accepts, without signing one.
 //!
-//! The signer is a local CA or the PKI of HashiCorp Vault. It is limited by the CA's chain, with its dates and name
-//! constraints. What is unknown limits nothing. What else Vault allows, only a trial shows (`trial.rs`).
+//! The signing CA is either a local one or the PKI of HashiCorp Vault. The dates and name constraints of its chain
+//! limit what it can issue. Preflight checks, `quartermaster check` and requests to Vault all use these limits.
+//!
+//! A limit is only reported if it is certain, so anything unknown counts as allowed. What Vault's roles and policies
+//! allow can only be learned from a trial certificate (`trial.rs`).
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::certificate::{CERTIFICATE, blocks, validity};
@@ -9,9 +12,10 @@ use quartermaster_proto::choria::trust::{ChainRefusal, NameCoverage, SignerScope
 
 use crate::vault::VaultSeverity;
 
+/// The names and dates for which the signing CA can issue certificates.
 #[derive(Debug, Default)]
 pub(crate) struct SignerLimits {
-    /// Changes with Vault's role and CAs, as far as it shows them.
+    /// A digest of Vault's role and CAs, as far as our token may read them. A change invalidates earlier trials.
     pub(super) edition: u64,
     /// The role's `allowed_domains`, which suggest names for a trial.
     pub(super) domains: Vec<String>,
@@ -19,17 +23,18 @@ pub(crate) struct SignerLimits {
     pub(super) issuers: Vec<PossibleIssuer>,
 }
 
+/// A CA that may be the one that signs.
 #[derive(Debug)]
 pub(super) struct PossibleIssuer {
-    /// What it may sign, or why the broker would refuse everything from it.
+    /// What this CA may sign, or why the broker would refuse all of its certificates.
     pub scope: Result<SignerScope, ChainRefusal>,
     /// Unix seconds.
     pub expires: i64,
 }
 
 impl PossibleIssuer {
-    /// `chain` and `roots` are PEM. `adds_policies`: what it signs may name X.509 certificate policies.
-    /// Otherwise a chain that requires one is unusable.
+    /// `chain` and `roots` are PEM. `adds_policies` says that issued certificates may name X.509 certificate
+    /// policies. Otherwise a chain that requires one is unusable.
     pub fn new(chain: &str, roots: &str, adds_policies: bool, now: i64) -> Option<Self> {
         let chain = blocks(chain, CERTIFICATE);
         let (_, own_end) = validity(chain.first()?)?;
@@ -80,8 +85,8 @@ impl SignerLimits {
         verdict.err().map(|refusal| format!("the CA {refusal}"))
     }
 
-    /// The patterns of `certificates.names`, the servers that should get certificates, which match names that
-    /// the signer doesn't allow. It is an error if no name at all is left.
+    /// Reports each pattern of `certificates.names` that matches names which the CA may not sign. These are warnings,
+    /// or errors if the CA allows no name of any pattern.
     pub(in crate::vault) fn pattern_faults(&self, patterns: &[String]) -> Vec<(VaultSeverity, String)> {
         let mut severity = VaultSeverity::Refuse;
         let mut messages = Vec::new();

@@ -1,8 +1,8 @@
-//! Issues the certificates of servers, with a CA on this machine or with HashiCorp Vault, and records them.
+//! Issues and records the certificates of servers, with a CA on this machine or with HashiCorp Vault.
 //!
-//! [`Certifier`] runs on the signing threads, which must not wait for the network. So [`Certifier::begin`]
-//! only signs with a local CA; for Vault, it hands a client back to its async caller. Either way, a
-//! certificate is verified as the broker will verify it before a server gets it.
+//! `VaultHandle` calls [`Certifier`] on the signing threads, which must not wait for the network. So
+//! [`Certifier::begin`] only signs with a local CA; for Vault, it hands a client back to its async caller. Either
+//! way, a certificate is verified as the broker will verify it before a server gets it.
 
 mod limits;
 mod mount;
@@ -68,7 +68,7 @@ section! {
 }
 
 impl LocalCa {
-    /// From the texts of its two files.
+    /// Parses the CA from the contents of its certificate file and its key file.
     pub(super) fn authority(&self, chain: &str, key: &str) -> Result<Authority, VaultError> {
         Authority::from_pem(chain, key)
             .map_err(|source| VaultError::Authority { path: self.certificate.clone(), source })
@@ -84,7 +84,7 @@ pub struct IssuedCertificate {
     pub ca: String,
 }
 
-/// The result of a test of the signer, which no server gets. The certificates are PEM, and empty if only
+/// The result of a signing test for preflight checks. No server gets it. The certificates are PEM, and empty if only
 /// Vault knows them.
 pub(crate) struct TrialCertificate {
     pub certificate: String,
@@ -94,8 +94,10 @@ pub(crate) struct TrialCertificate {
 }
 
 impl TrialCertificate {
-    /// Why Vault, if it is the signer, gives this name no usable certificate. `None` also if the rate of trials
-    /// allows no request now. That rate doesn't apply before a call.
+    /// Why HashiCorp Vault issues no usable certificate for this name. `None` if it does, or if a local CA signs.
+    ///
+    /// Also `None` if the rate limit of trials allows no request now. That limit doesn't apply right before a
+    /// reprovision request.
     pub async fn ask_vault(&self, name: &Identity, is_before_call: bool) -> Option<TrialRefusal> {
         self.vault.as_ref()?.trial(name, &self.limits, is_before_call).await.err()
     }
@@ -106,11 +108,12 @@ fn verify_server(certificate: &str, roots: &str, now: i64) -> Result<(), ChainRe
     verify(&blocks(certificate, CERTIFICATE), &blocks(roots, CERTIFICATE), CertificateUse::Client, now)
 }
 
+/// The result of [`Certifier::begin`].
 pub(super) enum Signing {
     Done(IssuedCertificate),
     /// The broker would refuse what the local CA has signed.
     Refused(ChainRefusal),
-    /// Ask it, and pass its answer to [`Certifier::accept`].
+    /// HashiCorp Vault signs. The caller sends the request, and passes the response to [`Certifier::accept`].
     Remote(Arc<RemoteCa>),
 }
 
@@ -133,6 +136,7 @@ struct LocalCaFiles {
     key: WatchedFile<FileText>,
 }
 
+/// Signs with the CA of the section `certificates`, and caches the parsed CA or the client for Vault.
 pub(super) struct Certifier {
     settings: CertificateSettings,
     environment: VaultEnvironment,
@@ -161,6 +165,7 @@ impl Certifier {
         })
     }
 
+    /// Signs with the local CA, or returns the client for Vault. `until` is the latest expiry, in Unix seconds.
     pub(super) fn begin(
         &self,
         name: &Identity,
@@ -182,7 +187,7 @@ impl Certifier {
         let certificate =
             signed.map_err(|source| VaultError::Authority { path: ca.certificate.clone(), source })?;
 
-        // The CA that our own login trusts, or else the top of the signer's chain.
+        // The CA that our own broker connection trusts, or else the top of the signing CA's chain.
         let roots = self.network.trusted_ca().unwrap_or_else(|| authority.anchor());
         if let Err(refusal) = verify_server(&certificate, &roots, terms.now.seconds()) {
             return Ok(Signing::Refused(refusal));
@@ -192,7 +197,7 @@ impl Certifier {
         Ok(Signing::Done(IssuedCertificate { certificate, ca: roots }))
     }
 
-    /// Tests the signer, and finds its *limits*: which names it may sign, and until when. A local CA signs a
+    /// Tests the signing CA, and finds its limits: which names it may sign, and until when. A local CA signs a
     /// certificate that is not recorded. If Vault signs, the caller has read its limits already.
     pub(super) fn try_signing(
         &self,
@@ -271,7 +276,7 @@ impl Certifier {
         Ok((ca, authority))
     }
 
-    /// Logs a certificate and appends it to the record.
+    /// Logs a certificate and appends it to the list of issued certificates.
     fn record(&self, name: &Identity, certificate: &str) {
         let Some(CertificateFacts { serial, validity, .. }) = CertificateFacts::first(certificate) else {
             return;

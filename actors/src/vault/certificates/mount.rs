@@ -1,8 +1,8 @@
-//! Reads from HashiCorp Vault what limits the certificates that it signs for servers.
+//! Reads the role and the CAs from HashiCorp Vault, so that `remote.rs` knows which certificates it can request.
 //!
-//! `certificates.vault.path` is `MOUNT/sign/ROLE` or `MOUNT/issuer/ISSUER/sign/ROLE`. The *role* says what
-//! may be signed, and an *issuer* is a CA. Issuers are public, but reading a role needs a permission that our
-//! token may lack. What Vault doesn't show is left unknown, and is not an error.
+//! `certificates.vault.path` is `MOUNT/sign/ROLE` or `MOUNT/issuer/ISSUER/sign/ROLE`. The *role* says what may be
+//! signed, and an *issuer* is a CA. Issuers are public, but reading a role needs a permission that our token may
+//! lack. What Vault doesn't show is left unknown, and is not an error.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +15,10 @@ use url::Url;
 use super::limits::{PossibleIssuer, SignerLimits};
 use crate::digest::short_digest;
 
-/// With more CAs that may sign, none is read.
+/// If the mount has more CAs with a key than this, none is read and the limits stay unknown.
 const MAX_ISSUERS: usize = 16;
 
+/// The parts of `certificates.vault.path`.
 pub(super) struct PkiMount {
     mount: String,
     issuer: Option<String>,
@@ -36,13 +37,13 @@ struct IssuerList {
 
 #[derive(Deserialize)]
 struct ListedIssuer {
-    /// Empty if Vault only has its certificate.
+    /// Empty if Vault only has the issuer's certificate.
     key_id: Option<String>,
 }
 
 #[derive(Deserialize)]
 struct IssuerChain {
-    /// It begins with the issuer itself.
+    /// The chain begins with the issuer's own certificate.
     ca_chain: Vec<String>,
 }
 
@@ -64,7 +65,8 @@ impl PkiMount {
         format!("{}/roles/{}", self.mount, self.role)
     }
 
-    /// `trusted` is the CA that our own login trusts, in PEM. Without it, each chain is its own root.
+    /// Reads the role and the CAs that may sign. `trusted` is the CA that our own broker connection trusts, in PEM.
+    /// Without it, each chain is its own root.
     pub async fn limits(
         &self,
         client: &VaultClient,
@@ -86,7 +88,7 @@ impl PkiMount {
         for name in names {
             let url = client.api_url(&[&self.mount, "issuer", &name, "json"]);
             let Some(IssuerChain { ca_chain }) = read(client, &url).await? else {
-                // It may be the one that signs, so the others prove nothing.
+                // This unreadable CA may be the one that signs, so the limits of the others are not certain.
                 issuers.clear();
                 break;
             };
@@ -112,7 +114,7 @@ impl PkiMount {
     }
 }
 
-/// `None` if Vault doesn't show it.
+/// Reads one API path. `None` if it is missing, forbidden to our token, or not understood.
 async fn read<T: DeserializeOwned>(client: &VaultClient, url: &Url) -> Result<Option<T>, RequestError> {
     let (status, body) = client.get_if_allowed(url).await?;
     if status != 200 {

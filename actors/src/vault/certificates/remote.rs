@@ -1,7 +1,10 @@
-//! Asks the PKI of Vault or OpenBao for the certificates of servers, and checks what comes back.
+//! The client for the PKI of HashiCorp Vault or OpenBao: requests the certificates of servers, and verifies them.
 //!
-//! The role in Vault decides what a certificate contains. One that is too generous could let a server take
-//! another name or pose as a broker, so such certificates are refused here.
+//! `VaultHandle` uses it for real certificates. Preflight checks, `watch.rs` and `review.rs` use it for *trials*,
+//! which are short-lived certificates for a throwaway key (`trial.rs`).
+//!
+//! The role in Vault decides what a certificate contains. A role that is too permissive could let a server take
+//! another name or pose as a broker, so such certificates are rejected here.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -34,12 +37,12 @@ use crate::vault::throwaway::throwaway_request;
 use crate::vault::{KnownNetwork, VaultEnvironment, VaultError, is_closed_to_others};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long requests for certificates rely on one reading of role and CA.
+/// How long requests for certificates use the cached role and CAs.
 const LIMITS_MAX_AGE: Duration = Duration::from_secs(5);
-/// A certificate ends up to this long before a date that it must not outlast, because the request takes time
-/// and Vault's clock may be ahead.
+/// A certificate expires up to this long before its latest allowed expiry, because the request takes time and Vault's
+/// clock may be ahead.
 const END_MARGIN: Duration = Duration::from_mins(1);
-/// The life of a trial certificate. It allows for a difference between Vault's clock and ours.
+/// The validity of a trial certificate. It allows for clock skew between Vault and this machine.
 const TRIAL_VALIDITY: Duration = Duration::from_mins(10);
 /// Stands for `*` in the name of a trial that is not about one server.
 const TRIAL_LABEL: &str = "quartermaster-trial";
@@ -81,6 +84,7 @@ impl VaultPki {
     }
 }
 
+/// A CA in Vault: its client, its cached limits and the results of recent trials.
 pub(in crate::vault) struct RemoteCa {
     pub(super) client: VaultClient,
     pub(super) settings: CertificateSettings,
@@ -91,7 +95,7 @@ pub(in crate::vault) struct RemoteCa {
     permits: Semaphore,
     /// When role and CA were last read, and the result.
     limits: Mutex<Option<(Instant, LimitsResult)>>,
-    /// Vault has signed the last trial only with the `ttl` of `validity`.
+    /// Whether Vault refused the short `ttl` of the last trial, and signed only with that of `certificates.validity`.
     has_fixed_ttl: AtomicBool,
     /// Locked during a trial, so that only one runs at a time.
     trial_turn: Mutex<()>,
@@ -100,6 +104,7 @@ pub(in crate::vault) struct RemoteCa {
 
 type LimitsResult = Result<Arc<SignerLimits>, RequestError>;
 
+/// Vault's response to a signing request, not yet verified. All fields are PEM.
 #[derive(Deserialize)]
 pub(in crate::vault) struct RemoteAnswer {
     certificate: String,
@@ -124,6 +129,7 @@ impl RemoteCa {
         })
     }
 
+    /// Requests a real certificate. `until` is its latest expiry, in Unix seconds.
     pub(in crate::vault) async fn sign(
         &self,
         name: &Identity,
@@ -140,12 +146,13 @@ impl RemoteCa {
         }
     }
 
-    /// Notes a real certificate that has passed its checks, and so saves a trial.
+    /// Notes a real certificate that has passed its checks, which makes a trial unnecessary.
     pub(in crate::vault) fn note_issued(&self, name: &Identity) {
         self.trials.lock().note_signed(name, Instant::now());
     }
 
-    /// The only form of request, so that a trial also shows whether Vault would sign for a put-back.
+    /// Requests a certificate with this validity. Trials and real requests both go through here, so a trial also
+    /// shows whether Vault would sign the shorter certificate of a rollback.
     async fn sign_for(
         &self,
         name: &Identity,
@@ -173,7 +180,7 @@ impl RemoteCa {
         }
     }
 
-    /// The certificate ends by `until`, in Unix seconds.
+    /// Requests a certificate that expires no later than `until`, in Unix seconds.
     async fn sign_until(
         &self,
         name: &Identity,
@@ -201,20 +208,20 @@ impl RemoteCa {
         self.has_fixed_ttl.load(Ordering::Relaxed)
     }
 
-    /// `None` if this date, in Unix seconds, has passed.
+    /// The time until this date, in Unix seconds. `None` if the date has passed.
     pub(super) fn time_until(&self, date: i64) -> Option<Duration> {
         u64::try_from(date.saturating_sub(self.environment.now().seconds())).ok().map(Duration::from_secs)
     }
 
-    /// The longest life that ends before this date. The margin takes at most 5% of the time left.
+    /// The longest validity that ends before this date. The margin takes at most 5% of the time left.
     fn lifetime_until(&self, date: i64) -> Option<Duration> {
         let left = self.time_until(date)?;
         let margin = END_MARGIN.min(left / 20);
         Some(left.saturating_sub(margin))
     }
 
-    /// Reads the role and the CAs, unless that succeeded less than `max_age` ago. Callers that wait for the
-    /// same reading share its result, even an error.
+    /// Reads the role and the CAs, unless that succeeded less than `max_age` ago. Callers that wait for the same
+    /// request share its result, even an error.
     pub(in crate::vault) async fn limits(&self, max_age: Duration) -> Result<Arc<SignerLimits>, VaultError> {
         let Some(mount) = &self.mount else { return Ok(Arc::default()) };
         let asked = Instant::now();
@@ -235,7 +242,8 @@ impl RemoteCa {
         result.map_err(VaultError::PkiRequest)
     }
 
-    /// Whether Vault signs a usable certificate for this name, as far as the rate of trials lets us know.
+    /// Whether Vault signs a usable certificate for this name. Uses an earlier result, or assumes success, if the
+    /// rate limit allows no request.
     pub(super) async fn trial(&self, name: &Identity, limits: &SignerLimits, is_urgent: bool) -> TrialResult {
         let _turn = self.trial_turn.lock().await;
         self.trials.lock().follow(limits.edition, Instant::now());
@@ -266,8 +274,9 @@ impl RemoteCa {
         Ok(())
     }
 
-    /// Whether Vault signs for any server. A certificate from the last `max_age` shows that, unless role or CAs
-    /// have changed since. Returns the names that it has refused before it has signed one.
+    /// Checks that Vault signs for at least one name, and returns the names that it refused before that one.
+    ///
+    /// A certificate from the last `max_age` is enough, unless the role or the CAs have changed since.
     pub(in crate::vault) async fn try_any_name(
         &self,
         limits: &SignerLimits,
@@ -293,7 +302,8 @@ impl RemoteCa {
         refused.into_iter().next().map_or(Ok(Vec::new()), |(_, refusal)| Err(refusal))
     }
 
-    /// Names that the site lets us sign: made from its patterns, from the role's domains, and the last real one.
+    /// Names for a trial that `certificates.names` allows. They come from its patterns, the last issued certificate
+    /// and the role's domains.
     fn trial_names(&self, limits: &SignerLimits) -> Vec<Identity> {
         let patterns = &self.settings.names;
         let of_role = limits.domains.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]);
@@ -310,7 +320,7 @@ impl RemoteCa {
         names
     }
 
-    /// The name in the last line of the record of issued certificates.
+    /// The name in the last line of the list of issued certificates.
     fn last_recorded(&self) -> Option<String> {
         const TAIL: u64 = 1024;
         let mut file = File::open(self.settings.record.as_ref()?).ok()?;
@@ -351,8 +361,8 @@ impl RemoteAnswer {
         (end > date).then(|| Duration::from_secs(end.abs_diff(date)))
     }
 
-    /// The certificate with its intermediates, if it is what was asked for and no more. `trusted` is the CA
-    /// that our own login trusts.
+    /// The certificate with its intermediates, if it is what was asked for and no more. `trusted` is the CA that our
+    /// own broker connection trusts.
     pub(super) fn checked(
         &self,
         name: &Identity,

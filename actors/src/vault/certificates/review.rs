@@ -1,7 +1,8 @@
-//! What `quartermaster check --connect` says when HashiCorp Vault signs the certificates of servers.
+//! The checks of `quartermaster check --connect` for deployments in which HashiCorp Vault signs server certificates.
 //!
-//! It examines our token for Vault and the CA, and lets Vault sign a trial certificate. Each is either
-//! listed as tested, or gets a fault that says what to do.
+//! They cover our Vault token, the CA, and a trial certificate for a throwaway key. Each of the three is either
+//! listed as tested or gets a problem with a fix, so that nothing unchecked looks healthy. No server gets a
+//! certificate.
 
 use std::time::Duration;
 
@@ -13,12 +14,13 @@ use super::remote::RemoteCa;
 use crate::model::{VAULT_CA, VAULT_TOKEN, expiry_remedy};
 use crate::vault::{VaultError, VaultFault, VaultHandle, VaultSeverity};
 
+/// The result of checking `certificates.vault`.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct PkiReview {
-    /// What could not be checked is among the warnings.
+    /// The problems. Anything that could not be checked is a warning.
     pub faults: Vec<VaultFault>,
-    /// What was found in order.
+    /// A description of each check that passed.
     pub tested: Vec<String>,
 }
 
@@ -31,7 +33,7 @@ impl VaultHandle {
         let token_life = remote.client.keep_alive().await.map_err(VaultError::PkiRequest)?;
         review.check_token(token_life);
 
-        // Read role and CA afresh. A defect concerns all servers, and a pattern's fault some of their names.
+        // Bypass the cache. A defect of the CA affects all servers, and a problem with a pattern only some names.
         let limits = remote.limits(Duration::ZERO).await?;
         if let Some(defect) = limits.defect() {
             review.add(VaultSeverity::Refuse, VAULT_CA, defect);
@@ -118,7 +120,7 @@ impl PkiReview {
             return;
         };
 
-        // An expired CA is among the defects.
+        // `review_pki` has already reported an expired CA.
         let Some(left) = remote.time_until(issuer.expires) else { return };
         if left >= remote.settings.validity {
             self.tested.push(format!("CA in Vault, valid for {}", rounded(left)));

@@ -1,9 +1,10 @@
-//! Learns whether HashiCorp Vault signs for a name by letting it sign: a short-lived trial certificate for a
-//! throwaway key. Only Vault knows what its policies and roles allow.
+//! Caches and rate-limits *trials*: requests to HashiCorp Vault for a short-lived certificate with a throwaway key.
 //!
-//! Vault stores and audits each certificate, so [`TrialLog`] remembers the results and limits the rate. A real
-//! certificate counts as a trial. Where there is no result and no trial is allowed, nothing is held against a
-//! server.
+//! Only Vault knows what its policies and roles allow, so a trial is the only way to learn whether it signs for a
+//! name. Vault stores and audits each certificate, so `remote.rs` consults [`TrialLog`] before each trial. A real
+//! certificate counts as a successful trial.
+//!
+//! If a name has no result and the rate limit allows no trial, the name is assumed to work.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -16,13 +17,14 @@ use tokio::time::Instant;
 
 use crate::vault::VaultError;
 
-/// How long a result is used without another trial: a refusal, and any result before a call.
+/// How long any result is reused. After that, a refusal may be retried, and an urgent check gets a new trial.
 const FRESH: Duration = Duration::from_secs(30);
-/// The same for a certificate otherwise.
+/// How long a successful result is reused by checks that are not urgent.
 const SIGNED_FRESH: Duration = Duration::from_hours(1);
-/// Apart from those before calls, Vault only gets a trial if it has signed nothing for this long.
+/// After the first `BURST`, a new name that is not urgent only gets a trial if Vault has signed nothing for this
+/// long.
 pub(super) const TRIAL_EVERY: Duration = Duration::from_hours(1);
-/// After a start, or a change of role or CAs, it signs for this many names within `BURST_LASTS`.
+/// After startup, or a change of role or CAs, this many names get a trial certificate within `BURST_LASTS`.
 const BURST: u16 = 16;
 const BURST_LASTS: Duration = Duration::from_mins(5);
 /// The first delay after a certificate that can't be used. It grows to `TRIAL_EVERY`.
@@ -61,12 +63,12 @@ impl TrialRefusal {
         Self { status: None, is_signed: false, message: chain(error) }
     }
 
-    /// The role has refused it.
+    /// Whether Vault's role has rejected the request (status 400).
     pub fn is_bad_request(&self) -> bool {
         self.status == Some(400)
     }
 
-    /// A role or a policy may treat other names differently.
+    /// Whether the refusal comes from a role or a policy, which may treat other names differently.
     pub(super) fn may_depend_on_name(&self) -> bool {
         matches!(self.status, Some(400 | 403))
     }
@@ -74,7 +76,7 @@ impl TrialRefusal {
 
 pub(super) type TrialResult = Result<(), TrialRefusal>;
 
-/// What to do about a name.
+/// Whether to ask Vault about a name, or to use this result instead.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum TrialPlan {
     Ask,
@@ -94,7 +96,7 @@ impl Outage {
             return self.last_trial + FRESH;
         }
 
-        // Vault stores each of these certificates too.
+        // Vault stores unusable certificates too, so back off exponentially.
         let lasted = self.last_trial.duration_since(self.began);
         self.last_trial + lasted.clamp(UNUSABLE_DELAY, TRIAL_EVERY)
     }
@@ -113,7 +115,7 @@ pub(super) struct TrialLog {
     /// The number of usable certificates, and the time of the last.
     signed: u16,
     signed_at: Option<Instant>,
-    /// The name in that certificate. It outlasts the edition.
+    /// The name in the last usable certificate. It is kept when the role or the CAs change.
     last_name: Option<Identity>,
 }
 
@@ -128,7 +130,7 @@ impl TrialLog {
         *self = Self { edition: Some((edition, now)), asked, last_name, ..Self::default() };
     }
 
-    /// Whether the latest news is a usable certificate of less than this age.
+    /// Whether Vault has signed a usable certificate within `age`, and has had no outage since.
     pub fn has_signed_within(&self, age: Duration, now: Instant) -> bool {
         self.outage.is_none() && self.signed_at.is_some_and(|at| now < at + age)
     }
@@ -137,7 +139,8 @@ impl TrialLog {
         self.last_name.as_ref()
     }
 
-    /// `is_urgent` is for callers that have a rate of their own.
+    /// Decides whether this name gets a trial now. `is_urgent` bypasses the rate limit, for callers that have their
+    /// own.
     pub fn plan(&self, name: &Identity, is_urgent: bool, now: Instant) -> TrialPlan {
         if let Some(outage) = &self.outage {
             let is_time = now >= outage.next_trial();
@@ -184,7 +187,8 @@ impl TrialLog {
         }
     }
 
-    /// Notes a usable certificate, of a trial or a real one. It refutes all that was held against its name.
+    /// Notes a usable certificate, of a trial or a real one. That ends an outage, and replaces an earlier refusal of
+    /// this name.
     pub fn note_signed(&mut self, name: &Identity, now: Instant) {
         self.signed = self.signed.saturating_add(1);
         self.signed_at = Some(now);
@@ -217,7 +221,7 @@ mod tests {
         Err(TrialRefusal { status: Some(status), is_signed: false, message: String::new() })
     }
 
-    /// How often Vault is asked in each hour, if other servers are rehearsed all the time.
+    /// How often Vault is asked in each hour, if preflight checks of other servers run all the time.
     fn trials<const HOURS: usize>(result: &TrialResult, per_second: u32) -> [usize; HOURS] {
         let (mut log, start, mut numbers) = (TrialLog::default(), Instant::now(), 0..);
         log.follow(0, start);

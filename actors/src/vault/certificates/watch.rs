@@ -1,8 +1,9 @@
-//! The background task for sites where HashiCorp Vault signs the certificates of servers.
+//! The background task `pki`, for deployments in which HashiCorp Vault signs the certificates of servers.
 //!
-//! It keeps our token for Vault alive, and notices trouble before a server needs a certificate. It gets its
-//! client from [`VaultHandle`], which is not HashiCorp Vault but the part of this process that keeps the
-//! keys.
+//! The task renews our Vault token and checks the seal and the CA, so that problems show before a server needs a
+//! certificate. The daemon starts it, and reads the latest result from [`PkiWatch`] without waiting for Vault.
+//!
+//! The client comes from [`VaultHandle`], which is not HashiCorp Vault but the part of this process that holds keys.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,16 +20,16 @@ use super::trial::TRIAL_EVERY;
 use crate::model::{OwnCredential, VAULT_CA, VAULT_TOKEN};
 use crate::vault::{VaultError, VaultHandle};
 
-/// How often role and CA are read while they are in order. Each request goes to Vault's audit log.
+/// How often role and CA are read while there is no problem. Each request goes to Vault's audit log.
 const INSPECT_EVERY: Duration = Duration::from_mins(1);
 /// The delay when there is no client, for example because the token's file is missing.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// What the timer has last found out. Clones share it.
+/// The latest result of the task. Clones share it.
 #[derive(Debug, Clone, Default)]
 pub struct PkiWatch(Arc<Mutex<PkiCondition>>);
 
-/// The dates are in Unix seconds, and are kept while Vault is away.
+/// The dates are in Unix seconds, and are kept while Vault is unreachable.
 #[derive(Debug, Default)]
 struct PkiCondition {
     problem: Option<String>,
@@ -40,6 +41,7 @@ struct PkiCondition {
 }
 
 impl PkiWatch {
+    /// The task, for its supervisor.
     pub fn child(&self, vault: VaultHandle) -> ChildSpec<Task> {
         let watch = self.clone();
         task("pki", RestartPolicy::standard(), move || watch.clone().run(vault.clone()))
@@ -72,7 +74,7 @@ impl PkiWatch {
                     self.publish(problem);
                     remote.client.keep_alive_interval().await
                 }
-                // The keeper of the keys is starting or busy, which says nothing about Vault.
+                // Our own `VaultKeeper` is starting or busy, which says nothing about Vault.
                 Ok(None) | Err(VaultError::Unanswered(_) | VaultError::Busy { .. }) => RETRY_AFTER,
                 Err(error) => {
                     self.publish(Some(chain(&error)));
@@ -95,7 +97,7 @@ impl PkiWatch {
             TokenLife::EndsIn(left) => Some(clock::now().seconds().saturating_add_unsigned(left.as_secs())),
             _ => None,
         };
-        // A token that has expired can't look itself up, so its date stays until it proves to work.
+        // A token that has expired can't look itself up, so its date stays until a request with the token succeeds.
         if life != TokenLife::Unknown {
             self.condition().token_expires = token_expires;
         }

@@ -1,7 +1,8 @@
-//! Reads the folders `group_vars` and `host_vars` beside an Ansible inventory.
+//! Reads the directories `group_vars` and `host_vars` beside an Ansible inventory, after `TableFile` has parsed it.
 //!
-//! They have a file or a folder of variables for each group or host, under its name. Every path that is read
-//! is added to [`SeenFiles`], so that the rules are read again when it changes.
+//! They have a file or a directory of variables for each group or host, under its name. An error in a host's files
+//! fails only that host. Every path that is read is added to `TrackedFiles`, so that the rules are reloaded when it
+//! changes.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -20,7 +21,7 @@ use crate::rules::text::read_text;
 
 /// The extensions that may follow the name of a group or host. Only the first that exists is read.
 const ENDINGS: [&str; 4] = ["", ".yml", ".yaml", ".json"];
-/// Maximum nesting of folders, which links can make endless.
+/// Maximum nesting of directories, which symbolic links can make endless.
 const MAX_DEPTH: usize = 8;
 
 impl AnsibleInventory {
@@ -70,7 +71,7 @@ fn find<'f>(files: &'f BTreeMap<String, PathBuf>, name: &str) -> Option<&'f Path
     ENDINGS.into_iter().find_map(|ending| files.get(&format!("{name}{ending}")))
 }
 
-/// The entries of a folder by their names. A missing folder is empty.
+/// The entries of a directory by their names. A missing directory counts as empty.
 fn list(folder: &Path, faults: &mut Faults, seen: &mut SeenFiles) -> BTreeMap<String, PathBuf> {
     seen.add(folder);
     let named = |entry: std::fs::DirEntry| (entry.file_name().to_string_lossy().into_owned(), entry.path());
@@ -85,7 +86,7 @@ fn list(folder: &Path, faults: &mut Faults, seen: &mut SeenFiles) -> BTreeMap<St
     })
 }
 
-/// A file, or the files of a folder in the order of their names.
+/// Reads the variables of a file, or of a directory's files in the order of their names.
 fn read(
     path: &Path,
     depth: usize,

@@ -2,6 +2,8 @@
 //!
 //! A section `[group]` lists hosts, `[group:vars]` has variables, and `[group:children]` lists other groups.
 //! Reading only notes the line of each host; [`host_variables`] parses it when the host's row is needed.
+//!
+//! `Table::parse` calls this reader. A mistake in a host's line fails only that host, and any other rejects the file.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,5 @@
-//! Gives values the types that they have in Ansible: those of Python's literals in INI, and of YAML 1.1.
+//! Gives values the types that they have in Ansible: those of Python's literals for `ini.rs`, and those of YAML 1.1
+//! for `tree.rs`. Text that is no valid literal stays text, so nothing here fails.
 //!
 //! Rules that look a server up in an Ansible inventory should see the same values as a playbook: in YAML,
 //! `yes` is true and `010` is 8, and in INI, `[1, 2]` is a list.
@@ -11,7 +12,7 @@ use crate::rules::table::yaml::as_written;
 
 const MAX_DEPTH: usize = 32;
 
-/// A value of YAML without quotes.
+/// Parses an unquoted YAML scalar.
 pub(super) fn yaml(text: &str) -> Value {
     match text {
         "yes" | "Yes" | "YES" | "on" | "On" | "ON" => true.into(),
@@ -82,7 +83,7 @@ fn float(sign: i8, digits: &str) -> Option<Value> {
     number.is_finite().then(|| json::number(&format!("{number:?}")))
 }
 
-/// A value of INI. What is not a literal of Python is text.
+/// Parses an INI value. Anything that is not a Python literal stays text.
 pub(super) fn python(text: &str) -> Value {
     PythonParser { rest: text }.tuple(None, 0).unwrap_or_else(|| text.into())
 }

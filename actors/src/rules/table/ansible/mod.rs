@@ -1,9 +1,10 @@
-//! Lets the rules look servers up in Ansible's inventories. The row of a host has its variables as
-//! `ansible-inventory --host` shows them.
+//! Lets the rules look servers up in an Ansible inventory, as one of the formats of `Table`. The row of a host has
+//! its variables as `ansible-inventory --host` shows them. Templates are not rendered and nothing is decrypted, so a
+//! host gets an error if a rule reads such a variable.
 //!
-//! `ini` and `tree` read groups and hosts, whose names can be `patterns`. `folders` adds `group_vars` and
-//! `host_vars`, and `literal` gives values their types. `variables` holds what each of these places defines,
-//! and `rows` puts that together for a host.
+//! `ini` and `tree` read groups and hosts, whose names can be `patterns`. `vars_directories` adds `group_vars` and
+//! `host_vars`, and `literal` gives values their types. `variables` holds what each of these places defines, and
+//! `rows` combines that for a host.
 
 mod folders;
 mod ini;
@@ -29,7 +30,7 @@ use crate::rules::reply::scalar_text;
 const ALL: u32 = 0;
 const UNGROUPED: u32 = 1;
 const PRIORITY: &str = "ansible_group_priority";
-/// Of a group that doesn't set it.
+/// The priority of a group that doesn't set `ansible_group_priority`.
 const DEFAULT_PRIORITY: i64 = 1;
 /// Maximum nesting of groups.
 const MAX_DEPTH: usize = 64;
@@ -45,7 +46,7 @@ const INVALID_HOST: Remark = (
 struct Group {
     name: String,
     parents: BTreeSet<u32>,
-    /// The longest way to `all`.
+    /// The length of the longest chain of parents up to `all`.
     depth: usize,
     /// Among groups of the same depth, the variables of the higher priority win.
     priority: i64,
@@ -71,7 +72,7 @@ pub(super) struct AnsibleInventory {
     /// How many hosts ranges have added so far.
     expanded: usize,
     is_ini: bool,
-    /// The output of `--list`, which includes the variables from folders.
+    /// Whether this is the output of `ansible-inventory --list`, which already includes `group_vars` and `host_vars`.
     is_export: bool,
 }
 
@@ -118,7 +119,7 @@ impl AnsibleInventory {
         }
     }
 
-    /// `row` is the slice of the text that has the variables of these hosts.
+    /// Adds the hosts of a pattern to the index. `row` is the slice of the text that has their variables.
     fn add_hosts<'t>(&mut self, pattern: &str, row: &'t str, kind: EntryKind, reading: &mut Reading<'t>) {
         let (pattern, port) = patterns::split_port(pattern);
         let Some(hosts) = patterns::expand(pattern, MAX_EXPANDED.saturating_sub(self.expanded)) else {

@@ -1,10 +1,14 @@
 //! Expands the hosts of an Ansible inventory that have ranges and ports, such as
 //! `web[01:20].example.net:2222`.
+//!
+//! `AnsibleInventory::add_hosts` calls this for every host entry. The size of a range is checked against a limit
+//! before it is expanded, so a typing mistake can't exhaust memory.
 
 const LETTERS: &str = "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 /// Maximum length of a pattern, in bytes.
 const MAX_PATTERN: usize = 300;
 
+/// Splits `host:port`. Returns the whole pattern if it has no port.
 pub(super) fn split_port(pattern: &str) -> (&str, Option<u64>) {
     let Some((host, port)) = pattern.rsplit_once(':') else { return (pattern, None) };
     let Ok(port) = port.parse() else { return (pattern, None) };
@@ -17,7 +21,7 @@ pub(super) fn split_port(pattern: &str) -> (&str, Option<u64>) {
     }
 }
 
-/// `None` if the pattern is invalid, or its ranges give more than `limit` hosts.
+/// The hosts of a pattern. `None` if the pattern is invalid, or its ranges give more than `limit` hosts.
 pub(super) fn expand(pattern: &str, limit: usize) -> Option<Vec<String>> {
     if pattern.len() > MAX_PATTERN || pattern.ends_with(':') {
         return None;

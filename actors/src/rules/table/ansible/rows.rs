@@ -1,7 +1,8 @@
-//! Puts the row of a host together, in Ansible's order of precedence: later variables replace earlier ones.
+//! Builds the row of a host in an Ansible inventory, for the lookup of one server and for the audit of all rows when
+//! the file is read. Variables are applied in Ansible's order of precedence, and later ones replace earlier ones.
 //!
-//! A row shares its cells with the places that define them, so a large variable adds nothing to the work for
-//! each host of its group. It is only copied when a server is looked up.
+//! A row shares its *cells* (values) with the groups and files that define them, so a large variable adds nothing to
+//! the work for each host of its group. It is only copied when a server is looked up.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -31,13 +32,13 @@ pub(in crate::rules::table) struct HostRows<'t> {
     table: &'t Table,
     /// Whether the rows also have the variables that no rule refers to.
     are_whole: bool,
-    /// By the groups that list a host.
+    /// A cache, keyed by the set of groups that list a host.
     inherited: HashMap<BTreeSet<u32>, Inheritance>,
     recent: RecentCells<'t>,
 }
 
 impl<'t> HostRows<'t> {
-    /// For many hosts. The rows have the variables that the rules refer to.
+    /// A builder for auditing many hosts. Its rows only need the variables that the rules refer to.
     pub fn for_audit(inventory: &'t AnsibleInventory, table: &'t Table) -> Self {
         Self { inventory, table, are_whole: false, inherited: HashMap::new(), recent: RecentCells::default() }
     }

@@ -1,4 +1,5 @@
-//! Recognises and reads Ansible's inventories in YAML, and the JSON of `ansible-inventory --list`.
+//! Recognizes and reads Ansible's inventories in YAML, and the JSON of `ansible-inventory --list`, for
+//! `Table::parse`. A document that could also be an ordinary table is only read as Ansible's with `format: ansible`.
 //!
 //! YAML is converted to JSON first. Both are a map of groups, each with `hosts`, `children` and `vars`.
 //! Values are passed around as slices of the JSON text, whose positions give the lines for messages.
@@ -19,8 +20,8 @@ const GROUP_HELP: &str =
     "a group has `hosts`, `children` and `vars`; for a plugin, save the output of `ansible-inventory --list`";
 const UNKNOWN_KEY: Remark = ("this group has an unknown key, which is skipped", "put hosts below `hosts`");
 
-/// Whether this JSON has Ansible's groups, and is not an ordinary table with one row for each server.
-/// `layout` says what the site's rules expect: the path of the rows, and the columns that they read.
+/// Whether this JSON has Ansible's groups, and is not an ordinary table with one row for each server. `layout` says
+/// what the rules expect: the path of the rows, and the columns that they read.
 pub(in crate::rules::table) fn is_inventory(text: &str, layout: &TableLayout) -> bool {
     // If the rules read one of Ansible's own keys as a column, they expect an ordinary table.
     if layout.rows.is_some() || GROUP_KEYS.into_iter().any(|key| layout.wants(key)) {
@@ -36,15 +37,15 @@ pub(in crate::rules::table) fn is_inventory(text: &str, layout: &TableLayout) ->
         return true;
     }
 
-    // Without those marks, every member must look like a group.
+    // Without those keys, every field must look like a group.
     let mut has_hosts = false;
     for (_, group) in top.iter().filter(|(_, group)| *group != "null") {
         let Some(members) = json::members(group) else { return false };
         if !members.iter().all(|(key, _)| GROUP_KEYS.contains(&&**key)) {
             return false;
         }
-        // Only a map counts as evidence, because a list, as in `{"web": {"hosts": ["a"]}}`, fits an ordinary
-        // table just as well. Such an inventory is only read with `format: ansible`.
+        // Only a mapping is a clear sign, because a list, as in `{"web": {"hosts": ["a"]}}`, fits an ordinary table
+        // just as well. Such an inventory is only read with `format: ansible`.
         has_hosts |= members.iter().any(|(key, value)| key != "vars" && value.starts_with('{'));
     }
     has_hosts
@@ -56,7 +57,7 @@ pub(in crate::rules::table) fn is_yaml(text: &str) -> bool {
     word == "---" || word.starts_with(['{', '%']) || word.ends_with(':')
 }
 
-/// Like Ansible, it tries JSON first.
+/// Converts an inventory to JSON. As in Ansible, the text is tried as JSON first, and then as YAML.
 pub(in crate::rules::table) fn to_json(text: Zeroizing<String>) -> Result<Zeroizing<String>, TableError> {
     if json::documents(&text).is_ok() { Ok(text) } else { yaml::to_json(&text, literal::yaml) }
 }
@@ -81,8 +82,8 @@ pub(super) fn variables<'t>(
     Ok(cells)
 }
 
-/// The members of a map, or the names in a list, each with an empty slice for its place. As in Ansible, a
-/// repeated name has its first position and its last value.
+/// The fields of a mapping, or the names in a list, each with an empty slice for its place. As in Ansible, a repeated
+/// name has its first position and its last value.
 fn entries(text: &str) -> Option<Vec<Member<'_>>> {
     let Some(members) = json::members(text) else {
         let names =
@@ -119,8 +120,8 @@ impl AnsibleInventory {
         }
 
         if let Some(hosts) = json::at(&top, "_meta.hostvars").and_then(json::members) {
-            // The output of `--list` includes the variables from `group_vars` and `host_vars`, so those
-            // folders are not read.
+            // The output of `--list` includes the variables from `group_vars` and `host_vars`, so those directories
+            // are not read.
             inventory.is_export = true;
 
             // Variables alone don't make a host, so search the index for those that a group has listed.

@@ -1,5 +1,8 @@
-//! The variables of one place in an inventory, such as a group or a file in `host_vars`. Each is examined
-//! when it is read, and all hosts that get it share the result.
+//! The variables that one place in an Ansible inventory defines, such as a group or a file in `host_vars`.
+//!
+//! The readers of the inventory fill them in, and `rows.rs` combines them for a host. Each value is decoded once, and
+//! shared by all hosts that inherit it. Templates and encrypted values are flagged, because only Ansible knows what
+//! they stand for.
 
 use std::sync::Arc;
 
@@ -10,9 +13,9 @@ use crate::rules::table::decoded::{DecodedCell, DecodedCells};
 
 #[derive(Default)]
 pub(super) struct Variables {
-    /// Those that the rules refer to.
+    /// The variables that the rules refer to.
     pub wanted: DecodedCells,
-    /// Those that only matter to rules that use the row as a whole.
+    /// The variables that only matter to rules that use the row as a whole.
     pub others: DecodedCells,
 }
 
