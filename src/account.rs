@@ -1,4 +1,8 @@
-//! User accounts of this machine, and why a user can't read a file.
+//! Explains file permission problems in terms of this machine's user accounts.
+//!
+//! The configuration loader and the commands use it to name the current user in an error, and to suggest the
+//! command that grants access to a file or closes it to others. It only suggests commands, and changes no
+//! permissions.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;

@@ -1,4 +1,8 @@
-//! The provisioner as a library, shared by `main`, the tests and the benchmarks.
+//! The binary `quartermaster` as a library, shared by `main`, the tests and the benchmarks.
+//!
+//! [`cli`] defines the command line, [`config`] loads the configuration, [`app`] is the daemon, and [`operate`] has
+//! the operations that the daemon offers to operators. The provisioning itself is in the package
+//! `quartermaster-actors`.
 
 mod account;
 pub mod app;

@@ -1,7 +1,8 @@
-//! What the configuration depends on besides its files: environment variables, working directory, host names
-//! (from DNS and facter), CPUs and user. Tests replace these to simulate a machine.
+//! What the configuration depends on besides its files: environment variables, the working directory, host names
+//! (from DNS and from Puppet's `facter`), the number of CPUs and the user.
 //!
-//! `facter` is Puppet's program that prints facts about a machine.
+//! The daemon and the commands pass these to the configuration loader, so that tests can replace them to simulate a
+//! machine.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, ToSocketAddrs as _};

@@ -1,4 +1,6 @@
-//! The `quartermaster` program: the provisioner and its operator's commands.
+//! The entry point of the binary `quartermaster`, which is both the daemon and the operators' commands. It selects
+//! the allocator, forwards the commands that have moved to another binary, and leaves the rest to
+//! `quartermaster::cli`.
 
 use std::process::ExitCode;
 

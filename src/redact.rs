@@ -1,6 +1,7 @@
-//! Removes secrets from JSON that people get to see, such as the report of `helper test`.
+//! Removes secrets from JSON before it is displayed, such as in the report of `helper test`. The daemon and the
+//! commands both use it.
 //!
-//! The JSON has no schema, so a secret is recognised by the name of its member, or as a private key in PEM.
+//! The JSON has no schema, so a secret is recognized by the name of its field, or as a private key in PEM format.
 
 use serde_json::Value;
 

@@ -1,12 +1,13 @@
-//! The run state: whether this instance may work. Only [`ControlHandle`] changes it. Everybody reads it from
-//! a watch channel before each step, so that changes aren't delayed by full queues.
+//! The run state of an instance: whether it works, is paused, is on standby or is draining.
 //!
-//! Operators pause and drain an instance, and in a cluster the election puts it on standby. A server that we
-//! have called back is out of service until its cycle ends, so a pause doesn't stop that cycle.
+//! Operators pause and drain an instance, and in a cluster the election puts it on standby. Only [`ControlHandle`]
+//! changes the state. The actors read it from a watch channel before each step, so that full queues can't delay a
+//! change. A server that is being reprovisioned is out of service until its attempt ends, so a pause doesn't stop
+//! that attempt.
 //!
 //! The deadline of leadership is checked on every read, so a frozen process doesn't act as the leader when it
-//! continues. It then sends nothing more, not even the restart of a server that it has just configured; the
-//! next leader finds that server again.
+//! continues. The process then sends nothing more, not even the restart of a server that it has just configured;
+//! the next leader finds that server again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,10 +40,10 @@ pub struct RunState {
     pub leading_until: Option<LeadingUntil>,
     /// Set by a stop or drain: no new hosts are accepted.
     pub draining: bool,
-    /// Set when the time for running cycles is over: no more helpers are started.
+    /// Set when a stopping instance no longer waits for running attempts: no more helpers are started.
     pub ending: bool,
-    /// Set while servers that were called back are not configured yet. Helpers then run for them even during
-    /// a pause.
+    /// Set while servers that are being reprovisioned are not configured yet. Helpers then run for those servers
+    /// even during a pause.
     pub has_called: bool,
 }
 
@@ -59,23 +60,24 @@ impl RunState {
         }
     }
 
-    /// Whether an operator has paused the instance, or another one is the leader. Then no discovery may
-    /// start, and no cycle but that of a server that was called back. The automatic pause, which begins when
-    /// too many configured servers don't come up, doesn't count: it only keeps new machines from being
-    /// configured.
+    /// Whether an operator has paused the instance, or another instance is the leader.
+    ///
+    /// Then no discovery may start, and no attempt except for a server that is being reprovisioned. The automatic
+    /// pause, which begins when too many configured servers don't come into service, doesn't count: it only keeps
+    /// new machines from being configured.
     pub fn is_paused(&self) -> bool {
         let is_paused_by_operator = self.paused.is_some() && !self.is_paused_automatically();
         is_paused_by_operator || !self.is_responsible()
     }
 
-    /// Whether a cycle that has not configured its server must end. If the server was called back, only the
-    /// loss of leadership ends it.
-    pub(crate) fn stops_cycle(&self, is_called: bool) -> bool {
-        if is_called { !self.is_responsible() } else { self.is_paused() }
+    /// Whether an attempt that has not configured its server yet must end. If the server is being reprovisioned,
+    /// only the loss of leadership ends the attempt.
+    pub(crate) fn stops_cycle(&self, is_reprovisioned: bool) -> bool {
+        if is_reprovisioned { !self.is_responsible() } else { self.is_paused() }
     }
 
-    /// The gauge `choria_provisioner_paused`. The Choria Provisioner also calls an instance on standby
-    /// "paused".
+    /// The value of the gauge `choria_provisioner_paused`. Choria Provisioner also reports an instance on standby
+    /// as paused.
     fn shows_paused(&self) -> bool {
         self.paused.is_some() || !self.is_responsible()
     }
@@ -89,8 +91,8 @@ impl RunState {
         self.paused.as_ref().is_some_and(|pause| pause.automatic)
     }
 
-    /// Whether leadership has expired, so that another instance may be the leader. Then nothing may be sent,
-    /// not even the remaining steps of a cycle between configure and restart.
+    /// Whether leadership has expired, so that another instance may be the leader. Then nothing may be sent, not
+    /// even the remaining steps of an attempt between `configure` and the restart.
     pub fn has_lapsed(&self) -> bool {
         self.leading_until.as_ref().is_some_and(LeadingUntil::has_passed)
     }
@@ -103,8 +105,8 @@ impl RunState {
         !self.is_paused() || (self.has_called && self.is_responsible())
     }
 
-    /// Whether a host that is between configure and restart may be finished. This is permitted while a pause
-    /// is in force.
+    /// Whether an attempt may be completed for a server that is between `configure` and its restart. A pause
+    /// doesn't prevent that.
     pub(crate) fn finishes(&self) -> bool {
         self.is_responsible() && !self.draining
     }
@@ -203,22 +205,26 @@ impl ControlHandle {
         });
     }
 
-    /// Notes when `who` has sent a command to pause or resume. Returns false if a later one of theirs has
-    /// arrived before it, so that it must not be followed.
+    /// Records when `who` sent a `pause` or `resume`. Returns false if a newer command from the same sender has
+    /// already arrived, so that this one must be rejected.
     pub fn accept_send_time(&self, who: &str, sent_ms: u64) -> bool {
         let mut send_times = self.send_times.lock();
         send_times.accept(who, sent_ms, Instant::now())
     }
 
-    /// Pauses the instance: no new cycles start, and running ones end at their next safe point. `now` is the
-    /// Unix time in seconds. Takes effect immediately. Returns true when the pause is also on disk, and false
-    /// if it can't be stored.
+    /// Pauses the instance at once: no new attempts start, and running ones end at their next safe point.
+    ///
+    /// `now` is the Unix time in seconds. Returns true when the pause is also on disk, and false if it can't be
+    /// stored.
     pub async fn pause(&self, who: String, why: String, now: i64) -> bool {
         self.set_pause(Some(PausedBy { who, why, since: now, automatic: false })).await
     }
 
-    /// Shows why new machines are held back, or that they no longer are. An operator's pause stays. It is not
-    /// stored, because it follows from what is stored of each server: whether it came up.
+    /// Sets the automatic pause of the canary rollout with its reason, or clears it if `why` is `None`. An
+    /// operator's pause is left alone.
+    ///
+    /// The automatic pause is not stored, because it follows from the servers' records, which say whether each came
+    /// into service.
     pub(crate) fn pause_automatically(&self, why: Option<String>, since: i64) {
         let pause =
             why.map(|why| PausedBy { who: "staged provisioning".to_owned(), why, since, automatic: true });
@@ -230,9 +236,9 @@ impl ControlHandle {
         });
     }
 
-    /// Sets [`RunState::has_called`], which lets servers that were called back finish during a pause.
+    /// Sets [`RunState::has_called`], which lets servers that are being reprovisioned finish during a pause.
     pub(crate) fn finish_called(&self, has_called: bool) {
-        // Nobody is woken: helpers read it when they start.
+        // Subscribers are not woken, because the flag is read whenever a helper is about to start.
         self.state.send_if_modified(|state| {
             state.has_called = has_called;
             false
@@ -259,12 +265,12 @@ impl ControlHandle {
         self.change(|state| state.leading = leading);
     }
 
-    /// Stops accepting new hosts. Running cycles finish.
+    /// Stops accepting new hosts. Running attempts finish.
     pub fn drain(&self) {
         self.change(|state| state.draining = true);
     }
 
-    /// Drains, and also starts no more helpers: the time for running cycles is over.
+    /// Drains, and also starts no more helpers, because the instance no longer waits for running attempts.
     pub fn end(&self) {
         self.change(|state| {
             state.draining = true;

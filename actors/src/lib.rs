@@ -1,6 +1,9 @@
-//! The actors of the fleet provisioner, one folder each. Together they find the Choria servers that wait at a
-//! broker, ask the site's helper program or rules what each should become, send it its configuration and
-//! credentials, and check that it comes up.
+//! The core of the provisioner: its actors and background tasks, one directory each. Together they discover Choria
+//! servers in provisioning mode, get a configuration for each from the rules or the helper, send it with the
+//! server's credentials, confirm that the server comes into service, and later renew the credentials.
+//!
+//! The daemon (`src/app` in the root package) creates and connects these parts. Only `link` talks to the broker,
+//! and only `vault` reads signing keys.
 //!
 //! The supervision tree (owner, then owned):
 //! ```text

@@ -1,10 +1,10 @@
-//! Keeps a bucket and the copies that instances have of it equal: watch it, compare, and write back what it
-//! lacks.
+//! Keeps a JetStream key-value bucket in sync with the copy that each instance has of it: watches the bucket,
+//! compares it with the copy, and writes back what the bucket lacks. A bucket can lose values, so a missing key
+//! never means that the value should be dropped from the copy.
 //!
-//! The bucket is a key-value bucket of JetStream, which can lose values. In it, a cluster shares the state of
-//! each server, and which machine owns each name. Both kinds of data have a [`BucketCopy`], which decides
-//! which of two values counts. [`MirroredBucket`] makes the requests for them, and [`write_back`] paces their
-//! writes.
+//! A cluster shares two kinds of data this way: the state of each server (`rollout/records`), and which machine
+//! owns each name (`admission`). Each implements [`BucketCopy`], which decides which of two values wins.
+//! [`MirroredBucket`] makes the requests to the broker, and [`write_back`] paces the writes.
 
 use std::collections::HashSet;
 use std::fmt::Display;
@@ -24,14 +24,15 @@ const BATCH: usize = 128;
 const MAX_TRIES: usize = 50;
 /// A new watch has delivered all values if it stays quiet for this long, although the broker answers.
 pub const QUIET: Duration = Duration::from_secs(1);
-/// How long a watch may take to start before its silence counts. A broker doesn't answer if it refuses one.
+/// How long a watch may take to start before its silence counts as an empty bucket. A broker that refuses a watch
+/// doesn't respond.
 const START_WITHIN: Duration = Duration::from_secs(3);
-/// The longest time between two rounds of [`write_back`], and the shortest after a failure.
+/// The longest time between two rounds of [`write_back`], and the delay after a failed round.
 pub const ROUND: Duration = Duration::from_secs(1);
-/// Read only to learn whether the broker answers. It need not exist.
+/// A key that is only read to learn whether the broker responds. It need not exist.
 const PROBE_KEY: &str = "probe";
 
-/// A watch on the bucket. It has the item `None` whenever the broker has created it.
+/// A watch on the bucket. The stream yields `None` each time that the broker has created the watch.
 type Watch = BoxStream<'static, Option<KvSeen>>;
 
 /// A failed request to a bucket, with the message for operators.
@@ -41,13 +42,15 @@ pub struct BucketError(pub String);
 
 /// An instance's copy of some keys of a bucket. It ignores all other keys.
 pub trait BucketCopy {
-    /// All values will be delivered again. The bucket may be a new one, with other sequence numbers.
+    /// Called before all values are delivered again. The bucket may be a new one, with other sequence numbers.
     fn watch_restarted(&self) {}
 
-    /// Takes over a value if it counts. That of a deleted key is empty.
+    /// Called for each value from the bucket, which the copy adopts if it wins over its own. The value of a deleted
+    /// key is empty.
     fn delivered(&self, key: &str, sequence: u64, value: &[u8]);
 
-    /// All values were delivered, with these keys. Plans to write what the bucket lacks.
+    /// Called once all values were delivered, with their keys. The copy then schedules writes for what the bucket
+    /// lacks.
     fn compare(&self, keys: &HashSet<String>);
 }
 
@@ -123,7 +126,8 @@ impl MirroredBucket<'_> {
         purged.map_err(|error| self.failed(&error))
     }
 
-    /// Delivers the values of `keys` and all their changes, and compares after each interruption. Never ends.
+    /// Delivers the values of `keys` and all their changes to the copies, and lets them compare after each
+    /// interruption. Never returns.
     pub async fn follow(self, keys: &str, copies: &[&dyn BucketCopy]) {
         let mut watch = self.watch(keys);
 

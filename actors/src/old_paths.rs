@@ -1,4 +1,7 @@
-//! The paths that earlier releases had for items that have moved or have another name.
+//! Re-exports items that have moved or were renamed, under the paths that earlier releases had.
+//!
+//! `lib.rs` exposes these paths without documentation, so that programs written against a release still compile. No
+//! path may be removed, which `tests/upgrades` checks. New code uses the current paths.
 
 pub use quartermaster_providers::builtin;
 pub use quartermaster_runtime::{forced_endings, supervise, supervised, text};

@@ -1,7 +1,7 @@
-//! Recognizes a `pause` or `resume` that arrives after a later one. A cluster of brokers delivers such old
-//! messages when a partition ends.
+//! Detects a `pause` or `resume` that arrives after a newer one, so that it can be rejected. A cluster of brokers
+//! delivers such old messages when a network partition ends. `ControlHandle::accept_send_time` is the only user.
 //!
-//! Only the times of one sender are compared, so that a wrong clock can't block anybody else's command.
+//! Only the times of the same sender are compared, so that one wrong clock can't block anybody else's command.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 /// How long a command is remembered. This limits the harm of a clock that was set back.
 const REMEMBER_FOR: Duration = Duration::from_mins(5);
-/// With more senders, the one that was silent for the longest time is forgotten.
+/// With more senders than this, the one whose last command is the oldest is forgotten.
 const MAX_SENDERS: usize = 64;
 
 /// The newest command of each recent sender, in the order of their arrival.
@@ -20,7 +20,7 @@ pub(crate) struct SendTimes(VecDeque<Command>);
 #[derive(Debug)]
 struct Command {
     who: String,
-    /// By the sender's clock.
+    /// Unix milliseconds, by the sender's clock.
     sent_ms: u64,
     arrived: Instant,
 }

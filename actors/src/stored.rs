@@ -1,10 +1,11 @@
-//! The format of the values that the instances of a cluster share on the broker, such as who works on a
-//! server, and its state. During an upgrade, instances of different versions read them.
+//! Encodes and decodes the values that the instances of a cluster share in JetStream buckets. `claim` uses it for
+//! who works on a server, `rollout` for the state of each server, and `admission` for host key bindings.
 //!
-//! Each is a JSON object with the member `format`. Instances that don't know this member ignore it and leave
-//! it out, so a value without it has today's format.
+//! Each value is a JSON object with a version number in the field `format`. Instances that don't know this field
+//! ignore it and leave it out, so a value without it has the current format.
 //!
-//! The number stays, so that instances can be upgraded one by one. Values therefore only gain optional members.
+//! During an upgrade, instances of different releases read the same values. The number therefore stays, and values
+//! only gain optional fields. A value with a higher number must be neither used nor overwritten.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -49,8 +50,10 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoredError> {
     decode_up_to(bytes, FORMAT)
 }
 
-/// Why a value that another version may have written can't be read. What doesn't even state a format is mere
-/// damage, and may be replaced.
+/// The error for a value that states a format but can't be decoded, which another release may have written.
+///
+/// `None` if the value is readable, or doesn't even state a format. In the latter case it is damaged and may be
+/// replaced.
 pub fn why_unreadable<T: DeserializeOwned>(bytes: &[u8]) -> Option<StoredError> {
     let error = decode::<T>(bytes).err()?;
     let version: Version = serde_json::from_slice(bytes).ok()?;

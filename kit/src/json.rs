@@ -1,7 +1,8 @@
-//! JSON with limits, and the form with sorted keys in which a site's helper program gets a server's data.
+//! Parses untrusted JSON within limits, and produces the form with sorted keys in which a helper gets a server's
+//! data.
 //!
-//! All decoders of this package use this module. It checks size, nesting and number of values before
-//! allocating memory for the content, and its errors never repeat the content.
+//! All decoders of this package use this module, as do those of `proto` and the mesh. It checks size, nesting and
+//! number of values before allocating memory for the content, and its errors never repeat the content.
 
 use std::{collections::BTreeMap, fmt, io, marker::PhantomData};
 

@@ -1,4 +1,7 @@
-//! Makes untrusted text safe for logs, errors and terminals.
+//! Makes untrusted text, such as a server's error message, safe for logs, errors and terminals. All packages use
+//! it.
+//!
+//! The result has a limited length, and no character that could break the line, move the cursor or reorder text.
 
 /// Maximum length of errors that contain received text, in characters.
 pub const MAX_ERROR_TEXT: usize = 300;

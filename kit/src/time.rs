@@ -1,4 +1,7 @@
-//! Wall-clock time as a value. This package never reads the clock; callers pass the time.
+//! Wall-clock time as a value, and the formatting of durations for people.
+//!
+//! Neither this package nor `proto` reads the clock. Their callers pass a [`WallClock`], so that tests can control
+//! the time.
 
 use std::time::Duration;
 

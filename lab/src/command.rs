@@ -1,4 +1,5 @@
-//! The command line of `quartermaster-lab`.
+//! The command line of `quartermaster-lab`. `main` parses it with these definitions, after `compat` has translated
+//! old forms, and each command dispatches to its module.
 
 use std::ffi::OsString;
 

@@ -1,4 +1,5 @@
-//! Test fleets, demos and measurements for Quartermaster.
+//! The binary `quartermaster-lab` as a library: emulated Choria servers, demos and benchmarks, for the provisioner
+//! and the mesh. Tests use its emulated servers too. It is not needed in production.
 
 #![expect(clippy::cast_precision_loss, reason = "measured counts are far below 2^52")]
 

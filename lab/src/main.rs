@@ -1,4 +1,4 @@
-//! The program `quartermaster-lab`.
+//! The entry point of the binary `quartermaster-lab`. Its commands are in `quartermaster_lab::command`.
 
 use std::process::ExitCode;
 

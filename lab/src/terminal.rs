@@ -1,4 +1,5 @@
-//! Errors and stop signals of the commands.
+//! Terminal handling for the lab's commands: prints an error with its causes, and waits for a stop signal or a key
+//! press. The terminal's mode is restored after that wait, even on Ctrl-C.
 
 use std::error::Error;
 use std::io::{self, IsTerminal as _, Write as _};

@@ -1,4 +1,5 @@
-//! The errors of the operator's commands, of joining and of rollouts.
+//! [`MeshError`], the error type of the operator's commands, of joining a mesh and of rollouts. Its messages are
+//! shown to operators, so they say what failed and, where possible, how to fix it.
 
 use std::path::PathBuf;
 

@@ -1,7 +1,7 @@
 //! The format version of everything that the mesh stores: in files, in databases and on the broker.
 //!
-//! Each store writes its version and refuses a higher one. Its `migrate` module converts older data, which it
-//! recognises by its shape, because the first two releases didn't raise the version.
+//! Each store writes its version and refuses to open data with a higher one. The store's `migrate` module converts
+//! older data, which it recognizes by its shape, because the first two releases didn't raise the version.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};

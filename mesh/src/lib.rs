@@ -1,8 +1,12 @@
-//! The node side of Quartermaster: a client that fills the files of every module on a node from NATS KV, and
-//! the programs around it. Secrets are encrypted to a key that exists only in memory.
+//! The mesh, which keeps configuration files on machines up to date. A client on each machine renders the templates
+//! of its modules with values from NATS key-value buckets, and a privileged engine writes the files. Secrets come
+//! from the mesh's vault, encrypted to a key that exists only in memory.
 //!
-//! Reading order for the client: `files::template`, [`files::archive`], [`files::check`] (validates a plan
-//! with its templates), and `machine::client::module`, whose `Module::reconcile` is what happens to a module.
+//! This package is the binary `quartermaster-mesh`, which also has the operator's commands. It doesn't depend on
+//! the provisioner.
+//!
+//! Reading order for the client: `files::template`, [`files::archive`], [`files::check`] (validates a plan with its
+//! templates), and `machine::client::module`, whose `Module::reconcile` brings the files of one module up to date.
 
 pub mod bus;
 pub mod command;

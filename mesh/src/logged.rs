@@ -1,7 +1,7 @@
-//! Logs the errors that a program goes on after.
+//! Logs the errors after which a service or command of the mesh continues, so that they are not dropped silently.
 //!
-//! An error that a retry repairs is only logged at the level `debug`. The tasks of `serve` also warn when
-//! they begin to fail.
+//! An error that a retry repairs is only logged at the level `debug`. The tasks of `serve` also warn when they
+//! begin to fail.
 
 use std::fmt::Display;
 

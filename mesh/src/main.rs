@@ -1,8 +1,8 @@
-//! Command-line programs for nodes and for operators of a mesh.
+//! The entry point of the binary `quartermaster-mesh`, which has the mesh's services and the operator's commands.
 //!
-//! No program writes core dumps, only root can read their memory, and all memory is wiped when it is freed.
-//! The buffers of an open connection to a key-value store may still hold a secret until they are used again,
-//! and the kernel may keep copies of files and socket data.
+//! The process writes no core dumps, only root can read its memory, and all memory is wiped when it is freed. The
+//! buffers of an open connection to a key-value store may still hold a secret until they are used again, and the
+//! kernel may keep copies of files and socket data.
 
 use std::process::ExitCode;
 

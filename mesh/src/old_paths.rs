@@ -1,4 +1,5 @@
-//! The paths that earlier releases had for items that have moved or have another name.
+//! Re-exports items that have moved or were renamed, under the paths that earlier releases had, so that programs
+//! written against a release still compile. New code uses the current paths.
 
 pub use crate::bus::fetch;
 pub use crate::control::service;

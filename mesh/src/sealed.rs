@@ -1,4 +1,7 @@
-//! Encryption of vault values in transit: libsodium's `crypto_box_seal` (X25519, XSalsa20-Poly1305).
+//! Encrypts secrets in transit with libsodium's `crypto_box_seal` (X25519, XSalsa20-Poly1305).
+//!
+//! The mesh's vault encrypts each value to the public key of the machine that requests it, so the broker can't read
+//! the value.
 
 use std::fmt;
 

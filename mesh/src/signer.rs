@@ -1,5 +1,7 @@
-//! Signing keys: the controller's, with which operators sign what machines are to do, and a machine's own,
-//! for its requests to the vault.
+//! The mesh's private signing keys, which are NATS nkeys. Operators sign what machines are to do with the
+//! controller key, and each machine signs its requests to the vault with its own key.
+//!
+//! A private key is zeroed when it is dropped, and is never printed.
 
 use std::fmt;
 use std::path::Path;

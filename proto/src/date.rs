@@ -1,4 +1,5 @@
-//! Dates in messages.
+//! Formats the dates in this package's error messages, such as the expiry of a token. Formatting never fails: a
+//! time that is out of range is shown as a number of seconds.
 
 /// Formats Unix seconds as RFC 3339 in UTC.
 pub(crate) fn rfc3339(seconds: i64) -> String {

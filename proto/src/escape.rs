@@ -1,4 +1,7 @@
-//! Escapes any text as exactly one token of a NATS subject or key.
+//! Escapes any text as exactly one token of a NATS subject or key, so that a name can't add a separator or a
+//! wildcard. The mesh builds the keys of its buckets with it.
+//!
+//! The escaping is reversible, and each text has exactly one token.
 
 // Paths of earlier releases.
 #[doc(hidden)]

@@ -1,4 +1,5 @@
-//! Choria's protocol and the helper's, without I/O: this package uses no runtime, sockets, clock or files.
+//! The Choria protocol and the helper protocol, for the provisioner, the lab and the mesh. This package does no
+//! I/O: it uses no async runtime, sockets, clock or files.
 //!
 //! All received data is treated as hostile: limits are checked before allocating, and decoders return errors
 //! instead of panicking.

@@ -1,5 +1,8 @@
-//! Providers: long-lived programs that speak JSON Lines. [`provider`] runs them, [`builtin`] has those that
-//! need no program, and [`steps`] calls them in order and undoes what they did.
+//! Runs providers, which are long-running processes that execute actions such as creating a DNS record, and that
+//! speak JSON Lines. The provisioner and `quartermaster steps` use this package.
+//!
+//! [`provider`] manages the processes, [`builtin`] has the providers that need no process, and [`steps`] calls
+//! providers in order and undoes what they did.
 
 pub mod builtin;
 pub mod provider;

@@ -1,4 +1,5 @@
-//! Exponential backoff. Each user adds the jitter that suits it.
+//! Computes the delays of exponential backoff, for the retries and restarts of all packages. A delay never exceeds
+//! its cap, whatever the number of failures. Each user adds the jitter that suits it.
 
 use std::time::Duration;
 

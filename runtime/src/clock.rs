@@ -1,4 +1,5 @@
-//! Reads the wall clock.
+//! The one place that reads the wall clock, for all packages. In a simulation it returns the simulated time
+//! instead. Code that a test must control takes a [`Clock`].
 
 use std::sync::Arc;
 

@@ -1,8 +1,9 @@
-//! Changes to files and folders that survive a crash or a power failure.
+//! Changes files and directories so that the change survives a crash or a power failure. The provisioner's journal,
+//! the site directory and the mesh's stores use it.
 //!
-//! A file is replaced by writing a temporary file, syncing it, and renaming it, so that readers see either
-//! the old or the new content. A name is stored in its folder, so the folder is synced last. If only that
-//! fails, the function returns an error although the file was replaced. All functions block.
+//! A file is replaced by writing a temporary file, syncing it, and renaming it, so that readers see either the old
+//! or the new content. A name is stored in its directory, so the directory is synced last. If only that fails, the
+//! function returns an error although the file was replaced. All functions block.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, ErrorKind, Write as _};

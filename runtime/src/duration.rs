@@ -1,4 +1,4 @@
-//! The duration formats of the Choria Provisioner's configuration files.
+//! Parses and formats durations, for configuration files and command lines, in the formats of Choria Provisioner.
 //!
 //! The YAML file accepts `90s`, `1h30m`, `1d`, `2w`, `1M` and `1y`; choria.cfg also accepts a plain number of
 //! seconds. A month has 30 days and a year 365. Weeks, days, months and years are rounded down to whole

@@ -1,4 +1,5 @@
-//! The exit codes of all programs; docs/production.md#change-the-configuration documents them.
+//! The exit codes that all three binaries share. Scripts and the packaged systemd units depend on the numbers, so
+//! they must not change. See docs/production.md#change-the-configuration.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,5 @@
-//! Reads files up to a limit, and text as editors save it. Buffers are wiped, because files may contain
+//! Reads files up to a size limit, and decodes text as editors save it. All packages read their configuration, keys
+//! and tokens this way, so that a huge file can't exhaust memory. Buffers are wiped, because files may contain
 //! secrets.
 
 use std::fs::File;

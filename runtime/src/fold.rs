@@ -1,7 +1,8 @@
-//! Breaks lines that are too long for a terminal, which would otherwise break them in the middle of a word.
+//! Wraps the lines of command output and logs that are too long for the terminal, which would otherwise break them
+//! in the middle of a word.
 //!
-//! Lines only break between words, and nothing is left out. A command stays on one line if
-//! that is possible. Otherwise it continues after a backslash, so that it can still be pasted into a shell.
+//! Lines only break between words, and nothing is left out. A command stays on one line if that is possible.
+//! Otherwise it continues after a backslash, so that it can still be pasted into a shell.
 
 use std::fmt::Write as _;
 use std::os::fd::AsFd;

@@ -1,5 +1,5 @@
-//! An HTTP server that slow clients can't block, for the web pages and for everything that Prometheus
-//! requests.
+//! An HTTP server that slow clients can't block. The provisioner and the mesh serve their web UIs and metrics with
+//! it.
 //!
 //! The server of actix-web stops accepting connections at its limit. This one closes the oldest connection
 //! instead. So a request that only takes milliseconds is answered, however many slow ones are open. Each

@@ -1,8 +1,9 @@
-//! Runs as process 1, for example in a container without an init program.
+//! Acts as a minimal init process when a binary runs as process 1, for example in a container. `cli::start` calls
+//! it.
 //!
-//! The kernel makes process 1 the parent of every orphaned process and only delivers signals to it that it
-//! handles. A provisioner should do neither job. As process 1 this program therefore starts itself again as a
-//! child and only forwards signals, reaps exited processes and returns the child's exit code.
+//! The kernel makes process 1 the parent of every orphaned process, and only delivers the signals that it handles.
+//! A provisioner should not have to deal with either. As process 1, the binary therefore starts itself again as a
+//! child, and only forwards signals, reaps exited processes and returns the child's exit code.
 
 use std::ffi::OsString;
 use std::io::{self, Write as _};

@@ -1,5 +1,6 @@
-//! What every program needs: supervision, child processes, logging, the command line, exit codes and the HTTP
-//! listener. It knows nothing of servers, providers or the mesh.
+//! What all of Quartermaster's binaries need: supervision, child processes, logging, configuration and other files,
+//! the command line, exit codes and the HTTP listener. This package knows nothing about servers, providers or the
+//! mesh.
 
 pub mod backoff;
 pub mod child;

@@ -1,4 +1,5 @@
-//! Keeps the login in an address out of messages.
+//! Removes the credentials from an address such as `nats://user:password@host`, so that errors and logs can name
+//! the address without leaking a secret.
 
 /// An address without what may be a user, a password or a token. These may contain any character.
 pub fn without_login(address: &str) -> String {

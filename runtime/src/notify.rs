@@ -1,5 +1,5 @@
-//! Reports to the service manager with the protocol of sd_notify(3): ready, reloading, stopping, status and
-//! watchdog keep-alives. Without `NOTIFY_SOCKET` nothing is sent.
+//! Reports to systemd with the protocol of sd_notify(3): ready, reloading, stopping, status and watchdog
+//! keep-alives. The daemon and the mesh's services use it. Without `NOTIFY_SOCKET`, nothing is sent.
 
 use std::sync::mpsc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Free ports, for programs that can't choose one themselves.
+//! Finds free TCP ports for the processes that tests, demos and benchmarks start and that can't choose a port
+//! themselves. Concurrent callers never get the same port, even in different processes.
 
 use std::io;
 use std::net::{Ipv4Addr, TcpListener, UdpSocket};

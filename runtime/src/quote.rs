@@ -1,4 +1,5 @@
-//! Quotes the words of commands that we print.
+//! Quotes the words of the commands that messages suggest, so that an operator can paste them into a shell and each
+//! word arrives unchanged.
 
 /// A word as a shell reads it back unchanged.
 pub fn quoted(word: &str) -> String {

@@ -1,8 +1,7 @@
-//! Splits the setting `helper`, the command line of the site's own program, like a POSIX shell, without
-//! running one.
+//! Splits the setting `helper`, which is a command line, into words like a POSIX shell, without running a shell.
 //!
-//! It behaves like the Go library of the Choria Provisioner, which differs from the usual crates: `#` doesn't
-//! start a comment, and a trailing backslash is an error.
+//! Existing configurations must keep their meaning, so this follows the Go library that Choria Provisioner uses.
+//! Unlike in the usual crates, `#` doesn't start a comment, and a trailing backslash is an error.
 
 /// Why a command line can't be split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -1,4 +1,5 @@
-//! The signals that stop a program.
+//! Listens for SIGINT and SIGTERM, so that the daemon, the mesh's services and long-running commands can stop
+//! gracefully.
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

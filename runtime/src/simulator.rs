@@ -1,5 +1,8 @@
-//! Lets a test stand in for the operating system, so that whole programs run in one thread and in simulated
-//! time. The wall clock, `threads.rs` and `child::execute` ask here before they ask the system.
+//! Lets the simulation tests replace the operating system, so that whole instances run in one thread and in
+//! simulated time.
+//!
+//! `clock.rs`, `threads.rs` and `child::execute` use the current thread's [`Simulator`] if there is one, and
+//! otherwise the real system. Only tests set a simulator.
 
 use std::cell::RefCell;
 use std::ffi::{OsStr, OsString};

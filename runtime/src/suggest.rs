@@ -1,4 +1,5 @@
-//! Suggests known names for a misspelled name.
+//! Finds the known name that is closest to a misspelled one, for the "did you mean" hints in errors about
+//! configuration keys, options and request fields.
 
 /// Only this many characters of a name are compared.
 const LONGEST: usize = 256;

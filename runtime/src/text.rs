@@ -1,4 +1,5 @@
-//! An error with its causes as one line.
+//! Formats an error with all its causes as one line, for logs and messages in all packages. [`chain`] also escapes
+//! and truncates the line, which is needed if an error may contain untrusted text.
 
 use std::error::Error;
 use std::fmt::Write as _;

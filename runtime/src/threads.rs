@@ -1,4 +1,5 @@
-//! Starts the threads and tasks of actors. A simulation can only order, freeze and kill what is started here.
+//! Starts threads and tasks. The provisioner uses these functions instead of those of actix and tokio, because the
+//! simulation tests can only order, freeze and kill what is started here.
 
 use std::num::NonZero;
 

@@ -1,7 +1,8 @@
-//! The parts of TLS that need only the key of a certificate.
+//! TLS helpers that read only the public key of a certificate: pairing it with a private key, and verifying a
+//! handshake's signature. The provisioner's broker connections and the emulated servers use them.
 //!
-//! rustls parses the whole certificate for them, and refuses version 1 and unknown critical extensions. Go
-//! does not, and certificates that work with Choria's Go programs must work here too.
+//! rustls parses the whole certificate for these tasks, and rejects X.509 version 1 and unknown critical
+//! extensions. Go does not, and certificates that work with Choria's Go programs must work here too.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls13_signature_with_raw_key};

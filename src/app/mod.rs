@@ -1,7 +1,7 @@
-//! The daemon: creates, connects, starts and stops all actors of an instance.
+//! The daemon behind `quartermaster run`: creates, connects, starts and stops all actors of an instance.
 //!
-//! `build` connects the actors, `daemon` runs them under the overseer, and `shutdown` decides when the
-//! instance stops. A watchdog thread ends the process if the overseer hangs.
+//! `build` connects the actors, `daemon` runs them under the top-level supervisor (`Overseer`), and `shutdown`
+//! decides when the instance stops. A watchdog thread ends the process if that supervisor hangs.
 //!
 //! The web listener is bound before any actor starts, so that a wrong address fails the start before anything
 //! has happened. The service manager is only told that the instance is ready after the actors and the

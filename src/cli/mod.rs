@@ -1,5 +1,8 @@
-//! The commands of `quartermaster` and, under the name `choria-provisioner`, the command line of the Choria
-//! Provisioner, the program that this one can replace.
+//! The command line of `quartermaster`. `main` parses it with these definitions, which dispatch to the daemon in
+//! `app` or to a module of `commands`.
+//!
+//! Invoked under the name `choria-provisioner`, the binary accepts the command line of Choria Provisioner instead,
+//! so that it is a drop-in replacement.
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,5 @@
-//! The commands other than `run`, one folder each. The daemon in `app` imports none of them.
+//! The commands of `quartermaster` other than `run`, one directory each. `cli` dispatches to them. The daemon in
+//! `app` imports none of them.
 
 pub mod check;
 pub mod control;

@@ -1,9 +1,10 @@
-//! Reads and checks the configuration files, which are compatible with the Choria Provisioner.
+//! Reads and validates the configuration files, which are compatible with those of Choria Provisioner. The daemon
+//! and the commands load them the same way.
 //!
 //! Each key of the YAML file is defined once, as a field of a struct in `settings` or `sections`, or in the
-//! settings of the part that uses it; [`quartermaster_runtime::config`] explains how. `rules` checks
-//! combinations of keys. `choria_cfg` reads choria.cfg and the files it includes, and `network` checks its
-//! values. `loading` does all of this.
+//! settings of the part that uses it; [`quartermaster_runtime::config`] explains how. `rules` checks combinations
+//! of keys. `choria_cfg` reads choria.cfg and the files it includes, and `network` checks its values. `loading`
+//! runs all of these.
 
 mod admission;
 mod callers;

@@ -1,5 +1,9 @@
-//! The verbs that decide which machine may have which name: `invite`, `invitations`, `uninvite` and `accept`.
-//! See docs/admission.md.
+//! The operations that decide which machine may have which server name: `invite`, `invitations`, `uninvite` and
+//! `accept`. They are part of the table in `verbs.rs`. See docs/admission.md.
+//!
+//! An invitation is a join token for new machines, and `accept` binds a name to a machine's SSH host key. This file
+//! validates the requests and passes them to `Admissions`, which owns that state. Only the digest of an
+//! invitation's secret is stored. A change responds once it is on disk, or else with a warning.
 
 use std::sync::Arc;
 
@@ -150,7 +154,8 @@ pub struct InvitationsReport {
     pub total: usize,
 }
 
-/// Makes a new secret. Returns the content of the facts file that has it, and the secret's digest.
+/// Generates the secret of an invitation. Returns the content of the facts file that contains the secret, and the
+/// secret's digest.
 pub fn invitation_file() -> (Zeroizing<String>, InvitationDigest) {
     let (secret, digest) = new_invitation();
     (Zeroizing::new(["{\"", INVITATION_FACT, "\":\"", &secret, "\"}"].concat()), digest)
@@ -234,7 +239,7 @@ async fn invite(
         Err(error) => return bad("/valid_for", error.to_string()),
     };
 
-    // A requester who sends a digest has made the secret, and needs no file from us.
+    // A requester who sends a digest has generated the secret, and needs no file from us.
     let (file, digest) = match digest.as_deref().map(InvitationDigest::parse) {
         Some(Some(digest)) => (None, digest),
         Some(None) => return bad("/digest", "the digest must be 64 hexadecimal digits"),
@@ -254,15 +259,15 @@ async fn invite(
     };
 
     let admissions = operator.admissions()?;
-    // An ephemeral name is freed when its machine stays away, which only the login for running servers sees.
+    // An ephemeral name is released when its machine stays offline, which only the fleet connection can detect.
     if ephemeral && !operator.rollout.sees_servers() {
         let state = "unable to detect when an ephemeral machine is gone: add the `fleet` section to \
             its configuration";
         return Err(OperateError::not_now(state));
     }
 
-    // If all instances were asked, only the one that does the cluster's one-off work acts. Otherwise each
-    // would make a secret of its own.
+    // If all instances were asked, only the one that reprovisions servers acts. Otherwise each instance would
+    // generate a secret of its own.
     if file.is_some() && reason.is_for_all && !operator.rollout.is_responsible() {
         return Ok(false.into());
     }

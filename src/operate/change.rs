@@ -1,8 +1,9 @@
-//! What all changes by operators have in common: who requests them and why, their result, and the audit log.
+//! What all operations that change something have in common: the requester and the reason, the report, and the
+//! audit log. `Verb::change` runs every such operation through `Operator::run_change`.
 //!
-//! An instance makes one change at a time; one that waits too long for `change_lock` is refused as busy. A
-//! change is audited after it was made, with its outcome. The audit log appends each to a file and publishes
-//! it on a subject; a failure of one affects neither the other nor the change. Invalid requests and the dry
+//! An instance makes one change at a time, and rejects a change as busy if it waits too long for `change_lock`. A
+//! change is audited after it was made, with its outcome. The audit record is appended to a file and published on a
+//! NATS subject. If one of these fails, that affects neither the other nor the change. Invalid requests and the dry
 //! runs of `forget` and `remove` are not audited.
 
 use std::fs::OpenOptions;
@@ -39,9 +40,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How a change was requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Via {
-    /// Through the control service, from this instance alone.
+    /// Through the control service, addressed to this instance alone.
     Message,
-    /// Through the control service, from every instance.
+    /// Through the control service, addressed to all instances.
     Broadcast,
     Web,
 }
@@ -71,7 +72,8 @@ pub struct Reason {
 }
 
 impl Reason {
-    /// Removes its fields from a request. Fails if one is missing or contains a control character. The schema limits their length.
+    /// Takes `who` and `why` out of a request. Fails if one is missing or contains a control character. The schema
+    /// limits their length.
     pub(crate) fn take_from(fields: &mut RequestFields, via: Via) -> Result<Self, OperateError> {
         Ok(Self {
             who: take_line(fields, "who")?,
@@ -95,7 +97,7 @@ fn take_line(fields: &mut RequestFields, name: &str) -> Result<String, OperateEr
     Ok(text.to_owned())
 }
 
-/// What a verb has done. [`ChangeReport`] describes the fields.
+/// What an operation has changed. [`ChangeReport`] describes the fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChangeEffect {
     /// False if there was nothing to do.
@@ -213,7 +215,8 @@ impl Operator {
         Ok(self.change_report(verb, host, result?))
     }
 
-    /// Logs and audits a command that a known reader may not give. Nothing has checked its fields.
+    /// Logs and audits a change that was denied, because the requester only has the role of a reader. The fields
+    /// have not been validated, so they are escaped and truncated.
     pub(crate) async fn note_refusal(&self, verb: &'static str, fields: &RequestFields, who: &str, via: Via) {
         let bounded = |text: &str| escape_bounded(text, MAX_WHO);
         let why = fields.get("why").and_then(Value::as_str).unwrap_or_default();
@@ -329,8 +332,8 @@ fn selection_cause(fields: &RequestFields) -> Option<String> {
     }
 }
 
-/// What a change has granted or cancelled, such as a name for the machine with a host key, or an invitation
-/// with which new machines join. `effect` is `None` if the change has failed.
+/// What a change has granted or canceled, such as a name for the machine with a host key, or an invitation with
+/// which new machines join. `effect` is `None` if the change has failed.
 fn detail(fields: &RequestFields, effect: Option<&ChangeEffect>) -> Option<String> {
     let mut parts = Vec::new();
     if let Some(key) = text_field(fields, "key") {
@@ -390,7 +393,8 @@ pub(crate) fn retry_summary(retried: RetriedHosts) -> String {
 
 /// File name in `state_dir`.
 const FILE: &str = "audit.log";
-/// Version of the records' format. Records without one have the same members. The file is only appended to, never read.
+/// Version of the records' format. Records without a version have the same fields. The file is only appended to,
+/// never read.
 const FORMAT: u64 = 2;
 /// Only the owner and the group can read the file.
 const MODE: u32 = 0o640;

@@ -1,8 +1,10 @@
-//! The verbs that compare what servers have with what they would get: `diff`, and `snapshots` for commands
-//! that do it themselves.
+//! The queries about configuration drift. `diff` runs preflight checks, which compare what servers have with what
+//! they would get now. `snapshots` returns the encrypted inputs of those checks, for commands that run them locally
+//! (`diff --rules`, `helper test`).
 //!
-//! The rollout's `outlook` keeps the results of rehearsals. Responses come in pages, so that each fits into a
-//! message and arrives before its timeout.
+//! `rollout.outlook` runs the checks and keeps their results. `hosts --outdated` and `reprovision` also use the
+//! selection of servers in this file. Responses come in pages, so that each fits into a NATS message and arrives
+//! before its timeout.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -20,22 +22,23 @@ use utoipa::ToSchema;
 use super::verb::{Verb, bad};
 use super::{OperateError, Operator};
 
-/// The time that one request spends on rehearsals.
+/// The time that one request may spend on preflight checks.
 pub(super) const REHEARSE_FOR: Duration = Duration::from_millis(1200);
-/// Rehearsals run in batches, and may ask an external inventory or the helper. If not even one batch ends in
-/// that time, a page has this many servers, and waits this long for their answers.
+/// Preflight checks run in batches, and may query an external inventory or run the helper. If no batch ends within
+/// `PREFLIGHT_BUDGET`, a page has this many servers and may take `SLOW_PAGE_WITHIN`.
 const SLOW_PAGE: usize = 8;
 pub const SLOW_PAGE_WITHIN: Duration = Duration::from_secs(80);
 /// Maximum number of servers on a page.
 const MAX_PAGE: usize = 2048;
-/// How long `diff` waits for servers to say whether they would obey a call.
+/// How long `diff` waits for authorization checks, in which servers say whether they would accept a reprovision
+/// request.
 const ANSWERS_WITHIN: Duration = Duration::from_millis(700);
 /// `diff` fetches current facts if it is asked about at most this many servers.
 const MAX_FETCHED: usize = 16;
 /// Half of what brokers accept by default, in bytes.
 pub(super) const MAX_PAGE_BYTES: usize = 512 << 10;
 
-/// Failures of another program that leave a server without a reply to compare.
+/// Failures of an external inventory or helper that leave a server without a configuration to compare.
 pub(super) const UNCOMPARED: [(RehearsalReason, &str); 2] = [
     (RehearsalReason::LookupFailed, "the inventory lookup failed"),
     (RehearsalReason::HelperFails, "the helper failed"),
@@ -213,7 +216,7 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
     );
     let warns_of_stored_facts = !fetched.is_empty() && !request.names.is_empty();
 
-    // `done` is the number of servers, from the first on, that were rehearsed in time.
+    // `done` is the number of servers, from the first on, whose preflight check has finished in time.
     let mut done = rollout.outlook.refresh(&hosts, REHEARSE_FOR).await;
     if done == 0 {
         hosts.truncate(SLOW_PAGE);
@@ -291,7 +294,8 @@ async fn snapshots(
     Ok(page)
 }
 
-/// The servers that would get something else now. A partial list would pass for the whole, so it is an error.
+/// The servers whose configuration would change if they were reprovisioned now. Fails if the checks don't finish
+/// within `timeout`, because a partial list would be mistaken for the whole.
 pub(super) async fn outdated(
     operator: &Operator,
     timeout: Duration,
@@ -304,7 +308,7 @@ pub(super) async fn outdated(
         return Err(still_rehearsing(left));
     }
 
-    // An empty list says that all are up to date.
+    // An empty list would claim that all servers are up to date, so fail if that is not known.
     let outdated = outlook.outdated();
     if outdated.is_empty() {
         require_applied(operator).await?;
@@ -317,7 +321,7 @@ pub(super) async fn outdated(
     Ok(outdated)
 }
 
-/// Fails while the instance doesn't use what its files say.
+/// Fails while the instance has changed files that it has not loaded.
 pub(super) async fn require_applied(operator: &Operator) -> Result<(), OperateError> {
     operator.unapplied().await.first().map_or(Ok(()), |why| Err(unable_to_tell(why)))
 }

@@ -1,7 +1,8 @@
-//! The operation `forget`, which drops servers and their history from an instance, and its dry run.
+//! The operation `forget`, which deletes servers and their history from an instance, and its dry run. The table in
+//! `verbs.rs` offers it to operators.
 //!
-//! Unlike `remove`, it doesn't keep their machines out. A committed server can't be forgotten: it may have
-//! got its new configuration, and must still be told to restart.
+//! Unlike `remove`, `forget` doesn't block the machines from enrolling again. A *committed* server is never
+//! forgotten: `configure` may have been sent to it, so it must still be told to restart.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -102,9 +103,9 @@ pub(super) async fn forget(
     };
     let is_unknown = exact_name.is_some() && operator.servers().hosts(named.clone()).await?.total == 0;
 
-    // This is also done for an unknown name. In a cluster, an instance remembers servers that it leaves to
-    // another one, without listing them, and would otherwise take them over later.
-    // A running server is only selected by its most serious reason, as `diff` lists it.
+    // The query also runs for an unknown name. In a cluster, an instance remembers the servers that it leaves to
+    // another instance without listing them, and would otherwise take them over later. A running server is only
+    // selected by the most serious reason from its preflight check, under which `diff` lists it.
     let reason = cause.as_deref().and_then(RehearsalReason::from_name);
     let listed = reason.map(|reason| operator.running().servers_listed_under(reason)).unwrap_or_default();
     let query = HostQuery { state, cause, rehearsed_with_cause: Arc::new(listed), ..named };

@@ -1,8 +1,9 @@
-//! The verbs from which `quartermaster rotate` learns who has which keys.
+//! The queries `keys` and `holders`, from which `quartermaster rotate` learns who has which keys.
 //!
-//! A rotation only continues when nobody depends on the old key. `keys` reports the fingerprints of what an
-//! instance uses, and `holders` those of what each server has. The keys are the signer of server tokens, the
-//! CAs, and the provisioning token, without which a server in provisioning mode doesn't obey us.
+//! A rotation only continues when nothing depends on the old key. `keys` reports what an instance uses, and
+//! `holders` reports what each server has: the signing key of server tokens, the CAs, and the provisioning token,
+//! without which a server in provisioning mode rejects our requests. Both report fingerprints, never the keys
+//! themselves.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -86,8 +87,8 @@ async fn keys(operator: Arc<Operator>, _: NoFields) -> Result<KeysReport, Operat
     Ok(KeysReport {
         instance: operator.instance.clone(),
         is_responsible: rollout.is_responsible(),
-        // A server with an old key could be overlooked until all running servers have been asked to answer
-        // (the census), or if other instances keep their servers to themselves.
+        // A server with an old key could be overlooked before the first fleet scan has finished, or if other
+        // instances don't share their records.
         knows_all_hosts: rollout.outlook.summary().has_census && !rollout.view().is_partial,
         missing: (operator.cluster)().missing,
         waiting: waiting_without_new_token(&operator, &own).await?,

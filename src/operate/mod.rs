@@ -1,8 +1,11 @@
-//! The verbs that an instance offers to operators.
+//! The operations that a running instance offers to operators, such as `status`, `pause` and `reprovision`.
 //!
-//! `verbs.rs` defines each of them once; the control service, the commands, the HTTP API and the web page are
-//! generated from it. Verbs reach the instance through [`Operator`]. Every change requires a name and a
-//! reason, and is logged and audited in `change.rs`.
+//! Each operation is a [`Verb`], and `verbs.rs` defines it once. The control service (the instance's NATS
+//! endpoints), the commands, the HTTP API and the web UI are all generated from that table. An operation reaches
+//! the actors through [`Operator`], which the daemon creates.
+//!
+//! Every operation that changes something requires the requester's name and a reason, and `change.rs` writes it to
+//! the audit log. Callers check permissions before they run an operation.
 
 mod admission;
 mod change;
@@ -71,14 +74,14 @@ pub(crate) use self::whole::{HOSTS_PER_MESSAGE, joined_overview, run_for_cluster
 #[doc(hidden)]
 pub use crate::released::config::redacted;
 
-/// If the supervisor's last heartbeat is older than this, the instance isn't live. It beats every few
-/// seconds; the watchdog waits longer before it ends the process.
+/// The instance is not live if the supervisor's last heartbeat is older than this. Heartbeats come every few
+/// seconds, and the watchdog waits longer than this before it ends the process.
 const SILENT_LIMIT: Duration = Duration::from_secs(30);
 
-/// One instance, as its operators see it.
+/// Handles to all parts of one instance that operations read or change.
 pub struct Operator {
     pub instance: String,
-    /// May be empty.
+    /// The deployment's name. May be empty.
     pub site: String,
     /// `off`, `election` or `shared`.
     pub cluster_mode: &'static str,
@@ -92,9 +95,9 @@ pub struct Operator {
     pub journal: JournalHandle,
     /// Limits how many servers are changed at once, and renews their credentials.
     pub rollout: Arc<Rollout>,
-    /// Starts a broadcast that finds the servers that wait to be provisioned.
+    /// Starts a discovery, the broadcast that finds servers in provisioning mode.
     pub start_discovery: Arc<dyn Fn() -> Result<(), SendRefused> + Send + Sync>,
-    /// Returns the current state of the broker link.
+    /// Returns the current state of the provisioning connection to the broker.
     pub link: Arc<dyn Fn() -> LinkSnapshot + Send + Sync>,
     pub cluster: Arc<dyn Fn() -> ClusterView + Send + Sync>,
     /// `None` without a cluster or without the control service.
@@ -109,15 +112,17 @@ pub struct Operator {
     pub started: Instant,
     /// Serializes changes, so that a report only shows the effect of its own change.
     pub change_lock: Mutex<()>,
-    /// Cancelled when an operator requests a drain.
+    /// Canceled when an operator requests a drain.
     pub drain: CancellationToken,
 }
 
 impl Operator {
+    /// The queries that the fleet actor answers about servers.
     const fn servers(&self) -> FleetQueries<'_> {
         FleetQueries(&self.fleet)
     }
 
+    /// The rollout's operations on servers that have been provisioned.
     fn running(&self) -> RolloutOperations<'_> {
         RolloutOperations(&self.rollout)
     }
@@ -142,8 +147,8 @@ impl Operator {
         view
     }
 
-    /// Says why the site's rules or helper program told the first deferred server to wait. [`Self::status`]
-    /// leaves this out, because it can't wait for the fleet.
+    /// Says why the rules or the helper deferred the first deferred server. [`Self::status`] leaves this out,
+    /// because it must not wait for the fleet actor.
     pub(crate) async fn deferral(&self) -> Option<String> {
         if self.fleet.snapshot().counts.deferred == 0 {
             return None;
@@ -164,8 +169,9 @@ impl Operator {
         let Self { fleet, rollout, link, cluster, overseer, warnings, started, .. } = self;
         let cluster = cluster();
 
-        // `warnings` has every message. Those that are also in `advice` don't mean that something is wrong
-        // now. The findings are about the connections to brokers and to other instances.
+        // The report's `warnings` has every message. Those that are also in `advice` don't mean that something is
+        // wrong now. `findings` are the problems with the connections to brokers and to other instances, and with
+        // changed files.
         let mut faults = [warnings(), rollout.warnings()].concat();
         let mut advice = [(self.advice)(), rollout.advice()].concat();
         let mut findings = cluster.findings;
@@ -175,7 +181,7 @@ impl Operator {
             let list = if finding.level == FindingLevel::Bad { &mut faults } else { &mut advice };
             list.push(finding.text.clone());
         }
-        // A site need not permit requests to peers, so the broker's refusal of one is only advice.
+        // A deployment need not permit requests between instances, so a refusal by the broker is only advice.
         advice.extend(self.peers.as_ref().and_then(|peers| peers.refusal()));
 
         StatusReport {
@@ -216,7 +222,7 @@ pub enum OperateError {
     /// This instance doesn't know the host.
     #[error("unknown server `{name}`")]
     UnknownHost { name: String },
-    /// The host may be configured already and will restart soon, so it can't be dropped now.
+    /// The server may have been configured and has not restarted yet, so it can't be dropped now.
     #[error("`{name}` is being configured and has not restarted yet: try again in a moment")]
     Committed { name: String },
     /// The current run state doesn't allow this.

@@ -1,11 +1,12 @@
-//! Finds the servers that a request names, in whatever case the names were typed.
+//! Resolves the server names in a request, in whatever case they were typed.
 //!
-//! The rule is in [`Spellings::resolve`]: an exact match wins, a single other spelling is used, several are an error, and an
-//! unknown name stays as it is. Commands and the web listener apply it before they send the request.
+//! The rule is in [`Spellings::resolve`]: an exact match wins, a single other spelling is used, several are an
+//! error, and an unknown name stays as it is. Commands and the web listener apply the rule before they send the
+//! request.
 //!
-//! An instance can't apply it to a request that it receives over NATS. It would change its `WEB1` for a request
-//! that names the `web1` of another instance. So instances only report their spellings, in the response to
-//! `hosts`, which every login that may list servers can request.
+//! An instance can't apply the rule to a request that it receives over NATS, because it would change its `WEB1` for
+//! a request that names the `web1` of another instance. So instances only report their spellings, in the response
+//! to `hosts`, which every client that may list servers can request.
 
 use std::collections::BTreeSet;
 
@@ -16,11 +17,11 @@ use serde_json::Value;
 use super::verbs::MAX_NAMES;
 use super::{OperateError, Operator, RequestFields, Verb};
 
-/// The names of these verbs are patterns, which ignore case anyway, and may be for servers that don't exist yet.
+/// In these operations, names are patterns, which ignore case anyway and may be for servers that don't exist yet.
 const WITH_PATTERNS: [&str; 3] = ["hosts", "invite", "removed"];
 /// The field of `forget` that makes its name exact.
 pub(crate) const MATCH_CASE: &str = "match_case";
-/// An instance reports this many other spellings of a name. Any machine can add one.
+/// An instance reports at most this many other spellings of a name, because any machine can add one.
 const MAX_OTHER_SPELLINGS: usize = 10;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -167,12 +168,13 @@ impl Operator {
             return Ok(());
         }
 
-        // If the fleet doesn't respond, the verb itself reports that.
+        // If the fleet actor doesn't respond, the operation itself reports that.
         let Ok(Some(own)) = self.spellings(&names).await else { return Ok(()) };
         let mut spellings = Spellings { known: own.into_iter().collect(), is_incomplete: false };
 
         if let Some(peers) = self.peers.as_ref().filter(|_| needs_all || !spellings.has_all(&names)) {
-            // A peer that is late for this request doesn't get the next one, so it has as much time as for that.
+            // A peer that misses this lookup is not sent the actual request, so the lookup gets the same timeout as
+            // that request.
             let is_change = verb.kind == EndpointKind::Command;
             for request in Spellings::requests(&names) {
                 for response in peers.ask_all("hosts", &request, is_change).await {

@@ -1,4 +1,8 @@
-//! The verbs `pause`, `resume` and `flip`.
+//! The operations `pause`, `resume` and `flip`, which the table in `verbs.rs` offers to operators.
+//!
+//! A pause changes the instance's run state through `ControlHandle`, which stores it in the journal (the instance's
+//! file on disk). A pause of all instances is also stored in the cluster's shared state. A `pause` or `resume` is
+//! rejected if a newer one from the same sender has already arrived.
 
 use std::sync::Arc;
 
@@ -35,8 +39,10 @@ impl PauseRequest {
     }
 }
 
-/// Starts no new hosts, helpers or searches for servers. Attempts under way end, but not between `configure`
-/// and the restart. Pausing a paused instance replaces the name and the reason.
+/// Pauses the instance, so that it starts no new attempts, helpers or discoveries.
+///
+/// Attempts in progress end, but not between `configure` and the restart. Pausing a paused instance replaces the
+/// name and the reason.
 pub(super) async fn pause(
     operator: Arc<Operator>,
     request: PauseRequest,
@@ -66,7 +72,8 @@ pub(super) async fn pause(
     Ok(ChangeEffect { warning, ..changed.into() })
 }
 
-/// Ends an operator's pause. Without one, it releases the brakes, which have causes of their own.
+/// Ends an operator's pause. If there is none, ends the automatic pause of the canary rollout and restarts a
+/// stopped renewal, which have causes of their own.
 pub(super) async fn resume(
     operator: Arc<Operator>,
     request: PauseRequest,

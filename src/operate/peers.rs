@@ -1,8 +1,9 @@
-//! Finds the other instances of a cluster, and asks them through their control service.
+//! Finds the other instances of a cluster, and sends requests to their control service over NATS.
 //!
-//! The page and the HTTP API need this to show the whole fleet. Instances are found by a ping to all of them,
-//! which is only sent while there are requests. This instance answers its own ping too, so it can tell a
-//! broker that doesn't deliver from a cluster without other members.
+//! `cluster_requests.rs` needs this to show the whole fleet in the web UI and the HTTP API. Instances are found by
+//! a broadcast ping, which is only sent while there are requests. This instance answers its own ping too, so it can
+//! tell a broker that doesn't deliver messages from a cluster without other members. Missing replies are
+//! remembered, so that an incomplete view is reported as such.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -44,18 +45,18 @@ const INCOMPLETE: &str = "servers in provisioning mode may be missing from this 
 struct KnownPeers {
     /// When the last ping was sent.
     pinged: Option<Instant>,
-    /// When this instance last answered its own ping, which shows that it may ask.
+    /// When this instance last answered its own ping, which shows that the broker permits its requests.
     heard_self: Option<Instant>,
-    /// When it first did so since the list was outdated.
+    /// When this instance first answered its own ping after the list of instances had expired.
     first_heard: Option<Instant>,
-    /// Since when its pings are neither answered nor refused.
+    /// Since when this instance's pings have been neither answered nor refused.
     unanswered: Option<Instant>,
     /// When the broker last refused a request.
     refused: Option<Instant>,
     heard_other_site: Option<Instant>,
     /// The members of the cluster that a ping has looked for.
     members: Vec<String>,
-    /// The other instances, each with the time since when it has been silent, or `None` if it answers.
+    /// The other instances, each with the time since when it has not responded, or `None` if it responds.
     names: BTreeMap<String, Option<Instant>>,
 }
 
@@ -115,8 +116,8 @@ impl Peers {
         self.gap().map(|gap| gap.text).or_else(|| self.refusal())
     }
 
-    /// Says that the broker has recently refused a request. A site need not grant the permission to ask, so
-    /// this is only advice.
+    /// A warning if the broker has recently refused a request. A deployment need not permit requests between
+    /// instances, so this is only advice.
     pub(super) fn refusal(&self) -> Option<String> {
         let prefix = &self.prefix;
         is_recent(self.known.borrow().refused).then(|| {
@@ -212,7 +213,8 @@ impl Peers {
         }
     }
 
-    /// Notes all instances that answer, until it is dropped. [`Self::warning`] shows a failure.
+    /// Sends a ping and notes all instances that answer, until the future is dropped. [`Self::warning`] shows a
+    /// failure.
     async fn ping(&self, client: &dyn BrokerClient) {
         let subject = format!("{}.ping", self.prefix);
         let inbox = inbox();
@@ -253,7 +255,7 @@ impl Peers {
         replies.await.into_iter().flatten().collect()
     }
 
-    /// The reply of one instance. One that is silent is not asked again until it answers a ping.
+    /// The reply of one instance. An instance that doesn't respond is not asked again until it answers a ping.
     pub async fn ask(
         self: &Arc<Self>,
         name: String,

@@ -1,11 +1,12 @@
-//! The operations `remove`, which takes machines out of the fleet, and `removed`, which lists them.
+//! The operations `remove`, which decommissions servers, and `removed`, which lists the removed machines. Both are
+//! part of the table in `verbs.rs`. See docs/admission.md#decommission-a-server.
 //!
-//! A removal ends the binding, keeps that machine from taking the name again, and forgets the server. With
-//! `revoke`, the key is barred under all names. A machine that was renamed when it was provisioned has a
-//! second name, its *alias*, and loses that too. See docs/admission.md#decommission-a-server.
+//! A removal ends the binding between a server's name and its machine's SSH host key, blocks that machine from
+//! taking the name again, and forgets the server. With `revoke`, the key is blocked under all names. A machine that
+//! was renamed when it was provisioned has a second name, its *alias*, and loses that too.
 //!
-//! The removal is stored before the server is forgotten, because the census could otherwise list it again.
-//! `rollout.state` is only known for a server that has been configured or seen running.
+//! The removal is stored before the server is forgotten, because a fleet scan could otherwise list the server
+//! again. `rollout.state` is only known for a server that has been configured or seen running.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -29,7 +30,7 @@ use super::{ForgetPreview, OperateError, Operator};
 
 /// Maximum number of machines in a response; few enough for the default message size limit of brokers.
 const MAX_LISTED: usize = 1000;
-/// So many characters of the reason are stored with each name. The audit log has all of it.
+/// Number of characters of the reason that are stored with each name. The audit log has the whole reason.
 const MAX_WHY: usize = 100;
 /// Number of servers that are removed concurrently.
 const BATCH: usize = 64;
@@ -156,7 +157,7 @@ async fn remove(
         return Err(OperateError::not_now(WITHOUT_ADMISSION));
     };
 
-    // If the request is about a machine without a binding, one that has the name by now stays.
+    // The request is about a machine without a bound key. If the name has been bound since, that machine stays.
     let is_for_unbound = request.key.as_deref() == Some(UNKNOWN_KEY);
     if is_for_unbound && admissions.binding(&identity(&request.name)?).key.is_some() {
         return Ok(false.into());
@@ -223,7 +224,7 @@ async fn remove_all(
     Ok(ChangeEffect { removed: Some(names), warning, ..effect })
 }
 
-/// The names that match, and the other names of their machines.
+/// The names that match the request, and the other names of the same machines.
 async fn select(
     operator: &Operator,
     admissions: &Admissions,
@@ -273,8 +274,8 @@ async fn select(
     Ok(targets.into_values().collect())
 }
 
-/// The servers that match. Those that have been configured or seen running come first, because the first
-/// spelling of a name is used, and an impostor may write it with other capitals.
+/// The names of the servers that match. Servers that have been configured or seen running come first, because the
+/// first spelling of a name is used, and an impostor may use a different case.
 async fn listed(operator: &Operator, pattern: &str) -> Result<Vec<Identity>, OperateError> {
     let mut query = HostQuery { pattern: Some(pattern.to_owned()), most: FLEET_PAGE, ..HostQuery::default() };
     let mut names = Vec::new();
@@ -307,7 +308,7 @@ async fn add_target(
 ) -> Result<(), OperateError> {
     let host = operator.servers().host(name.clone()).await?;
 
-    // If no other machine has had the name, the pending one is meant.
+    // If no other machine has had the name, the request is about the machine that is pending under it.
     if let Some(host) = &host
         && key.is_none()
         && operator.rollout.state(&name).is_none()
@@ -325,7 +326,7 @@ async fn add_target(
     Ok(())
 }
 
-/// Names the site's steps, whose results outlive a server.
+/// A warning that lists the configured provider steps, because the resources that they created outlive a server.
 fn left_by_steps(operator: &Operator) -> Option<String> {
     let lists = ["/steps/before", "/steps/after"].into_iter();
     let steps = lists.filter_map(|list| operator.config.pointer(list)?.as_array()).flatten();
@@ -343,8 +344,7 @@ fn left_by_steps(operator: &Operator) -> Option<String> {
     })
 }
 
-/// Stores the removal before it forgets the server. Otherwise the regular search for running servers could
-/// list it again.
+/// Stores the removal, and then forgets the server. In the other order, a fleet scan could list the server again.
 async fn remove_one(
     operator: &Operator,
     admissions: &Admissions,
@@ -362,14 +362,14 @@ async fn remove_one(
         return Ok(TargetOutcome { is_new, forgotten: ForgetOutcome::Unknown });
     }
 
-    // It is forgotten twice, because the first call may only drop a pending machine with this name.
+    // The server is forgotten twice, because the first call may only drop a pending machine with this name.
     let forgotten = operator.fleet.forget(name.clone()).await?;
     operator.fleet.forget(name.clone()).await?;
     Ok(TargetOutcome { is_new, forgotten })
 }
 
-/// How the thief of a machine can still get in under another name: if there is no key to bar, or with an
-/// invitation, the secret that admits new machines.
+/// Warnings about how a stolen machine could still enroll under another name: there is no host key to block, or an
+/// invitation (join token) is still valid.
 fn ways_back(admissions: &Admissions, targets: &[Target]) -> Vec<String> {
     let mut ways = Vec::new();
     if let Some(Target { name, .. }) = targets.iter().find(|target| target.key.is_none()) {

@@ -1,6 +1,8 @@
-//! Keeps a screen from printing one long message several times.
+//! Keeps a screen from printing the same long message several times. The commands `status` and `host` and the web
+//! UI use it.
 //!
-//! One fault often has several consequences, whose texts all end with its message.
+//! One fault often has several consequences, whose texts all end with the fault's message. The first text is shown
+//! in full, and later ones end with `as above`.
 
 use quartermaster_actors::internal::ConditionStatus;
 
@@ -9,7 +11,7 @@ use super::HostReport;
 /// A shorter message is repeated, because `as above` would save nothing.
 const MIN_LENGTH: usize = 30;
 
-/// The texts that a screen has so far.
+/// The texts that a screen has shown so far.
 #[derive(Default)]
 pub(crate) struct ShownTexts(Vec<String>);
 
@@ -34,19 +36,20 @@ impl ShownTexts {
 }
 
 impl HostReport {
-    /// What to do about the weakest condition, unless the rehearsal has a remedy.
+    /// The fix for the renewal condition with the worst status. `None` if all conditions are true, or if the
+    /// preflight check has failed and therefore has its own fix.
     pub(crate) fn remedy_of_conditions(&self) -> Option<String> {
         let weakest = self.conditions.iter().min_by_key(|condition| condition.status)?;
         match (self.rehearsal.as_ref()?.reason, weakest.status) {
             (Some(reason), _) if reason.is_failure() => None,
             (_, ConditionStatus::True) => None,
-            // Without its facts or its reply, the other conditions can't be known either.
+            // Without the server's facts or its configuration, the other conditions can't be known either.
             (Some(reason), ConditionStatus::Unknown) => Some(reason.remedy(&self.host)),
             _ => Some(weakest.remedy.clone()),
         }
     }
 
-    /// With each message only in the first of its places on the server's page.
+    /// Shortens the report, so that each message appears only where the server's page shows it first.
     pub(crate) fn without_repeats(mut self) -> Self {
         let mut shown = ShownTexts::default();
         let mut shorten = |text: Option<&mut String>| {

@@ -1,7 +1,8 @@
-//! Reports about an instance, as JSON for the web page, the control service and scripts.
+//! The status, liveness and readiness of one instance, as JSON for the web UI, the control service and scripts.
 //!
-//! The types are the JSON form, and their comments appear in the OpenAPI document. The functions after them
-//! fill them from the snapshots that the actors publish.
+//! The types are the JSON format, so their fields must not be renamed or removed, and their comments appear in the
+//! OpenAPI document. `Operator` fills them with the functions at the end of this file. These only convert the state
+//! that actors have published, so a report never waits for an actor.
 
 use quartermaster_actors::claim::ClaimSnapshot;
 use quartermaster_actors::control::RunState;

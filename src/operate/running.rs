@@ -1,9 +1,10 @@
-//! The operations that need the login `fleet`, which reaches running servers: `reprovision`, `progress` and
-//! `reject`.
+//! The operations on running servers: `reprovision`, `progress` and `reject`. They need the fleet connection (the
+//! section `fleet`), and the table in `verbs.rs` offers them to operators.
 //!
-//! `reprovision` only records the request to call servers back; the rollout makes the calls later. Each is
-//! rehearsed first, to find those that would fail, and the servers that are outdated. The results are in
-//! `outlook`.
+//! `reprovision` never restarts a server itself. It selects the servers and stores the request, and the renewal
+//! loop in `rollout` reprovisions them later. Preflight checks run first, to find the servers that would fail and
+//! those that are outdated; `rollout.outlook` keeps their results. In a cluster, only one instance accepts the
+//! request.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,11 +24,11 @@ use super::{OperateError, Operator, servers};
 
 /// How many unknown names a warning lists.
 const MAX_NAMED: usize = 5;
-/// The name of the field that says which results of `diff` a request may use.
+/// The name of the request's field that says how old the preflight check results from `diff` may be.
 pub(crate) const SINCE_MS: &str = "since_ms";
-/// Without it, they may be this old, in milliseconds.
+/// Maximum age of those results if the request has no `since_ms`, in milliseconds.
 const MAX_RESULT_AGE_MS: i64 = 60_000;
-/// This is added for each server, so that the results of a slow `diff` are still recent when it ends.
+/// Added to the maximum age for each server, so that the results of a slow `diff` are still recent when it ends.
 const SLOW_REHEARSAL_MS: i64 = 125;
 
 /// One of `names`, `outdated`, `all`, `expires_within`, `expiry_unknown` and `cancel`.
@@ -80,7 +81,7 @@ pub(super) async fn reprovision(
         return Ok(ChangeEffect { warning, ..changed.into() });
     }
 
-    // Every instance refuses a wrong request, whether it would carry it out or not.
+    // Every instance rejects an invalid request, even if another instance would carry it out.
     Selection::among(&BTreeSet::new(), &request.names)?;
     if let Some(time) = &request.expires_within {
         expiring(&operator, time)?;
@@ -91,17 +92,17 @@ pub(super) async fn reprovision(
         operator.running().reload_providers();
     }
 
-    // Only one instance of a cluster calls servers back. The others have nothing to do.
+    // Only one instance of a cluster reprovisions servers. The others have nothing to do.
     let takes_requests = rollout.takes_requests().await.map_err(OperateError::not_now)?;
     if !takes_requests {
         return Ok(false.into());
     }
 
-    // Servers that we have not provisioned are only known once all running ones were asked to answer.
+    // Servers that we have not provisioned are only known after a fleet scan.
     let lacks_census = expiry_unknown && !rollout.outlook.summary().has_census;
 
     let Selection { hosts, missing } = select(&operator, request).await?;
-    // Selecting the outdated servers has rehearsed all of them already.
+    // Selecting the outdated servers has already run the preflight check for all of them.
     let unrehearsed = if outdated { 0 } else { rollout.outlook.catch_up(&hosts, REHEARSE_FOR).await };
     let unknown = if outdated { count_unknown(&operator, hosts.len())? } else { 0 };
 
@@ -115,12 +116,14 @@ pub(super) async fn reprovision(
     }
 
     let warning = reprovision_warning(&calls, unknown, unrehearsed, lacks_census);
-    // `held` servers are left out for now because their call would fail, but their request is stored too.
+    // `held` counts the servers that are blocked for now, because reprovisioning would fail. Their request is
+    // stored too.
     let changed = calls.plan.hosts + calls.held > 0 && !dry_run;
     Ok(ChangeEffect { warning, reprovision: Some(calls), ..changed.into() })
 }
 
-/// Such a server is not known to be out of date, so it is not called. Nor is it known to be up to date.
+/// Lists the servers whose inventory lookup or helper has failed as skipped. They are not known to be outdated, so
+/// they are not reprovisioned, but neither are they known to be up to date.
 fn leave_out_uncompared(operator: &Operator, calls: &mut CallPlan) {
     for (reason, why) in super::diff::UNCOMPARED {
         let hosts = operator.running().servers_with_reason(reason);
@@ -192,8 +195,8 @@ fn reprovision_warning(
     (!warnings.is_empty()).then(|| warnings.join("; "))
 }
 
-/// The number of servers that `outdated` can't judge. It is an error if no server could be judged, because
-/// calling none would suggest that all are up to date.
+/// The number of servers whose configuration could not be compared. Fails if that is true of all servers, because
+/// reprovisioning none would suggest that all are up to date.
 fn count_unknown(operator: &Operator, selected: usize) -> Result<usize, OperateError> {
     let summary = operator.rollout.outlook.summary();
     if summary.unknown > 0 && summary.same + selected == 0 {
@@ -221,7 +224,8 @@ async fn select(operator: &Operator, request: ReprovisionRequest) -> Result<Sele
             let (patterns, names): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| name.contains('*'));
             let mut selection = Selection::among(&rollout.outlook.servers(), &patterns)?;
 
-            // Unlike a pattern, an exact name can find a server that we don't know yet, by a ping.
+            // Unlike a pattern, an exact name can select a server that has no record yet, because the name is
+            // pinged.
             let names = names.iter().map(|name| identity(name)).collect::<Result<Vec<_>, _>>()?;
             for (name, recorded) in names.iter().zip(rollout.recorded_names(&names).await) {
                 if let Some(host) = recorded {
@@ -271,8 +275,8 @@ pub(super) async fn reject(
     let host = identity(&name)?;
     let rejected = operator.rollout.reject(&host).await;
     let rejected = rejected.map_err(|error| OperateError::not_now(error.to_string()))?;
-    // `rollout.reject` has found no duplicate. That is only an error if the queue of waiting servers
-    // (`operator.fleet`) doesn't know the name either.
+    // If `rollout.reject` has found no duplicate, that is only an error if the fleet actor doesn't know the name
+    // either.
     if !rejected && operator.servers().host(host.clone()).await?.is_none() {
         return Err(OperateError::UnknownHost { name });
     }
@@ -281,8 +285,8 @@ pub(super) async fn reject(
     Ok(rejected.into())
 }
 
-/// Retries a server as soon as its duplicate is gone. Only an attempt ends the failure, and the scheduled one may be
-/// many minutes away.
+/// Retries a server as soon as its duplicate is gone. Only a new attempt clears the failure, and the scheduled one
+/// may be many minutes away.
 async fn clear_duplicate(operator: Arc<Operator>, host: Identity) {
     let Ok(Some(view)) = operator.servers().host(host.clone()).await else { return };
     let is_duplicate = view.failure.is_some_and(|failure| failure.cause == FailureReason::Duplicate.name());

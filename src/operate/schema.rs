@@ -1,6 +1,7 @@
-//! JSON schemas of requests and responses, generated from their types, and the fields that they describe.
+//! Generates the JSON schemas of requests and responses from their Rust types, and validates the fields of
+//! requests.
 //!
-//! The fields of a request are read back from its schema. Command line options, query parameters and the
+//! Each `Verb` reads the fields of its request back from the schema. Command line options, query parameters and the
 //! checks of their values all come from these fields, so a request's type is their only definition.
 
 use serde_json::{Map, Value, json};
@@ -23,11 +24,11 @@ pub struct TypeSchema {
 #[derive(Debug, Clone)]
 pub struct RequestField {
     pub name: String,
-    /// What stands for its value in the help of the command.
+    /// The name of the value in the command's help, such as `NAME`.
     pub value_name: String,
-    /// The name of its option on the command line.
+    /// The name of the field's option on the command line.
     pub option: String,
-    /// Ends with a full stop.
+    /// Ends with a period.
     pub description: String,
     pub is_required: bool,
     pub kind: FieldKind,
@@ -76,7 +77,7 @@ impl TypeSchema {
         self
     }
 
-    /// The same without this field.
+    /// The schema without this field.
     #[must_use]
     pub fn without(mut self, field: &str) -> Self {
         if let Some(Value::Object(properties)) = self.schema.get_mut("properties") {
@@ -88,7 +89,8 @@ impl TypeSchema {
         self
     }
 
-    /// A self-contained JSON schema. It has no descriptions, because it is part of the metadata that every endpoint publishes.
+    /// A self-contained JSON schema. It has no descriptions, because it is part of the metadata that every endpoint
+    /// publishes.
     pub fn published(&self) -> Value {
         let mut schema = to_json_schema(self.schema.clone());
         if let Some(object) = schema.as_object_mut() {
@@ -176,7 +178,8 @@ fn to_json_schema(value: Value) -> Value {
 }
 
 impl RequestField {
-    /// The value of this text from a command line, a URL or a form. Texts that are not a number are left for [`RequestField::check`].
+    /// Converts a text from a command line, a URL or a form to the field's type. A text that can't be converted
+    /// stays a string, for [`RequestField::check`] to reject.
     pub fn value(&self, text: &str) -> Value {
         match (&self.kind, text.parse::<u64>()) {
             (FieldKind::Number { .. }, Ok(number)) => number.into(),

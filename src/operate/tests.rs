@@ -1,3 +1,5 @@
+//! Tests the operations, their validation and the audit log, with an `Operator` whose actors are not running.
+
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

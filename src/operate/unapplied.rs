@@ -1,5 +1,8 @@
-//! Finds the files of an instance that say something else than it does. While there are any, no comparison with
-//! its rules, helper and settings shows that a server is up to date.
+//! Detects files that have changed on disk since the instance loaded them: its settings, and the code of providers
+//! and of a long-running helper.
+//!
+//! The health summary reports these files, and `diff` and `reprovision --outdated` check for them. While there are
+//! any, no server is known to be up to date, because preflight checks still use the old version.
 
 use std::path::{Path, PathBuf};
 
@@ -12,10 +15,11 @@ use super::{Finding, FindingKind, FindingLevel, Operator};
 
 const RESTART: &str = "restart that instance";
 
+/// The files that an instance has loaded, for comparison with their current content.
 pub struct FilesInUse {
-    /// The files that are only read at the start, each with its digest then.
+    /// The files that are only read at startup, each with the digest that it had then.
     settings: Vec<(PathBuf, Vec<u8>)>,
-    /// The helper is among them if it keeps running.
+    /// Includes the helper if it runs as a provider.
     providers: Vec<ProviderHandle>,
 }
 
@@ -25,7 +29,7 @@ impl FilesInUse {
         Self { settings: settings.collect(), providers }
     }
 
-    /// One for each file that has changed since it was loaded. Refused rules have a warning of their own.
+    /// One problem for each file that has changed since it was loaded. Rejected rules have a warning of their own.
     pub fn findings(&self, instance: &str) -> impl Iterator<Item = Finding> {
         let changed =
             self.settings.iter().filter(|(path, loaded)| digest(path).is_some_and(|now| now != *loaded));
@@ -59,7 +63,7 @@ fn changed_provider(provider: &ProviderHandle, instance: &str) -> Option<(String
 }
 
 impl Operator {
-    /// What is not in use, and what to do about it.
+    /// One message for each changed file that is not in use, including the rules, with its fix.
     pub(super) async fn unapplied(&self) -> Vec<String> {
         let findings = (self.cluster)().findings.into_iter();
         let changed = findings.filter(|finding| finding.kind == FindingKind::Outdated);
@@ -71,7 +75,7 @@ impl Operator {
     }
 }
 
-/// Leaves out comments and empty lines. `None` if the file can't be read.
+/// The SHA-256 digest of a file without its comments and empty lines. `None` if the file can't be read.
 fn digest(path: &Path) -> Option<Vec<u8>> {
     let bytes = read_bytes(path, SMALL_FILE).ok()?;
     let lines = bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);

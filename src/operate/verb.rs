@@ -1,7 +1,9 @@
-//! What all verbs have in common: where they are offered, and how requests are checked.
+//! The type [`Verb`], which describes one operation for operators: where it is offered, and how its requests are
+//! validated. `verbs.rs` lists all operations.
 //!
-//! [`Verb`] wraps a function with its own types of request and response, so that every caller can run it with
-//! JSON. `verbs.rs` lists them.
+//! A `Verb` wraps a function that has its own request and response types, so that the control service and the web
+//! listener can run any operation with JSON. The function only gets requests that match its schema, and a change
+//! always goes through `Operator::run_change`, which audits it.
 
 use std::fmt;
 use std::future::ready;
@@ -23,7 +25,7 @@ use crate::operate::compat;
 
 /// Maximum size of a request in bytes.
 const MAX_REQUEST: usize = 64 * 1024;
-/// So many characters of an unknown field's name are repeated in the error.
+/// Number of characters of an unknown field's name that the error repeats.
 const MAX_QUOTED_NAME: usize = 100;
 
 /// The schema of the response to every change. Generating it is much slower than cloning it, and every command
@@ -38,19 +40,21 @@ pub type VerbFuture = BoxFuture<'static, Result<Bytes, OperateError>>;
 
 type Run = Box<dyn Fn(Arc<Operator>, RequestFields, Via) -> VerbFuture + Send + Sync>;
 
-/// An operation that instances offer to operators. The endpoint of the control service, the command, the HTTP routes with their
-/// documentation and the button on the web page are generated from it.
+/// An operation that instances offer to operators. Its NATS endpoint, command, HTTP routes, documentation and
+/// button in the web UI are generated from this description.
 pub struct Verb {
     pub name: &'static str,
-    /// What it does, without a full stop.
+    /// What the operation does, without a final period.
     pub about: &'static str,
-    /// Whether it changes something. Changes need the admin token and are audited.
+    /// Whether the operation is a query or a change. Changes need the admin token and are audited.
     pub kind: EndpointKind,
-    /// Whether it is an endpoint of the control service, through which commands reach instances over NATS.
+    /// Whether the operation is an endpoint of the control service, through which commands reach instances over
+    /// NATS.
     pub is_endpoint: bool,
-    /// Whether it is a command of `quartermaster`.
+    /// Whether the operation is a command of `quartermaster`.
     pub is_command: bool,
-    /// Exactly one of these options must be on the command line. They are fields, except for `instance` and the `all` of `drain`.
+    /// Exactly one of these options must be on the command line. They are fields of the request, except for
+    /// `instance` and the `all` of `drain`.
     pub one_of: &'static [&'static str],
     /// HTTP routes below `/api/v1`, with fields of the request in braces. Queries use GET, changes POST.
     pub routes: &'static [&'static str],
@@ -61,7 +65,7 @@ pub struct Verb {
     pub(super) run: Run,
 }
 
-/// A button on the web page.
+/// A button in the web UI.
 #[derive(Debug, Clone, Copy)]
 pub struct Button {
     pub place: ButtonPlace,
@@ -84,13 +88,14 @@ pub enum ButtonPlace {
         /// The message after the change.
         done: &'static str,
     },
-    /// The same, unless the server is serving.
+    /// On the page of a host that is not in service.
     NotServing { done: &'static str },
-    /// The same, if it is serving or absent. The button leads to a dry run, which the operator has to confirm.
+    /// On the page of a host that is `serving` or `absent`. The button leads to a dry run, which the operator has
+    /// to confirm.
     InService { done: &'static str },
-    /// On the page of a host, while its machine waits for an operator to let it have the name.
+    /// On the page of a host whose machine waits for an operator to admit it.
     Pending { done: &'static str },
-    /// The same, on a site that ties each name to the host key of one machine.
+    /// On the page of a host, if the deployment binds each name to the host key of one machine.
     Bound { done: &'static str },
     /// On the page of the invitations.
     Invitations,
@@ -102,7 +107,7 @@ impl fmt::Debug for Verb {
     }
 }
 
-/// Refuses a request. `at` is the JSON pointer of the invalid field, or empty for the whole request.
+/// Rejects a request as invalid. `at` is the JSON pointer of the invalid field, or empty for the whole request.
 pub(super) fn bad<T>(at: &str, what: impl Into<String>) -> Result<T, OperateError> {
     Err(OperateError::BadInput { at: at.to_owned(), what: what.into() })
 }
@@ -132,7 +137,7 @@ fn encoded(response: &impl Serialize) -> Result<Bytes, OperateError> {
     serde_json::to_vec(response).map(Bytes::from).or_else(|error| bad("", error.to_string()))
 }
 
-/// Encodes the response of a verb, with its members of earlier releases.
+/// Encodes the response of a query, and adds the fields of earlier releases.
 pub(super) fn query_response(verb: &str, response: &impl Serialize) -> Result<Bytes, OperateError> {
     let mut response = serde_json::to_value(response).or_else(|error| bad("", error.to_string()))?;
     compat::json::extend_response(verb, &mut response);
@@ -140,7 +145,7 @@ pub(super) fn query_response(verb: &str, response: &impl Serialize) -> Result<By
 }
 
 impl Verb {
-    /// A verb that changes nothing.
+    /// Creates an operation that changes nothing.
     pub(super) fn query<Q, R, F>(
         name: &'static str,
         about: &'static str,
@@ -164,7 +169,8 @@ impl Verb {
         Self::new(name, about, EndpointKind::Query, routes, TypeSchema::of::<Q>(), response, Box::new(run))
     }
 
-    /// A verb that changes something. Its request also has the fields of [`Reason`], and its response is a [`ChangeReport`].
+    /// Creates an operation that changes something. Its request also has the fields of [`Reason`], and its response
+    /// is a [`ChangeReport`].
     pub(super) fn change<Q, E, F>(
         name: &'static str,
         about: &'static str,
@@ -232,8 +238,8 @@ impl Verb {
         }
     }
 
-    /// Checks a request against its schema, so that errors name the wrong field and what is valid. Removes nulls, which count as
-    /// missing.
+    /// Checks a request against its schema, so that errors name the wrong field and what is valid. Removes nulls,
+    /// which count as missing.
     pub fn check(&self, fields: &mut RequestFields) -> Result<(), OperateError> {
         fields.retain(|_, value| !value.is_null());
         if let Some(unknown) = fields.keys().find(|name| self.field(name).is_none()) {

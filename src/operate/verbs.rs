@@ -1,10 +1,11 @@
-//! The table of all verbs, and the functions of the basic ones.
+//! The table of all operations ([`VERBS`]), and the functions of the basic ones, such as `status`, `hosts` and
+//! `retry`.
 //!
-//! Each verb has a row in [`VERBS`] and a function. To add one, write both; the endpoint, command, HTTP
-//! routes, their documentation and the button on the web page are generated from the row.
+//! To add an operation, write a row and a function. The NATS endpoint, the command, the HTTP routes, their
+//! documentation and the button in the web UI are generated from the row, so they always agree.
 //!
-//! Verbs reach the instance through `Operator`. Its `fleet` has the servers in provisioning mode, and its
-//! `rollout` the provisioned ones.
+//! The functions reach the instance through `Operator`. Its `fleet` has the servers in provisioning mode, and its
+//! `rollout` has those that were provisioned.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
@@ -31,11 +32,11 @@ use super::running::{progress, reject, reprovision};
 use super::verb::{Button, ButtonPlace, Verb, bad};
 use super::{FleetVerdict, OperateError, Operator, StatusReport};
 
-/// Timeout for the fleet's part of a status; its actor may be busy.
+/// How long `status` waits for the fleet actor, which may be busy.
 const OVERVIEW_LIMIT: Duration = Duration::from_millis(500);
 /// Causes of earlier releases, which are still accepted as filters.
 const OLD_CAUSES: [&str; 2] = ["take_back", "other"];
-/// The fleet's actor compares each of them with every server, and does nothing else meanwhile.
+/// The fleet actor compares each name or pattern with every server, and does nothing else meanwhile.
 // limit: a request for `hosts`: {} names and patterns
 pub(super) const MAX_NAMES: usize = 100;
 
@@ -300,8 +301,8 @@ impl HostReport {
     }
 }
 
-/// Refuses a cause that is neither a failure's, nor a preflight check's, nor one of `others`. An empty one selects all
-/// servers.
+/// Rejects a cause that is not that of a failure or a preflight check, and not in `others`. An empty cause selects
+/// all servers.
 pub(super) fn check_cause(cause: Option<&str>, others: &[&'static str]) -> Result<(), OperateError> {
     let Some(cause) = cause else { return Ok(()) };
     let of_preflight = || RehearsalReason::EVERY.iter().map(|reason| reason.name());
@@ -328,7 +329,7 @@ fn with_conditions(operator: &Operator, query: HostQuery) -> HostQuery {
     HostQuery { rehearsed_with_cause, ..query }
 }
 
-/// Refuses names and patterns that no server can match, as `diff` does.
+/// Rejects names and patterns that no server can match, as `diff` does.
 fn check_names(names: &[String]) -> Result<(), OperateError> {
     if names.len() > MAX_NAMES {
         return bad(
@@ -349,7 +350,8 @@ async fn ping(operator: Arc<Operator>, _: NoFields) -> Result<PingReply, Operate
 }
 
 async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, OperateError> {
-    // Without servers, this only marks the results as stale that a changed file has outdated.
+    // With an empty set, `catch_up` runs no preflight check. It only marks the results that a changed file has made
+    // stale.
     let none = std::collections::BTreeSet::new();
     let (overview, deferral, _) = tokio::join!(
         tokio::time::timeout(OVERVIEW_LIMIT, operator.servers().overview()),
@@ -365,7 +367,7 @@ async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, Ope
     }
 
     let status = StatusReport { deferral: deferral.ok().flatten(), ..operator.status() };
-    // The verdict says whether all is well. `false`: the other instances have not been asked.
+    // `false`: the other instances have not been asked.
     Ok(StatusReply { status, overview, others: Vec::new(), verdict: None }.with_verdict(false))
 }
 
@@ -383,8 +385,8 @@ async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport,
 
     let mut among = query.expires_within.as_ref().map(|time| expiring(&operator, time)).transpose()?;
     if query.outdated {
-        // A server is outdated if its rehearsal differs from what it has. Rehearsing gets half of the usual
-        // time, because another instance may be asking, and that only waits for one second.
+        // A server is outdated if its preflight check produces another configuration than it has. The checks get
+        // half of the usual time, because the requester may be another instance, which only waits for one second.
         let mut hosts = super::diff::outdated(&operator, REHEARSE_FOR / 2).await?;
         if let Some(expiring) = &among {
             hosts.retain(|host| expiring.contains(host));
@@ -419,8 +421,8 @@ pub(super) fn expiring(operator: &Operator, time: &str) -> Result<BTreeSet<Ident
     Ok(operator.rollout.expiring(within))
 }
 
-/// Removes the output of the helper, the site's program that decides what a server gets. It could make a list
-/// of hosts too large for the broker. `host` returns it for a single host.
+/// Removes the helper's output from a failure, because it could make a list of hosts too large for the broker.
+/// `host` returns the output for a single server.
 fn drop_helper_output(host: &mut HostView) {
     if let Some(failure) = &mut host.failure {
         failure.helper = None;
@@ -465,14 +467,14 @@ pub(super) fn identity(name: &str) -> Result<Identity, OperateError> {
 async fn drain(operator: Arc<Operator>, _: NoFields, _: Reason) -> Result<bool, OperateError> {
     let was_draining = operator.control.state().draining;
     operator.control.drain();
-    // Cancelling this token starts the shutdown.
+    // Canceling this token starts the shutdown.
     operator.drain.cancel();
     Ok(!was_draining)
 }
 
 async fn discover(operator: Arc<Operator>, _: NoFields, _: Reason) -> Result<bool, OperateError> {
     let state = operator.control.state();
-    // On standby, during a drain or after an operator's pause, the servers that it finds would not be taken.
+    // On standby, during a drain or after an operator's pause, the discovered servers would not be provisioned.
     if !state.admits() {
         return Err(OperateError::NotNow { state: run_state_view(&state).says });
     }
@@ -518,7 +520,7 @@ async fn retry_host(operator: &Operator, name: String) -> Result<ChangeEffect, O
     let serves =
         operator.servers().host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
 
-    // A serving server that the fleet still tracks is tried all the same, because it may have returned to
+    // A server in service that the fleet actor still tracks is retried anyway, because it may have returned to
     // provisioning mode unnoticed.
     operator.running().reload_providers();
     let is_retried = fleet.retry(host).await?;

@@ -1,13 +1,12 @@
-//! Answers for the whole fleet of a cluster, on the page and in the HTTP API of any instance.
+//! Runs a request of the web UI or the HTTP API on all instances of a cluster and merges their responses, so that
+//! any instance shows the whole fleet. Commands don't need this, because they send their requests to all instances
+//! themselves.
 //!
-//! A request about servers runs on this instance and on its peers, and their responses are merged. The
-//! NATS service for commands doesn't need this, because its clients ask all instances themselves.
+//! Each server is counted once. A server in provisioning mode is listed by the instance that works on it. A
+//! provisioned server has a record (its stored state), which several instances may share.
 //!
-//! A waiting server is listed by the instance that works on it. A provisioned one has a record, which
-//! instances may share; it must then be counted only once.
-//!
-//! A change runs on this instance first, and any error other than an unknown server ends it there. Otherwise
-//! a success on any instance makes it a success.
+//! A change runs on this instance first, and any error other than an unknown server ends it there. Otherwise the
+//! change succeeds if it succeeds on any instance.
 
 use std::sync::Arc;
 
@@ -37,7 +36,8 @@ struct ClusterRequest {
     fields: RequestFields,
 }
 
-/// Runs a verb for the web listener. Those that concern servers include the other instances of the cluster.
+/// Runs an operation for the web listener. Operations that concern servers also run on the other instances of the
+/// cluster.
 pub fn run_for_cluster(
     operator: &Arc<Operator>,
     verb: &'static Verb,
@@ -73,8 +73,8 @@ impl ClusterRequest {
         serde_json::from_slice(&response).or_else(|error| bad("", error.to_string()))
     }
 
-    /// Reads the reply of another instance. An error counts as silence, unless it is about the server: that
-    /// it is unknown, or `committed`, which means between its configuration and its restart.
+    /// Decodes the reply of another instance. An error counts as a missing reply, unless it says that the server is
+    /// unknown or `committed` (between its configuration and its restart).
     fn read<T: DeserializeOwned>(&self, reply: &Value) -> Option<T> {
         if let Ok(response) = T::deserialize(reply) {
             return Some(response);
@@ -99,7 +99,7 @@ impl ClusterRequest {
         self.peers.look_for(claims.map(|claims| claims.members).unwrap_or_default());
 
         let others: Vec<StatusReply> = self.others("status").await;
-        // An instance that was too busy to describe its servers leaves the same gap as a silent one.
+        // An instance that was too busy to describe its servers is reported like one that did not respond.
         for busy in others.iter().filter(|other| other.overview.is_none()) {
             self.peers.missed(busy.status.instance.clone());
         }
@@ -178,8 +178,8 @@ impl ClusterRequest {
         }
     }
 
-    /// Only one instance calls servers back. If that is another one, the response is its report, or else has its
-    /// error as a warning.
+    /// Only one instance reprovisions servers. If that is another instance, the response is its report, or else has
+    /// its error as a warning.
     async fn reprovision(&self) -> Result<ChangeReport, OperateError> {
         let mut own: ChangeReport = self.own().await?;
         let cancels = self.fields.get("cancel") == Some(&Value::Bool(true));
@@ -202,7 +202,7 @@ impl ClusterRequest {
         Ok(own)
     }
 
-    /// Makes a change on every instance that knows the servers. Each audits it.
+    /// Makes a change on every instance that knows the servers. Each instance writes its own audit record.
     async fn change(&self) -> Result<ChangeReport, OperateError> {
         let mut result = self.own::<ChangeReport>().await;
         if result.as_ref().is_err_and(is_final) {
@@ -236,7 +236,8 @@ fn is_final(error: &OperateError) -> bool {
     !matches!(error, OperateError::UnknownHost { .. })
 }
 
-/// The later report of a server, with what it was last sent by either instance.
+/// Merges two instances' details of a server: the later version and facts, and the configuration that was sent
+/// last.
 fn latest_details(one: ServerDetails, other: ServerDetails) -> ServerDetails {
     let (earlier, later) = if one.at <= other.at { (one, other) } else { (other, one) };
 
@@ -279,8 +280,8 @@ fn error_code(reply: &Value) -> Option<&str> {
     reply.pointer("/error/code")?.as_str()
 }
 
-/// The servers of all these instances, each once. Shared records count as `first` has them, while the examples are
-/// the same whichever that is.
+/// Merges the overviews of these instances, and counts each server once. Shared records are counted as `first` has
+/// them. The examples don't depend on which instance is `first`.
 pub fn joined_overview(first: &StatusReply, others: &[StatusReply]) -> FleetOverview {
     let mut all: Vec<_> = others.iter().chain([first]).collect();
     all.sort_by_key(|reply| &reply.status.instance);
@@ -306,8 +307,8 @@ impl StatusReply {
         self.overview.clone().unwrap_or_else(|| FleetOverview { counts, ..FleetOverview::default() })
     }
 
-    /// Adds the verdict, which says whether all is well with this instance and `others`. A missing answer is
-    /// only a fault if all instances were asked.
+    /// Adds the health summary of this instance and `others`. A missing response is only a problem if all instances
+    /// were asked.
     pub(super) fn with_verdict(self, asked_all: bool) -> Self {
         let silent = if self.overview.is_none() { vec![self.status.instance.clone()] } else { Vec::new() };
         let verdict = FleetVerdict::new(SiteReports {

@@ -1,8 +1,8 @@
-//! The web listener: metrics, health, web pages and API.
+//! The daemon's HTTP listener: metrics, health checks, the web UI and the HTTP API.
 //!
-//! It reads published snapshots and only waits for actors for a limited time. Pages for monitoring only wait
-//! for the metrics actor. This file binds and starts the listener; `routes` lists all paths with their
-//! handlers.
+//! Handlers read the state that actors have published, and only wait for an actor for a limited time. Endpoints for
+//! monitoring only wait for the metrics actor. This file binds and starts the listener; `routes` lists all paths
+//! with their handlers.
 
 mod access;
 mod api;

@@ -1,4 +1,4 @@
-//! A certificate authority for one test.
+//! A throwaway CA, with which a test issues the certificates of its brokers and clients.
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,

@@ -1,4 +1,5 @@
-//! Recognizable secrets ("canaries") and the forms in which they might appear in output.
+//! Checks that secrets don't leak. A test registers recognizable secrets ("canaries"), and then searches output for
+//! them, also in encoded forms such as Base64.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

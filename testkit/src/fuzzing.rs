@@ -1,4 +1,5 @@
-//! Runs fuzz targets over fixed inputs.
+//! Runs fuzz targets as ordinary tests, over fixed seeds and inputs that are known to break parsers, and generates
+//! arbitrary texts and JSON for property tests.
 
 use std::fs;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! Runs the released server of HashiCorp Vault, with its storage in memory.
+//! Runs a real HashiCorp Vault server for one test, with its storage in memory. The server is killed on drop.
 
 use std::{
     fs,

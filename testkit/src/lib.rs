@@ -1,4 +1,5 @@
-//! What the tests of all packages share. No program depends on it.
+//! What the tests of all packages share: real brokers, a CA, waiting for conditions, and handling of files and
+//! processes. No shipped binary depends on this package.
 #![expect(
     clippy::unwrap_used,
     clippy::expect_used,

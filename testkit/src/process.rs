@@ -1,4 +1,5 @@
-//! The programs that a test runs: assertions on their output, and cleaning up after them.
+//! Helpers for the processes that a test runs: assertions on their exit code and output, and a guard that kills a
+//! process so that it doesn't outlive a failed test.
 
 use std::process::{Child, Command, Output};
 

@@ -1,6 +1,7 @@
-//! Finds what a test needs, and ends the test if this machine doesn't have it.
+//! Finds what a test needs, such as an executable or root privileges, and ends the test if this machine doesn't
+//! have it.
 //!
-//! Such a test panics, so no test runner can count it as passed. `tools/run-tests` recognises the message and
+//! Such a test panics, so no test runner can count it as passed. `tools/run-tests` recognizes the message and
 //! reports the test as skipped, or as failed with `QM_REQUIRE_ALL=1`.
 
 use std::path::{Path, PathBuf};

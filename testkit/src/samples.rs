@@ -1,4 +1,5 @@
-//! The data that releases have stored, from `tests/upgrades/stored`.
+//! Unpacks the data that earlier releases have stored, from `tests/upgrades/stored`, for tests that the current
+//! code still opens it. Each test gets a copy of its own.
 
 use std::fs::File;
 

@@ -1,4 +1,5 @@
-//! Runs a command on a pseudo-terminal, with util-linux's `script`.
+//! Runs a command on a pseudo-terminal with util-linux's `script`, for tests of output that differs on a terminal,
+//! such as wrapped lines.
 
 use std::process::{Command, Stdio};
 

@@ -1,4 +1,5 @@
-//! Waits for conditions that can only be polled.
+//! Lets a test poll until a condition holds, instead of sleeping for a fixed time. After a timeout, the test fails
+//! with a message that says what it was waiting for.
 
 use std::fmt::Debug;
 use std::panic::Location;

@@ -1,4 +1,7 @@
-//! An HTTP client for requests that carry secrets.
+//! An HTTP client for requests that carry secrets, used for Vault and for inventory lookups.
+//!
+//! It follows no redirects and uses no proxy, so a token only reaches the configured server. Each response has a
+//! size limit and a timeout.
 
 use std::path::Path;
 use std::time::Duration;

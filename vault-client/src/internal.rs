@@ -1,4 +1,5 @@
-//! What the other packages of Quartermaster need. Any release may change it.
+//! What the Quartermaster packages share only with each other and with their tests. It is public for technical
+//! reasons, and is not part of the API: any release may change or remove it.
 
 use crate::HttpClient;
 

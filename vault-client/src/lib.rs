@@ -1,6 +1,6 @@
-//! The client for HashiCorp Vault and OpenBao, which the provisioner and the mesh share. [`VaultClient`] logs
-//! in and sends requests; their content is up to the caller. [`HttpClient`] also serves other requests that
-//! carry a secret.
+//! The client for HashiCorp Vault and OpenBao, which the provisioner and the mesh share. [`VaultClient`]
+//! authenticates and sends requests; their content is up to the caller. [`HttpClient`] also serves other requests
+//! that carry a secret.
 
 mod http;
 #[doc(hidden)]

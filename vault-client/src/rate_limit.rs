@@ -1,4 +1,7 @@
-//! Honours status 429 and `Retry-After` (RFC 9110, section 10.2.3).
+//! Makes `HttpClient` back off when a server responds with status 429 and `Retry-After` (RFC 9110, section 10.2.3).
+//!
+//! The delay applies to all requests of a client. It has a lower and an upper limit, so that a wrong header can
+//! neither cause a busy loop nor block requests for days.
 
 use std::time::{Duration, UNIX_EPOCH};
 

@@ -1,12 +1,12 @@
-//! Logs in to Vault or OpenBao, and keeps the token valid.
+//! [`VaultClient`], which authenticates to Vault or OpenBao and keeps its token valid.
 //!
-//! The token comes from a file, or from a login with an `AppRole`, which has a role ID and a secret ID. Its
-//! lease has the remaining lifetime, and the `facts` that the server has told about it. These are missing if
-//! the server refused to let the token look itself up.
+//! The token comes from a file, or from an `AppRole` login with a role ID and a secret ID. The token's lease has
+//! its remaining lifetime, and the `facts` that the server has reported about it. These are missing if the server
+//! doesn't allow the token to look itself up.
 //!
-//! `keep_alive` renews a renewable token after a third of its lifetime at the latest. After two thirds, a
-//! request renews it first. The lock on `session` is held during each login and renewal, so concurrent
-//! requests wait for the same token.
+//! `keep_alive` renews a renewable token after a third of its lifetime at the latest. After two thirds, a request
+//! renews it first. The lock on `session` is held during each login and renewal, so concurrent requests wait for
+//! the same token.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! Verifies a server with a file of certificates, which has its authority or its own certificate.
+//! Verifies a server's TLS certificate for `HttpClient`, against a file that has the server's CA or the certificate
+//! itself.
 //!
-//! A server's certificate that is itself in the file is *pinned*. It needs no chain to an authority, but its
-//! dates and alternative names still count.
+//! A server certificate that is itself in the file is *pinned*. It needs no chain to a CA, but its validity period
+//! and subject alternative names are still checked.
 
 use std::sync::Arc;
 

@@ -1,4 +1,8 @@
-//! The section `admission`, and the parts that are made from it.
+//! The released forms of the section `admission` and of the settings for preflight checks, with the released
+//! constructors of `Admissions` and `Rehearser`, which runs those checks.
+//!
+//! These exist only for programs written against a release, so their fields and signatures must not change. They
+//! convert to the current types (`living`), whose fields are documented, and delegate to them.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -38,7 +42,7 @@ internal_released_form! {
 internal_released_section!(AdmissionSettings);
 
 impl Admissions {
-    /// Continues with what the journal has.
+    /// Creates the admission state from the bindings and invitations in the journal.
     #[expect(clippy::needless_pass_by_value, reason = "the signature is released")]
     pub fn new(
         settings: AdmissionSettings,
@@ -51,7 +55,7 @@ impl Admissions {
     }
 }
 
-/// The settings, rules and keys with which real cycles decide. Rehearsals use the same.
+/// The settings, rules and keys of real provisioning attempts. Preflight checks use the same ones.
 pub struct RehearsalSite {
     pub cycle: Arc<CycleSettings>,
     pub rules: Option<Arc<Rules>>,
@@ -63,7 +67,8 @@ pub struct RehearsalSite {
 }
 
 impl Rehearser {
-    /// `brokers` are those where the site listens for servers in provisioning mode.
+    /// Creates the runner of preflight checks. `brokers` are those on which the deployment listens for servers in
+    /// provisioning mode.
     pub fn new(site: RehearsalSite, brokers: Servers, resolver: SystemResolver) -> Self {
         let RehearsalSite { cycle, rules, admission, network, vault, keys, calls_back } = site;
         let admission = admission.map(|(settings, bindings)| (settings.living(), bindings));

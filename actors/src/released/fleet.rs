@@ -1,4 +1,9 @@
-//! Queries for servers, their results, and the methods of the handle that answer them.
+//! The released forms of the queries for servers and of their results, and the released methods of `FleetHandle`
+//! that take and return them.
+//!
+//! These exist only for programs written against a release, so their fields and signatures must not change. Each
+//! method converts its arguments to the current types (`living`), calls `FleetQueries`, and drops the fields that
+//! were added later from the result.
 
 use std::collections::BTreeSet;
 
@@ -246,7 +251,7 @@ impl FleetHandle {
         Ok(HostPage::of(&FleetQueries(self).hosts(query.living()).await?))
     }
 
-    /// Like [`Self::hosts`], but for these servers, which may have left the roster long ago.
+    /// Like [`Self::hosts`], but only for these servers, which may have left provisioning mode long ago.
     pub async fn hosts_among(
         &self,
         names: BTreeSet<Identity>,

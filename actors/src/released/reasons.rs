@@ -1,4 +1,9 @@
-//! The reasons for which a server needs attention, or would fail after a call.
+//! The released forms of the reasons for which a server needs attention (`FailureReason`), and of the list of
+//! reasons for which its preflight check fails (`RehearsalReason::ALL`).
+//!
+//! These exist only for programs written against a release, which may match on every variant or rely on the length
+//! of the list. So nothing may be added here. New reasons go into the current types in `model`, and convert to
+//! `FailureReason::Internal`.
 
 use quartermaster_kit::named_enum;
 use quartermaster_proto::choria::Identity;
@@ -41,7 +46,7 @@ named_enum! {
 }
 
 impl From<living::FailureReason> for FailureReason {
-    /// A later reason counts as `Internal`.
+    /// A reason that was added after the release becomes `Internal`.
     fn from(reason: living::FailureReason) -> Self {
         Self::from_name(reason.name()).unwrap_or(Self::Internal)
     }
@@ -59,8 +64,8 @@ impl FailureReason {
         living::FailureReason::of_old_message(cause, error).into()
     }
 
-    /// The reason of servers that need attention although no attempt has failed. A pending one was refused
-    /// its name, and an unconfirmed one was not seen after its restart.
+    /// The reason of a server that needs attention although no attempt has failed. A pending server was not
+    /// admitted, and an unconfirmed one was not seen after its restart.
     pub const fn of_state(state: HostState) -> Option<Self> {
         match state {
             HostState::Pending => Some(Self::Pending),
@@ -91,7 +96,7 @@ impl FailureReason {
         }
     }
 
-    /// What to do about this server and others with the same reason.
+    /// The fix for this server and others with the same reason.
     pub fn remedy(self, host: &str) -> String {
         living::FailureReason::from(self).remedy(host)
     }
@@ -101,8 +106,8 @@ impl FailureReason {
     }
 }
 
-/// Shortens a failure of the helper, the site's program that decides what a server gets. Leaves out its
-/// command. If it has exited with a message, that message comes first.
+/// Shortens the error of a helper by leaving out its command. If the helper has exited with a message, that message
+/// comes first.
 fn helper_detail(why: &str) -> String {
     let Some((_command, ending)) = why.strip_prefix("helper `").and_then(|rest| rest.split_once("` ")) else {
         return why.to_owned();

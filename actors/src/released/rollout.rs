@@ -1,4 +1,8 @@
-//! The sections `staging` and `renewal`, and the ways to create a rollout and its rehearser.
+//! The released forms of the settings for the canary rollout (`staging`) and for renewal, and the released
+//! constructors of `Rollout`.
+//!
+//! These exist only for programs written against a release, so their fields and signatures must not change. They
+//! convert to the current types (`living`), in which settings that were added later get their defaults.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,7 +23,7 @@ use crate::rollout::{
     DuplicatePolicy, InstancePort, Percent, RehearsalPort, Rollout, RunningServers, SharedStore,
 };
 
-/// The section `staging`.
+/// The section `staging`, which configures the canary rollout.
 #[derive(Debug, Clone, Copy)]
 pub struct StagingSettings {
     pub enabled: bool,
@@ -38,7 +42,7 @@ internal_released_form! {
 internal_released_section!(StagingSettings);
 
 impl StagingSettings {
-    /// Whether staging may delay and pause provisioning.
+    /// Whether the canary rollout may delay and pause provisioning.
     pub const fn has_brake(&self) -> bool {
         self.enabled && !self.only_warns
     }
@@ -72,14 +76,14 @@ pub struct RolloutSettings {
     /// Other instances provision servers too, and the records are not shared with them.
     pub is_partial: bool,
     pub instance: Arc<dyn InstancePort>,
-    /// `None` without the login `fleet`.
+    /// The requests to running servers. `None` without the fleet connection.
     pub servers: Option<Arc<dyn RunningServers>>,
     /// `None` if the records are in the journal.
     pub shared: Option<SharedStore>,
     /// Which machine may have which name. `None` without a section `admission`.
     pub admissions: Option<Arc<Admissions>>,
-    /// Tells the actor that schedules cycles about confirmed servers and those that were called back. It has
-    /// nothing to do with the login `fleet`.
+    /// Tells the fleet actor, which schedules attempts, about servers that are confirmed or being reprovisioned.
+    /// This is unrelated to the fleet connection.
     pub fleet: Arc<dyn SeenPort>,
     pub control: ControlHandle,
     pub journal: JournalHandle,
@@ -119,7 +123,7 @@ impl From<RolloutSettings> for living::RolloutSettings {
 
 #[cfg(any(test, feature = "testing"))]
 impl RolloutSettings {
-    /// The defaults of a single instance without the login `fleet`, whose clock stands still.
+    /// The defaults of a single instance without the fleet connection, whose clock stands still.
     pub fn for_tests(control: ControlHandle, journal: JournalHandle, recorder: Recorder) -> Self {
         let settings = living::RolloutSettings::for_tests(control, journal, recorder);
         Self {
@@ -154,7 +158,7 @@ impl Rollout {
         living::RolloutSettings::from(settings).open()
     }
 
-    /// Like [`Self::new`], but every call is rehearsed first.
+    /// Like [`Self::new`], but `rehearser` runs a preflight check before each server is reprovisioned.
     pub fn rehearsed(settings: RolloutSettings, rehearser: Arc<dyn RehearsalPort>) -> Arc<Self> {
         living::RolloutSettings { rehearser: Some(rehearser), ..settings.into() }.open()
     }

@@ -1,4 +1,8 @@
-//! The settings of the roster with the section `retry`, and the ways to create a roster.
+//! The released forms of `RosterSettings` and `RetryPolicy`, and the released constructors of the roster, which is
+//! an instance's list of the servers in provisioning mode.
+//!
+//! These exist only for programs written against a release, so their fields and signatures must not change. They
+//! convert to the current types (`living`), whose fields are documented, and delegate to them.
 
 use std::time::Duration;
 
@@ -45,7 +49,7 @@ internal_released_form! {
 internal_released_section!(RetryPolicy);
 
 impl RetryPolicy {
-    /// The delay after so many failures in a row. `None` if the server is given up.
+    /// The delay after this many consecutive failures. `None` if the server should not be retried again.
     pub fn delay(&self, failures: u32, failing_for: Duration, random: f64) -> Option<Duration> {
         self.living().delay(failures, failing_for, random)
     }
@@ -63,7 +67,7 @@ impl SharedRoster {
         Self::of(Roster::new(settings))
     }
 
-    /// Creates a roster from the contents of the journal.
+    /// Creates a roster from what the journal, the instance's file on disk, had at startup.
     pub fn restored(settings: RosterSettings, found: RestoredState, records: &Rollout, wall_ms: i64) -> Self {
         settings.living().restore(found, records, wall_ms)
     }

@@ -1,4 +1,8 @@
-//! The settings of the vault with the section `certificates`, and the functions that take them.
+//! The released forms of the settings of the vault, which is the actor that holds our keys, and the released
+//! functions that take these settings.
+//!
+//! These exist only for programs written against a release, so their fields and signatures must not change. They
+//! convert to the current types (`living`), whose fields are documented, and delegate to them.
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -17,7 +21,7 @@ use crate::vault::{
     VaultHandle, VaultKeeper, VaultSeverity,
 };
 
-/// The keys of one login, and those that verify and sign.
+/// The credentials of one broker connection, and the keys that verify and sign.
 #[derive(Debug, Clone)]
 pub struct VaultSettings {
     pub jwt_verify_cert: Option<String>,
@@ -117,7 +121,7 @@ impl LoginFile {
 }
 
 impl VaultKeeper {
-    /// A supervised vault.
+    /// Returns the handle of a vault, and the specification with which a supervisor starts it.
     #[expect(clippy::needless_pass_by_value, reason = "the signature is released")]
     pub fn owned(settings: VaultSettings, environment: VaultEnvironment) -> (VaultHandle, ChildSpec<Self>) {
         settings.living().supervised(environment)
@@ -135,7 +139,7 @@ pub fn examine(settings: &VaultSettings, now: WallClock) -> Vec<VaultFault> {
     examine_with(settings, VaultSeverity::Refuse, now)
 }
 
-/// Like [`examine`], with the severity of a signer whose tokens the brokers refuse.
+/// Like [`examine`]. `foreign_signer` is the severity of a signing key whose tokens the brokers would reject.
 pub fn examine_with(
     settings: &VaultSettings,
     foreign_signer: VaultSeverity,

@@ -1,7 +1,7 @@
-//! The provider protocol: JSON Lines between a host and its providers. See proto/README.md.
+//! The provider protocol: JSON Lines between a *host*, such as Quartermaster, and its providers, the processes that
+//! execute actions for it. Both sides use these types. See proto/README.md.
 //!
-//! Suggested reading order: [`Value`]s and [`Type`]s, the [`Schema`] that a provider declares, and the
-//! messages.
+//! Suggested reading order: [`Value`]s and [`Type`]s, the [`Schema`] that a provider declares, and the messages.
 
 mod compat;
 mod convert;

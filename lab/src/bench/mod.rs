@@ -1,5 +1,5 @@
-//! `quartermaster-lab bench`: runs broker, fleet and provisioner as processes on this machine, measures them,
-//! and compares the results with another provisioner.
+//! `quartermaster-lab bench`: runs a broker, a fleet of emulated servers and the provisioner as processes on this
+//! machine, measures them, and can compare the results with another provisioner. The demo runs on the same code.
 
 mod admission;
 mod chart;

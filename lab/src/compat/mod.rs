@@ -1,4 +1,6 @@
-//! Command lines of the release in which the lab's commands were part of `quartermaster`.
+//! Keeps old scripts working by translating the command lines of the release in which the lab's commands were part
+//! of `quartermaster`. `command` translates the arguments before it parses them, and prints a notice that names the
+//! current form.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;

@@ -1,9 +1,8 @@
-//! Runs the programs of a mesh on this machine, for the demo and measurements: broker, vault, and engines and
-//! clients.
+//! Runs a whole mesh as processes on this machine, for its demo and benchmarks: the broker, the vault, and the
+//! engine and client of each machine.
 //!
-//! Starting the vault or an engine only returns when its socket exists, so a client that is started
-//! afterwards finds `fill.sock`. The programs are stopped in the reverse order of their start, and killed on
-//! drop.
+//! Starting the vault or an engine only returns when its socket exists, so a client that is started afterwards
+//! finds `fill.sock`. The processes are stopped in the reverse order of their start, and killed on drop.
 
 pub(crate) mod bench;
 mod cli;

@@ -1,4 +1,5 @@
-//! Shared by demos and measurements: errors, interruption, progress, and the provisioner's metrics.
+//! What the demos and benchmarks share: their error type, working directory and child processes, the handling of
+//! Ctrl-C, progress output, and reading the provisioner's metrics.
 
 mod process;
 

@@ -1,10 +1,11 @@
-//! The NATS connection of the client, the engine, the vault and the command line.
+//! The NATS connection that all parts of the mesh use: the client, the engine, the vault and the commands.
 //!
-//! A [`Bus`] reconnects by itself, reads its credentials for every attempt, and remembers what the broker has
-//! refused. The modules below it read, watch and write buckets. Watchers create their own consumers, because
-//! those of the library can't be restricted with permissions.
+//! A [`Bus`] reconnects automatically, reads its credentials again for every attempt, and remembers what the broker
+//! has refused. The submodules read, watch and write key-value buckets. Watchers create their own consumers,
+//! because those of the NATS library can't be restricted with permissions.
 //!
-//! Only in a mesh with its own broker are logins JWTs, and only there can machines join.
+//! Only a mesh with its own broker uses JWTs as credentials and lets machines join. In the other kind, the broker's
+//! configuration has a fixed list of users.
 
 pub(crate) mod assigned;
 pub(crate) mod backoff;

@@ -1,8 +1,8 @@
-//! The control plane of a mesh with its own broker: what is declared, who is a member, and how changes reach
-//! the machines.
+//! The control plane of a mesh with its own broker: the declared state, which machines are members, and how changes
+//! are rolled out to them. The operator's commands and `quartermaster-mesh serve` (`service`) use it.
 //!
-//! In `rollout`, `survey` and `service`, the code that decides has neither I/O nor a clock, so that unit
-//! tests can run it in simulated time. The other files act on its decisions.
+//! In `rollout`, `survey` (status polls) and `service`, the code that decides has neither I/O nor a clock, so that
+//! unit tests can run it in simulated time. The other files act on its decisions.
 
 pub(crate) mod archives;
 pub(crate) mod kept;

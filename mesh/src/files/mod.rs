@@ -1,4 +1,7 @@
-//! From templates and values to the content of files. Nothing here needs a broker.
+//! Validates templates and renders them with values into the content of files.
+//!
+//! The client on each machine and the operator's previews use the same code, so a preview shows what a machine
+//! would render. Nothing here needs a broker.
 
 pub mod archive;
 pub mod check;

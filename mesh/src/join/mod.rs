@@ -1,12 +1,12 @@
-//! How a machine becomes a member of a mesh.
+//! Enrolls a machine as a member of a mesh. The command `quartermaster-mesh join` runs the machine's side.
 //!
-//! It makes its keys and sends their public halves with a proof of its name ([`join`]).
-//! `quartermaster-mesh serve` checks the proof ([`JoinTrust`]) and replies with logins for the broker, which
-//! client and engine renew from then on (`Membership`).
+//! The machine generates its keys and sends the public ones with a proof of its name ([`join`]).
+//! `quartermaster-mesh serve` verifies the proof ([`JoinTrust`]) and replies with credentials for the broker, which
+//! the machine's client and engine renew from then on (`Membership`).
 //!
-//! The proof is an operator's invitation, or the token or certificate of the Choria server on the machine.
-//! The key from which the others are derived is stored before they are sent, so that a retry has the same
-//! ones.
+//! The proof is an operator's invitation (a join token), or the token or certificate of the Choria server on the
+//! machine. The key from which the others are derived is stored before they are sent, so that a retry uses the same
+//! keys.
 
 mod proof;
 

@@ -1,7 +1,8 @@
-//! The programs of a machine: the client fills templates, and the engine writes the files.
+//! The two services that run on each machine of a mesh: the client renders templates, and the engine writes the
+//! files.
 //!
-//! They are separate so that the client, which handles templates and values from the network, needs no
-//! privileges. It sends the finished contents to the engine over a Unix socket.
+//! They are separate so that the client, which handles templates and values from the network, needs no privileges.
+//! The client sends the rendered content to the engine over a Unix socket.
 
 pub mod client;
 pub mod engine;

@@ -1,11 +1,10 @@
-//! The operator's side of a mesh: setting it up, publishing to it and inspecting it.
+//! The logic of the operator's commands in `command`: setting up a mesh, publishing to it and inspecting it.
 //!
-//! In reading order: the [`Site`], which is the operator's folder of keys, and the broker's
-//! [`configuration`], generated from them; creation of the buckets ([`prepare`]) and the registry
-//! ([`register`]); template archives ([`bundle`], [`publish_archive`]); assignments ([`assign()`]);
-//! [`set_config`] and [`bind`], which write values in place of their owners; and the state of the
-//! [`modules`]. A mesh with its [`OwnBroker`] also has [`members()`] and a declaration, which the `Operator`
-//! changes.
+//! In reading order: the [`Site`], which is the operator's directory of keys, and the broker's [`configuration`],
+//! generated from them; creation of the buckets ([`prepare`]) and the registry ([`register`]); template archives
+//! ([`bundle`], [`publish_archive`]); assignments of modules to machines ([`assign()`]); [`set_config`] and
+//! [`bind`], which write values on behalf of their owners; and the state of the [`modules`]. A mesh with its
+//! [`OwnBroker`] also has [`members()`] and a declared state, which the `Operator` changes.
 
 mod access;
 mod assign;

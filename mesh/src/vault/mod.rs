@@ -1,12 +1,11 @@
-//! The vault: stores the secrets of a mesh and sends each one only to the machines that need it, encrypted
-//! for the requester.
+//! The mesh's vault (`quartermaster-mesh vault`): stores secrets and sends each one only to the machines that need
+//! it, encrypted for the requester.
 //!
-//! A good reading order is `StoreKey`, the encrypted `SecretStore`, the site's `Rules`, the policy based on
-//! all assignments (`may_get`), the `AuditLog`, and [`Vault`], which combines them. [`service`] receives
-//! requests and answers them. Values can also be kept in an external store ([`kv`]) instead of the vault's
-//! own file.
+//! A good reading order is `StoreKey`, the encrypted `SecretStore`, the deployment's `Rules`, the policy based on
+//! all assignments (`may_get`), the `AuditLog`, and [`Vault`], which combines them. [`service`] receives requests
+//! and answers them. Values can also be kept in an external store ([`kv`]) instead of the vault's own file.
 //!
-//! The store gives each change a rising number, and a value's version is that of its last change. No value is
+//! The store gives each change an increasing number, and a value's version is that of its last change. No value is
 //! sent without an entry in the audit log.
 
 mod audit;

@@ -1,12 +1,12 @@
-//! The mesh: contents of its buckets, messages between its programs, and the protocol of the engine's socket.
-//! See docs/mesh/operations.md.
+//! The wire formats that all parts of the mesh share: the contents of its buckets, the messages between its
+//! services, and the protocol of the engine's socket. See docs/mesh/operations.md.
 //!
-//! Suggested reading order: [`key`]s; assignments with their [`plan`]; the [`registry`] of owners;
-//! [`value`]s; the [`vault`]; [`report`]s; [`ask`]; [`accounts`]; [`signature`]s; the engine's socket
-//! ([`fill`]); how machines [`join`]; and how changes reach them in a [`rollout`].
+//! Suggested reading order: [`key`]s; assignments with their [`plan`]; the [`registry`] of owners; [`value`]s; the
+//! [`vault`]; [`report`]s; [`ask`]; [`accounts`]; [`signature`]s; the engine's socket ([`fill`]); how machines
+//! [`join`]; and how changes reach them in a [`rollout`].
 //!
-//! Unknown members are ignored, except in plans, where they are reported for the log. Every error contains a
-//! place, and none repeats a value.
+//! Unknown JSON fields are ignored, except in plans, where they are reported for the log. Every error says where
+//! the input is wrong, and none repeats a value, which could be a secret.
 
 pub mod accounts;
 pub mod ask;

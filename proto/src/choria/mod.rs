@@ -1,4 +1,8 @@
-//! The Choria protocol: envelopes, agents, events and tokens. See proto/README.md.
+//! The Choria protocol: message envelopes, the requests and replies of agents, events, tokens and certificates. See
+//! proto/README.md.
+//!
+//! The provisioner and the lab's emulated servers both use these types. Like the whole package, they only encode,
+//! decode and verify, and do no I/O.
 
 pub mod agents;
 pub mod authority;

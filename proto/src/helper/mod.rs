@@ -1,5 +1,9 @@
-//! The interface of helpers, the programs with which a site decides how each server is configured: their
-//! input on stdin and their reply on stdout. See proto/README.md.
+//! The interface of helpers, which are the executables that produce each server's configuration: their input on
+//! stdin and their response on stdout. See proto/README.md.
+//!
+//! This module also checks a response, from a helper or from the rules: whether the server could start with it
+//! (`needs`), and who could then send requests to the server (`policy`). Provisioning attempts, preflight checks
+//! and `helper test` use the same checks.
 
 pub(crate) mod input;
 pub(crate) mod needs;

@@ -1,8 +1,9 @@
-//! Providers that are part of this program. Each runs as a future instead of a child process.
+//! The providers that are built into the binary, such as `exec` and `file`. Each runs as a future instead of a
+//! child process.
 //!
-//! [`Builtin`] lists them. [`serve()`] speaks the provider protocol over two streams for them and for every
-//! other [`AsyncProvider`], so the provider runner uses builtins like processes, and
-//! `quartermaster provider builtin` offers them to other programs.
+//! [`Builtin`] lists them. [`serve()`] speaks the provider protocol over two streams for them and for every other
+//! [`AsyncProvider`]. So the provider runner treats built-in providers like processes, and
+//! `quartermaster provider builtin` can offer them to other programs.
 
 mod exec;
 mod file;

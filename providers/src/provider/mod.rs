@@ -1,8 +1,9 @@
-//! Runs providers: long-lived child processes that speak JSON Lines, with one [`ProviderRunner`] for each
-//! provider.
+//! Runs providers, which are long-running child processes that speak JSON Lines. Each provider has one actor, a
+//! [`ProviderRunner`], which queues its calls and keeps its processes alive. Steps and long-running helpers make
+//! their calls through a [`ProviderHandle`], which stays valid when the actor is restarted.
 //!
-//! `process.rs` is what happens to one process and to one call. `pool.rs` manages the queue and the processes
-//! of a provider, `call.rs` defines the methods. [`probe()`] gets the schema of a program. The frames are
+//! `process.rs` has the life cycle of one process and one call, `pool.rs` manages the queue and the processes of a
+//! provider, and `call.rs` defines the methods. [`probe()`] gets the schema of an executable. The messages are
 //! defined in [`quartermaster_kit::provider`].
 
 mod call;

@@ -1,12 +1,12 @@
-//! Provider steps: runs them in order, and undoes them in the reverse order if the run fails.
+//! Runs provider steps in order, and undoes them in reverse order if the run fails. A provisioning attempt runs the
+//! steps for its server, and `quartermaster steps` runs them from a file; this module knows about neither.
 //!
-//! What comes next always follows from the records, so a run or an undo that was interrupted continues where
-//! they end. If a step was sent but not answered, its outcome is found out first.
+//! A record is written before and after each call (`record.rs`), and `ledger.rs` computes from the records what was
+//! done. The next action always follows from the records, so an interrupted run or undo continues where they end.
+//! If a step was sent but not answered, its outcome is determined first.
 //!
-//! `call.rs` makes one call, with its retries and unknown outcomes. `record.rs` defines what is written down
-//! before and after each call, and `ledger.rs` computes from it what was done. `expression` evaluates the
-//! `${…}` in values. Nothing here knows servers or files: the fleet runs steps for a server, and
-//! `quartermaster steps` runs them from a file.
+//! `call.rs` makes one call, with its retries and unknown outcomes. `expression` evaluates the `${…}` placeholders
+//! in values.
 
 mod call;
 pub(crate) mod config;

@@ -1,7 +1,8 @@
-//! Child processes: each starts in its own process group and is ended together with everything it started.
+//! Starts child processes, such as helpers and providers. Each runs in its own process group, and is stopped
+//! together with everything it started. Environment variables with our credentials are withheld from it.
 //!
 //! [`GroupLeader`] is a process that leads such a group. [`execute()`] runs a process that reads its input,
-//! answers and exits. [`Orphans`] handles processes that leave their group.
+//! responds and exits. [`Orphans`] handles processes that leave their group.
 
 mod account;
 pub(crate) mod directory;

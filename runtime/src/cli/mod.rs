@@ -1,4 +1,5 @@
-//! The command line and the output of every program.
+//! Command line parsing, help and terminal output, shared by all three binaries so that they behave alike. Each
+//! binary implements [`Program`], and its `main` calls [`start`].
 
 pub(crate) mod columns;
 mod help;

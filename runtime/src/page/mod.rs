@@ -1,4 +1,5 @@
-//! What all web pages share: their frame, escaping, and the formats of numbers and times.
+//! What the web UIs of the provisioner and the mesh share: the page layout, and the formats of numbers and times.
+//! Untrusted text goes through [`Text`], which escapes and truncates it.
 
 mod messages;
 

@@ -1,7 +1,7 @@
 //! `quartermaster check`: reports all errors in the configuration at once, as text or JSON.
 //!
-//! It loads the configuration, checks the files and programs that it refers to (`examine`, `steps`), and with
-//! `--connect` logs in to the broker and to Vault. Run as root, it first takes on the user and the
+//! The command loads the configuration, checks the files and executables that it refers to (`examine`, `steps`),
+//! and with `--connect` authenticates to the broker and to Vault. Run as root, it first takes on the user and the
 //! environment of the installed service (`service`), so that it finds what the service would find.
 
 mod advice;

@@ -1,8 +1,9 @@
-//! Control over NATS: runs the commands that talk to running instances, once or repeatedly (`watch`).
+//! The commands that talk to running instances over NATS, such as `status`, `hosts` and `pause`. `watch` repeats
+//! one of them.
 //!
-//! Instances offer the verbs in `src/operate/verbs.rs` as NATS endpoints. `args` makes commands of them,
-//! `route` finds the broker and the login, `ask` sends requests and collects the replies, and `show` formats
-//! them.
+//! Instances offer the operations in `src/operate/verbs.rs` as NATS endpoints. `args` generates a command from
+//! each, so that commands and endpoints always agree. `route` finds the broker and the credentials, `ask` sends the
+//! requests and collects the replies, and `show` formats them.
 
 mod admission;
 mod args;

@@ -1,8 +1,8 @@
-//! `quartermaster helper test`: runs the site's helper once, exactly like the daemon, and shows its input,
-//! its output and the requests that would be sent to the server. Nothing is sent.
+//! `quartermaster helper test`: runs the rules or the helper once, exactly like the daemon, and shows the input,
+//! the output and the requests that would be sent to the server. Nothing is sent to the server.
 //!
-//! The helper can be a program that runs once for each server, a provider, or a file of rules. `sample.rs`
-//! invents its input, and `outcome.rs` judges its reply.
+//! The configuration can come from an executable that runs once for each server, from a provider, or from a file of
+//! rules. `sample.rs` generates sample input, and `outcome.rs` checks the response.
 
 mod dry_run;
 mod outcome;

@@ -1,8 +1,8 @@
-//! `quartermaster init`: creates everything that a Choria network with Quartermaster needs, or renews its
-//! logins.
+//! `quartermaster init`: creates the site directory, with everything that a Choria network with Quartermaster
+//! needs, or renews the credentials in it.
 //!
-//! It turns its command line into a description, from which `commands::site` makes the site. `network` makes
-//! or loads the keys of the whole network, and `mesh` adds the optional mesh.
+//! The command turns its options into a description (site.yaml), from which `commands::site` generates the files.
+//! `network` generates or loads the keys of the whole network, and `mesh` adds the optional mesh.
 
 mod mesh;
 mod network;

@@ -1,7 +1,7 @@
-//! `quartermaster provider …`: tests, describes, pins, wraps and replays providers.
+//! `quartermaster provider …`: tests, describes, pins, wraps and replays providers, for their authors and for
+//! operators. A provider is a long-running process that executes provisioning steps, such as creating a DNS record.
 //!
-//! This file dispatches the subcommands and has what they share. For the protocol, see
-//! docs/providers/writing.md.
+//! This file dispatches the subcommands and has what they share. For the protocol, see docs/providers/writing.md.
 
 mod check;
 mod confined;

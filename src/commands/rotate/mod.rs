@@ -1,17 +1,16 @@
-//! `quartermaster rotate`: replaces the signer, the CA or the provisioning token of a running network.
+//! `quartermaster rotate`: replaces the signing key, the CA or the provisioning token of a running network.
 //!
-//! A rotation has phases, and each ends when no broker, instance or server is behind. `site::rotation` has
-//! the phases and their files, which the operator copies to brokers and instances. Here, `survey` and
-//! `broker` observe the network, `behind` judges what they have found, and `watch` repeats that until the
-//! phase may end.
+//! A rotation has phases, and a phase ends when all brokers, instances and servers have its keys. `site::rotation`
+//! has the phases and their files, which the operator copies to brokers and instances. Here, `survey` and `broker`
+//! observe the network, `behind` determines who lacks the keys, and `watch` repeats that until the phase may end.
 //!
-//! The site is not locked during that wait, so that its files can be installed. It is opened again
-//! afterwards, and the next phase only begins if the rotation and the description are still the ones that
-//! were observed.
+//! The site directory is not locked during that wait, so that its files can be installed. It is opened again
+//! afterwards, and the next phase only begins if the rotation and the description (site.yaml) are still the ones
+//! that were observed.
 //!
-//! Of the phases, `Trust` adds the new CA beside the old one, `Switch` changes to its certificates or to the
-//! new provisioning.jwt, and `Retire` ends the old key. A server is *left behind* if `--force` has ended a
-//! phase without it. Later phases still call it back, but don't wait for it.
+//! Of the phases, `Trust` adds the new CA beside the old one, `Switch` changes to its certificates or to the new
+//! provisioning.jwt, and `Retire` drops the old key. A server is *left behind* if `--force` has ended a phase
+//! without it. Later phases still reprovision such a server, but don't wait for it.
 
 mod behind;
 mod broker;

@@ -1,13 +1,13 @@
-//! A site: the folder of `init`, whose files follow from its description and its keys.
+//! The site directory, whose files are generated from its description (site.yaml) and its keys. The commands
+//! `init`, `site` and `rotate` all write it through this module.
 //!
-//! [`Site::open`] reads the folder, a command changes the site in memory, and [`Site::commit`] makes the
-//! files match it. Keys and logins are made once (`logins`). All other files are generated each time
-//! (`texts`), and merged with the operator's edits (`merge`). `files` writes all changes or none.
+//! [`Site::open`] reads the directory, a command changes the `Site` in memory, and [`Site::commit`] makes the files
+//! match. Keys and credentials are generated once (`logins`). All other files are generated each time (`texts`),
+//! and merged with the operator's edits (`merge`). `files` writes all changes or none.
 //!
-//! `applied` is the description that the files on disk follow, and `description` the one that they will
-//! follow after the commit. `applied` comes from the stored state, not from site.yaml, so an edit of that
-//! file is a change like any other. The folder is locked from `open` until the `Site` is dropped, if its file
-//! system allows that.
+//! `applied` is the description that the files on disk follow, and `description` the one that they will follow
+//! after the commit. `applied` comes from the stored state, not from site.yaml, so an edit of that file is a change
+//! like any other. The directory is locked from `open` until the `Site` is dropped, if its file system allows that.
 
 mod adopt;
 mod brokers;

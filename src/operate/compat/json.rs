@@ -1,8 +1,8 @@
-//! Adds the JSON members of the first release to responses, to their schemas, and to the output of control
-//! commands.
+//! Adds the JSON fields of the first release to responses, to their schemas, and to the output of control commands,
+//! because scripts may still read those fields. `Verb::query` applies this to every query.
 //!
-//! Scripts may still read these members. Each is derived from today's members after a response has been
-//! serialized, so the types of the responses don't have them.
+//! Each old field is derived from current fields after a response has been serialized, so the response types don't
+//! have them.
 
 use quartermaster_runtime::exit::Exit;
 use serde_json::{Map, Value, json};
@@ -19,8 +19,8 @@ const COUNTS: [Sum; 1] = [("not_taken_back", &["pending_undo"])];
 /// not remembered.
 const FLEET_COUNTS: [Sum; 2] = [("queued", &["waiting"]), ("turned_away", &[])];
 
-/// The members that a host had. `overview.failures` was a list of hosts, so each cause also has these members
-/// of its example.
+/// The fields that a host had. `overview.failures` was a list of hosts, so each cause also gets these fields from
+/// its example.
 const HOST_MEMBERS: [&str; 15] = [
     "identity",
     "state",
@@ -39,7 +39,7 @@ const HOST_MEMBERS: [&str; 15] = [
     "failure",
 ];
 
-/// Adds the old members to the response of the operation named `verb`.
+/// Adds the old fields to the response of the operation named `verb`.
 pub fn extend_response(verb: &str, response: &mut Value) {
     match verb {
         "status" => {
@@ -129,7 +129,7 @@ fn extend_host(host: &mut Map<String, Value>) {
     host.insert("confirmed".to_owned(), confirmed);
 }
 
-/// Adds the old members to the schema of a response, as optional and deprecated properties.
+/// Adds the old fields to the schema of a response, as optional and deprecated properties.
 pub(crate) fn extend_schema(mut schema: TypeSchema) -> TypeSchema {
     let of_sum = |(name, parts): Sum| count_property(name, parts);
     let of_states = states::counted().map(|(name, states)| {

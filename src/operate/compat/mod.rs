@@ -1,4 +1,5 @@
-//! Members of replies and states of earlier releases, which are still produced or accepted.
+//! Keeps scripts working that were written for the first release. Responses still have its JSON fields ([`json`]),
+//! and filters still accept its server states ([`states`]).
 
 pub mod json;
 pub mod states;

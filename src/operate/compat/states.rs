@@ -1,4 +1,7 @@
-//! The states that servers had in the first release. They are still accepted as filters, and counted.
+//! Maps the server states of the first release to the current ones, so that old scripts keep working.
+//!
+//! Request validation still accepts an old state as a filter, commands print a deprecation warning for it, and
+//! `json.rs` still reports the old counts.
 
 use quartermaster_actors::internal::{STATE_GROUPS, state_group};
 use quartermaster_actors::model::HostState;
@@ -29,7 +32,7 @@ pub(crate) fn hidden_values(field: &str) -> impl Iterator<Item = &'static str> {
     values.into_iter()
 }
 
-/// The line that names today's form, if a command filters by an old state.
+/// The warning that names the current states, if a command filters by an old state.
 pub fn notice(fields: &RequestFields) -> Option<String> {
     let name = fields.get(FIELD)?.as_str()?;
     let states: Vec<_> = current(name)?.iter().map(|state| format!("`--state {}`", state.name())).collect();

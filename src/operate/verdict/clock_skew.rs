@@ -1,5 +1,7 @@
-//! The note about servers whose clock is wrong. It rests on startup events, which can be forged, so it never
-//! changes the health summary's mark, and no value of `--fail-on` selects it.
+//! The health summary's note about servers with clock skew, which ignore our requests.
+//!
+//! The skew is measured from startup events, which can be forged. So the note never changes whether the summary is
+//! good or bad, and no value of `--fail-on` selects it.
 
 use quartermaster_actors::internal::ClockSkew;
 

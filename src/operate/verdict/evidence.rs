@@ -1,8 +1,10 @@
-//! The evidence that servers serve and can be renewed, and where it is missing.
+//! The part of the health summary that confirms that servers are in service and can be renewed, or says what is not
+//! known. `FleetVerdict::new` uses it.
 //!
-//! The absence of faults is not enough for a good verdict of `status`. The evidence is the census and the
-//! rehearsals in each instance's outlook. Only an instance with the login `fleet` can reach running servers
-//! (`sees_servers`). An `Unproven` finding keeps the verdict from being good; a `Note` does not.
+//! The absence of problems is not enough for a good health summary. Confirmation comes from the fleet scans and
+//! preflight checks in each instance's renewal forecast (`outlook`), and only an instance with the fleet connection
+//! can reach running servers (`sees_servers`). An entry of the level `Unproven` keeps the summary from being good,
+//! while a `Note` does not.
 
 use quartermaster_actors::fleet::CANNOT_CONFIRM;
 use quartermaster_actors::internal::{ConditionGap, ConditionStatus, gaps_of};
@@ -13,7 +15,7 @@ use super::{Finding, FindingKind, FindingLevel, by_number, servers};
 
 const ADD_FLEET: &str = "add the `fleet` section to the configuration; see docs/renewal.md";
 
-/// A finding for each piece of evidence that is missing.
+/// An entry for each thing that could not be confirmed.
 pub(super) fn gaps(figures: &ServerFigures<'_>, clock_skew: Option<&Finding>) -> Vec<Finding> {
     if figures.answering() == 0 {
         return vec![none_serves(figures, clock_skew)];
@@ -42,7 +44,7 @@ pub(super) fn gaps(figures: &ServerFigures<'_>, clock_skew: Option<&Finding>) ->
     gaps
 }
 
-/// What a good verdict can claim.
+/// The headline of a good health summary, which claims no more than is known.
 pub(super) fn summary(figures: &ServerFigures<'_>, findings: &[Finding]) -> String {
     let count = figures.answering();
     let all = figures.all();
@@ -68,9 +70,9 @@ fn unproven(summary: impl Into<String>) -> Finding {
     Finding::new(FindingLevel::Unproven, FindingKind::Unknown, summary)
 }
 
-/// Explains why no server is known to serve.
+/// Explains why no server is known to be in service.
 fn none_serves(figures: &ServerFigures<'_>, clock_skew: Option<&Finding>) -> Finding {
-    // These were told to restart, and have not been seen since.
+    // Unconfirmed servers were told to restart, and have not been seen since.
     let Counts { unconfirmed, .. } = figures.counts;
 
     if figures.all() == 0 && figures.shut_down().is_none() {
@@ -119,7 +121,7 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
     }
 
     gaps.extend(conditions.into_iter().map(|gap| of_condition(gap, &summary)));
-    // Any of them may be the one that makes the calls.
+    // Any instance may become the one that reprovisions servers, so all of them must be able to renew.
     if figures.any(|outlook| !outlook.renews || !outlook.sees_servers) {
         let finding = Finding::note(FindingKind::NotRenewed, "renewal is disabled on some instances");
         gaps.push(finding.remedy("give all instances the same `renewal` and `fleet` sections"));
@@ -132,15 +134,15 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
         gaps.push(finding.remedy("upgrade the instances"));
     }
 
-    // These are the four results of a rehearsal. `unrehearsed` counts the servers that have had none since
-    // the last change, even if they have an earlier result. It overlaps with `without_result`, so the two
-    // are not added.
+    // The sum covers the four results of a preflight check. `unrehearsed` counts the servers that have not been
+    // checked since the last change, even if they have an earlier result. That number overlaps with
+    // `without_result`, so the two are not added.
     let rehearsed =
         figures.count(|outlook| outlook.same + outlook.outdated + outlook.would_fail + outlook.unknown);
     let without_result = figures.answering().saturating_sub(rehearsed);
     let waiting = figures.count(|outlook| outlook.unrehearsed).max(without_result);
     if waiting > 0 {
-        // With some results there is evidence, so the missing ones are only worth a note.
+        // If some servers have been checked, the missing results are only worth a note.
         let level = if rehearsed == 0 { FindingLevel::Unproven } else { FindingLevel::Note };
         let summary = format!("the preflight check has not run yet for {}", servers(waiting));
         gaps.push(Finding::new(level, FindingKind::Unknown, summary).remedy("quartermaster diff"));
@@ -148,7 +150,8 @@ fn renewal_gaps(figures: &ServerFigures<'_>) -> Vec<Finding> {
     gaps
 }
 
-/// `unknown` is the summary of all that is unknown.
+/// The note for a renewal condition that is false or unknown. `unknown` is the summary that all unknown conditions
+/// share.
 fn of_condition(ConditionGap { hosts, example, condition }: ConditionGap, unknown: &str) -> Finding {
     let such_as = format!("such as {example}: {}", condition.detail);
     let finding = if condition.status == ConditionStatus::False {

@@ -1,8 +1,9 @@
-//! A finding: one statement in the verdict. It is a fault (`Bad`), a lack of proof that servers work
-//! (`Unproven`), or a note, which leaves the verdict good.
+//! [`Finding`], one entry of the health summary. It is a problem (`Bad`), something that could not be checked
+//! (`Unproven`), or a note, which leaves the summary good.
 //!
-//! A verdict sorts its findings by level and kind, and takes the first as the root cause. So the order of the
-//! variants in both enums matters.
+//! All parts of the health summary create these entries, and commands and the web UI display them. The summary
+//! sorts them by level and kind, and takes the first as the root cause. So the order of the variants in both enums
+//! matters.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -25,9 +26,9 @@ pub enum FindingLevel {
 pub enum FindingKind {
     // An instance (a running provisioner) has no connection to the broker.
     NotConnected,
-    // The broker refuses one of its subscriptions.
+    // The broker refuses one of an instance's subscriptions.
     Subscription,
-    // It is connected, but can't work for another reason.
+    // An instance is connected, but can't work for another reason.
     NotReady,
     Paused,
     // The broker keeps the connection, but delivers no messages.
@@ -48,19 +49,19 @@ pub enum FindingKind {
     ClockSkew,
     // The certificates of servers expired while they were switched off.
     LockedOut,
-    // Servers were shut down lately, as the site has decided.
+    // The rules or the helper have recently shut servers down.
     ShutDown,
-    // The site's rules or helper program have told servers to wait.
+    // The rules or the helper have deferred servers.
     Deferred,
     // Servers have expired credentials, or are not back from a restart.
     Stranded,
-    // Servers that were running have gone silent.
+    // Servers that were running have stopped responding.
     Absent,
-    // Renewal is held or overdue, or doesn't know when some credentials expire.
+    // Renewal is stopped, slowed or overdue, or the expiry of some credentials is unknown.
     Renewal,
     // Servers would get other settings or keys if they were provisioned now.
     Outdated,
-    // The names of servers are not tied to the host key of a machine.
+    // The names of servers are not bound to the host key of a machine.
     Unbound,
     // Renewal is turned off.
     NotRenewed,
@@ -113,7 +114,7 @@ impl Finding {
 
     /// What the text adds to a headline that has the summary. Empty if it adds nothing.
     pub(crate) fn beyond_summary(&self) -> String {
-        // A colon in brackets begins no cause.
+        // A colon in parentheses does not introduce a cause.
         let before_brackets = self.summary.split('(').next().unwrap_or_default();
         let (subject, cause) = self.summary.split_at(before_brackets.find(':').unwrap_or(self.summary.len()));
         let rest = self.text.strip_prefix(&self.summary).or_else(|| self.text.strip_prefix(subject));

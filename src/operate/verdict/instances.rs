@@ -1,5 +1,8 @@
-//! The part of the verdict that is about the instances: which of them are missing, not ready or paused, and
-//! whether one leads. It follows from their status reports alone.
+//! The part of the health summary that is about the instances: which of them are missing, not ready or paused, and
+//! whether the cluster has a leader.
+//!
+//! `FleetVerdict::new` calls `findings`, whose result depends only on the instances' status reports. An instance
+//! without a report is only a problem if it was asked.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +31,7 @@ pub(super) fn findings(site: &SiteReports<'_>) -> Vec<Finding> {
 }
 
 impl Finding {
-    /// These instances were asked, and have not answered.
+    /// The problem that these instances were asked and have not responded.
     pub(crate) fn silent(names: &[String]) -> Self {
         let names = names.join(", ");
         Self::bad(FindingKind::Missing, format!("{names} did not respond"))
@@ -59,7 +62,7 @@ fn not_ready(status: &StatusReport) -> Option<Finding> {
 
 fn pause(status: &StatusReport, is_all_paused: bool) -> Option<Finding> {
     let pause = status.run_state.paused.as_ref()?;
-    // Without the instance's name, equal pauses give equal findings, which the verdict shows once.
+    // Without the instance's name, equal pauses give equal entries, which the health summary shows once.
     let what = if is_all_paused { "Paused".to_owned() } else { format!("{} is paused", status.instance) };
 
     let finding = Finding::bad(FindingKind::Paused, "provisioning is paused")
@@ -77,8 +80,8 @@ fn pause(status: &StatusReport, is_all_paused: bool) -> Option<Finding> {
     Some(finding.remedy("once the cause is resolved, run: quartermaster resume --reason REASON"))
 }
 
-/// A bad finding for each warning of an instance, except those that its report also lists elsewhere: they are
-/// only advice, or get a finding of their own.
+/// A problem for each warning of an instance, except the warnings that its report also lists elsewhere. Those are
+/// only advice, or get an entry of their own.
 fn warnings(status: &StatusReport) -> impl Iterator<Item = Finding> {
     let mut covered: BTreeSet<_> = status.advice.iter().collect();
     covered.extend(&status.ready.reasons);
@@ -93,15 +96,15 @@ fn warnings(status: &StatusReport) -> impl Iterator<Item = Finding> {
     })
 }
 
-/// A finding if all instances that have answered are on standby.
+/// An entry if all instances that have responded are on standby.
 fn leadership(site: &SiteReports<'_>) -> Option<Finding> {
     let is_standby = |status: &&StatusReport| status.election.is_some() && !status.run_state.leading;
     if site.instances.is_empty() || !site.instances.iter().all(is_standby) {
         return None;
     }
 
-    // A leader that doesn't answer may be a Choria Provisioner, another program that takes part in the same
-    // election. So that alone is not a fault.
+    // A leader that doesn't respond may be a Choria Provisioner, which takes part in the same election. So that
+    // alone is not a problem.
     Some(match site.instances.iter().find_map(|status| status.ready.leader.as_ref()) {
         Some(leader) => {
             let summary = format!(
@@ -117,7 +120,7 @@ fn leadership(site: &SiteReports<'_>) -> Option<Finding> {
     })
 }
 
-/// Those of these instances whose report is missing, sorted and each once.
+/// The `names` for which there is no status report, sorted and without duplicates.
 fn without_report<'a>(site: &SiteReports<'_>, names: impl Iterator<Item = &'a String>) -> Vec<String> {
     let mut names: BTreeSet<_> = names.collect();
     names.retain(|name| site.instances.iter().all(|status| status.instance != **name));

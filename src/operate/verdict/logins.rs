@@ -1,5 +1,8 @@
-//! Finds what is wrong with broker connections that are up: a refused subscription, or a broker's certificate
-//! that expires soon. Both `status` and `check --connect` show these findings.
+//! Finds problems with broker connections that are established: a refused subscription, or a broker certificate
+//! that expires soon.
+//!
+//! Each instance checks its own connections, and both `status` and `check --connect` show the results. A problem
+//! that several connections share is reported once.
 
 use quartermaster_actors::link::{LinkCondition, LinkHandle};
 use quartermaster_actors::vault::PresentedCertificate;
@@ -10,16 +13,16 @@ use super::{Finding, FindingKind, FindingLevel};
 const HOUR: i64 = 3600;
 const WEEK: i64 = 7 * 24 * HOUR;
 
-/// All connections of an instance.
+/// All broker connections of an instance.
 pub struct BrokerLogins {
-    /// Each with the name of its login.
+    /// Each connection with its name, such as `fleet`.
     pub links: Vec<(&'static str, LinkHandle)>,
     /// The subject on which servers in provisioning mode announce themselves.
     pub announcements: String,
 }
 
 impl BrokerLogins {
-    /// Each finding once, with the first login that has it.
+    /// Each problem once, with the name of the first connection that has it.
     pub fn findings(&self, now: i64) -> Vec<(&'static str, Finding)> {
         let mut findings = Vec::new();
         for (login, link) in &self.links {
@@ -36,8 +39,8 @@ impl BrokerLogins {
         findings
     }
 
-    /// Reports a refused subscription. Only those to replies and announcements are a fault, because a broker
-    /// that was set up for the Choria Provisioner, or for an earlier release, need not allow more.
+    /// Reports a refused subscription. Only those to replies and announcements are a problem, because a broker that
+    /// was set up for Choria Provisioner or an earlier release need not allow more.
     fn subscriptions(&self, login: &str, condition: &LinkCondition) -> Option<Finding> {
         let refused = &condition.refused;
         let needed = refused.get(&condition.replies).or_else(|| refused.get(&self.announcements));
@@ -70,7 +73,7 @@ pub(super) fn certificate(broker: &str, presented: PresentedCertificate, now: i6
     let left = expires.saturating_sub(now);
     let lifetime = expires.saturating_sub(issued);
     let is_urgent = left < (lifetime / 10).clamp(HOUR, WEEK);
-    // A login that doesn't verify the certificate keeps working after it has expired.
+    // A connection that doesn't verify the certificate keeps working after the certificate has expired.
     let level = if is_urgent && is_verified { FindingLevel::Bad } else { FindingLevel::Note };
 
     let end = format!("{} at {}", if left < 0 { "expired" } else { "expires" }, rfc3339(expires));

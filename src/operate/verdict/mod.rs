@@ -1,11 +1,13 @@
-//! The answer to "is it all right?", for the terminal, the page and JSON.
+//! Computes the health summary ([`FleetVerdict`]) from the status reports of all instances. `quartermaster status`,
+//! the web UI and the JSON API all show it.
 //!
-//! A good verdict needs two things: `instances` and `servers` find no fault, and `evidence` shows that
-//! provisioned servers are running. `logins` has what each instance finds out about its own connections.
+//! The summary is only good if `instances` and `servers` find no problem, and `readiness` confirms that servers are
+//! in service. `connections` and `networks` have the problems that each instance reports about its own broker
+//! connections.
 //!
-//! Each of them returns findings. These sort by level: faults (`Bad`), then missing evidence (`Unproven`),
-//! then harmless notes. Within a level, causes come before their consequences. So the first finding decides
-//! the verdict, and is its root cause.
+//! Each part returns entries of the type `Finding`. They sort by level: problems (`Bad`), then what could not be
+//! checked (`Unproven`), then harmless notes. Within a level, causes come before their consequences. So the first
+//! entry decides the health summary, and is its root cause.
 
 mod clock_skew;
 mod evidence;
@@ -28,7 +30,7 @@ pub(crate) use self::logins::BrokerLogins;
 use self::servers::ServerFigures;
 use super::StatusReport;
 
-/// What the instances of one site have reported.
+/// What the instances of one deployment have reported. This is the only input of the health summary.
 #[derive(Debug, Clone)]
 pub struct SiteReports<'a> {
     pub instances: Vec<&'a StatusReport>,
@@ -36,7 +38,7 @@ pub struct SiteReports<'a> {
     pub overview: &'a FleetOverview,
     /// The instances whose servers `overview` lacks, because they did not answer in time.
     pub silent: Vec<String>,
-    /// Whether every instance of the cluster was asked. Only then a missing answer is a fault.
+    /// Whether every instance of the cluster was asked. Only then is a missing response a problem.
     pub asked_all: bool,
 }
 
@@ -67,7 +69,7 @@ const fn by_number(count: usize, one: &'static str, many: &'static str) -> &'sta
 
 impl FleetVerdict {
     pub fn new(mut site: SiteReports<'_>) -> Self {
-        // The verdict must not depend on which instance draws it.
+        // The health summary must not depend on which instance computes it.
         site.instances.sort_by_key(|status| &status.instance);
         let figures = ServerFigures::new(&site);
 
@@ -93,7 +95,7 @@ impl FleetVerdict {
         }
     }
 
-    /// The verdict when there is no report at all.
+    /// The health summary when no instance has responded.
     pub fn unanswered(why: &str) -> Self {
         let finding = Finding::bad(FindingKind::Missing, why).remedy("quartermaster check --connect");
         Self {
@@ -119,10 +121,11 @@ fn headline(findings: &[Finding], figures: &ServerFigures<'_>) -> String {
     let notes = findings.iter().filter(|finding| finding.level == FindingLevel::Note);
     let notes = distinct(notes.map(|note| note.summary.clone()));
 
-    // A fault displaces the other notes. Shutdowns stay, because they continue unseen until somebody looks.
+    // A problem displaces the notes from the headline. Shutdowns stay, because they would otherwise continue
+    // unnoticed.
     let shutdowns = figures.shut_down().map(|finding| finding.summary);
 
-    // A stop of renewal stays too: it outlasts the correction of its cause until the operator acts.
+    // A stop of renewal stays too, because it lasts until the operator acts, even after its cause is fixed.
     let is_stopped = figures.any(|outlook| outlook.is_stopped);
     let stop = findings.first().filter(|root| is_stopped && root.kind != FindingKind::Renewal);
     let lasting = stop.map(|_| "renewal is stopped".to_owned()).into_iter().chain(shutdowns);

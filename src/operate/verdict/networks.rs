@@ -1,4 +1,9 @@
-//! The findings of the health summary about broker networks. Each instance reports its own.
+//! Turns what an instance has found wrong with its broker networks into entries of the health summary, each with a
+//! message and a fix.
+//!
+//! A deployment can provision servers into several broker networks. The package `actors` detects their problems
+//! (`NetworkFinding`), and each instance includes its own in its status report. An unmonitored network is only a
+//! note.
 
 use quartermaster_actors::internal::{NetworkFinding, how_to_declare};
 

@@ -1,11 +1,15 @@
-//! What each reason means, in an operator's words. A headline has these instead of the message of one server.
+//! One sentence for each reason why provisioning or a preflight check fails.
+//!
+//! `servers.rs` uses these sentences for the headline of the health summary, because they are true of all servers
+//! with that reason, while an error message describes only one server.
 
 use quartermaster_actors::internal::{FailureReason, decider};
 use quartermaster_actors::model::RehearsalReason;
 
 use super::{by_number, servers};
 
-/// Such as `8 servers have an expired provisioning.jwt`. `has_rules` is false if a helper decides.
+/// Such as `8 servers have an expired provisioning.jwt`. `has_rules` is false if a helper produces the
+/// configuration.
 pub(super) fn failing(reason: FailureReason, count: usize, has_rules: bool) -> String {
     use FailureReason as Reason;
 

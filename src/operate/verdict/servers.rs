@@ -1,6 +1,9 @@
-//! The part of the verdict that is about the servers: what is wrong with them, or would be at their renewal.
+//! The part of the health summary that is about servers: what is wrong with them now, or would fail at their
+//! renewal.
 //!
-//! Most figures come from each instance's outlook, which includes the results of rehearsals.
+//! `FleetVerdict::new` creates a `ServerFigures` and collects its problems and notes. Most numbers come from each
+//! instance's renewal forecast (`FleetOutlook`), which includes the results of preflight checks. Each server is
+//! counted once, even if several instances share its record.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,7 +21,7 @@ pub(super) fn blocked_renewal(count: usize) -> String {
     format!("the next renewal is blocked for {}", servers(count))
 }
 
-/// The figures of all instances, with each server counted once.
+/// The server counts of all instances, with each server counted once.
 pub(super) struct ServerFigures<'a> {
     site: &'a SiteReports<'a>,
     pub counts: Counts,
@@ -48,17 +51,17 @@ impl<'a> ServerFigures<'a> {
         self.site.instances.iter().filter_map(|status| status.outlook.as_ref())
     }
 
-    /// Like [`Self::total`], for a figure of the outlook.
+    /// Like [`Self::total`], for a number in the renewal forecast.
     pub fn count(&self, count: impl Fn(&FleetOutlook) -> usize) -> usize {
         self.total(|status| status.outlook.as_ref().map_or(0, &count))
     }
 
-    /// Whether something holds for the outlook of any instance.
+    /// Whether a condition is true for the renewal forecast of any instance.
     pub fn any(&self, holds: impl Fn(&FleetOutlook) -> bool) -> bool {
         self.outlooks().any(holds)
     }
 
-    /// Instances of earlier releases have no outlook.
+    /// Whether any instance has a renewal forecast. Instances of earlier releases have none.
     pub fn has_outlook(&self) -> bool {
         self.outlooks().next().is_some()
     }
@@ -75,12 +78,12 @@ impl<'a> ServerFigures<'a> {
         self.count(|outlook| outlook.retired).min(self.counts.absent)
     }
 
-    /// The serving servers, except those that did not answer when they were last asked.
+    /// The number of servers in service, except those that did not answer the last fleet scan.
     pub fn answering(&self) -> usize {
         self.counts.serving.saturating_sub(self.count(|outlook| outlook.silent))
     }
 
-    /// One group for each reason that rehearsals have found, the largest first.
+    /// One group of servers for each reason that preflight checks have found, the largest first.
     pub fn reasons(&self) -> Vec<RehearsalGroup> {
         let mut by_reason = BTreeMap::new();
         for group in self.outlooks().flat_map(|outlook| &outlook.reasons) {
@@ -98,7 +101,7 @@ impl<'a> ServerFigures<'a> {
         groups
     }
 
-    /// The same for the conditions that are not true although no rehearsal says so.
+    /// One group of servers for each renewal condition that is not true, although no preflight check reports it.
     pub fn gaps(&self) -> Vec<ConditionGap> {
         let cause = |gap: &ConditionGap| (gap.condition.kind, gap.condition.reason.clone());
         let all = self.outlooks().filter_map(gaps_of).flatten();
@@ -169,7 +172,8 @@ impl<'a> ServerFigures<'a> {
         Some(finding.text(text).remedy(&first.advice.remedy))
     }
 
-    /// Whether the summary of the failing servers has counted all of them.
+    /// Whether all servers that need attention have the same reason, so that the summary for that reason counts all
+    /// of them.
     pub fn has_one_reason(&self) -> bool {
         self.site.overview.problems.first().is_none_or(|first| first.hosts == self.count_in_need())
     }
@@ -180,8 +184,9 @@ impl<'a> ServerFigures<'a> {
         let summary = format!("{} cannot be renewed", servers(group.hosts));
         let text = format!("{summary}, such as {example}: {cause}");
 
-        // A site that calls no server back is not harmed. It does so if it reaches running servers and renews
-        // them, if an operator has asked for it, or if a server has already refused a call.
+        // A failed preflight check only matters if servers are reprovisioned. That is so if an instance reaches
+        // running servers and renews them, if an operator has requested it, or if a server has already refused a
+        // request.
         let calls_back = self.any(|outlook| outlook.sees_servers && outlook.renews)
             || self.total(|status| status.rollout.requested) > 0
             || group.rehearsal.reason == Some(RehearsalReason::CallRefused);
@@ -194,7 +199,7 @@ impl<'a> ServerFigures<'a> {
         finding.reason(group.rehearsal.reason.map(RehearsalReason::name)).text(text).remedy(&group.remedy)
     }
 
-    /// Servers whose renewal is due soon, but would not extend their credentials. That becomes a fault once a
+    /// Servers whose renewal is due soon, but would not extend their credentials. The note becomes a problem once a
     /// renewal is overdue.
     fn blocked(&self) -> Option<Finding> {
         let cause = self.outlooks().find_map(|outlook| outlook.blocked_by.as_ref())?;
@@ -210,7 +215,8 @@ impl<'a> ServerFigures<'a> {
         Some(finding.remedy("quartermaster hosts --expires-within 90d"))
     }
 
-    /// Servers that their renewal would take out of service for good, perhaps because a table has lost their rows.
+    /// Servers that the rules would shut down at their renewal, perhaps because their rows are missing from a
+    /// lookup table.
     fn would_shut_down(&self) -> Option<Finding> {
         let count = self.count(|outlook| outlook.would_shut_down);
         if count == 0 || !self.any(|outlook| outlook.sees_servers && outlook.renews) {
@@ -224,8 +230,8 @@ impl<'a> ServerFigures<'a> {
         ))
     }
 
-    /// The servers of another provisioner, or from before a lost disk. They are not renewed, because we don't
-    /// know when their credentials or their logins for provisioning mode expire.
+    /// Servers from another provisioner, or whose records were lost with a disk. They are not renewed, because we
+    /// don't know when their credentials or their provisioning.jwt expire.
     fn not_adopted(&self) -> Option<Finding> {
         let count = self.total(|status| {
             let credentials = &status.rollout.credentials;
@@ -241,8 +247,10 @@ impl<'a> ServerFigures<'a> {
         Some(finding.remedy("quartermaster reprovision --expiry-unknown --reason REASON"))
     }
 
-    /// Servers that were shut down lately. The site has decided that, so it is no fault. But nothing else
-    /// would show a mistake in its rules or helper program, because these servers don't come back.
+    /// Servers that the rules or the helper have shut down recently.
+    ///
+    /// This is only a note, because it may be intended. But these servers don't come back, so nothing else would
+    /// reveal a mistake in the rules or the helper.
     pub fn shut_down(&self) -> Option<Finding> {
         let shutdowns = &self.site.overview.shutdowns;
         let latest = shutdowns.latest.first()?;
@@ -261,8 +269,8 @@ impl<'a> ServerFigures<'a> {
         )
     }
 
-    /// Servers that the site's rules or helper program have told to wait. That is normal, unless no server
-    /// gets through. We can only be sure of that if an instance sees the running servers.
+    /// Servers that the rules or the helper have deferred. That is normal, unless no server is in service, which
+    /// only an instance with the fleet connection can know for sure.
     fn deferred(&self) -> Option<Finding> {
         let Counts { deferred, serving, restarting, unconfirmed, .. } = self.counts;
         if deferred == 0 {
@@ -303,7 +311,8 @@ impl<'a> ServerFigures<'a> {
         })
     }
 
-    /// Servers that no longer answer. That is a fault if they are more than half of all.
+    /// Servers that no longer respond. That is a problem if they are more than half of all servers, and otherwise a
+    /// note.
     fn absent(&self) -> Option<Finding> {
         let absent = self.counts.absent - self.retired();
         let silent = absent + self.counts.serving - self.answering();
@@ -324,8 +333,8 @@ impl<'a> ServerFigures<'a> {
         )))
     }
 
-    /// Absent servers whose certificate has expired, so that they can't connect. In a *rescue*, a script on
-    /// such a server puts it back into provisioning mode.
+    /// Absent servers whose credentials have expired, so that they can't connect. The rescue script on such a
+    /// server returns it to provisioning mode.
     fn locked_out(&self) -> Option<Finding> {
         let count = self.count(|outlook| outlook.locked_out);
         if count == 0 {
@@ -341,7 +350,7 @@ impl<'a> ServerFigures<'a> {
         )))
     }
 
-    /// Servers that would get something else if they were provisioned now.
+    /// Servers with configuration drift: they would get a different configuration if they were reprovisioned now.
     fn outdated(&self) -> Option<Finding> {
         let count = self.count(|outlook| outlook.outdated);
         (count > 0).then(|| {
@@ -355,7 +364,8 @@ impl<'a> ServerFigures<'a> {
         })
     }
 
-    /// Servers that may be outdated, although their last result says otherwise.
+    /// Servers that were up to date at their last preflight check, but have not been checked since the
+    /// configuration changed.
     fn uncompared(&self) -> Option<Finding> {
         let count = self.count(|outlook| outlook.same_before_change);
         (count > 0).then(|| {
@@ -370,7 +380,8 @@ impl<'a> ServerFigures<'a> {
         })
     }
 
-    /// On a site that ties each name to the host key of one machine, the running servers without such a key.
+    /// If the deployment binds each name to the host key of one machine: the running servers without such a
+    /// binding.
     fn unbound(&self) -> Option<Finding> {
         let count = self.count(|outlook| outlook.unbound);
         (count > 0).then(|| {
@@ -383,8 +394,8 @@ impl<'a> ServerFigures<'a> {
         })
     }
 
-    /// Advice about the servers that are only rolled back after some failures. It is not a finding, because these
-    /// servers work and can be renewed, and some systems can't attest a host key at all.
+    /// Advice about the servers that can only be rolled back after some failures. It is not a problem, because
+    /// these servers work and can be renewed, and some systems can't attest a host key at all.
     pub fn limited_rollback(&self) -> Option<String> {
         let example =
             self.outlooks().filter_map(|outlook| outlook.limited_rollback_example.as_ref()).min()?;
@@ -397,8 +408,11 @@ impl<'a> ServerFigures<'a> {
         ))
     }
 
-    /// The faults of renewal itself. It is *held* while an instance slows or stops its calls, and *overdue*
-    /// for a server that is past the part of its credentials' life in which it should have been renewed.
+    /// The problems of renewal itself: servers that are out of service, an instance that has slowed or stopped
+    /// renewal, and overdue renewals.
+    ///
+    /// A renewal is overdue once the credentials are past the part of their lifetime in which they should have been
+    /// renewed.
     fn renewal(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
 
@@ -422,7 +436,7 @@ impl<'a> ServerFigures<'a> {
             } else {
                 "fix the cause; renewal then continues automatically"
             };
-            // Each hold is a whole sentence, which begins with what is held.
+            // `why` is a whole sentence that already says what is stopped or slowed.
             findings.push(Finding::bad(FindingKind::Renewal, shortened(why)).text(why).remedy(remedy));
         }
 

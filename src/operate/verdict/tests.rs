@@ -1,4 +1,4 @@
-//! Tests the verdict on reports that differ from a healthy one.
+//! Tests the health summary with status reports that differ from a healthy one.
 
 use quartermaster_actors::internal::FailureReason;
 use quartermaster_actors::link::LinkState;
@@ -17,7 +17,7 @@ fn merge(value: &mut Value, changes: &Value) {
     }
 }
 
-/// The status of `p1`, whose nine servers serve and can be renewed, with these changes.
+/// The status of `p1`, whose nine servers are in service and can be renewed, with these changes.
 fn report(changes: &Value) -> StatusReport {
     let overseer = Overseer::launch(OverseerSettings::default(), Vec::new(), std::sync::Arc::new(|_| {}));
     let state = LinkState::Connected { server: "b:4222".into(), server_name: "b".into(), max_payload: 1 };

@@ -1,4 +1,5 @@
-//! What our packages share only with each other. Any release may change or remove it.
+//! What the Quartermaster packages share only with each other and with their tests. It is public for technical
+//! reasons, and is not part of the API: any release may change or remove it.
 
 mod date;
 mod manual;
