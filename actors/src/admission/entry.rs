@@ -1,8 +1,11 @@
-//! The values that admission stores: one for each name, each invitation, and each host key that was removed.
+//! The values that admission stores: one for each server name, each invitation (join token) and each removed host
+//! key. `store.rs` writes them as JSON to the local journal and to the bucket that the instances of a cluster
+//! share.
 //!
-//! A machine that loses its name may keep running under it, so the entry remembers that machine: as a
-//! [`Vacancy`] until the next one is admitted, and then as part of a [`Successor`]. These types are written
-//! as JSON to the local journal and to the bucket that instances share.
+//! Choria cannot revoke credentials, so a machine that loses its name may keep running under that name. The name's
+//! entry therefore remembers the machine: as a [`Vacancy`] until the next machine is admitted, and then as part of
+//! a [`Successor`]. Each value is written in the oldest format that can express it, so that older releases can read
+//! it.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{MachineKey, MachineMark};
@@ -10,10 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use super::verdict::{NameBinding, NameInvitation};
 
-/// The format of values that version 0.2.0 would misread. It neither uses nor overwrites them, so it admits
-/// no machine under a removed name.
+/// The format of values that version 0.2.0 would misread. That version neither uses nor overwrites such values, so
+/// it admits no machine under a removed name.
 pub(super) const FORMAT: u64 = 3;
-/// The format of all other values. They lack the members of format 3, or can do without them.
+/// The format of all other values. They lack the fields of format 3, or can do without them.
 const SHARED_FORMAT: u64 = 2;
 /// How long an invitation is kept after its expiry, in seconds, so that its machines get a clear reason.
 const KEEP_EXPIRED: i64 = 7 * 86_400;
@@ -33,7 +36,7 @@ pub(super) enum AdmissionValue {
     UnreadableKey,
 }
 
-/// Who has a name, and who had it before.
+/// Which machine owns a name, and which machines owned it before.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct NameEntry {
@@ -47,30 +50,32 @@ pub(super) struct NameEntry {
     /// The machine's other name, if its configuration has renamed it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub alias: Option<Identity>,
-    /// The name as its machine spells it, if that is ephemeral.
+    /// Set if the owner is ephemeral: the name in the owner's spelling, whose case may differ from the store key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ephemeral: Option<Identity>,
-    /// When the entry is deleted, in Unix seconds. Until then it tells other instances that the name is free.
+    /// When the entry is deleted, in Unix seconds. Until then, the empty entry tells other instances that the name
+    /// is free.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kept_until: Option<i64>,
 }
 
-/// A machine has lost the name, and none was admitted since. So whatever runs under the name is that machine.
+/// Records that a machine has lost the name, and that no machine was admitted since. Any server that runs under the
+/// name is therefore the former owner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Vacancy {
-    /// Its host key; `None` if the name was not bound.
+    /// The former owner's host key. `None` if the name was not bound.
     pub key: Option<MachineKey>,
-    /// `None` if it has lost the name because an operator gave that to another machine, with `accept`.
+    /// `None` if the machine lost the name because an operator gave the name to another machine with `accept`.
     pub removal: Option<Removal>,
 }
 
 /// The name has passed to another machine, and earlier ones may still run under it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Successor {
-    /// When it was admitted, in Unix seconds. Older tokens are those of other machines.
+    /// When the new owner was admitted, in Unix seconds. Older tokens belong to other machines.
     pub since: i64,
-    /// A piece of its host key among its server's facts, by which requests can exclude the earlier machines.
-    /// `None` if the running server lacks that fact.
+    /// A piece of the new owner's host key that appears in its Choria facts. Requests filter on this fact to
+    /// exclude the earlier machines. `None` if the running server lacks the fact.
     pub mark: Option<MachineMark>,
     /// The latest removal of an earlier machine.
     pub removal: Option<Removal>,
@@ -81,9 +86,9 @@ pub(super) struct Successor {
 pub(super) struct Removal {
     pub name: Identity,
     pub key: Option<MachineKey>,
-    /// When it was removed, in Unix milliseconds.
+    /// Time of the removal, in Unix milliseconds.
     pub at_ms: i64,
-    /// Who removed it. `why` is the reason that they gave.
+    /// The operator who removed the machine. `why` is the reason that they gave.
     pub by: String,
     pub why: String,
     /// True if not even a new invitation admits the machine again.
@@ -97,10 +102,10 @@ pub(super) struct Removal {
 pub(super) struct InvitationEntry {
     #[serde(flatten)]
     pub terms: NameInvitation,
-    /// When it was created, in Unix milliseconds. It is 0 if an earlier release has written it, and then
-    /// counts as older than all removals.
+    /// Creation time, in Unix milliseconds. Earlier releases did not store this field, so their invitations have 0
+    /// and count as older than all removals.
     pub created_ms: i64,
-    /// The machines that it admits are ephemeral.
+    /// Machines that use this invitation are ephemeral: they lose their names when they stop responding for long.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_ephemeral: bool,
 }
@@ -117,8 +122,8 @@ impl AdmissionValue {
         if needs_new_format { FORMAT } else { SHARED_FORMAT }
     }
 
-    /// Whether it is to be deleted. `now` is in Unix seconds.
-    pub fn is_outdated(&self, now: i64) -> bool {
+    /// Whether the value has expired and can be deleted. `now` is in Unix seconds.
+    pub fn is_expired(&self, now: i64) -> bool {
         match self {
             Self::Name(entry) => entry.kept_until.is_some_and(|until| until < now),
             Self::Invitation(invitation) => invitation.terms.expires.saturating_add(KEEP_EXPIRED) < now,
@@ -128,7 +133,8 @@ impl AdmissionValue {
 }
 
 impl NameEntry {
-    /// The entry on which a change builds. A name that is used again is no longer to be deleted.
+    /// The stored entry, or an empty one, as the starting point for a change. Clears `kept_until`, because a name
+    /// that is used again must not be deleted.
     pub fn of(value: Option<&AdmissionValue>) -> Self {
         match value {
             Some(AdmissionValue::Name(entry)) => Self { kept_until: None, ..entry.clone() },
@@ -136,7 +142,7 @@ impl NameEntry {
         }
     }
 
-    /// The removal since which no machine was admitted.
+    /// The removal of the last owner, if no machine was admitted since.
     pub fn removal(&self) -> Option<&Removal> {
         self.vacancy.as_ref()?.removal.as_ref()
     }
@@ -151,7 +157,7 @@ impl NameEntry {
         self.binding.key.is_some() || now < self.binding.open_until
     }
 
-    /// Whether its machine was removed, and the name has not been given to any machine since.
+    /// Whether the owner was removed, and the name has not been assigned to any machine since.
     pub fn is_removed(&self, now: i64) -> bool {
         self.removal().is_some() && !self.is_given(now)
     }

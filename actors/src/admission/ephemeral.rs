@@ -1,9 +1,9 @@
-//! Frees the names of ephemeral machines. A machine is ephemeral if its invitation says so; all other names
-//! stay bound to their machine's host key.
+//! Frees the names of ephemeral machines, such as autoscaled VMs. A machine is ephemeral if its invitation says so.
+//! All other names stay bound to their machine's host key, however long the machine is offline.
 //!
-//! The census reports such a machine as *away* when it has been silent for long enough. From then on, another
-//! ephemeral machine may take its name. Who is away is kept in memory only, while `release` frees a name in
-//! the store.
+//! The fleet scan (`rollout/fleet_scan/ephemeral.rs`) marks a name as *reclaimable* when its ephemeral owner has
+//! not responded for long enough. Another ephemeral machine may then take the name. That mark is only kept in
+//! memory, while `release` frees a name permanently in the store.
 
 use std::collections::HashMap;
 
@@ -36,7 +36,7 @@ impl Admissions {
         machines
     }
 
-    /// Lets others have the name of this machine. Returns false if they could before.
+    /// Lets other ephemeral machines take this machine's name. Returns false if the name was already reclaimable.
     pub(crate) fn note_away(&self, name: &Identity, key: &MachineKey) -> bool {
         let previous = self.away().insert(name_key(name), key.clone());
         previous.as_ref() != Some(key)
@@ -46,14 +46,14 @@ impl Admissions {
         self.away().remove(&name_key(name));
     }
 
-    /// If the name's machine is away, returns the name as that machine spells it. The case may differ.
+    /// If the name is reclaimable, returns the name as its owner spells it. The case may differ from `name`.
     pub(crate) fn away_as(&self, name: &Identity) -> Option<Identity> {
         let is_away = self.away().contains_key(&name_key(name));
         if is_away { self.entry(name).ephemeral } else { None }
     }
 
-    /// The key of the ephemeral machine that has this entry, if it is away and is not the `applicant`, the
-    /// machine that now asks for the name.
+    /// The host key of the ephemeral owner that `applicant` would replace. `None` if the name is not reclaimable,
+    /// or if the applicant is the owner itself.
     pub(super) fn absent_owner(&self, applicant: &Applicant, entry: &NameEntry) -> Option<MachineKey> {
         let absent_key = self.away().get(&name_key(&applicant.name))?.clone();
 
@@ -62,8 +62,8 @@ impl Admissions {
         if is_owner && !is_applicant { Some(absent_key) } else { None }
     }
 
-    /// Frees the name, unless it has passed to another machine or an operator has decided about it, which
-    /// clears `ephemeral`. Its entry is deleted after `keep_for` seconds.
+    /// Frees the name, unless it has passed to another machine, or an operator has accepted or removed the machine,
+    /// which clears `ephemeral`. The entry is deleted after `keep_for` seconds.
     pub(crate) async fn release(
         &self,
         name: &Identity,

@@ -1,8 +1,8 @@
-//! Chooses the SSH host key by which admission decides whether a machine may have the name that it claims.
+//! Chooses which of a machine's SSH host keys identifies the machine for admission. A provisioning attempt
+//! (`host/admission.rs`) makes this choice before it asks whether the machine may have the name that it claims.
 //!
-//! A machine proves all of its host keys, but a name is bound to only one, and an operator's removal of a
-//! machine names only one. The keys are therefore ranked by what is known of them, so that adding a key
-//! neither costs a machine its name nor hides its removal.
+//! A machine attests all of its host keys, but a binding or a removal names only one. The keys are therefore ranked
+//! by what the store knows about them, so that adding a key neither costs a machine its name nor hides its removal.
 
 use std::cmp::Reverse;
 
@@ -13,30 +13,30 @@ use super::entry::{AdmissionValue, NameEntry};
 use super::removal::host_key;
 use super::{Admissions, BucketError, name_key};
 
-/// What is known of a key. The key with the earliest variant stands for the machine.
+/// What the store knows about a host key. The key with the earliest variant identifies the machine.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum KeyStanding {
-    /// It was removed for good.
+    /// The key's machine was removed, and no invitation can admit it again.
     Revoked,
-    /// The name is bound to it. That outranks a removal, which may have been from another of the machine's
+    /// The claimed name is bound to the key. This outranks a removal, which may concern another of the machine's
     /// names.
     Bound,
-    /// Contains the time of the removal. The machine only gets back in with an invitation that an operator
-    /// has made since then, so the latest removal is the strictest, and goes first.
+    /// The key's machine was removed at this time. Only a newer invitation admits the machine again, so the latest
+    /// removal is the strictest, and sorts first.
     Removed(Reverse<i64>),
-    /// It has had the name before.
+    /// The key's machine is the name's previous owner.
     Former,
     Unknown,
 }
 
 impl Admissions {
-    /// The key that stands for a machine with these keys. Among equals it is the first.
+    /// The key that identifies a machine with these keys. If several keys rank equally, returns the first.
     pub(crate) async fn deciding_key(
         &self,
         name: &Identity,
         keys: &[MachineKey],
     ) -> Result<Option<MachineKey>, BucketError> {
-        // If there is a choice, it has to take into account what other instances have just written.
+        // The choice between several keys must take into account what other instances have just written.
         if keys.len() > 1 {
             let store_keys: Vec<_> = keys.iter().map(host_key).chain([name_key(name)]).collect();
             let reads: Vec<_> = store_keys.iter().map(|key| self.store.refresh(key)).collect();

@@ -1,13 +1,13 @@
-//! Admission makes sure that a name belongs to one machine, by binding the name to the machine's host key.
-//! See docs/admission.md.
+//! Admission control: ensures that a server name belongs to one machine, by *binding* the name to that machine's
+//! SSH host key. A new machine normally needs an invitation (a join token). See docs/admission.md.
 //!
-//! `verdict.rs` decides whether a machine gets a name, `store.rs` keeps the bindings and invitations, and
-//! `orders.rs` has what operators do with them. A cycle asks twice: `examine` before the helper decides, and
-//! `admit` before it issues a credential. Only `admit` binds the name and counts the invitation, so a machine
-//! that the helper turns down uses up neither.
+//! A provisioning attempt (`host/admission.rs`) asks twice: `examine` before the rules or the helper run, and
+//! `admit` before credentials are issued. Only `admit` binds the name and counts a use of the invitation, so a
+//! machine that the helper turns down uses up neither.
 //!
-//! Machines lose names in `removal.rs` and `ephemeral.rs`. They may keep running, and `succession.rs` tells
-//! them from the next machine with the name. See docs/admission.md#decommission-a-server.
+//! `decision.rs` has the admission rules, `store.rs` stores bindings and invitations, and `orders.rs` carries out
+//! operators' commands. Machines lose their names in `removal.rs` and `ephemeral.rs`. They may keep running, so
+//! `succession.rs` distinguishes them from the name's next owner. See docs/admission.md#decommission-a-server.
 
 mod entry;
 mod ephemeral;
@@ -49,7 +49,7 @@ use crate::mirror::BucketCopy;
 /// Maximum number of names and invitations.
 const MAX_ENTRIES: usize = 1_000_000;
 
-/// Why a cycle doesn't go on.
+/// Why admission stops a provisioning attempt.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotAdmitted {
     #[error(transparent)]
@@ -78,29 +78,30 @@ impl From<BucketError> for Refusal {
     }
 }
 
-/// What a machine that is admitted gets.
+/// The result of a positive admission decision, which `admit` writes to the store.
 struct Grant {
-    /// Whether it has the name's key (`Owner`), uses an invitation (`Invited`), or needs neither.
+    /// Whether the machine has the bound key (`Owner`), uses an invitation (`Invited`), or needs neither.
     admitted: AdmittedAs,
-    /// What an operator has said about the machine, for the helper to read.
+    /// The labels from the invitation or from `accept`, which the rules and the helper can read.
     labels: Labels,
-    /// It loses the name when it stays away.
+    /// The machine loses the name when it stops responding for long.
     is_ephemeral: bool,
-    /// The invitation that it shows, if that is valid for it.
+    /// The invitation that the machine presented, if it is valid for the name.
     invitation: Option<InvitationEntry>,
-    /// The ephemeral machine whose name it takes.
+    /// The host key of the ephemeral machine whose name is taken over.
     replaces: Option<MachineKey>,
 }
 
-/// The bindings and invitations of a site.
+/// The host key bindings and invitations of a deployment.
 pub struct Admissions {
     pub settings: crate::admission::AdmissionSettings,
     loaded: settings::AdmissionSettings,
     store: AdmissionStore,
-    /// Held while a cycle counts its use of an invitation. Without it, all but one of the concurrent writes
+    /// Held while an attempt counts its use of an invitation. Without it, all but one of the concurrent writes
     /// would have to be repeated.
     counting: tokio::sync::Mutex<()>,
-    /// The ephemeral machines that have been silent for so long that others may have their names.
+    /// The names whose ephemeral owners have not responded for so long that other machines may take them. Maps the
+    /// name's store key to the owner's host key.
     away: Mutex<HashMap<String, MachineKey>>,
 }
 
@@ -114,7 +115,7 @@ fn invitation_key(digest: &InvitationDigest) -> String {
 }
 
 impl settings::AdmissionSettings {
-    /// Continues with what the journal has. The owner has to run `Admissions::run`.
+    /// Loads the admission entries from the journal. The caller must then run `Admissions::run`.
     pub fn open(
         self,
         bucket: Option<AdmissionBucket>,
@@ -134,20 +135,21 @@ impl settings::AdmissionSettings {
 }
 
 impl Admissions {
-    /// Callers can change the public field, which lacks newer keys.
+    /// The effective settings: those that were loaded, overlaid with the public field `settings`. Callers can
+    /// change that field, but its released type lacks newer keys.
     pub(crate) fn settings(&self) -> settings::AdmissionSettings {
         let mut settings = self.loaded.clone();
         self.settings.apply_to(&mut settings);
         settings
     }
 
-    /// Keeps the bucket that instances share and the local journal equal, and never ends. If `is_watched` is
-    /// true, the caller delivers the bucket's changes to [`Self::copy_of`].
+    /// Keeps the shared bucket and the local journal in sync, and never returns. If `is_watched` is true, the
+    /// caller delivers the bucket's changes to [`Self::copy_of`].
     pub(crate) async fn run(&self, is_watched: bool) {
         self.store.run(is_watched).await;
     }
 
-    /// The bindings and invitations, if they are shared in this bucket.
+    /// The receiver for changes in this bucket. `None` if admission entries are not stored in that bucket.
     pub(crate) fn copy_of(&self, bucket: &str) -> Option<&dyn BucketCopy> {
         let own = self.store.bucket.as_ref()?.mirrored();
         if own.spec.name == bucket { Some(&self.store) } else { None }
@@ -167,7 +169,7 @@ impl Admissions {
         keys.iter().filter_map(|key| Identity::parse(key.strip_prefix(NAME)?).ok()).collect()
     }
 
-    /// Returns the labels that the machine would have. Changes nothing.
+    /// Checks whether the machine would be admitted, and returns the labels that it would get. Binds nothing.
     pub(crate) async fn examine(&self, applicant: &Applicant) -> Result<Labels, Refusal> {
         let mut keys = vec![name_key(&applicant.name)];
         if let Ok(key) = &applicant.key {
@@ -193,22 +195,21 @@ impl Admissions {
 
         let stored = applicant.invitation.as_ref().and_then(|digest| self.store.get(&invitation_key(digest)));
         let shown = as_invitation(stored.as_ref());
-        // An invitation only counts with evidence, the proof of a host key to which the name can be bound.
+        // An invitation only counts with host key attestation, because the name has to be bound to a verified key.
         let has_evidence = applicant.key.is_ok();
         let valid =
             shown.filter(|invitation| has_evidence && invitation.terms.check(&applicant.name, now).is_ok());
 
-        // These two keep out machines that an operator has removed.
+        // Keep out machines that an operator has removed.
         self.check_key(applicant, &entry, valid)?;
         self.check_name(applicant, &entry, valid)?;
 
-        // With an ephemeral invitation, the name of an ephemeral machine that is away is judged as if it
-        // were free.
+        // For a machine with an ephemeral invitation, a reclaimable name counts as free.
         let is_ephemeral = valid.is_some_and(|invitation| invitation.is_ephemeral);
         let replaces = if is_ephemeral { self.absent_owner(applicant, &entry) } else { None };
         let mut binding = if replaces.is_some() { NameBinding::default() } else { entry.binding.clone() };
-        // An ephemeral machine that was forgotten and then called back must not become a permanent one.
-        binding.is_called = self.is_called(applicant, &entry) && !is_ephemeral;
+        // An ephemeral machine that was forgotten and then reprovisioned must not become a permanent one.
+        binding.is_called = self.is_reprovisioning(applicant, &entry) && !is_ephemeral;
 
         let terms = shown.map(|invitation| &invitation.terms);
         let admitted = applicant.judge(&self.settings(), &binding, terms, now)?;
@@ -223,8 +224,8 @@ impl Admissions {
         Ok(Grant { admitted, labels, is_ephemeral, invitation: valid.cloned(), replaces })
     }
 
-    /// Whether the machine is expected, because its server was called back into provisioning mode.
-    fn is_called(&self, applicant: &Applicant, entry: &NameEntry) -> bool {
+    /// Whether the machine is expected in provisioning mode, because its server was sent a reprovision request.
+    fn is_reprovisioning(&self, applicant: &Applicant, entry: &NameEntry) -> bool {
         // `applicant.is_called` comes from the server's stored record. In a bucket, that may be forged, so
         // our authenticated entry has to agree. Without a bucket, the record is in the journal, to which
         // nobody else can write.
@@ -232,11 +233,12 @@ impl Admissions {
         applicant.is_called && is_authentic && entry.removal().is_none()
     }
 
-    /// Counts the use of the machine's invitation and binds its name. If the helper gives it another name,
-    /// `serves_as`, that is bound too. `mark` is a piece of its host key among its facts, by which requests
-    /// can tell its running server from earlier machines with the name.
+    /// Admits the machine: counts the use of its invitation and binds its name. If the helper renames the machine,
+    /// the new name `serves_as` is bound too.
     ///
-    /// `labels` are those that the helper has seen. Returns false, and does nothing, if they have changed.
+    /// `mark` is a piece of the host key that appears in the machine's facts. Requests use it to distinguish the
+    /// running server from earlier owners of the name. `labels` are the labels that the helper has seen. Returns
+    /// false, and does nothing, if they have changed since.
     pub(crate) async fn admit(
         &self,
         applicant: &Applicant,
@@ -267,7 +269,7 @@ impl Admissions {
             self.bind(applicant, &grant, name, Some(&applicant.name), mark).await?;
         }
 
-        // The key of a removed machine is barred. A newer invitation lifts that, unless it was revoked.
+        // The host key of a removed machine is blocked. A newer invitation unblocks the key, unless it was revoked.
         if let (Ok(key), Some(invitation)) = (&applicant.key, &grant.invitation)
             && self.is_barred(key)
         {
@@ -291,7 +293,8 @@ impl Admissions {
         self.store.change(&invitation_key(digest), count).await.map(drop)
     }
 
-    /// Checks an entry that may be newer than the verdict, or that of the machine's other name.
+    /// Checks that `grant` also holds for `entry`, which may be newer than the decision, or belong to the machine's
+    /// other name.
     fn check_grant(&self, applicant: &Applicant, grant: &Grant, entry: &NameEntry) -> Result<(), Refusal> {
         self.check_name(applicant, entry, grant.invitation.as_ref())?;
 
@@ -302,8 +305,8 @@ impl Admissions {
         Ok(())
     }
 
-    /// Binds `name` to the machine's host key. Without a key, it only records that the name is in use again.
-    /// `alias` is the machine's other name, if the helper renames it.
+    /// Binds `name` to the machine's host key. Without a key, only records that the name is in use again. `alias`
+    /// is the machine's other name, if the helper renames it.
     async fn bind(
         &self,
         applicant: &Applicant,
@@ -313,8 +316,8 @@ impl Admissions {
         mark: Option<&MachineMark>,
     ) -> Result<(), Refusal> {
         let updated = |old: &NameEntry| {
-            // The vacancy remembers a machine that has lost the name. It ends here, and `successor` keeps
-            // what tells the new machine from that one.
+            // The vacancy, which remembers the previous owner, ends here. `successor` keeps what distinguishes the
+            // new owner from the previous one.
             let successor = old.successor_after(applicant, mark, self.store.now());
             let Ok(key) = &applicant.key else {
                 return NameEntry { vacancy: None, successor, ..old.clone() };
@@ -354,14 +357,14 @@ impl Admissions {
         Ok(())
     }
 
-    /// Notes that a server is about to be called back, so that it is admitted although its name is not bound.
+    /// Records that a server is about to be reprovisioned, so that it is admitted although its name is not bound.
     pub(crate) async fn note_call(&self, name: &Identity) -> Result<(), BucketError> {
         // Without a bucket the server's record is trusted, and a bound name is admitted by its key.
         if self.store.bucket.is_none() || self.binding(name).key.is_some() {
             return Ok(());
         }
 
-        let call = |value: Option<&AdmissionValue>| {
+        let mark_requested = |value: Option<&AdmissionValue>| {
             let mut entry = NameEntry::of(value);
             if entry.binding.key.is_some() || entry.removal().is_some() {
                 return Ok(None);
@@ -371,11 +374,11 @@ impl Admissions {
             Ok(Some(AdmissionValue::Name(entry)))
         };
 
-        self.store.change(&name_key(name), call).await.map(drop)
+        self.store.change(&name_key(name), mark_requested).await.map(drop)
     }
 
-    /// Ends the exceptions that admit a machine without a key: a call-back and `accept --without-key`. They
-    /// are no longer needed when the server serves or was forgotten.
+    /// Ends the two exceptions that admit a machine without a bound key: a reprovision request and
+    /// `accept --without-key`. They are no longer needed when the server is in service or was forgotten.
     pub(crate) fn close(&self, name: &Identity) {
         self.store.tidy(&name_key(name), |value| {
             let mut entry = NameEntry::of(Some(value));
@@ -390,13 +393,13 @@ impl Admissions {
         });
     }
 
-    /// Learns what other instances have just done with a name.
+    /// Reads the name's entry from the shared bucket, to pick up the latest changes of other instances.
     pub(crate) async fn refresh(&self, name: &Identity) -> Result<(), BucketError> {
         self.store.refresh(&name_key(name)).await
     }
 }
 
-/// Fails if the name is bound to a key that the machine has not proven.
+/// Fails if the name is bound to a key that the machine has not attested.
 fn may_bind(binding: &NameBinding, applicant: &Applicant) -> Result<(), PendingReason> {
     match (&binding.key, &applicant.key) {
         (Some(bound), Ok(shown)) if bound != shown => Err(PendingReason::OtherKey(bound.clone())),

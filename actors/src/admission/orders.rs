@@ -1,8 +1,9 @@
-//! Carries out the commands by which operators decide which machines get names: `invite`, `uninvite` and
-//! `accept`.
+//! Implements the operator commands that decide which machines get names: `invite`, `uninvite` and `accept`. The
+//! daemon's `operate` module calls these methods. `removal.rs` implements `remove`.
 //!
-//! Only the digest of an invitation's secret is stored. `accept` binds a name to a host key directly, without
-//! an invitation. `removal.rs` takes names away.
+//! An invitation is a join token, and only the digest of its secret is stored. `accept` binds a name to a host key
+//! directly, without an invitation. All instances of a cluster receive the same command, so repeating one is
+//! harmless.
 
 use std::cmp::Reverse;
 
@@ -19,12 +20,12 @@ use super::store::INVITATION;
 use super::verdict::{Labels, NameBinding, NameInvitation};
 use super::{Admissions, MAX_ENTRIES, invitation_key, name_key};
 
-/// How long a machine has to come after `accept --without-key`, in seconds.
+/// How long a name stays open to any machine after `accept --without-key`, in seconds.
 const OPEN_FOR: i64 = 3600;
 /// The ID of an invitation is the beginning of its digest.
 const ID_LENGTH: usize = 12;
 
-/// Why an order was not carried out. Each message completes "this instance is …".
+/// Why an operator's command failed. Each message completes "this instance is …".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OrderError {
     #[error("unable to use JetStream: {0}")]
@@ -65,15 +66,15 @@ pub struct ListedInvitation {
     pub ephemeral: bool,
 }
 
-/// An operator's order to give a name to a machine.
+/// The parameters of `accept`, which assigns a name to a machine.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Acceptance {
-    /// `None`: the next machine that comes.
+    /// The machine's host key. With `None`, the next machine that claims the name is admitted.
     pub key: Option<MachineKey>,
-    /// What the site's rules learn about the machine. `None`: the name keeps its labels.
+    /// The labels that the rules and the helper can read. With `None`, the name keeps its labels.
     pub labels: Option<Labels>,
-    /// A server has got credentials under the name.
+    /// Credentials have already been issued under this name.
     pub is_in_use: bool,
 }
 
@@ -84,7 +85,7 @@ impl InvitationView {
     }
 }
 
-/// The secret of a new invitation, and its digest.
+/// Generates the secret of a new invitation, and its digest.
 pub fn new_invitation() -> (Zeroizing<String>, InvitationDigest) {
     let bytes = Zeroizing::new(rand::rng().random::<[u8; 32]>());
     let secret = Zeroizing::new(hex::encode(bytes.as_slice()));
@@ -102,7 +103,7 @@ impl Admissions {
         self.store_invitation(digest, new, false).await
     }
 
-    /// Like [`Self::invite`], for machines that lose their names when they stay away.
+    /// Like [`Self::invite`], for ephemeral machines, which lose their names when they stop responding for long.
     pub async fn invite_ephemeral(
         &self,
         digest: &InvitationDigest,
@@ -188,7 +189,8 @@ impl Admissions {
         self.store.change(&key, cancel).await.map(Some)
     }
 
-    /// Gives the name to the machine with this key, or without one to the next machine that comes. It keeps its labels.
+    /// Assigns the name to the machine with this key, or without a key to the next machine that claims the name.
+    /// The name keeps its labels.
     pub async fn accept(&self, name: &Identity, key: Option<MachineKey>) -> Result<bool, OrderError> {
         self.accept_machine(name, Acceptance { key, ..Acceptance::default() }).await
     }
@@ -218,7 +220,7 @@ impl Admissions {
             };
 
             let labels = labels.clone().unwrap_or(old.binding.labels);
-            // `is_called` would say that we have sent the name's server back into provisioning mode.
+            // `is_called` would say that the name's server was sent a reprovision request.
             let binding = NameBinding { key: key.clone(), labels, open_until, is_called: false };
             let entry = NameEntry { binding, vacancy, ephemeral: None, ..old };
             Ok::<_, OrderError>(Some(AdmissionValue::Name(entry)))
@@ -228,8 +230,8 @@ impl Admissions {
         Ok(has_changed || was_barred)
     }
 
-    /// Waits until all changes are on disk. Returns false if a restart of this instance would lose them. With
-    /// a bucket that instances share, it would read them from there.
+    /// Waits until all changes are on disk. Returns false if a restart of this instance would lose them. That
+    /// cannot happen with a shared bucket, from which the instance would read them again.
     pub async fn saved(&self) -> bool {
         self.store.journal.flushed().await || self.store.bucket.is_some()
     }

@@ -1,15 +1,13 @@
-//! Removes machines, and keeps them out.
+//! Decommissions machines (`quartermaster remove`), and makes admission refuse them afterwards.
 //!
-//! The host key of a removed machine is barred: the machine comes back only with an invitation that is newer
-//! than its removal, or if an operator accepts it. If it was also revoked, no invitation admits it.
+//! The host key of a removed machine is blocked (`is_barred`). The machine is only admitted again with an
+//! invitation that is newer than the removal, or if an operator accepts it. If the machine was also revoked, no
+//! invitation admits it.
 //!
-//! A removal is stored twice. The name's entry gets a vacancy, which lasts until the next machine is
-//! admitted, so that the removed one is neither listed nor renewed while it keeps running. The entry of the
-//! host key follows the machine to other names, and is the copy that counts. It is written first, so that
-//! after a failure in between the server is still listed and can be removed again.
-//!
-//! When the next machine is admitted, the name's entry notes it as the successor, and keeps the removal as
-//! its `earlier_removal`.
+//! A removal is stored twice. The copy under the host key is authoritative, and follows the machine to other names.
+//! That copy is written first, so that after a failure between the writes the server is still listed and can be
+//! removed again. The copy under the name is a `Vacancy`, which keeps the removed machine from being listed or
+//! renewed while it still runs. When the next machine is admitted, that copy becomes the entry's `earlier_removal`.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +22,7 @@ use super::entry::{AdmissionValue, InvitationEntry, NameEntry, Removal, Vacancy}
 use super::store::{HOST_KEY, NAME};
 use super::{Admissions, Applicant, OrderError, Refusal, name_key};
 
-/// An operator's order to remove the machine that has a name.
+/// The parameters of `remove`, which decommissions the machine that owns a name.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct RemovalOrder {
@@ -34,7 +32,7 @@ pub struct RemovalOrder {
     pub revokes: bool,
     /// The machine's host key, if it is known. A name that is bound to another key stays as it is.
     pub key: Option<MachineKey>,
-    /// Expiry of its token or certificate, in Unix seconds.
+    /// Expiry of the machine's token or certificate, in Unix seconds.
     pub expires: Option<i64>,
 }
 
@@ -58,8 +56,8 @@ pub struct RemovedMachine {
     pub expires: Option<i64>,
 }
 
-/// The key of a host key's entry in the store. It is encoded, because a fingerprint has characters that a
-/// bucket's keys can't have.
+/// The store key of a host key's entry. The fingerprint is hex-encoded, because it has characters that are invalid
+/// in a bucket's keys.
 pub(super) fn host_key(key: &MachineKey) -> String {
     format!("{HOST_KEY}{}", hex::encode(key.to_string()))
 }
@@ -79,7 +77,8 @@ impl RemovedMachine {
 }
 
 impl Removal {
-    /// Whether the invitation was made later, so that the machine can't have taken it along.
+    /// Whether the invitation was created after the removal, so that the removed machine cannot already have had
+    /// it.
     pub(super) fn precedes(&self, invitation: Option<&InvitationEntry>) -> bool {
         invitation.is_some_and(|invitation| self.at_ms < invitation.created_ms)
     }
@@ -92,7 +91,8 @@ impl Removal {
 
     /// The removal to store if there is an `earlier` one of the same machine.
     ///
-    /// All instances get the same order, and an operator may repeat it. Only a stricter one changes anything.
+    /// All instances receive the same command, and an operator may repeat it. Only a stricter removal, which adds a
+    /// revocation, changes anything.
     fn after(&self, earlier: Option<&Self>) -> Self {
         match earlier {
             Some(earlier) if earlier.is_revoked || !self.is_revoked => earlier.clone(),
@@ -105,7 +105,7 @@ impl Removal {
     fn apply_to(&self, mut old: NameEntry) -> NameEntry {
         let is_replaced = old.binding.key.is_some() && old.binding.key != self.key;
         if is_replaced {
-            // The name stays with its replacement, which may not have come yet.
+            // The name stays with the replacement machine, which may not have enrolled yet.
             if let Some(vacancy) = &mut old.vacancy
                 && vacancy.key == self.key
             {
@@ -117,7 +117,7 @@ impl Removal {
         // A revocation is never weakened, but the plain removal of another machine is replaced.
         let earlier = old.removal().filter(|earlier| earlier.is_revoked || earlier.key == self.key);
         // If an operator has already given the name to this machine, the existing vacancy is that of its
-        // predecessor, and keeps that one's key.
+        // predecessor, and keeps the predecessor's key.
         let vacancy = Vacancy {
             removal: Some(self.after(earlier)),
             key: old.vacancy.map_or(old.binding.key, |vacancy| vacancy.key),
@@ -134,7 +134,8 @@ impl Removal {
 }
 
 impl Admissions {
-    /// Refuses a host key that was removed, under any name. `invitation` is valid for the machine.
+    /// Refuses a host key that was removed, under any name. The caller only passes an `invitation` that is valid
+    /// for the machine.
     pub(super) fn check_key(
         &self,
         applicant: &Applicant,
@@ -167,8 +168,8 @@ impl Admissions {
         ))
     }
 
-    /// Refuses a machine that may be the one that was removed from this name. It must not lock the store,
-    /// because it also runs inside a change.
+    /// Refuses a machine that may be the one that was removed from this name. Must not lock the store, because this
+    /// check also runs inside `AdmissionStore::change`.
     pub(super) fn check_name(
         &self,
         applicant: &Applicant,
@@ -177,16 +178,16 @@ impl Admissions {
     ) -> Result<(), Refusal> {
         let Some(removal) = entry.removal().or_else(|| entry.earlier_removal()) else { return Ok(()) };
 
-        // The name has been given out again, we have called its present server back into provisioning mode,
-        // or an operator has invited the machine since.
+        // The name has been assigned again, its current server is being reprovisioned, or the machine has an
+        // invitation that was created after the removal.
         let is_permitted = entry.is_given(self.store.now())
-            || self.is_called(applicant, entry)
+            || self.is_reprovisioning(applicant, entry)
             || removal.precedes(invitation);
         if is_permitted {
             return Ok(());
         }
 
-        // After a revocation, another key proves nothing: a thief can make one, and has the machine's
+        // After a revocation, a different key proves nothing: a thief can generate one, and has the machine's
         // invitation.
         let has_other_key =
             matches!((&removal.key, &applicant.key), (Some(removed), Ok(shown)) if removed != shown);
@@ -217,7 +218,7 @@ impl Admissions {
 
     /// Removes a machine, even if its name is not bound. Returns false if that was done before.
     pub async fn remove_machine(&self, name: &Identity, order: RemovalOrder) -> Result<bool, OrderError> {
-        // An unreadable entry may bind the name, so its stand-in doesn't free it.
+        // An unreadable entry may bind the name, so the value that replaces it must not free the name.
         let mut bound = self.entry(name);
         let owner = order.key.clone().or_else(|| self.last_key(name));
         bound.binding.key = Some(owner.unwrap_or_else(MachineKey::unknown));
@@ -235,7 +236,7 @@ impl Admissions {
             expires,
         };
 
-        // The key comes first: after a failure in between, the server is still listed, and is removed again.
+        // Block the key first. If the second write fails, the server is still listed, and can be removed again.
         let has_barred = self.bar_key(&removal).await?;
 
         let vacate = |value: Option<&AdmissionValue>| {
@@ -262,8 +263,9 @@ impl Admissions {
                 _ => None,
             };
 
-            // A machine that has kept this name since it lost another may have got further invitations. Then
-            // the new removal replaces the earlier one, so that these don't admit it.
+            // A machine that lost another name earlier, but kept this one, may have received further invitations
+            // since. The new removal then replaces the earlier one, so that those invitations don't admit the
+            // machine.
             let earlier =
                 earlier.filter(|earlier| earlier.is_revoked || earlier.name == removal.name || !is_owner);
             let mut removal = removal.after(earlier);
@@ -315,7 +317,7 @@ impl Admissions {
         self.entry(name).removal().is_some()
     }
 
-    /// Whether the machine with this key was removed, and has not been admitted since.
+    /// Whether the host key is blocked: its machine was removed, and has not been admitted since.
     pub fn is_barred(&self, key: &MachineKey) -> bool {
         !matches!(self.store.get(&host_key(key)), None | Some(AdmissionValue::Key { removal: None }))
     }

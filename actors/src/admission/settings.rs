@@ -1,7 +1,8 @@
-//! The section `admission` of the configuration file, which says what a machine needs to get a new name.
+//! The section `admission` of the configuration file, which says what a machine needs in order to enroll under a
+//! new name. `decision.rs` applies these settings.
 //!
-//! The comments on the fields become the reference of the configuration keys. Fields after `and` are not
-//! keys.
+//! `section!` generates the configuration reference from the comments on the fields. Fields after `and` are not
+//! configuration keys.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,12 +11,12 @@ use quartermaster_runtime::{choices, section};
 use secrecy::SecretString;
 
 choices! {
-    /// Who gets a name that is not bound.
+    /// Which machines may take a name that is not bound to a host key.
     pub enum NewNames { "invited" => Invited, "anyone" => Anyone }
 }
 
 choices! {
-    /// Whether a new name needs evidence.
+    /// Whether a machine needs host key attestation to take a new name.
     pub enum EvidenceRequirement { "required" => Required, "optional" => Optional }
 }
 

@@ -1,12 +1,13 @@
-//! Stores the bindings of names, the invitations, and the keys of removed machines. Every instance has them
-//! in its journal; several also share a bucket.
+//! The replicated key-value store behind `Admissions`: name bindings, invitations, and the host keys of removed
+//! machines. Each instance keeps all entries in memory and in its journal (its database on disk). The instances of
+//! a cluster also share them in a NATS bucket.
 //!
-//! Running servers may be able to write to the bucket. So a value there only counts if it is authenticated
-//! and has a higher version than our copy. In place of any other, and of one that has disappeared, our copy
-//! is written back. No watch reports a purge, so the whole bucket is also compared periodically.
+//! Running servers may be able to write to that bucket. A value there therefore only counts if its HMAC is valid
+//! and its version is not lower than ours. Our copy is written back over any other value, and in place of a missing
+//! one. NATS watches don't report a purge, so the whole bucket is also compared periodically.
 //!
-//! In a cluster, `change` writes to the bucket before it changes our copy, so an edit whose write fails has
-//! no effect here.
+//! In a cluster, `change` writes to the bucket before it changes our copy, so an edit whose write fails has no
+//! effect.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::num::NonZeroU32;
@@ -38,11 +39,11 @@ pub(super) const HOST_KEY: &str = "admission.key.";
 const ALL: &str = "admission.";
 /// Timeout of one request to the broker.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// How long changes are collected before they are written. It also slows down two instances with different
+/// How long changes are collected before they are written. The delay also slows down two instances with different
 /// secrets, which keep overwriting each other's values.
 const GATHER: Duration = Duration::from_millis(250);
-/// No watch reports a purge, so the whole bucket is read again: after this time, and for each entry a little
-/// later.
+/// Watches don't report a purge, so the whole bucket is read periodically. The period is this time, plus
+/// `REREAD_PER_ENTRY` for each entry.
 const REREAD_EVERY: Duration = Duration::from_secs(10);
 const REREAD_PER_ENTRY: Duration = Duration::from_millis(10);
 /// 100,000 iterations make guessing slow. The secret may be a password, and every server may read values that
@@ -53,8 +54,8 @@ const NO_VERSION: i64 = 0;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct AdmissionEntry {
-    /// Of two entries, the one with the higher version counts. It is [`NO_VERSION`] if ours could not be
-    /// read.
+    /// Of two entries, the one with the higher version wins. [`NO_VERSION`] if the entry in our journal was
+    /// unreadable.
     version: i64,
     #[serde(flatten)]
     value: AdmissionValue,
@@ -95,7 +96,7 @@ impl AdmissionBucket {
         serde_json::to_vec(&SignedEntry { entry, mac })
     }
 
-    /// Returns `None` unless an instance has written this value under this key.
+    /// Returns `None` unless the HMAC shows that an instance wrote this value under this key.
     fn verify(&self, key: &str, value: &[u8]) -> Option<Result<AdmissionEntry, StoredError>> {
         let SignedEntry { entry, mac } = serde_json::from_slice(value).ok()?;
         let mac = hex::decode(mac).ok()?;
@@ -118,8 +119,8 @@ fn version_of(signed: &[u8]) -> Option<i64> {
     serde_json::from_slice::<serde_json::Value>(signed).ok()?.pointer("/entry/version")?.as_i64()
 }
 
-/// The value that stands in for an unreadable entry. The name may have been bound or the host key revoked, so
-/// neither may become free.
+/// The value to assume for an unreadable entry. The name may have been bound or the host key revoked, so neither
+/// may become free.
 fn in_place_of_unreadable(key: &str) -> Option<AdmissionValue> {
     if key.starts_with(NAME) {
         let binding = NameBinding { key: Some(super::MachineKey::unknown()), ..NameBinding::default() };
@@ -135,7 +136,7 @@ enum WriteCause {
     Changed,
     /// The bucket has an earlier version.
     Older,
-    /// The bucket has no value that counts.
+    /// The bucket's value is missing or not authentic.
     Lost {
         is_forged: bool,
     },
@@ -146,8 +147,8 @@ struct StoreState {
     entries: HashMap<String, AdmissionEntry>,
     /// The keys whose value in the bucket may be older than ours.
     unwritten: BTreeSet<String>,
-    /// The keys of the names whose machine or labels have changed since they were last taken. Predictions of
-    /// what these servers would get are stale.
+    /// The keys of the names whose owner or labels have changed since the last `take_rebound`. The preflight check
+    /// results of these servers are stale.
     rebound: BTreeSet<String>,
 }
 
@@ -161,7 +162,7 @@ pub(super) struct AdmissionStore {
 }
 
 impl AdmissionStore {
-    /// Continues with the entries in the journal.
+    /// Loads the entries from the journal.
     pub fn new(
         bucket: Option<AdmissionBucket>,
         journal: JournalHandle,
@@ -216,16 +217,16 @@ impl AdmissionStore {
     }
 
     /// Expired invitations and freed names are only kept for a while.
-    fn is_outdated(&self, value: &AdmissionValue) -> bool {
-        value.is_outdated(self.now())
+    fn is_expired(&self, value: &AdmissionValue) -> bool {
+        value.is_expired(self.now())
     }
 
-    /// Takes over an entry, unless ours is newer.
+    /// Stores an entry in memory and in the journal, unless our copy is newer.
     fn keep(&self, state: &mut StoreState, key: &str, entry: AdmissionEntry) {
         let is_update =
             state.entries.get(key).is_none_or(|own| own.version <= entry.version && *own != entry);
-        // An outdated entry may replace ours, but must not come back after it was dropped.
-        let was_dropped = self.is_outdated(&entry.value) && !state.entries.contains_key(key);
+        // An expired entry may replace ours, but must not come back after it was dropped.
+        let was_dropped = self.is_expired(&entry.value) && !state.entries.contains_key(key);
         if !is_update || was_dropped {
             return;
         }
@@ -256,7 +257,7 @@ impl AdmissionStore {
         Ok(version)
     }
 
-    /// Learns what other instances have just written to a key.
+    /// Reads a key from the bucket, to pick up the latest changes of other instances.
     pub async fn refresh(&self, key: &str) -> Result<(), BucketError> {
         let Some(bucket) = &self.bucket else { return Ok(()) };
 
@@ -293,11 +294,10 @@ impl AdmissionStore {
         Ok(is_unreadable)
     }
 
-    /// Changes the latest value of a key in one step, unless `edit` returns `None`. Returns whether it has
-    /// changed.
+    /// Changes the latest value of a key in one step, unless `edit` returns `None`. Returns whether it has changed.
     ///
-    /// `edit` runs while the store is locked, and again if another instance has written the key in between.
-    /// Even if it changes nothing, our entry is written to a bucket that lacks it.
+    /// `edit` runs while the store is locked, and again if another instance has written the key in between. Even if
+    /// `edit` changes nothing, our entry is written to a bucket that lacks it.
     pub async fn change<E: From<BucketError>>(
         &self,
         key: &str,
@@ -357,8 +357,10 @@ impl AdmissionStore {
         }
     }
 
-    /// Changes a value here, and in the bucket soon. Any [`Self::change`] of another instance in the meantime
-    /// wins. That is because the version only grows by one here, and there it becomes the current time.
+    /// Changes our copy now, and writes it to the bucket in the background.
+    ///
+    /// A concurrent [`Self::change`] on another instance wins, because this method only increments the version,
+    /// while `change` sets it to the current time.
     pub fn tidy(&self, key: &str, edit: impl FnOnce(&AdmissionValue) -> Option<AdmissionValue>) {
         let state = &mut *self.lock();
         let Some(own) = state.entries.get(key) else { return };
@@ -376,8 +378,8 @@ impl AdmissionStore {
         }
     }
 
-    /// Keeps the bucket and our copies equal, and drops outdated entries. Never ends. If `is_watched` is
-    /// true, the caller watches the bucket and delivers its changes through [`BucketCopy`].
+    /// Keeps the bucket and our copies in sync, and drops expired entries. Never returns. If `is_watched` is true,
+    /// the caller watches the bucket and delivers its changes through [`BucketCopy`].
     pub async fn run(&self, is_watched: bool) {
         let bucket = self.bucket.as_ref().map(AdmissionBucket::mirrored);
         let keys = format!("{ALL}>");
@@ -401,7 +403,8 @@ impl AdmissionStore {
             }
         };
 
-        // Failures are not reported here: the records of servers are in the same bucket, and report them.
+        // Failures are not reported here, because the store of server records uses the same bucket and reports
+        // them.
         let write = write_back(&self.unwritten_changed, GATHER, async || {
             let unwritten: Vec<_> = self.lock().unwritten.iter().cloned().collect();
             in_batches(&unwritten, |key| self.write_entry(key)).await
@@ -422,7 +425,7 @@ impl AdmissionStore {
 
     async fn drop_outdated(&self) {
         let outdated: Vec<_> =
-            self.lock().entries.extract_if(|_, entry| self.is_outdated(&entry.value)).collect();
+            self.lock().entries.extract_if(|_, entry| self.is_expired(&entry.value)).collect();
         for (key, _) in &outdated {
             self.journal.delete(key);
         }
@@ -435,7 +438,7 @@ impl AdmissionStore {
                 continue;
             }
 
-            // If this fails, the value stays in the bucket, and is ignored because it is outdated.
+            // If this fails, the value stays in the bucket, and is ignored because it has expired.
             drop(bucket.mirrored().purge(&key, sequence).await);
         }
     }

@@ -1,8 +1,10 @@
-//! Tells the machine that has a name from those that had it before. Choria can't revoke their credentials, so
-//! they may answer under the name for as long as they run.
+//! Distinguishes the current owner of a name from the machines that owned it before. Choria cannot revoke their
+//! credentials, so they may answer under the name for as long as they run. Provisioning attempts, fleet scans and
+//! renewal use this module so that they don't mistake such a machine for the owner.
 //!
-//! A name is vacant from when a machine loses it until the next one is admitted. That *successor* is
-//! recognized by the age of its token and by its mark.
+//! A name is *vacant* from when a machine loses it until the next machine is admitted. That *successor* is
+//! recognized by the issue time of its token, and by its *mark*: a piece of its host key that appears in its Choria
+//! facts.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::MachineMark;
@@ -19,14 +21,14 @@ impl NameEntry {
         mark: Option<&MachineMark>,
         now: i64,
     ) -> Option<Box<Successor>> {
-        // The former machine is the one that left the name vacant, or else the one that has it now. Its key
-        // is `None` if it never proved one, and that of the new applicant is an error if it proves none.
+        // The former machine is the one that left the name vacant, or else the current owner. `former` is `None` if
+        // that machine never attested a host key, and `applicant.key` is an error if the applicant attests none.
         let former = self.vacancy.as_ref().map_or(&self.binding.key, |vacancy| &vacancy.key);
         let is_another = match (former, &applicant.key) {
             (Some(former), shown) => shown.as_ref() != Ok(former),
             (None, Ok(_)) => self.vacancy.is_some(),
-            // Only the former machine was running, so only it can have been called back into provisioning
-            // mode.
+            // Only the former machine was running, so an applicant that is being reprovisioned must be that
+            // machine.
             (None, Err(_)) => self.vacancy.is_some() && !applicant.is_called,
         };
 
@@ -47,14 +49,14 @@ impl Admissions {
         self.entry(name).vacancy.is_some()
     }
 
-    /// How to reach the running server alone. `None` if no other machine has had its name.
+    /// The filter with which requests reach only the current owner. `None` if no other machine has owned the name.
     pub(crate) fn addressee(&self, name: &Identity) -> Option<Addressee> {
         let successor = self.entry(name).successor?;
         Some(Addressee { mark: successor.mark, issued_since: Some(successor.since) })
     }
 
-    /// Whether calling the server back into provisioning mode could admit a removed machine, because the name
-    /// is bound to no key that tells them apart. `both_answer` says that both machines answer under the name.
+    /// Whether reprovisioning the server could admit a removed machine, because the name is not bound to a key that
+    /// distinguishes the two. `both_answer` says that both machines answer under the name.
     pub(crate) fn may_call_removed(&self, name: &Identity, both_answer: bool) -> bool {
         let now = self.store.now();
         let entry = self.entry(name);

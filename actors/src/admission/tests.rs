@@ -1,4 +1,4 @@
-//! Tests admission on one instance, with its journal on disk.
+//! Tests name binding, invitations and removal on a single instance, without a shared bucket.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -57,7 +57,7 @@ async fn invite(admissions: &Admissions, uses: u32) -> InvitationDigest {
 #[tokio::test]
 async fn new_names_follow_both_settings() {
     use {EvidenceRequirement::*, NewNames::*};
-    // With neither, with evidence, with an invitation, and with both.
+    // With neither, with attestation, with an invitation, and with both.
     for (new, machine_keys, expected) in [
         (Invited, Required, [false, false, false, true]),
         (Invited, Optional, [false, false, false, true]),
@@ -201,7 +201,7 @@ async fn stored_values_open_and_unreadable_ones_keep_their_name() {
     assert_eq!(admissions.invitations().iter().map(|it| (it.used, it.uses)).collect::<Vec<_>>(), [(2, 3)]);
 }
 
-/// The table of docs/admission.md#decommission-a-server, for machines that claim to be called back.
+/// The table of docs/admission.md#decommission-a-server, for machines that claim to be reprovisioned.
 #[tokio::test]
 async fn removed_machines_need_a_newer_invitation() {
     // The removed key, `--revoke`, the name and key that come, and the result with an older and a newer

@@ -1,8 +1,11 @@
-//! Decides whether a machine gets the name that it claims. It has no side effects. Times are Unix seconds.
+//! The admission rules: decides whether a machine may have the name that it claims. The functions are pure, and
+//! times are Unix seconds. `Admissions` applies them during provisioning, and preflight checks use them to predict
+//! a renewal.
 //!
-//! A bound name goes only to the machine that proves its host key. A new name needs an invitation, unless the
-//! settings or an operator allow it, or we have called the running server back. A machine that is not
-//! admitted is pending.
+//! A name that is bound to a host key only goes to the machine that attests that key. A new name needs an
+//! invitation (a join token), unless the settings or an operator allow the name, or its server is being
+//! reprovisioned. A machine that is not admitted is *pending*: it stays in provisioning mode and is listed for
+//! operators.
 
 use std::collections::BTreeMap;
 
@@ -13,23 +16,23 @@ use serde::{Deserialize, Serialize};
 
 use super::settings::{AdmissionSettings, EvidenceRequirement, NewNames};
 
-/// What an operator has said about a machine, for the site's rules to read.
+/// Key-value pairs that an operator attaches to a machine, for the rules and the helper to read.
 pub type Labels = BTreeMap<String, String>;
 
-/// What is known of a name. After `remove` it is empty, but it stays, so that an old copy can't bring the
-/// binding back.
+/// The binding of a name to a host key. After `remove`, an empty binding stays in the store, so that an old copy
+/// cannot restore the key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NameBinding {
     /// The host key of the machine to which the name belongs.
     pub key: Option<MachineKey>,
-    /// From the invitation with which it was admitted, or from `accept`.
+    /// The labels from the invitation with which the machine was admitted, or from `accept`.
     pub labels: Labels,
-    /// An operator has accepted a machine without a key. Until this time, or until it serves, any machine
-    /// gets the name.
+    /// Set by `accept --without-key`. Any machine gets the name until this time, or until a server is in service
+    /// under the name.
     pub open_until: i64,
-    /// An instance has called its server back. The server's record (its stored state) says so too, but
-    /// running servers may be able to forge that.
+    /// An instance has sent the server a reprovision request. The server's record (its stored state) says so too,
+    /// but running servers may be able to forge records.
     pub is_called: bool,
 }
 
@@ -37,37 +40,38 @@ pub struct NameBinding {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NameInvitation {
-    /// The names for which it is valid; `*` stands for any text.
+    /// The names for which the invitation is valid; `*` stands for any text.
     pub pattern: String,
-    /// Number of machines that it may admit.
+    /// Number of machines that the invitation may admit.
     pub uses: u32,
-    /// Number of machines that it has admitted.
+    /// Number of machines that the invitation has admitted.
     pub used: u32,
     pub expires: i64,
     pub labels: Labels,
-    /// Who has created it.
+    /// The operator who created the invitation.
     pub by: String,
     /// An operator has run `uninvite`.
     pub is_cancelled: bool,
 }
 
-/// A machine in provisioning mode, and what it has shown in one reply.
+/// A machine in provisioning mode that claims a name, with the attestation and the invitation from one of its
+/// replies.
 #[derive(Debug, Clone)]
 pub struct Applicant {
     pub name: Identity,
-    /// The host key that it has proven, or why it has proven none.
+    /// The machine's verified host key, or why its attestation failed.
     pub key: Result<MachineKey, EvidenceError>,
     pub invitation: Option<InvitationDigest>,
-    /// Its record says that it was called back.
+    /// The server's record says that it was sent a reprovision request.
     pub is_called: bool,
 }
 
 /// Why a machine is admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AdmittedAs {
-    /// It has the key to which the name is bound.
+    /// The machine has the key to which the name is bound.
     Owner,
-    /// It was called back or accepted, or anyone may have a new name.
+    /// The server is being reprovisioned, an operator has accepted it, or the settings let anyone take a new name.
     Permitted,
     Invited,
 }
@@ -103,7 +107,7 @@ pub enum PendingReason {
 }
 
 impl PendingReason {
-    /// Whether the name is bound, so that a server of the fleet may be waiting.
+    /// Whether the name is already bound, so that the pending machine may be one of the deployment's own servers.
     pub const fn is_bound(&self) -> bool {
         matches!(self, Self::OtherKey(_) | Self::Unproven(..) | Self::ServesAsOther(_))
     }
@@ -130,8 +134,8 @@ impl NameInvitation {
 }
 
 impl Applicant {
-    /// The labels with which the machine would be admitted if it were called back. `serves_as` is the name
-    /// that its new configuration gives it, with the binding of that name.
+    /// Predicts the labels with which the machine would be admitted if it were reprovisioned. `serves_as` is the
+    /// name that its new configuration gives it, with the binding of that name.
     pub(crate) fn judge_call(
         &self,
         settings: &AdmissionSettings,

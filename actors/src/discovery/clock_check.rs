@@ -1,4 +1,8 @@
-//! Notes the servers whose startup event shows a wrong clock. Operators see the result, and nothing else reads it.
+//! Detects clock skew: the `Discoverer` compares the timestamp in each server's startup event with this instance's
+//! clock.
+//!
+//! A server with too much skew ignores our requests, so the event is the only clue. Events can be forged, so the
+//! result (`model/skew_table.rs`) is only shown to operators, and no decision depends on it.
 
 use std::sync::Arc;
 

@@ -1,8 +1,11 @@
-//! Finds hosts in provisioning mode, by periodic discoveries and by the lifecycle events that servers
-//! publish.
+//! The `Discoverer` actor, which finds servers in provisioning mode. It sends periodic discovery broadcasts, and
+//! reads the lifecycle events that servers publish when they start.
 //!
-//! It only reports what was seen, and the fleet decides what to do. `plan.rs` decides when to send a
-//! discovery, and `clock_check.rs` notes the servers whose clock is wrong.
+//! The actor only reports what it sees, through `SeenPort`. The `fleet` module decides what to do. A report that
+//! doesn't fit into the receiver's mailbox is dropped and counted, because the next discovery finds the server
+//! again.
+//!
+//! `plan.rs` decides when to send a discovery, and `clock_check.rs` detects clock skew.
 
 pub(crate) mod clock_check;
 mod plan;
@@ -35,7 +38,8 @@ const SERVER: &str = "server";
 /// missed hosts.
 const MAILBOX: usize = 16_384;
 
-/// News of a host for the fleet. This file reports the first three kinds.
+/// An observation about a server, for the `fleet` module. The `Discoverer` reports the first three kinds, and the
+/// modules `rollout` and `claim` report the others.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SeenHost {
     /// The host answered a discovery broadcast.
@@ -45,23 +49,22 @@ pub enum SeenHost {
     Started(Identity, u64, i64),
     /// An event says that the host has started as an ordinary server.
     Serves(Identity),
-    /// The host is now known to have come up as an ordinary server.
+    /// The host is confirmed to be in service.
     Confirmed(Identity),
-    /// Another instance tries the host, or will retry it.
+    /// Another instance is provisioning the host, or will retry it.
     RetriedElsewhere(Identity),
-    /// Another instance has fallen silent, so nobody reports the hosts that it would retry.
+    /// Another instance has stopped responding, so nobody reports the hosts that it would have retried.
     InstanceGone,
     /// Another instance has provisioned the host.
     Elsewhere(Identity),
-    /// The host was told to return to provisioning mode.
+    /// The host was sent a reprovision request.
     CalledBack(Identity),
-    /// The host was told to return to provisioning mode or to update itself, and has answered a ping in that
-    /// mode.
+    /// The host was told to reprovision or to update itself, and has answered a ping in provisioning mode.
     Returned(Identity),
 }
 
-/// Receives what is seen of servers: the fleet, or in a cluster that shares the work, first the actor that
-/// decides which instance takes a server.
+/// Receives observations about servers. The receiver is the fleet, or in a cluster that shares the work, the actor
+/// that decides which instance takes a server.
 pub trait SeenPort: Send + Sync {
     /// Fails if the fleet's mailbox is full.
     fn noticed(&self, seen: SeenHost) -> Result<(), SendRefused>;
@@ -119,7 +122,7 @@ pub struct Discoverer {
     settings: DiscoverySettings,
     plan: DiscoveryPlan,
     timer: Option<SpawnHandle>,
-    /// Where wrong clocks are noted, and the TTL of our pings in seconds.
+    /// The table of servers with clock skew, and the TTL of our pings in seconds.
     clock_check: Option<(Arc<ClockSkews>, u32)>,
     _notice: ExitNotice,
 }

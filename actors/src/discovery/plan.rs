@@ -1,5 +1,8 @@
-//! Decides when to send a discovery: at regular intervals, on request and after failures. Requests during a
-//! discovery are combined into one.
+//! The schedule of discovery broadcasts, as a state machine without I/O. The `Discoverer` passes it timer events,
+//! requests and results, and carries out the `Effect` that it returns.
+//!
+//! Discoveries run at a regular interval, on request, and with exponential backoff after a failure. At most one
+//! runs at a time, and all requests that arrive meanwhile are combined into one further discovery.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! Tests of the schedule and of reading events.
+//! Tests the schedule of discovery broadcasts, and the parsing of lifecycle events.
 
 use std::time::{Duration, Instant};
 

@@ -1,10 +1,11 @@
-//! Starts the actors of cycles, monitors them and their threads, and handles their results.
+//! The part of the `FleetKeeper` that starts provisioning attempts (`cycle` in names), supervises them, and records
+//! their results in the roster, the journal and the metrics.
 //!
-//! Each cycle runs in a [`HostProvisioner`], and these actors share a few threads. The keeper pings both, and
-//! retries the server if its actor or thread stops answering.
+//! Each attempt runs in a [`HostProvisioner`] actor, and these actors share a few threads. The keeper pings both
+//! actors and threads, and retries a server if its actor or thread stops answering.
 //!
-//! The end of a cycle is recorded before its provider steps are dropped. Otherwise the journal could contain
-//! an unfinished cycle without its steps.
+//! The end of an attempt is written to the journal before its provider steps are deleted there. Otherwise a crash
+//! could leave an unfinished attempt without the steps that it has to undo.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -31,7 +32,7 @@ use crate::model::{CycleError, CycleOutcome};
 const MISSED_PINGS: u32 = 3;
 
 impl FleetKeeper {
-    /// Starts the cycle that the roster has chosen.
+    /// Starts the attempt that the roster has chosen.
     pub(super) fn start_cycle(&mut self, turn: CycleTurn, ctx: &mut Context<Self>) {
         let CycleTurn { identity, cycle, attempt, decision, commitment, waited } = turn;
         let context = self.settings.cycles.clone();
@@ -53,8 +54,7 @@ impl FleetKeeper {
             context.journal.change(|journal| journal.start_cycle(identity.clone(), started));
         }
 
-        // One span per cycle. All log messages of the cycle are inside it, so they contain the host and the
-        // attempt.
+        // All log messages of the attempt are inside this span, so they contain the host and the attempt number.
         let span = tracing::info_span!(parent: None, "cycle", host = %identity, attempt);
         span.in_scope(|| context.recorder.cycle_started(identity.as_str(), attempt, waited));
 
@@ -78,8 +78,8 @@ impl FleetKeeper {
         self.running.insert(cycle, RunningCycle { addr, thread, unanswered: 0, progress, span });
     }
 
-    /// Starts a cycle's actor on the next thread in turn. Also returns the number of that thread, which is 0
-    /// for the keeper's own.
+    /// Starts an attempt's actor on the next thread in turn. Also returns the number of that thread, which is 0 for
+    /// the keeper's own.
     fn spawn_provisioner(&mut self, start: CycleStart, notice: ExitNotice) -> (Addr<HostProvisioner>, u64) {
         let index = self.next_thread.checked_rem(self.threads.len()).unwrap_or_default();
         self.next_thread = self.next_thread.wrapping_add(1);
@@ -92,7 +92,7 @@ impl FleetKeeper {
         }
     }
 
-    /// Handles the end of a cycle. `running` is `None` if the cycle was already given up, for example because
+    /// Handles the end of an attempt. `running` is `None` if the attempt was already given up, for example because
     /// it was stuck. Its late result is then ignored.
     fn end_cycle(
         &mut self,
@@ -112,7 +112,7 @@ impl FleetKeeper {
         self.roster_changed(ctx);
     }
 
-    /// Handles a cycle whose actor ended without a result or was replaced.
+    /// Handles an attempt whose actor ended without a result or was replaced.
     fn lose_cycle(&mut self, cycle: u64, running: RunningCycle, cause: ExitCause, ctx: &mut Context<Self>) {
         self.settings.cycles.recorder.actor_ended("host", cause, "its server will be retried");
         let error = match cause {
@@ -122,7 +122,7 @@ impl FleetKeeper {
         self.end_cycle(cycle, Some(running), CycleOutcome::Failed(error), ctx);
     }
 
-    /// Forgets all servers that are not in a cycle, because another instance is responsible for them now.
+    /// Forgets all servers that are not in an attempt, because another instance is responsible for them now.
     pub(super) fn forget_idle(&self) {
         let gone = self.roster().forget_idle(now());
         self.record_finished_steps();
@@ -155,17 +155,17 @@ impl FleetKeeper {
         }
     }
 
-    /// Tells the part that follows servers after their `configure` how the cycle has ended.
+    /// Reports the attempt's outcome to `rollout`, which tracks servers from their `configure` on.
     pub(super) fn report_to_rollout(&self, identity: &Identity, outcome: &CycleOutcome) {
         let may_be_configured = self.roster().get(identity).is_some_and(RosterEntry::must_continue);
         self.rollout().census.cycle_ended(identity, outcome, may_be_configured);
     }
 
-    /// Records the result of a cycle in the roster, the journal and the log.
+    /// Records the result of an attempt in the roster, the journal and the log.
     fn record_end(&self, cycle: u64, progress: &CycleProgress, outcome: CycleOutcome) {
         let now = now();
         let random = rand::rng().random();
-        // If the site's rules have only put the server off, their message is not an error of the step.
+        // If the rules or the helper have only deferred the server, their message is not an error of the step.
         progress.close(outcome.error().map(CycleError::message).as_deref(), now);
 
         let mut roster = self.roster();
@@ -179,23 +179,23 @@ impl FleetKeeper {
 
         self.report_to_rollout(&identity, &outcome);
 
-        // A server that was put back has left provisioning mode, but history and metrics have the failure.
-        let put_back = progress.put_back().filter(|_| outcome == CycleOutcome::Provisioned);
-        let is_put_back = put_back.is_some();
-        let outcome = put_back.unwrap_or(outcome);
+        // A server that was rolled back has left provisioning mode, but history and metrics must show the failure.
+        let rollback_cause = progress.put_back().filter(|_| outcome == CycleOutcome::Provisioned);
+        let is_put_back = rollback_cause.is_some();
+        let outcome = rollback_cause.unwrap_or(outcome);
 
         let clocks = self.clocks();
         let journal = &self.settings.cycles.journal;
         let recorder = &self.settings.cycles.recorder;
         let retry_in = match after {
-            // The roster no longer has this cycle.
+            // The roster no longer has this attempt.
             AfterCycle::Unknown => return,
-            // It did not answer and may not exist, so no attempt is recorded.
+            // The server did not answer and may not exist, so no attempt is recorded.
             AfterCycle::Gone => {
                 recorder.host_aged_out(identity.as_str());
                 return journal.change(|journal| journal.drop_vanished(identity, cycle));
             }
-            // It was refused its name, and too many such machines are listed already.
+            // The machine was not admitted, and too many pending machines are listed already.
             AfterCycle::Unlisted => {
                 recorder.pending_dropped();
                 recorder.cycle_ended(identity.as_str(), &outcome, attempt, took, None);
@@ -219,12 +219,11 @@ impl FleetKeeper {
         let saved = self.roster().saved(&identity, clocks);
         journal.change(|journal| journal.end_cycle(identity.clone(), record, saved, clocks.wall_ms));
 
-        // Only after the cycle's end is recorded: otherwise the journal could contain an unfinished cycle
+        // Only after the attempt's end is recorded: otherwise the journal could contain an unfinished attempt
         // without its steps.
         self.record_finished_steps();
 
-        // The server may have started with its new configuration while the cycle was still waiting for a
-        // reply.
+        // The server may have started with its new configuration while the attempt was still waiting for a reply.
         let serves_despite_error =
             matches!(after, AfterCycle::Done { .. }) && outcome.error().is_some() && !is_put_back;
         let outcome = if serves_despite_error { CycleOutcome::AlreadyServing } else { outcome };
@@ -236,7 +235,7 @@ impl FleetKeeper {
         }
     }
 
-    /// Adds the end of a cycle to the published counters.
+    /// Adds the end of an attempt to the published counters.
     fn count_outcome(&self, outcome: &CycleOutcome) {
         if *outcome == CycleOutcome::Provisioned {
             self.settings.publish.send_modify(|snapshot| snapshot.provisioned += 1);
@@ -250,7 +249,7 @@ impl FleetKeeper {
         let mut blocked = Vec::new();
         for thread in &mut self.threads {
             if thread.is_blocked() {
-                // Replace the blocked thread, so that new cycles are not affected.
+                // Replace the blocked thread, so that new attempts are not affected.
                 self.threads_started += 1;
                 let old = std::mem::replace(thread, HostThread::start(self.threads_started));
                 blocked.push(old.number);
@@ -263,7 +262,7 @@ impl FleetKeeper {
         blocked
     }
 
-    /// Ends the cycles whose actor or thread has stopped answering, and pings the others.
+    /// Ends the attempts whose actor or thread has stopped answering, and pings the others.
     pub(super) fn ping_hosts(&mut self, ctx: &mut Context<Self>) {
         // An interval timer would catch up after this process was frozen, and leave no time for replies.
         ctx.run_later(self.settings.host_ping_every, Self::ping_hosts);
@@ -271,7 +270,7 @@ impl FleetKeeper {
         let blocked = self.ping_threads();
         let is_stuck =
             |running: &RunningCycle| running.unanswered >= MISSED_PINGS || blocked.contains(&running.thread);
-        // Remove all of them before ending the first one, because ending a cycle can start new ones.
+        // Remove all of them before ending the first one, because ending an attempt can start new ones.
         let stuck: Vec<_> = self.running.extract_if(|_, running| is_stuck(running)).collect();
         for (cycle, running) in stuck {
             self.lose_cycle(cycle, running, ExitCause::Stuck, ctx);
@@ -293,13 +292,13 @@ impl Handler<CycleReport> for FleetKeeper {
 
     fn handle(&mut self, CycleReport { cycle, event }: CycleReport, ctx: &mut Self::Context) {
         match event {
-            // The server is slow to answer, so another cycle may start while this one waits.
+            // The server is slow to answer, so another attempt may start while this one waits.
             CycleEvent::Silent => {
                 self.roster().went_silent(cycle);
                 self.roster_changed(ctx);
             }
             CycleEvent::Answered => self.roster().answered(cycle),
-            // The machine may have the name that it claims.
+            // Admission has allowed the machine to use the name that it claims.
             CycleEvent::Admitted => {
                 self.roster().admitted(cycle);
                 self.roster_changed(ctx);
@@ -318,14 +317,14 @@ impl Handler<ChildExited> for FleetKeeper {
 
     fn handle(&mut self, exited: ChildExited, ctx: &mut Self::Context) {
         let cycle = exited.child.generation;
-        // A cycle that ended normally has already reported its result and been removed from the list.
+        // An attempt that ended normally has already reported its result and been removed from the list.
         if let Some(running) = self.running.remove(&cycle) {
             self.lose_cycle(cycle, running, exited.cause, ctx);
         }
     }
 }
 
-/// A thread that is shared by the actors of several cycles. It is pinged separately, because one blocked
+/// A thread that is shared by the actors of several attempts. The thread is pinged separately, because one blocked
 /// actor does not mean that the thread is blocked.
 pub(super) struct HostThread {
     pub(super) number: u64,
@@ -341,8 +340,8 @@ impl HostThread {
         Self { number, handle: ActorThread::start(), answered: Arc::new(AtomicU32::new(0)), asked: 0 }
     }
 
-    /// Stops the thread when all these cycles have ended. Checks them once per `every`, and does not wait for
-    /// cycles that stopped responding.
+    /// Stops the thread when all these attempts have ended. Checks them once per `every`, and does not wait for
+    /// attempts that stopped responding.
     pub(super) fn stop_after(&self, cycles: Vec<Addr<HostProvisioner>>, every: Duration) {
         let thread = self.handle.clone();
         self.handle.spawn(async move {

@@ -1,8 +1,9 @@
-//! The cloneable handle of the [`FleetKeeper`].
+//! The handle through which other parts of the daemon reach the [`FleetKeeper`], the actor that schedules
+//! provisioning. Discovery reports servers through it, and the daemon's `operate` module sends operators' queries
+//! and commands.
 //!
-//! Other parts use it to query the fleet, pass on operators' commands and report sightings. Each call sends a
-//! closure that runs inside the keeper. Commands for many servers are split into batches, so that they don't
-//! block it.
+//! Each method sends a closure that runs inside the actor. The handle is cloneable, and stays valid when the actor
+//! restarts. Commands for many servers are split into batches, so that they don't block the actor.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -35,7 +36,7 @@ impl FleetHandle {
         Self { slot, snapshot }
     }
 
-    /// Ends all cycles at their next safe point.
+    /// Ends all attempts at their next safe point.
     pub fn end_cycles(&self) -> Result<(), SendRefused> {
         self.send(|keeper, _| keeper.end_cycles())
     }
@@ -74,7 +75,8 @@ impl FleetHandle {
         self.call(move |keeper, ctx| keeper.retry(&identity, ctx)).await
     }
 
-    /// Asks the machine with this name again if it is pending. Returns the host key that it has shown.
+    /// Repeats the admission check for this name if its machine is pending. Returns the host key that the machine
+    /// presented.
     pub async fn retry_pending(&self, identity: Identity) -> Result<Option<BindingView>, AskError> {
         self.call(move |keeper, ctx| keeper.retry_pending(&identity, ctx)).await
     }
@@ -90,7 +92,7 @@ impl FleetHandle {
         .await
     }
 
-    /// Removes a server and its history, unless its cycle is between `configure` and the restart. The server
+    /// Removes a server and its history, unless its attempt is between `configure` and the restart. The server
     /// would be left configured but never restarted if it were removed then.
     pub async fn forget(&self, identity: Identity) -> Result<ForgetOutcome, AskError> {
         self.call(move |keeper, ctx| {
@@ -101,7 +103,7 @@ impl FleetHandle {
         .await
     }
 
-    /// The servers that can't be forgotten now, because their cycle is between `configure` and the restart.
+    /// The servers that can't be forgotten now, because their attempt is between `configure` and the restart.
     pub async fn committed(&self) -> Result<BTreeSet<Identity>, AskError> {
         self.call(|keeper, _| {
             let roster = keeper.roster();
@@ -150,12 +152,12 @@ impl FleetQueries<'_> {
         self.0.call(|keeper, _| keeper.overview()).await
     }
 
-    /// Forgets the servers that match, except those between `configure` and the restart. Returns their number, and
-    /// the servers that it has left out.
+    /// Forgets the servers that match, except those between `configure` and the restart. Returns the number of
+    /// forgotten servers, and the names of the exceptions.
     pub async fn forget_all(self, mut query: HostQuery) -> Result<(usize, Vec<Identity>), AskError> {
-        // In a cluster, we also remember waiting servers that another instance lists, and would take them
-        // over once that has forgotten them. Only it knows their state and cause, so the name decides here.
-        // Serving and absent servers don't wait, so a query for them selects none of these.
+        // In a cluster, this instance also remembers waiting servers that another instance lists, and would take
+        // them over once the other instance has forgotten them. Only the other instance knows their state and
+        // cause, so they are selected by name alone. A query for serving or absent servers selects none of them.
         if !matches!(query.state, Some(HostState::Serving | HostState::Absent)) {
             let named = query.clone();
             let select = move |host: &Identity| named.matches_name(host);

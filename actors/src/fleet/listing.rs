@@ -1,9 +1,12 @@
-//! Lets the overviews of several instances be merged by the names of their servers.
+//! Removes duplicates when the fleet overviews of a cluster's instances are merged, so that `status` counts each
+//! server once.
 //!
-//! An instance counts each server once: by its roster, or else by the records. It lists those that need attention,
-//! and those whose state differs from the shared records.
+//! An instance counts a server by its own roster (its list of servers in provisioning mode), or else by the stored
+//! records. Several instances may therefore count the same server. Each attaches a `HostListing`, which names the
+//! servers that need attention, and those whose state differs from the shared records.
 //!
-//! Of several rows for one name only the best counts, as in `hosts`.
+//! Of several rows for one name, only the row of the best-informed instance counts, as in `hosts`. If a listing is
+//! truncated or missing, the overview is marked as approximate.
 
 use std::collections::HashMap;
 
@@ -15,7 +18,8 @@ use super::view::{Advice, FleetOverview};
 use crate::model::HostState;
 use crate::model::reason::FailureReason;
 
-/// With the longest names, so many rows take less than half of a broker's usual maximum payload.
+/// Maximum number of rows. Even with the longest names, they take less than half of a broker's usual maximum
+/// payload.
 pub(super) const MAX_LISTED: usize = 1000;
 
 /// The hosts that another instance may count too.
@@ -46,14 +50,16 @@ pub struct ListedHost {
 }
 
 impl ListedHost {
-    /// Instances that don't share their records may disagree about a running server. Bad news then counts.
+    /// A sort key: the lowest row wins. Instances that don't share their records may disagree about a running
+    /// server, and the row that reports a problem then wins.
     const fn order(&self) -> (bool, u8) {
         (self.state.is_recorded() && self.reason.is_none(), self.rank)
     }
 }
 
 impl FleetOverview {
-    /// Takes each server out of all overviews but the one that knows most, so that their sums count it once.
+    /// Removes each server from all overviews except that of the best-informed instance, so that their sums count
+    /// it once.
     pub fn settle_duplicates(parts: &mut [Self]) {
         let listings: Vec<_> = parts.iter_mut().map(|part| part.listing.take()).collect();
         let mut best = HashMap::<_, &ListedHost>::new();
@@ -109,7 +115,8 @@ impl FleetOverview {
         }
     }
 
-    /// Lets one of the `kept` servers stand for a problem that `host` doesn't have after all.
+    /// If `host` is the example of a problem that it doesn't have after all, makes one of the `kept` servers the
+    /// example.
     fn replace_example(&mut self, host: &ListedHost, kept: &[&ListedHost]) {
         if let Some(problem) = self.problems.iter_mut().find(|problem| problem.example == host.name)
             && let Some(other) = kept.iter().find(|other| other.reason == host.reason)

@@ -1,14 +1,13 @@
-//! The servers in provisioning mode, and the scheduling of their cycles.
+//! The `FleetKeeper` actor (the *keeper*), which schedules provisioning attempts. It receives servers from
+//! `discovery`, starts one [`HostProvisioner`] per attempt, and answers operators' queries through a `FleetHandle`.
 //!
-//! The [`Roster`] lists these servers, makes the decisions and has no side effects. The [`FleetKeeper`], or
-//! *keeper*, carries them out: it starts and owns one [`HostProvisioner`] per cycle, and saves the roster in
-//! the journal. If instances elect a leader, only that one starts cycles.
+//! The [`Roster`] lists the servers in provisioning mode and makes the scheduling decisions, without I/O. The
+//! [`FleetKeeper`] carries them out, and saves the roster in the journal. If instances elect a leader, only the
+//! leader starts attempts. The roster lives outside the actor, so that it survives a panic. A keeper that was stuck
+//! may still run after it has been replaced, so only the latest keeper may start attempts.
 //!
-//! The roster is kept outside the actor, so that it survives a panic. A keeper that was stuck may still run
-//! after it has been replaced, so only the latest one may start cycles.
-//!
-//! From its `configure` on, a server's state is in its stored record (`crate::rollout`); `recorded.rs` joins
-//! roster and records for operators.
+//! From its `configure` on, a server's state is in its stored record (`crate::rollout`). `recorded.rs` joins the
+//! roster and the records for operators.
 
 mod cycles;
 pub(crate) mod handle;
@@ -63,7 +62,7 @@ pub use crate::released::roster::{RetryPolicy, RosterSettings};
 /// Mailbox capacity. Senders count the sightings that don't fit; the next discovery finds those servers
 /// again.
 const MAILBOX: usize = 65_536;
-/// Default interval for checking that the cycles' actors respond.
+/// Default interval for checking that the attempts' actors respond.
 pub const HOST_PING_EVERY: Duration = Duration::from_secs(10);
 /// Maximum number of roster entries handled per timer event.
 const TIMEOUT_BATCH: usize = 1000;
@@ -74,12 +73,12 @@ const STANDBY_MEMORY: Duration = Duration::from_secs(90);
 /// Parameters of a [`FleetKeeper`].
 #[derive(Clone)]
 pub struct FleetSettings {
-    /// What all cycles use. The keeper uses the same journal, recorder, run state and clock.
+    /// What all attempts use. The keeper uses the same journal, recorder, run state and clock.
     pub cycles: CycleContext,
-    /// Number of threads for the cycles' actors. With 0, they run on the keeper's own thread, as tests with
+    /// Number of threads for the attempts' actors. With 0, they run on the keeper's own thread, as tests with
     /// paused time require.
     pub threads: usize,
-    /// Interval for checking that the cycles' actors respond.
+    /// Interval for checking that the attempts' actors respond.
     pub host_ping_every: Duration,
     /// The roster, stored outside the actor so that it survives a panic.
     pub roster: SharedRoster,
@@ -92,15 +91,16 @@ pub struct FleetSettings {
 pub struct FleetSnapshot {
     /// Number of servers per state.
     pub counts: Counts,
-    /// The same by the records alone, if other instances share them.
+    /// Number of servers per state according to the records alone, if other instances share the records.
     pub shared: Counts,
-    /// Cycles since the start of the process that configured and restarted their server.
+    /// Attempts since the start of the process that configured and restarted their server.
     pub provisioned: u64,
-    /// Failed cycles.
+    /// Failed attempts.
     pub failed: u64,
     /// Sightings dropped because the queue was full.
     pub turned_away: u64,
-    /// True if any server was seen after its restart. Otherwise one that was not seen may well be running.
+    /// True if any server was seen after its restart. If false, an unconfirmed server may well be running, because
+    /// this instance may be unable to see running servers.
     pub sees_restarts: bool,
 }
 
@@ -131,7 +131,7 @@ impl roster::RosterSettings {
 }
 
 impl SharedRoster {
-    /// Shares it with the keepers.
+    /// Wraps a roster, so that successive keepers can use it.
     pub(crate) fn of(roster: Roster) -> Self {
         Self(Arc::new(Mutex::new(roster)))
     }
@@ -145,31 +145,31 @@ impl SharedRoster {
 
 struct RunningCycle {
     addr: Addr<HostProvisioner>,
-    /// The number of its [`HostThread`], or 0 if it runs on the keeper's thread.
+    /// The number of the attempt's [`HostThread`], or 0 if the attempt runs on the keeper's thread.
     thread: u64,
-    /// The number of pings since its last answer.
+    /// The number of pings since the actor's last answer.
     unanswered: u32,
     progress: CycleProgress,
     span: tracing::Span,
 }
 
-/// The actor that starts cycles as the roster decides, records their results and answers queries.
+/// The actor that starts attempts as the roster decides, records their results and answers queries.
 pub struct FleetKeeper {
     settings: FleetSettings,
-    /// Which of the roster's successive keepers this is. Only the latest may start cycles.
+    /// Which of the roster's successive keepers this is. Only the latest may start attempts.
     number: u64,
-    /// The running cycles, by their number.
+    /// The running attempts, by their unique number (`CycleTurn::cycle`).
     running: HashMap<u64, RunningCycle>,
     threads: Vec<HostThread>,
     next_thread: usize,
     threads_started: u64,
     timer: Option<(Instant, SpawnHandle)>,
     was_leading: bool,
-    /// Whether the journal has room for the entries of new cycles.
+    /// Whether the journal has room for the entries of new attempts.
     room: watch::Receiver<bool>,
     /// The last count of all servers, including those that only have a record.
     recount: Recount,
-    /// Tells that the roster has changed since the last count.
+    /// Signals that the roster has changed since the last count.
     needs_recount: Arc<Notify>,
     _notice: ExitNotice,
 }
@@ -202,7 +202,7 @@ impl FleetKeeper {
         &self.settings.cycles.rollout
     }
 
-    /// The next server whose cycle may start.
+    /// The next server whose attempt may start.
     fn admit(&self, now: Instant) -> Option<CycleTurn> {
         let state = self.settings.cycles.run_state.borrow();
         let mut roster = self.roster();
@@ -215,9 +215,8 @@ impl FleetKeeper {
             return roster.admit(now);
         }
 
-        // An instance that takes no new servers, as during a pause, may still finish interrupted cycles. It
-        // also provisions the servers that it has called back into provisioning mode, since they are out of
-        // service.
+        // An instance that takes no new servers, as during a pause, may still finish interrupted attempts. It also
+        // provisions the servers to which it has sent a reprovision request, because they are out of service.
         if state.finishes()
             && let Some(turn) = roster.admit_unfinished(now)
         {
@@ -229,8 +228,8 @@ impl FleetKeeper {
         None
     }
 
-    /// Starts all cycles that may start, publishes the counters and sets the timer. Must be called after
-    /// every change of the roster.
+    /// Starts all attempts that may start, publishes the counters and sets the timer. Must be called after every
+    /// change of the roster.
     fn roster_changed(&mut self, ctx: &mut Context<Self>) {
         let now = now();
         while *self.room.borrow() {
@@ -245,7 +244,7 @@ impl FleetKeeper {
         self.set_timer(ctx);
     }
 
-    /// Reports state changes that happened outside of a cycle to the journal and the log.
+    /// Reports state changes that happened outside of an attempt to the journal and the log.
     fn record_events(&self) {
         let (events, removed) = {
             let mut roster = self.roster();
@@ -263,8 +262,8 @@ impl FleetKeeper {
             }
         }
 
-        // An instance that can't ask running servers hears no more of these, so their records are only kept
-        // if they have an expiry date.
+        // An instance that cannot ping running servers learns nothing more about these servers, so their records
+        // are only kept if they have an expiry date.
         for host in removed {
             self.rollout().records.release(&host);
         }
@@ -321,8 +320,8 @@ impl FleetKeeper {
         self.settings.cycles.journal.change(|journal| journal.save(identity.clone(), server));
     }
 
-    /// Starts waiting cycles when this instance may work again or the journal has room again. Empties the
-    /// queue when this instance loses leadership.
+    /// Starts waiting attempts when this instance may work again or the journal has room again. Empties the queue
+    /// when this instance loses leadership.
     fn watch(&self, ctx: &mut Context<Self>) {
         let mut run_state = self.settings.cycles.run_state.clone();
         let mut room = self.room.clone();
@@ -351,17 +350,17 @@ impl FleetKeeper {
         }));
     }
 
-    /// Ends all cycles at their next safe point. Those between `configure` and the restart run to their end.
+    /// Ends all attempts at their next safe point. Those between `configure` and the restart run to their end.
     fn end_cycles(&self) {
         for running in self.running.values() {
             running.addr.do_send(StopCycle);
         }
     }
 
-    /// Becomes the roster's keeper, and records the cycles of an earlier keeper as interrupted.
+    /// Becomes the roster's keeper, and records the attempts of an earlier keeper as interrupted.
     fn take_over_roster(&mut self) {
         let records = Arc::clone(&self.rollout().records);
-        self.roster().calls = OpenCalls::new(move |host| records.called_for(host));
+        self.roster().reprovisions = OpenCalls::new(move |host| records.called_for(host));
 
         let lost = {
             let mut roster = self.settings.roster.lock();
@@ -398,7 +397,7 @@ impl Actor for FleetKeeper {
         ctx.run_later(self.settings.host_ping_every, Self::ping_hosts);
         self.follow_records(ctx);
 
-        // What a standby has restored from its journal is only of use if it leads soon.
+        // The servers that a standby has restored from its journal are only useful if it becomes the leader soon.
         ctx.run_later(STANDBY_MEMORY, |me, ctx| {
             if !me.was_leading {
                 me.forget_idle();
@@ -415,7 +414,7 @@ impl Drop for FleetKeeper {
     fn drop(&mut self) {
         self.end_cycles();
 
-        // A cycle that has configured its server must still restart it, so its thread outlives the keeper.
+        // An attempt that has configured its server must still restart it, so its thread outlives the keeper.
         let every = self.settings.host_ping_every;
         for thread in self.threads.drain(..) {
             let cycles = self.running.values().filter(|running| running.thread == thread.number);
@@ -424,7 +423,7 @@ impl Drop for FleetKeeper {
     }
 }
 
-/// Makes the actors of up to `most` cycles end abnormally. Returns their number.
+/// Makes the actors of up to `most` attempts end abnormally. Returns their number.
 #[cfg(feature = "testing")]
 #[derive(Debug, actix::Message)]
 #[rtype(result = "usize")]

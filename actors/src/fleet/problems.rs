@@ -1,7 +1,8 @@
-//! Groups the servers that need attention by reason, for the operator's overview.
+//! Groups the servers that need attention by reason, for the overview that `status` and the web UI show.
 //!
-//! These are servers whose provisioning fails, and those that are pending or unconfirmed. The first two kinds
-//! are in the roster. Each group has one example, with advice on what to do.
+//! Failing and pending servers come from the roster, the instance's list of servers in provisioning mode.
+//! Unconfirmed servers, and servers in service with an outstanding provider step, come from the stored records.
+//! Each group has one example server and a suggested fix. The example stays the same from one attempt to the next.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -22,7 +23,8 @@ impl FleetKeeper {
         problems
     }
 
-    /// The servers that need attention, and all others of which the shared records say something else.
+    /// Lists the servers that need attention, and those whose state differs from the shared records. See
+    /// `listing.rs`.
     pub(super) fn listing(&self, roster: &Roster) -> HostListing {
         let is_shared = self.rollout().records.is_shared();
         let mut in_need = Vec::new();
@@ -76,7 +78,7 @@ impl FleetKeeper {
         problems.collect()
     }
 
-    /// Adds the servers in service that owe a step, unless the roster has a failure for them.
+    /// Adds the servers in service that have an outstanding step, unless the roster has a failure for them.
     fn add_debts(&self, problems: &mut Vec<Problem>) {
         let records = &self.rollout().records;
         let mut hosts = records.owing();
@@ -98,7 +100,8 @@ impl FleetKeeper {
         });
     }
 
-    /// An instance that can't see running servers can't tell whether the unconfirmed ones have a problem.
+    /// The problem of the servers that were not seen after their restart. `None` if this instance cannot see
+    /// running servers, because it then cannot tell whether they have a problem.
     fn unconfirmed(&self) -> Option<Problem> {
         // The cached count saves visiting every server if none is unconfirmed.
         if !self.recount.sees_restarts || self.recount.with(self.roster().counts()).unconfirmed == 0 {

@@ -1,8 +1,9 @@
-//! Answers operators' queries and commands: list, retry and forget servers.
+//! The part of the `FleetKeeper` that answers operators' queries and commands: list, retry and forget servers. They
+//! arrive through [`super::FleetHandle`].
 //!
-//! They arrive at the keeper through [`super::FleetHandle`]. The view of a server combines its entry in the
-//! roster, which covers provisioning mode, with its record, which covers the time from its `configure` on. A
-//! hidden entry is left to the instance that has tried the server since.
+//! The view of a server combines two sources. Its entry in the roster covers provisioning mode, and its stored
+//! record covers the time from its `configure` on. A roster entry is *hidden* if another instance has tried the
+//! server more recently. Hidden entries are not listed here, because the other instance reports them.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -43,8 +44,8 @@ impl FleetKeeper {
         let mut note = None;
         let mut in_state_ms = since(entry.state.since());
         let mut last_seen_ms = since(entry.history.last_seen);
-        // If the state that is shown comes from the record, so do the note and the times. A pending machine
-        // that is being asked again also shows another state than its entry's, but not because of a record.
+        // If the displayed state comes from the record, so do the note and the times. A pending machine that is
+        // being rechecked also displays a different state than its entry has, but not because of a record.
         let is_state_from_record = entry.state.name() != Some(state) && !entry.is_asked_again;
         if is_state_from_record && let Some(record) = &record {
             note = record.note.as_deref();
@@ -94,7 +95,7 @@ impl FleetKeeper {
         }
     }
 
-    /// The failure of a server in service that still owes this step.
+    /// The failure to show for a server that is in service while this step is still outstanding.
     fn debt(&self, host: &Identity, step: &str, ago_ms: u64) -> FailureView {
         let error = format!("step {step} is still outstanding");
         let remedy = if self.rollout().sees_servers() {
@@ -107,8 +108,8 @@ impl FleetKeeper {
         FailureView { cause: advice.reason.clone(), error, advice, ago_ms, helper: None }
     }
 
-    /// The host key that owns the name, and that of a pending machine. `None` if the site doesn't tie names
-    /// to keys.
+    /// The host key to which the name is bound, and that of a pending machine. `None` if admission is not
+    /// configured.
     fn binding_view(&self, identity: &Identity, entry: &RosterEntry) -> Option<BindingView> {
         let NameBinding { key, labels, .. } = self.rollout().admissions()?.binding(identity);
         let pending_key = if entry.refusal().is_some() { entry.shown_key.as_ref() } else { None };
@@ -331,7 +332,8 @@ impl FleetKeeper {
         RetriedHosts { hosts: hosts.len(), undecided, unfinished: false }
     }
 
-    /// Asks the machine with this name again if it was not admitted, and returns what it has shown.
+    /// Repeats the admission check for this name if its machine is pending. Returns the host key that the machine
+    /// presented.
     pub(super) fn retry_pending(
         &mut self,
         identity: &Identity,
@@ -347,9 +349,10 @@ impl FleetKeeper {
         machine
     }
 
-    /// Queues a server at an operator's request. If a step on another system, such as DNS, has an unknown
-    /// outcome, the request also says that the operator has checked it. Returns false if the server is
-    /// unknown.
+    /// Queues a server at an operator's request.
+    ///
+    /// If a step on another system, such as DNS, has an unknown outcome, the request also says that the operator
+    /// has checked it. Returns false if the server is unknown.
     fn requeue(&self, identity: &Identity) -> bool {
         let mut roster = self.roster();
         let decided = roster.decide_steps(identity);
@@ -368,8 +371,10 @@ impl FleetKeeper {
         is_known
     }
 
-    /// Drops the selected servers that another instance lists. Otherwise this one would take them over as
-    /// soon as the other has forgotten them. Discovery finds those again that still wait.
+    /// Drops the selected servers that another instance lists.
+    ///
+    /// Otherwise this instance would take them over as soon as the other has forgotten them. Discovery finds them
+    /// again if they are still in provisioning mode.
     pub(super) fn forget_unlisted(&mut self, select: &dyn Fn(&Identity) -> bool, ctx: &mut Context<Self>) {
         // A claim locks a server against other instances. Only instances that work at the same time have any.
         let Some(claims) = &self.settings.cycles.claims else { return };
@@ -387,8 +392,8 @@ impl FleetKeeper {
         self.roster_changed(ctx);
     }
 
-    /// Removes a server and its history, unless its cycle is between `configure` and the restart. If a
-    /// pending or failing machine has the name of a running server, the record of that server stays.
+    /// Removes a server and its history, unless its attempt is between `configure` and the restart. If a pending or
+    /// failing machine has the name of a running server, the record of that server stays.
     pub(super) fn forget(&mut self, identity: &Identity, ctx: &mut Context<Self>) -> ForgetOutcome {
         let has_problem = self.roster().get(identity).is_some_and(|entry| entry.problem().is_some());
         let records = &self.rollout().records;
@@ -398,8 +403,8 @@ impl FleetKeeper {
         self.forget_machine(identity, name_is_serving, ctx)
     }
 
-    /// Like [`Self::forget`], for a machine that was shut down. It may have had the name of a running server,
-    /// so the record only goes if it is that of an absent one.
+    /// Like [`Self::forget`], for a machine that was shut down. That machine may have used the name of a running
+    /// server, so the record is only deleted if its state is `absent`.
     pub(super) fn forget_shut_down(&mut self, identity: &Identity, ctx: &mut Context<Self>) -> ForgetOutcome {
         let record = self.rollout().records.record(identity);
         let may_be_running = record.is_some_and(|record| record.state != HostState::Absent);

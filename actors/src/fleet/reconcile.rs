@@ -1,5 +1,10 @@
-//! Makes the roster follow the records: servers that other instances have configured or forgotten leave it, and
-//! restarts that have worked leave its queue.
+//! Reconciles the roster (this instance's list of servers in provisioning mode) with the stored server records,
+//! which fleet scans and other instances also change. The `FleetKeeper` does this before each recount
+//! (`recorded.rs`).
+//!
+//! Servers that another instance has configured or forgotten leave the roster, and servers whose restart is
+//! confirmed leave the queue. In the other direction, records learn about outstanding `once` steps. Each pass
+//! depends only on current state, so it can be repeated at any time.
 
 use quartermaster_proto::choria::Identity;
 
@@ -14,7 +19,7 @@ impl FleetKeeper {
         self.drop_forgotten();
     }
 
-    /// Gives the records the steps with `once` that only our journal knows.
+    /// Copies the state of `once` steps to the records, where only this instance's journal has it.
     fn record_debts(&self) {
         let records = &self.rollout().records;
         if !records.has_once_steps() {
@@ -32,11 +37,11 @@ impl FleetKeeper {
         }
     }
 
-    /// Takes servers out of the queue that were seen serving before their cycle was interrupted. Their
-    /// records don't change again, so no further confirmation arrives.
+    /// Dequeues the servers that were seen in service before their attempt was interrupted. Their records don't
+    /// change again, so no further confirmation would arrive.
     fn finish_confirmed_restarts(&self) {
         let records = &self.rollout().records;
-        // Without pings, a record may rest on a forged event.
+        // Without pings, a record may be based on a forged event.
         if !records.sees_servers() {
             return;
         }
@@ -57,8 +62,8 @@ impl FleetKeeper {
         }
     }
 
-    /// Removes the servers that wait here, but that another instance has configured since they were last
-    /// seen. Also removes those that were forgotten while this instance was away.
+    /// Removes the servers that wait here, but that another instance has configured since they were last seen. Also
+    /// removes those that were forgotten while this instance was offline.
     fn drop_overtaken(&mut self) {
         if !self.rollout().records.is_shared() {
             return;
@@ -80,8 +85,8 @@ impl FleetKeeper {
     /// Whether the shared records have newer information that makes this entry of the roster obsolete.
     fn is_overtaken(&self, host: &Identity, entry: &RosterEntry, clocks: Clocks) -> bool {
         let records = &self.rollout().records;
-        // It was told to restart, and nothing is left to do for it here. Such a server was configured or has
-        // served, so it had a record. If that is gone, it was forgotten.
+        // The server was told to restart, and this instance has no work left for it. Such a server was configured
+        // or was in service, so it had a record. If that record is gone, an operator has forgotten the server.
         if entry.is_only_history() {
             return records.is_forgotten(host);
         }
@@ -99,8 +104,8 @@ impl FleetKeeper {
         configured_ms > last_seen_ms
     }
 
-    /// Follows a `forget` that only reached other instances. Discovery finds a server again if it still
-    /// waits.
+    /// Applies a `forget` command that only reached other instances. Discovery finds the server again if it is
+    /// still in provisioning mode.
     fn drop_forgotten(&mut self) {
         let forgotten = self.rollout().records.take_forgotten();
         if forgotten.is_empty() {
@@ -113,8 +118,9 @@ impl FleetKeeper {
             claims.forget(&|host| forgotten.contains(host));
         }
         for host in &forgotten {
-            // It stays if we still have to restart it, or to undo steps on other systems. Its debts have gone
-            // with its record, which may have moved to another name.
+            // The server stays if this instance still has to restart it, or to undo steps on other systems.
+            // Outstanding steps don't keep it: they belong to its record, which is gone or has moved to another
+            // name.
             let may_go = self
                 .roster()
                 .get(host)

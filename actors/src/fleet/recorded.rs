@@ -1,8 +1,11 @@
-//! Joins the two sources of a server's state into the states and counts that operators see.
+//! Joins the two sources of a server's state into the states and counts that operators see. The `FleetKeeper` uses
+//! the result for queries and metrics.
 //!
-//! The roster has the servers that are in provisioning mode or have recently left it. The records have all
-//! servers from their `configure` on, and the instances of a cluster may share them. A count visits the whole
-//! fleet, so it runs at intervals. It changes nothing: `reconcile.rs` makes the roster follow the records.
+//! The roster has the servers that are in provisioning mode or have recently left it. The stored records have all
+//! servers from their `configure` on, and the instances of a cluster may share them. Each server is counted once.
+//!
+//! A recount visits the whole fleet, so recounts are rate-limited. Counting changes nothing; `reconcile.rs` updates
+//! the roster from the records.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,9 +28,9 @@ const RECOUNT_PAUSE_FACTOR: u32 = 40;
 pub(super) struct Recount {
     /// Servers by the state that operators see.
     all: Counts,
-    /// By the roster alone, at the time of the count.
+    /// The roster's own counts at the time of the recount.
     roster: Counts,
-    /// By the records alone, if other instances share them.
+    /// Servers by the state in their records, if other instances share the records.
     pub shared: Counts,
     /// Whether any server was seen after its restart.
     pub sees_restarts: bool,
@@ -36,11 +39,10 @@ pub(super) struct Recount {
 impl Recount {
     /// Brings this count up to date with the roster's current counts, which are cheap to get.
     pub fn with(&self, current: Counts) -> Counts {
-        // The roster calls all servers that have left provisioning mode restarting. That is only taken as
-        // true for those that have left since the count.
+        // The roster counts all servers that have left provisioning mode as restarting. That is only assumed to be
+        // true for those that have left since the recount.
         let newly_left = current.restarting.saturating_sub(self.roster.restarting);
-        // The roster counts servers that were shut down as deferred (put off by the site's rules), even if
-        // their records say absent (gone from service).
+        // The roster counts servers that were shut down as deferred, even if their records say absent.
         let retired = self.roster.deferred.saturating_sub(self.all.deferred);
 
         Counts {
@@ -54,10 +56,10 @@ impl Recount {
     }
 }
 
-/// The state that operators see. A server that has left provisioning mode is unconfirmed, unless its record
-/// knows better.
+/// The state that operators see. A server that has left provisioning mode has the state of its record, or is
+/// unconfirmed if it has no record.
 pub(super) fn shown_state(entry: &RosterEntry, record: Option<HostState>) -> HostState {
-    // A machine that was refused its name stays pending while it is asked again.
+    // A machine that was not admitted stays pending while it is being rechecked.
     if entry.is_asked_again {
         return HostState::Pending;
     }
@@ -81,17 +83,18 @@ pub(super) fn shown_state(entry: &RosterEntry, record: Option<HostState>) -> Hos
 pub(super) struct CountedHost<'a> {
     pub name: &'a Identity,
     pub state: HostState,
-    /// Its state by its record alone.
+    /// The state according to the server's record alone.
     pub recorded: Option<HostState>,
     pub entry: Option<&'a RosterEntry>,
-    /// The cause and the reason of its failure.
+    /// The cause and the reason of the server's failure.
     pub problem: Option<(&'a str, FailureReason)>,
-    /// Its record places it in a network that is not monitored.
+    /// The record places the server in a network that is not monitored.
     is_unmonitored: bool,
 }
 
 impl CountedHost<'_> {
-    /// Why its state alone needs attention. A server in an unmonitored network is expected to stay unconfirmed.
+    /// The reason for which the state alone needs attention. A server in an unmonitored network is expected to stay
+    /// unconfirmed.
     pub fn reason_of_state(&self) -> Option<FailureReason> {
         let is_expected = self.is_unmonitored && self.state == HostState::Unconfirmed;
         FailureReason::of_state(self.state).filter(|_| !is_expected)
@@ -161,7 +164,7 @@ impl FleetKeeper {
         });
     }
 
-    /// Reconciles and counts the fleet, and again when the roster or a record has changed.
+    /// Reconciles and recounts the fleet now, and again whenever the roster or a record has changed.
     pub(super) fn follow_records(&mut self, ctx: &mut Context<Self>) {
         let began = tokio::time::Instant::now();
         // Subscribe first, so that a change during the count causes another count.

@@ -1,7 +1,9 @@
-//! Counts and lists the servers that were shut down lately.
+//! The part of the `FleetKeeper` that lists the servers that were told to shut down within the last day, for
+//! `status` and for `hosts --cause shut_down`.
 //!
-//! The roster soon drops such a server, and a new one has no record. So they are taken from the journal's
-//! history of attempts, which is bounded and survives a restart. Each instance knows its own shutdowns.
+//! Such a server soon leaves the roster, and has no stored record if it was never configured. The list therefore
+//! comes from the journal's history of attempts, which is bounded and survives a restart. Each instance only knows
+//! the shutdowns that it has sent.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +18,8 @@ use crate::model::shutdowns::{HostShutdown, RECENT_MS};
 use crate::model::{AttemptResult, HostState};
 
 impl FleetKeeper {
-    /// Leaves out the servers that have had another attempt since, or that another instance has brought into
-    /// service.
+    /// The shutdowns of the last day. Leaves out the servers that have had another attempt since, or that another
+    /// instance has brought into service.
     pub(super) fn recent_shutdowns(&self) -> Vec<HostShutdown> {
         let since_ms = self.clocks().wall_ms.saturating_sub(RECENT_MS);
         let mut shutdowns = self.settings.cycles.journal.shutdowns_since(since_ms);
@@ -71,7 +73,8 @@ impl FleetKeeper {
         }
     }
 
-    /// The message may also be ours, for a duplicate.
+    /// The note for a server that was shut down. `message` comes from the rules or the helper, or from
+    /// Quartermaster itself if the machine was a duplicate.
     pub(super) fn shutdown_note(&self, message: Option<&str>) -> String {
         match message {
             Some(message) => format!("shut down: {message}"),
@@ -80,7 +83,8 @@ impl FleetKeeper {
     }
 }
 
-/// A server of which only the shutdown is known keeps the state that it had in the roster.
+/// The state of a server that was shut down. If only the shutdown is known, that is `deferred`, as it was in the
+/// roster.
 fn state_after_shutdown(entry: Option<&RosterEntry>, recorded: Option<HostState>) -> HostState {
     match entry.filter(|entry| !entry.is_hidden) {
         Some(entry) => shown_state(entry, recorded),

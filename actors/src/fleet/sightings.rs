@@ -1,12 +1,11 @@
-//! Handles news about a server in the keeper.
+//! The part of the `FleetKeeper` that handles observations about servers (`SeenHost`) from discovery, from
+//! `rollout` and from other instances. It updates the roster, the instance's list of servers in provisioning mode.
 //!
-//! The roster never decides that a server serves. That is up to the rollout, whose `census` pings it. A
-//! startup event goes there (`Serves`), and the rollout reports back when it has confirmed the server
-//! (`Confirmed`).
+//! `Started`, `Answered` and `Returned` show that a server is in provisioning mode. `CalledBack` only says that a
+//! reprovision request was sent. `Elsewhere` means that another instance has provisioned the server.
 //!
-//! Three kinds of news show a server in provisioning mode: it has `Started` there, `Answered` a discovery, or
-//! `Returned` after we told it to. `CalledBack` only says that it was told. `Elsewhere` means that another
-//! instance has provisioned it. A server whose state is `Left` has left provisioning mode, or is about to.
+//! Events can be forged, so the roster never concludes from one that a server is in service. A `Serves` event is
+//! passed to `rollout`, which pings the server, and reports `Confirmed` when it has confirmed the server.
 
 use std::time::{Duration, Instant};
 
@@ -42,8 +41,8 @@ impl FleetKeeper {
                 true
             }
             SeenHost::Serves(host) => {
-                // Events can be forged, so the census wants to know whether one of our cycles may have
-                // configured the server without saying so, for example after a lost reply.
+                // Events can be forged, so `rollout` needs to know whether one of our attempts may have configured
+                // the server without reporting it, for example after a lost reply.
                 let may_have_left = self.roster().get(&host).is_some_and(RosterEntry::may_have_left);
                 self.rollout().census.announced(&host, may_have_left);
                 self.drop_if_serving(&host)
@@ -63,8 +62,8 @@ impl FleetKeeper {
         }
     }
 
-    /// Whether we have called the running server back into provisioning mode, and this instance has to
-    /// provision it.
+    /// Whether the server was sent a reprovision request, and this instance has to provision it. Also notes the
+    /// server's arrival in the records.
     fn is_called(&self, host: &Identity) -> bool {
         let is_responsible = self.settings.cycles.run_state.borrow().is_responsible();
         is_responsible && self.rollout().records.note_arrival(host)
@@ -75,7 +74,7 @@ impl FleetKeeper {
         let recorder = &self.settings.cycles.recorder;
         // A paused or stopping instance ignores new servers, but not those that we took out of service.
         if self.is_called(host) {
-            // Its next cycle settles the steps, so its start must not discard them.
+            // The next attempt completes the outstanding steps, so the server's startup must not discard them.
             let owes_steps = self.roster().get(host).is_some_and(RosterEntry::may_owe_steps);
             if owes_steps {
                 self.roster().returned(host, now);
@@ -86,8 +85,8 @@ impl FleetKeeper {
             return false;
         }
 
-        // The roster needs to know whether the server has served, and whether this instance sees restarts at
-        // all. Only then does a missing confirmation mean something.
+        // The roster needs to know whether the server has been in service, and whether this instance sees restarts
+        // at all. Only then does a missing confirmation mean something.
         let records = &self.rollout().records;
         let standing =
             Standing { served_for: records.served_for(host), sees_restarts: records.sees_restarts() };
@@ -111,7 +110,7 @@ impl FleetKeeper {
                 return false;
             }
             SightingOutcome::Known | SightingOutcome::Replayed => return false,
-            // It is still in provisioning mode after its restart, so its last cycle has failed after all.
+            // The server is still in provisioning mode after its restart, so its last attempt has failed after all.
             SightingOutcome::CameBack { attempt, retry_in } => {
                 self.rollout().census.came_back(host);
                 self.save_server(host);
@@ -130,7 +129,7 @@ impl FleetKeeper {
         let before = saved_state(self);
 
         let has_left = matches!(before, Some((ServerState::Left { .. }, _)));
-        // Another instance has made its latest change, so that one reports the success.
+        // Another instance made the server's latest change, so that instance reports the success.
         if has_left && !self.rollout().records.is_changed_here(host) {
             return false;
         }
@@ -146,7 +145,7 @@ impl FleetKeeper {
         true
     }
 
-    /// Removes a server that has been confirmed, but is still in the queue or in a cycle.
+    /// Removes a server that has been confirmed, but is still in the queue or in an attempt.
     fn drop_if_serving(&mut self, host: &Identity) -> bool {
         let state = self.roster().get(host).filter(|entry| !entry.may_owe_steps()).map(|entry| entry.state);
         if !matches!(state, Some(ServerState::Waiting { .. } | ServerState::Provisioning { .. })) {
@@ -163,7 +162,7 @@ impl FleetKeeper {
         self.provisioned_elsewhere(host)
     }
 
-    /// Removes a server that no longer needs this instance, unless a cycle here is already at work on it.
+    /// Removes a server that no longer needs this instance, unless an attempt here is already at work on it.
     /// Returns false if the server is not in the roster.
     pub(super) fn provisioned_elsewhere(&mut self, host: &Identity) -> bool {
         if self.roster().get(host).is_none() {

@@ -1,8 +1,9 @@
-//! The states of servers, and the queries for servers with their results, as published by the API and all
-//! other interfaces.
+//! The API types with which operators query servers: filters, pages, the view of one server, and the fleet
+//! overview. The `FleetKeeper` fills them (`queries.rs`), and the command line, the HTTP API and the web UI display
+//! them. Their doc comments become the OpenAPI description.
 //!
-//! In a cluster, each instance knows its own servers in provisioning mode, while all may share the records of
-//! configured ones. The `join` methods merge their answers without counting those twice.
+//! In a cluster, each instance knows its own servers in provisioning mode, while all may share the stored records
+//! of configured servers. The `join` methods merge the instances' answers without counting shared records twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -50,7 +51,8 @@ pub struct HostQuery {
     /// were shut down in the last day.
     #[schema(max_length = 255)]
     pub cause: Option<String>,
-    /// The servers whose rehearsal has `cause` as its reason. The fleet doesn't know these results.
+    /// The servers whose preflight check has `cause` as its reason. The caller supplies them, because the
+    /// `FleetKeeper` doesn't know these results.
     #[serde(skip)]
     pub rehearsed_with_cause: Arc<BTreeSet<Identity>>,
     /// Only servers whose name contains this text, in any case.
@@ -116,7 +118,7 @@ impl HostQuery {
         self.most.clamp(1, MAX_PAGE)
     }
 
-    /// Whether it asks for the servers that were shut down lately, most of which are in no other list.
+    /// Whether the query selects the servers that were shut down recently, most of which are in no other list.
     pub fn selects_shutdowns(&self) -> bool {
         self.cause.as_deref() == Some(AttemptResult::ShutDown.name())
     }
@@ -321,7 +323,8 @@ impl HostView {
         }
     }
 
-    /// The command that admits a pending host. There is none if it claims a bound name without evidence, as an impostor would.
+    /// The command that admits a pending host. `None` if the machine claims a bound name without host key
+    /// attestation, as an impostor would.
     pub fn accept_command(&self) -> Option<String> {
         if self.state != HostState::Pending {
             return None;
@@ -336,13 +339,14 @@ impl HostView {
         Some(format!("quartermaster accept {} {key} --reason checked", self.identity))
     }
 
-    /// Of several instances that list a server, the one with the lowest rank knows most: it works on it, or has done so.
+    /// Ranks the views that several instances have of one server. The lowest rank is the best informed: that
+    /// instance is provisioning the server, or has done so.
     pub fn rank(&self) -> u8 {
         rank(self.state, self.failure.is_some(), self.result.is_some())
     }
 }
 
-/// See [`HostView::rank`]. Instances compare these numbers, so they keep their meaning.
+/// See [`HostView::rank`]. Instances compare these numbers, so their meaning must not change between releases.
 pub(super) fn rank(state: HostState, has_failure: bool, has_result: bool) -> u8 {
     // The most important criterion comes first. The last ones let all instances settle a tie alike.
     let knows_less = [

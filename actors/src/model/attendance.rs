@@ -1,7 +1,8 @@
-//! Notices when another instance of a cluster falls silent.
+//! Detects that another instance of a cluster has stopped responding. Leader election (`election`) and the claims
+//! by which instances share work (`claim`) use it to report missing instances.
 //!
-//! An instance that is heard gets a deadline for the next time. After that deadline it counts as missing,
-//! until it is heard again or a day has passed.
+//! Each time an instance is heard from, the caller sets the deadline for its next sign of life. After that deadline
+//! the instance counts as missing, until it is heard from again or a day has passed. The table's size is bounded.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,12 +10,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// No configuration lists the instances, so one that stays away for this long counts as retired.
+/// No configuration lists the instances, so an instance that is missing for this long counts as retired.
 const MISSED_FOR: Duration = Duration::from_hours(24);
 /// Beyond this number, the instance with the earliest deadline is forgotten.
 const MAX_INSTANCES: usize = 64;
 
-/// For each other instance, when it has to be heard again.
+/// For each other instance, the deadline for its next sign of life.
 #[derive(Debug, Default)]
 pub(crate) struct Attendance(Mutex<BTreeMap<String, Instant>>);
 

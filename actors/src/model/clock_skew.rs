@@ -1,4 +1,7 @@
-//! What operators see of servers whose clock is too far off for Choria to accept our requests.
+//! The API types that describe servers with clock skew, which makes Choria ignore our requests. `skew_table.rs`
+//! produces them, and `status` and `host` display them.
+//!
+//! The values come from startup events, which can be forged, so no decision depends on them.
 
 use std::fmt;
 use std::time::Duration;
@@ -21,7 +24,8 @@ pub struct ClockSkew {
 impl ClockSkew {
     pub const FIX: &str = "synchronize the clocks of the server and of this instance, for example with `timedatectl set-ntp true`";
 
-    /// Such as `2 min ahead`. An event has whole seconds and takes time to arrive, so minutes are rounded.
+    /// The skew as text, such as `2 min ahead`. An event has whole seconds and takes time to arrive, so minutes are
+    /// rounded.
     pub fn amount(&self) -> String {
         let exact = self.ahead_seconds.unsigned_abs();
         let seconds = if exact < 110 { exact } else { (exact + 30) / 60 * 60 };

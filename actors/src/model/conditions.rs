@@ -1,11 +1,15 @@
-//! The parts of the promise that a server can be renewed. Each is true, false or unknown.
+//! The conditions that must hold for a server to be renewed, like the status conditions of a Kubernetes object.
+//! Each is true, false or unknown, and a condition that could not be checked is never reported as true.
+//!
+//! A preflight check collects its raw results in `PreflightChecks`. `rollout/state/assessment` turns those into the
+//! `RenewalCondition` values that the command line, the API and the web UI show.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::RehearsalReason;
 
-/// The values of [`RenewalCondition::reason`] that are no [`RehearsalReason`].
+/// The values of [`RenewalCondition::reason`] that are not names of a [`RehearsalReason`].
 pub const CONDITION_REASONS: [&str; 15] = [
     "answered",
     "sent_policy",
@@ -58,6 +62,7 @@ impl ConditionKind {
         }
     }
 
+    /// The condition that a preflight check result with this reason concerns.
     pub(crate) const fn of(reason: RehearsalReason) -> Self {
         use RehearsalReason as Reason;
 
@@ -134,12 +139,12 @@ pub struct ConditionGap {
     pub condition: RenewalCondition,
 }
 
-/// Why the inventory could not be asked. That says nothing about the server.
+/// Why the inventory service could not be queried. An outage says nothing about the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum InventoryOutage {
-    /// Its quota is used up for now, perhaps by ourselves.
+    /// The service's quota is used up for now, perhaps by our own lookups.
     Limited,
-    /// It can't be reached, fails, or refuses our login.
+    /// The service is unreachable, fails, or refuses our credentials.
     Down,
 }
 
@@ -152,26 +157,28 @@ pub struct FactsVersion {
     pub digest: u64,
 }
 
-/// All that one rehearsal has found. Its result only names the gravest.
+/// Everything that one preflight check has found. The published result only names the most severe problem.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RehearsalChecks {
     pub findings: Vec<(RehearsalReason, String)>,
-    /// The conditions whose checks were made with all that they need. For `Obeys`, that is the check of the token.
+    /// The conditions that were checked with complete input. For `Obeys`, that is the check of the provisioning
+    /// token.
     pub observed: Vec<ConditionKind>,
-    /// The policy that the server was sent allows our call.
+    /// The action policy that the server was sent allows our reprovision request.
     pub is_allowed: bool,
+    /// The server's Choria version supports an authorization check.
     pub is_askable: bool,
     /// The server could be rolled back in more cases if it had a verified host key.
     pub has_limited_rollback: bool,
-    /// About the policies that it would get.
+    /// Warnings about the policies that the server would get.
     pub warnings: Vec<String>,
-    /// Set if that is why the look-up has failed.
+    /// Set if the inventory lookup failed because of an outage.
     pub outage: Option<InventoryOutage>,
     /// When the server's facts and provisioning.jwt were stored, in Unix seconds. `None` if they are unknown.
     pub stored_at: Option<i64>,
     /// The conditions whose checks may have read the server's facts.
     pub reads_facts: Vec<ConditionKind>,
-    /// The facts that were laid over the stored ones.
+    /// The server's current facts, if the check used them on top of the stored ones.
     pub current_facts: Option<FactsVersion>,
 }
 
@@ -191,7 +198,8 @@ impl RehearsalChecks {
         self.current_facts.map_or(0, |facts| facts.digest)
     }
 
-    /// What a finding means for the promise of renewal. A quota holds the call, but it passes by itself.
+    /// The reason as the renewal forecast counts it. An exhausted inventory quota delays a renewal but recovers by
+    /// itself, so the server counts as not checked yet, and not as failing.
     pub fn for_promise(&self, reason: RehearsalReason) -> RehearsalReason {
         let is_postponed =
             reason == RehearsalReason::LookupFailed && self.outage == Some(InventoryOutage::Limited);

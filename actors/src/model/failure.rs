@@ -1,6 +1,9 @@
-//! A failed attempt as a value, and the one place that words it for a screen.
+//! A failed provisioning attempt in structured form: the reason, the failed step, our description, and any text
+//! from a server, helper or provider. The journal stores a `Failure`, and `Failure::detail` formats it for all user
+//! interfaces.
 //!
-//! [`CycleError`] has the complete message, for the log and for programs. Nothing is read back from that.
+//! [`CycleError`] has the complete message for the log and the API. No code parses that message to recover the
+//! parts. All text is escaped and truncated when a `Failure` is created.
 
 use quartermaster_kit::text::escape_bounded;
 use serde::{Deserialize, Serialize};
@@ -15,16 +18,16 @@ pub struct Failure {
     step: Option<FailedStep>,
     /// What has happened, in our words.
     what: String,
-    /// What a server, a helper or a provider has said. It is shown as it is.
+    /// The error text of a server, a helper or a provider, which is shown without rewording.
     foreign: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum FailedStep {
-    /// A call of the server.
+    /// An RPC call to the server.
     Call { name: String, tries: u32 },
-    /// One of the site's steps.
+    /// A provider step.
     Provider { name: String },
 }
 
@@ -41,7 +44,7 @@ impl Failure {
         Self { step: Some(FailedStep::Call { name: step.name().to_owned(), tries }), ..self }
     }
 
-    /// As far as the error has the parts. The cycle may know more; see `CycleStop::Failed`.
+    /// Takes the parts from the error, as far as it has them. The attempt may know more; see `CycleStop::Failed`.
     pub fn of(error: &CycleError) -> Self {
         let new = |what: &str| Self::new(error.reason(), what);
         let of_provider = |name: &str, what: &str, said: &str| Self {
@@ -66,7 +69,7 @@ impl Failure {
         }
     }
 
-    /// One line, which begins with what says most.
+    /// Formats the failure as one line, with the most informative part first.
     pub fn detail(&self) -> String {
         let what = &self.what;
         match (&self.step, &self.foreign) {
@@ -80,15 +83,17 @@ impl Failure {
     }
 }
 
-/// What people may read and write in place of the cause, reason or step `helper`.
+/// The alias for the cause, reason or step `helper` in deployments that use rules. Screens show it, and filters
+/// accept it.
 pub(super) const RULES: &str = "rules";
 
-/// Who decides what servers get.
+/// Names what produces the configuration of servers, for use in messages.
 pub const fn decider(has_rules: bool) -> &'static str {
     if has_rules { "the rules" } else { "the helper" }
 }
 
-/// The name of a cause, reason or step for people. Programs know rules as `helper`.
+/// The display name of a cause, reason or step. The API and the metrics always say `helper`, even if rules are
+/// used.
 pub fn shown_cause(name: &str, has_rules: bool) -> &str {
     if has_rules && name == Step::Helper.name() { RULES } else { name }
 }

@@ -1,7 +1,8 @@
-//! Which keys an instance uses, and which ones servers have. Keys appear as fingerprints.
+//! The API types that report which keys an instance uses and which keys each server has. Keys only appear as
+//! fingerprints.
 //!
-//! The API reports these, so that a rotation of keys can see which instances and servers still have old ones.
-//! A running server only gets new keys by being called back.
+//! `quartermaster rotate` reads these reports to find the instances and servers that still have old keys. A running
+//! server only receives new keys when it is reprovisioned.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

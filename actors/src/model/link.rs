@@ -1,11 +1,14 @@
-//! The events of the link to the Choria broker.
+//! The events that the link (the actor that owns a broker connection) reports about its connection and about
+//! rejected messages. `metrics` turns them into log lines and counters.
+//!
+//! The type is defined here so that `link` and `metrics` can share it without importing each other's internals.
 
 /// An event of the connection, for the log and the metrics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkEvent {
     /// The link has connected, or there is a new reason why it isn't connected.
     ConnectionChanged {
-        /// Whether it is connected and logged in.
+        /// Whether the link is connected and authenticated.
         connected: bool,
         /// The broker, or why there is no connection.
         detail: String,

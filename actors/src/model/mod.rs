@@ -1,5 +1,8 @@
-//! The plain data that several parts share. It imports none of them, so `metrics` and `journal` needn't
-//! either.
+//! The data types that several parts of the provisioner share: server states, attempt outcomes, failure reasons,
+//! preflight check results and the types of the API.
+//!
+//! This module performs no I/O, and imports none of the actors. Low-level parts such as `metrics` and `journal` can
+//! therefore use these types without depending on the actors that produce them.
 
 mod attendance;
 pub(crate) mod clock_skew;

@@ -1,7 +1,10 @@
-//! The broker networks of a deployment, and the rule that assigns a configuration to one of them.
+//! The broker networks of a deployment, and the rule that assigns a server's configuration to one of them. The
+//! result is a `Placement`, which the server's record stores so that Quartermaster knows where to look for the
+//! server.
 //!
-//! Cycles, preflight checks, the rules and `check` all ask the same [`NetworkDirectory`]. It compares addresses as
-//! text and never resolves them, so its answer is the same on every instance and during an outage.
+//! Provisioning attempts, preflight checks, the rules and `check` all ask the same [`NetworkDirectory`]. The
+//! directory compares addresses as text and never resolves them, so its answer is the same on every instance and
+//! during an outage.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -102,7 +105,7 @@ pub struct Placement {
     /// `None` if the deployment has only one network, or until the server's first answer has shown its network.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub network: Option<NetworkName>,
-    /// The brokers in its configuration, if no network lists any of them. It is then expected in `default`.
+    /// The brokers in its configuration, if no network lists any of them. The server is then expected in `default`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub undeclared_brokers: Option<String>,
     /// Follows from this instance's configuration, so it is not stored.
@@ -237,7 +240,7 @@ impl NetworkDirectory {
 
         match &stored.network {
             Some(name) if self.is_declared(name) => self.placement_in(name),
-            // The network may have been renamed. Otherwise the server stays there, out of our sight.
+            // The network may have been renamed. Otherwise the server stays there, and cannot be monitored.
             Some(name) => {
                 let is_declared = |found: &Placement| {
                     found.undeclared_brokers.is_none() && (found.network.is_some() || !self.has_several())

@@ -1,4 +1,8 @@
-//! Journals and instances up to version 0.2.0 have only a cause and a message, in words that no longer change.
+//! Derives a `FailureReason` for failures that versions up to 0.2.0 recorded, which have only a cause and a
+//! message. Journal migration uses it, as does the merging of reports from older instances.
+//!
+//! Matching on message text is safe here, because the wording of those releases can no longer change. Current code
+//! must not depend on the wording of a message.
 
 use super::reason::{FailureReason, WRONG_TOKEN};
 

@@ -1,7 +1,9 @@
-//! How a cycle can end, what each outcome is called, and whether the server is retried.
+//! The ways in which a provisioning attempt (`Cycle`) can end, the name of each outcome, and whether the server is
+//! retried. `host` produces a `CycleOutcome`, and `fleet`, `rollout`, the journal and the metrics consume it.
 //!
-//! A failed cycle has a cause, which mostly names the step and is a metric label, and a reason, which says
-//! what has happened and selects the advice for operators.
+//! A failure has two classifications. Its *cause* mostly names the failed step, and is a metric label. Its *reason*
+//! says what went wrong, and selects the advice for operators. Both come from fixed sets, and never from the
+//! message text.
 
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::evidence::MachineKey;
@@ -13,7 +15,7 @@ use crate::model::{AttemptResult, Step};
 /// Maximum length of an error message, in characters.
 pub(super) const MAX_ERROR: usize = 500;
 
-/// How a cycle ended.
+/// How an attempt ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CycleOutcome {
     /// The server is configured and was told to restart.
@@ -32,7 +34,7 @@ pub enum CycleOutcome {
         /// The helper's message, truncated and escaped.
         message: String,
     },
-    /// The machine has not shown its right to the name that it claims.
+    /// Admission refused the machine the name that it claims.
     Pending(PendingMachine),
     /// Another provisioner holds the server's provisioning lock.
     Busy,
@@ -40,7 +42,7 @@ pub enum CycleOutcome {
     Interrupted,
     /// Another instance of the cluster has claimed the server. Nothing was done.
     Elsewhere,
-    /// Provider steps of an earlier cycle were undone. The server can start again.
+    /// Provider steps of an earlier attempt were undone. The server can start again.
     Undone,
     Failed(CycleError),
 }
@@ -49,10 +51,10 @@ pub enum CycleOutcome {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingMachine {
     pub reason: String,
-    /// The host key that it has proven.
+    /// The machine's verified host key.
     pub key: Option<MachineKey>,
-    /// The name belongs to a known host key, or we have called its server back into provisioning mode. Such a
-    /// machine is listed however many are pending.
+    /// The name belongs to a known host key, or its server is being reprovisioned. Such a machine is listed however
+    /// many are pending.
     pub is_known: bool,
 }
 
@@ -94,7 +96,7 @@ impl CycleOutcome {
     pub fn labels() -> impl Iterator<Item = &'static str> {
         use AttemptResult::{Elsewhere, Failed, Lost, Running, Undone};
 
-        // Failures are counted by their cause, and cycles that did not try to provision the server are not
+        // Failures are counted by their cause, and attempts that did not try to provision the server are not
         // counted.
         let uncounted = [Failed, Lost, Running, Elsewhere, Undone];
         let results = AttemptResult::ALL.into_iter().filter(move |result| !uncounted.contains(result));
@@ -110,7 +112,7 @@ impl CycleOutcome {
             .chain([Self::PENDING])
     }
 
-    /// The error, if the cycle failed.
+    /// The error, if the attempt failed.
     pub const fn error(&self) -> Option<&CycleError> {
         if let Self::Failed(error) = self { Some(error) } else { None }
     }
@@ -136,22 +138,22 @@ impl CycleOutcome {
     }
 }
 
-/// What happens to a server after a failed cycle.
+/// What happens to a server after a failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RetryRule {
-    /// Retry after a delay that grows with each failure. A server that did not answer and probably does not
-    /// exist is forgotten instead.
+    /// Retry with exponential backoff. A server that did not answer and probably does not exist is forgotten
+    /// instead.
     Backoff,
-    /// Retry after the same delay in any case, because the failure says nothing about the server.
+    /// Like `Backoff`, but the server is never forgotten, because the failure says nothing about the server.
     NotItsFault,
-    /// The cycle itself was lost. Like `NotItsFault`, but a server that may be configured first gets time to
+    /// The attempt itself was lost. Like `NotItsFault`, but a server that may be configured first gets time to
     /// restart.
     CycleLost,
     /// Don't retry until an operator has checked the server, because a retry would fail in the same way.
     Operator,
 }
 
-/// How an attempt of a call failed.
+/// How one try of an RPC call failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallFailure {
     /// The request was sent, but no reply arrived in time.
@@ -169,16 +171,16 @@ pub enum CallFailure {
     Other,
 }
 
-/// Why a cycle failed.
+/// Why an attempt failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CycleError {
-    /// All attempts of a call failed, or an error that can't be retried.
+    /// All tries of an RPC call failed, or the call failed with an error that can't be retried.
     #[error("{} failed after {}: {reason}", step.name(), attempts(*.tries))]
     Call {
         step: Step,
-        /// Number of attempts.
+        /// Number of tries.
         tries: u32,
-        /// Error of the last attempt.
+        /// Error of the last try.
         reason: String,
         kind: CallFailure,
     },
@@ -187,7 +189,7 @@ pub enum CycleError {
     Connection {
         step: Step,
         reason: String,
-        /// One of the attempts was sent.
+        /// At least one try was sent.
         may_have_arrived: bool,
     },
     /// The reply can't be used.
@@ -198,7 +200,7 @@ pub enum CycleError {
     /// The server did not prove that it owns the key it sent.
     #[error("the server could not prove possession of its Ed25519 key: {0}")]
     KeyProof(String),
-    /// The server created a new key after the one that this cycle uses.
+    /// The server created a new key after the one that this attempt uses.
     #[error("a delayed request replaced the server's Ed25519 key; the next attempt starts over")]
     KeyReplaced,
     #[error("the server's certificate request was refused: {0}")]
@@ -212,8 +214,8 @@ pub enum CycleError {
     ServerToken(String),
     #[error("could not issue the server's certificate: {0}")]
     Certificate(String),
-    /// The server would not come up with the helper's reply. That is an error with the setting `strict`, or
-    /// after the reply has locked the server out twice.
+    /// The server would not come into service with the helper's configuration. That is an error with the setting
+    /// `strict`, or after the configuration has locked the server out twice.
     #[error("the server would not come into service with this configuration: {0}")]
     UnfitReply(String),
     #[error("could not encrypt the server's private key: {0}")]
@@ -232,7 +234,7 @@ pub enum CycleError {
     /// Provider steps could not be undone.
     #[error("{}not undone: {left}", first.as_ref().map(|first| format!("{first}; ")).unwrap_or_default())]
     NotUndone {
-        /// Why the cycle failed before the undo; `None` if it did not fail.
+        /// Why the attempt failed before the undo; `None` if it did not fail.
         first: Option<String>,
         /// The steps that were not undone.
         left: String,
@@ -260,7 +262,7 @@ pub enum CycleError {
     ActorEnded(ExitCause),
     #[error("internal error: the provisioning task made no progress and was replaced")]
     ActorStuck,
-    /// The cycle was lost after `configure` may have been sent.
+    /// The attempt was lost after `configure` may have been sent.
     #[error("an internal error interrupted the attempt while the server was being configured")]
     RestartLost,
 }
@@ -315,8 +317,10 @@ impl CycleError {
         }
     }
 
-    /// What has happened. The error doesn't show whether a refused provisioning token has expired, so it
-    /// counts as invalid here. The cycle notes an expiry separately.
+    /// The reason that operators see.
+    ///
+    /// The error doesn't show whether a rejected provisioning token has expired, so the token counts as invalid
+    /// here. The attempt records an expiry separately.
     pub(crate) const fn reason(&self) -> FailureReason {
         match self {
             Self::Call { kind, .. } => match kind {

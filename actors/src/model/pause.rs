@@ -1,4 +1,7 @@
-//! A pause of provisioning.
+//! Describes a pause of provisioning: who ordered it, when and why. `control` holds the current pause.
+//!
+//! The journal stores this type, and a cluster shares it in a bucket, so that a pause survives a restart and
+//! reaches all instances. New fields therefore need a default.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,8 @@
-//! What has happened to a server that needs attention, and what to do about it.
+//! The reasons for which a server needs attention, each with a one-line fix and a runbook. `status`, `hosts` and
+//! the web UI group servers by these reasons, and `--cause` selects servers by them.
 //!
-//! Operators see servers grouped by reason, each group with a remedy and a runbook.
-//!
-//! docs/reasons.md is generated from the comments of the reasons, so their links are relative to docs/.
+//! The names are stored in the journal and published in the API, so they never change. The doc comments of the
+//! variants are the runbooks: docs/reasons.md is generated from them, so their links are relative to docs/.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
@@ -238,8 +238,8 @@ named_enum! {
 }
 
 impl FailureReason {
-    /// The reason of servers that need attention although no attempt has failed. A pending one was refused
-    /// its name, and an unconfirmed one was not seen after its restart.
+    /// The reason for servers that need attention although no attempt has failed. A pending server was not admitted
+    /// under its name, and an unconfirmed server was not seen after its restart.
     pub const fn of_state(state: HostState) -> Option<Self> {
         match state {
             HostState::Pending => Some(Self::Pending),
@@ -253,8 +253,8 @@ impl FailureReason {
         Self::ALL.into_iter().map(Self::name).chain(CycleOutcome::labels()).chain([RULES])
     }
 
-    /// What to do about this server and others with the same reason. A command comes last in its text, so
-    /// that it can be copied and run as it stands.
+    /// The fix for this server and others with the same reason. A command comes last in the text, so that it can be
+    /// copied and run unchanged.
     pub fn remedy(self, host: &str) -> String {
         let text = match self {
             Self::NoReply => {

@@ -1,5 +1,9 @@
-//! What rehearsals find: for one server, and for many. These types carry the predictions to the API and to
-//! `quartermaster diff`.
+//! The results of preflight checks, which predict what would happen if a running server were reprovisioned now. The
+//! module `preflight` produces them, renewal acts on them, and the API and `quartermaster diff` display them.
+//!
+//! Released names use an older term: a `Rehearsal` is the result of one preflight check, and `FleetOutlook` is the
+//! renewal forecast for the whole fleet. A result's `detail` has `NAME` in place of the server's name, so that
+//! servers with the same problem form one group.
 //!
 //! docs/reasons.md is generated from the comments of the reasons, so their links are relative to docs/.
 
@@ -284,17 +288,18 @@ rehearsal_reasons! {
 }
 
 impl RehearsalReason {
-    /// Whether the call would fail. Otherwise its result is unknown.
+    /// Whether reprovisioning would fail. Otherwise its result is unknown.
     pub const fn is_failure(self) -> bool {
         !matches!(self, Self::FactsUnknown | Self::RouteUnknown | Self::HelperDecides | Self::NotRehearsed)
     }
 
-    /// Whether the server might never arrive here, or get the configuration of another kind of machine.
+    /// Whether not even an emergency renewal is allowed: the server might never reach the provisioning broker, or
+    /// might get the configuration of another kind of machine.
     pub(crate) const fn forbids_last_call(self) -> bool {
         matches!(self, Self::ProvisioningJwt | Self::BrokerGone | Self::BrokerSilent | Self::LabelsUnknown)
     }
 
-    /// Whether rules, a helper or a step that read facts can fail for this reason because of them.
+    /// Whether the server's facts can cause this failure, if the rules, the helper or a provider step read them.
     pub(crate) const fn may_depend_on_facts(self) -> bool {
         matches!(
             self,
@@ -308,12 +313,13 @@ impl RehearsalReason {
         )
     }
 
-    /// The gravest sorts first. A failure that forbids even a last call must not be hidden by another.
+    /// A sort key that puts the most severe reason first. A failure that forbids even an emergency renewal must not
+    /// be hidden by another.
     pub(crate) const fn gravity(self) -> (bool, bool, Self) {
         (!self.forbids_last_call(), !self.is_failure(), self)
     }
 
-    /// What to do about this server and others with the same reason. A command comes last, for copying.
+    /// The fix for this server and others with the same reason. A command comes last, for copying.
     pub fn remedy(self, host: &str) -> String {
         let text = match self {
             Self::ProvisioningJwt => {
@@ -422,7 +428,7 @@ impl PartChange {
     pub(crate) const VERSION: &str = "(version)";
     const STATE: &str = "(state)";
 
-    /// False for an upgrade and a shutdown.
+    /// Whether the change is part of the server's configuration. False for a Choria upgrade and for a shutdown.
     pub(crate) fn is_of_reply(&self) -> bool {
         ![Self::VERSION, Self::STATE].contains(&self.name.as_str())
     }
@@ -488,9 +494,9 @@ impl Rehearsal {
         }
     }
 
-    /// The result for the server with this name.
+    /// Builds the result for the server `name` from its raw checks. The most severe problem becomes the reason.
     pub(crate) fn of_checks(mut checks: RehearsalChecks, changes: Vec<PartChange>, name: &str) -> Self {
-        // The findings may be those of an earlier result, which has used other facts.
+        // The problems may come from an earlier result that used other facts, so remove that result's note.
         for (_, detail) in &mut checks.findings {
             detail.truncate(detail.trim_end_matches(STORED_FACTS_NOTE).len());
         }
@@ -500,7 +506,7 @@ impl Rehearsal {
             checks.findings.first().map(|(reason, detail)| (*reason, escape_bounded(detail, usize::MAX)));
         let found = Self::new(gravest, changes).without_name(name);
 
-        // Cutting them earlier would let the length of the name decide the group.
+        // Truncate only after the name was replaced. Otherwise the length of the name would decide the group.
         let complete = |reason: Option<RehearsalReason>, detail: &str| {
             let depends_on_facts = reason.is_some_and(|reason| checks.depends_on_facts(reason));
             let note = if depends_on_facts && checks.uses_stored_facts() { STORED_FACTS_NOTE } else { "" };
@@ -520,7 +526,7 @@ impl Rehearsal {
         Self::of_checks(self.checks, self.changes, name)
     }
 
-    /// The result once the server has shown that one finding was wrong.
+    /// The result without the problems that have this reason, after the server has shown them to be wrong.
     pub(crate) fn without(mut self, reason: RehearsalReason, name: &str) -> Self {
         if self.checks.findings.iter().all(|(found, _)| *found != reason) {
             return self;
@@ -529,7 +535,7 @@ impl Rehearsal {
         Self::of_checks(self.checks, self.changes, name)
     }
 
-    /// The result as the counts of the fleet have it; see [`RehearsalChecks::for_promise`].
+    /// The result as the renewal forecast counts it; see `PreflightChecks::for_renewal_forecast`.
     pub(crate) fn for_promise(&self, name: &str) -> Cow<'_, Self> {
         if self.checks.outage.is_none() {
             return Cow::Borrowed(self);
@@ -575,7 +581,7 @@ impl Rehearsal {
         self.changes == [PartChange::shutdown()]
     }
 
-    /// Whether it is unknown what the server would get, even if nothing fails.
+    /// Whether the server's new configuration is unknown, even if no check fails.
     pub(crate) fn lacks_reply(&self) -> bool {
         let mut reasons = self.checks.findings.iter().map(|(reason, _)| *reason).chain(self.reason);
         reasons.any(|reason| matches!(reason, RehearsalReason::HelperDecides | RehearsalReason::FactsUnknown))
@@ -601,14 +607,15 @@ impl Rehearsal {
 }
 
 const NAME: &str = "NAME";
-/// Ends the detail of a failure that may only be due to outdated facts. It has no date, which would split the groups.
+/// Ends the detail of a failure that may only be due to outdated facts. The note has no date, which would split the
+/// groups.
 const STORED_FACTS_NOTE: &str =
     " (checked with stored facts; if they are outdated, use `reprovision --force`)";
 /// Maximum length of a reason, in characters.
 const MAX_DETAIL: usize = 400;
 const MAX_WARNINGS: usize = 10;
 
-/// What these rehearsals have found about policies, each finding once.
+/// The policy warnings of these preflight checks. Each warning appears once, with an example server and a count.
 pub fn policy_warnings<'a>(found: impl IntoIterator<Item = (&'a str, &'a Rehearsal)>) -> Vec<String> {
     let mut examples = BTreeMap::new();
     for (host, rehearsal) in found {
@@ -624,7 +631,7 @@ pub fn policy_warnings<'a>(found: impl IntoIterator<Item = (&'a str, &'a Rehears
     worded.collect()
 }
 
-/// The detail of a rehearsal as it was found for this server.
+/// The `detail` of a preflight check result, with the server's name in place of `NAME`.
 pub fn detail_for(rehearsal: &Rehearsal, host: &str) -> String {
     let mut detail = rehearsal.detail.clone();
     for &start in rehearsal.name_at.iter().rev() {
@@ -749,7 +756,7 @@ pub struct FleetOutlook {
     pub(crate) gaps: Option<Vec<ConditionGap>>,
 }
 
-/// `None` if the instance doesn't know conditions.
+/// The unmet renewal conditions in a renewal forecast. `None` if the instance is too old to report conditions.
 pub fn gaps_of(outlook: &FleetOutlook) -> Option<&[ConditionGap]> {
     outlook.gaps.as_deref()
 }

@@ -1,4 +1,7 @@
-//! How an attempt to provision a server can end.
+//! The result of a provisioning attempt, as the journal stores it and the API and the web UI show it.
+//!
+//! `AttemptResult` is the serialized summary of a `CycleOutcome` (`outcome.rs`), without its details. `Lost` and
+//! `Running` describe attempts that have no outcome. The names are part of the API, so they never change.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
@@ -37,7 +40,7 @@ named_enum! {
 }
 
 impl AttemptResult {
-    /// The colour on the web page.
+    /// The color in the web UI.
     pub const fn colour(self) -> &'static str {
         match self {
             Self::Serving => "good",

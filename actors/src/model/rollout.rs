@@ -1,4 +1,8 @@
-//! What operators see of staging and of the servers' credentials.
+//! The API types that report the state of the canary rollout and the expiry of credentials. `rollout/report.rs`
+//! fills them, and `status`, the web UI and the metrics read them.
+//!
+//! Instances of different releases exchange these types, so field names never change, and new fields need a
+//! default. The file also has the fixes that are suggested when one of Quartermaster's own credentials expires.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
@@ -90,9 +94,9 @@ pub struct CredentialView {
     pub problem: Option<String>,
 }
 
-// How an attempt to renew a server has ended, as a label of the metrics. `Refused`: the call was turned down,
-// or could not be made. `Unreachable`: the server doesn't answer, or the call had no effect. `Lost`: it did
-// not come back into service. `Retired`: it was shut down after its call.
+// How the renewal of a server ended, as a metric label. `Refused`: the reprovision request was refused, or could
+// not be sent. `Unreachable`: the server doesn't answer, or the request had no effect. `Lost`: the server did not
+// come back into service. `Retired`: the server was shut down after the request.
 named_enum! {
     pub enum RenewalResult {
         Renewed = "renewed",
@@ -103,10 +107,10 @@ named_enum! {
     }
 }
 
-/// What to do about a login or signer that expires.
+/// The fix for Quartermaster's own credentials, or a signing key, that are about to expire.
 pub(crate) const RENEW_LOGIN: &str = "renew it (`quartermaster init --renew` if `init` created it)";
 
-/// What to do when the credential of this configuration key expires. `init --renew` doesn't extend a root CA.
+/// The fix for when the credential of this configuration key expires. `init --renew` doesn't extend a root CA.
 pub(crate) fn expiry_remedy(key: &str) -> &'static str {
     match key {
         VAULT_TOKEN => "replace it with a periodic token, see docs/certificates.md#the-token",

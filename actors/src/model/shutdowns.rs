@@ -1,4 +1,8 @@
-//! The servers that were shut down lately, as operators see them.
+//! The API types for the servers that were told to shut down within the last day. `fleet/shutdowns.rs` fills them,
+//! and the health summary reports them, so that operators notice a rule that shuts down the wrong servers.
+//!
+//! Only a limited number of servers is listed by name, so that the report fits into one NATS message. Merging the
+//! lists of a cluster counts each listed name once.
 
 use std::collections::BTreeSet;
 
@@ -6,9 +10,10 @@ use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// How long a shutdown counts as recent, in milliseconds. The verdict calls this "the last day".
+/// How long a shutdown counts as recent, in milliseconds. The health summary calls this "the last day".
 pub(crate) const RECENT_MS: i64 = 24 * 3600 * 1000;
-/// With the longest names and messages, so many take less than a tenth of a broker's usual maximum payload.
+/// Maximum number of listed servers. Even with the longest names and messages, they take less than a tenth of a
+/// broker's usual maximum payload.
 const MAX_NAMED: usize = 100;
 
 /// A host that was told to shut down.
@@ -44,8 +49,10 @@ impl RecentShutdowns {
         Self { hosts, latest: all }
     }
 
-    /// Adds those of another instance. A machine that was started again may have been shut down by both, and
-    /// counts twice unless both name it. Returns whether the number is certain.
+    /// Adds the shutdowns of another instance, and returns whether the total is exact.
+    ///
+    /// A machine that was started again may have been shut down by both instances, and counts twice unless both
+    /// list it by name.
     pub(crate) fn join(&mut self, other: Self) -> bool {
         let unnamed = self.unnamed().saturating_add(other.unnamed());
         let is_exact = unnamed == 0 || self.hosts == 0 || other.hosts == 0;

@@ -14,7 +14,7 @@ use quartermaster_proto::choria::Identity;
 
 use super::clock_skew::{ClockSkew, ClockSkewSummary};
 
-/// Choria sends one event for each start, so the note has to last until an operator looks.
+/// Choria sends one event for each start, so an entry has to last until an operator looks.
 const KEEP_FOR: Duration = Duration::from_hours(24);
 /// When the list is full, a new server replaces the oldest.
 const MAX_SERVERS: usize = 256;
@@ -22,14 +22,15 @@ const MAX_NAMED: usize = 3;
 const MAX_LOG_LINES: usize = 10;
 const LOG_WINDOW: Duration = Duration::from_mins(1);
 
-/// The discovery actor adds servers, and the broker connections remove those that answer.
+/// The table of servers with clock skew. The discovery actor adds servers, and the broker connections remove those
+/// that answer.
 #[derive(Debug, Default)]
 pub struct ClockSkews(Mutex<SkewTable>);
 
 #[derive(Debug, Default)]
 struct SkewTable {
     servers: HashMap<Identity, SkewEntry>,
-    /// When the server that was dropped last for lack of room had started.
+    /// The start time of the server that was last evicted from the full table.
     evicted: Option<Instant>,
     /// The times of the log lines within [`LOG_WINDOW`].
     logged: Vec<Instant>,

@@ -1,4 +1,9 @@
-//! The states of servers, as operators see them.
+//! The states of servers as operators see them, and the number of servers in each state. The API, the command line,
+//! the metrics and the web UI all use these names.
+//!
+//! States in provisioning mode come from the roster, which is each instance's own list of such servers. Later
+//! states come from the servers' stored records, which a cluster shares. `Counts::join` counts the shared records
+//! only once.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
@@ -33,7 +38,7 @@ named_enum! {
 }
 
 impl HostState {
-    /// Whether it comes from a server's record, and not from the roster of one instance.
+    /// Whether the state comes from a server's record, and not from the roster of one instance.
     pub(crate) const fn is_recorded(self) -> bool {
         matches!(self, Self::Restarting | Self::Serving | Self::Unconfirmed | Self::Absent)
     }
@@ -93,9 +98,10 @@ impl Counts {
         *self.of_mut(state)
     }
 
-    /// Adds the servers of other instances of a cluster. Each pair has the counts of an instance, and the
-    /// part of them that comes from the records that all instances share. That part is in our own counts
-    /// already. No server may be in the rosters of two of them.
+    /// Adds the servers of other instances of a cluster.
+    ///
+    /// Each pair has the counts of an instance, and the part of them that comes from the records that all instances
+    /// share. That part is in our own counts already. No server may be in the rosters of two of them.
     pub fn join(&mut self, others: &[(Self, Self)]) {
         for (counts, _) in others {
             for state in HostState::ALL {

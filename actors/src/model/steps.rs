@@ -1,9 +1,13 @@
-//! The steps of a cycle, and the Choria actions that they call on its server.
+//! The steps of a provisioning attempt, and the Choria RPC actions that they call on the server. `host` runs the
+//! steps, and takes the number of tries and the handling of each call from its `RemoteAction`.
+//!
+//! Step names appear in logs, metrics, the journal and the causes of failures, so they never change. These built-in
+//! steps differ from the provider steps that operators configure, which run inside `Before` and `After`.
 
 use quartermaster_kit::named_enum;
 
 named_enum! {
-    /// The steps of a cycle, in order. Their names are used in logs, metrics and as the cause of a failure.
+    /// The steps of an attempt, in order. Their names are used in logs, metrics and as the cause of a failure.
     pub enum Step {
         /// Fetch the provisioning token and a new ECDH public key, and verify the token.
         Jwt = "jwt",
@@ -13,17 +17,17 @@ named_enum! {
         Inventory = "inventory",
         /// Fetch and check a certificate request.
         Gencsr = "gencsr",
-        /// Ask the site's helper for a decision.
+        /// Run the rules or the helper to produce a configuration.
         Helper = "helper",
         /// Shut the server down at the helper's request.
         Shutdown = "shutdown",
-        /// Issue the token with which the server logs in.
+        /// Issue the token with which the server authenticates to the broker.
         ServerToken = "server_token",
-        /// Sign its certificate, because the reply has none.
+        /// Sign the server's certificate, if the helper's response has none.
         Certificate = "certificate",
         /// Encrypt the private key that the helper returned.
         SealKey = "seal_key",
-        /// Wait until enough earlier servers are confirmed.
+        /// Wait until the canary rollout allows another unconfirmed server.
         Staging = "staging",
         /// Update the server's software.
         Update = "update",
@@ -40,16 +44,15 @@ named_enum! {
     }
 }
 
-/// A remote action of the server.
+/// A Choria RPC action on the server, and how to call it.
 #[derive(Debug, Clone, Copy)]
 pub struct RemoteAction {
     pub(crate) step: Step,
     pub agent: &'static str,
     pub name: &'static str,
-    /// Number of attempts. The link applies the agent's timeout to each of them.
+    /// Number of tries. The link applies the agent's timeout to each of them.
     pub(crate) tries: u32,
-    /// Such a request is noted on disk before it is sent, and its reply is awaited even if the cycle is
-    /// stopped.
+    /// Such a request is noted on disk before it is sent, and its reply is awaited even if the attempt is stopped.
     pub(crate) changes_server: bool,
     /// The server may have left provisioning mode, so a missing reply is not a failure.
     pub(crate) may_be_gone: bool,
@@ -78,5 +81,5 @@ pub(crate) const UPDATE: RemoteAction = RemoteAction::changing(Step::Update, PRO
 pub(crate) const CONFIGURE: RemoteAction = RemoteAction::changing(Step::Configure, PROVISION, "configure", 5);
 pub(crate) const RESTART: RemoteAction = RemoteAction::changing(Step::Restart, PROVISION, "restart", 3);
 
-/// All remote actions of a cycle, for metrics that exist from the start.
+/// All remote actions of an attempt, for metrics that exist from the start.
 pub const CALLS: [RemoteAction; 8] = [CONFIGURE, GEN25519, GENCSR, JWT, UPDATE, RESTART, SHUTDOWN, INVENTORY];

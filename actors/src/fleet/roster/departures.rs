@@ -1,11 +1,14 @@
-//! Servers that have left provisioning mode, and what it means if one of them answers there again.
+//! The part of the roster that handles servers that have left provisioning mode. If such a server answers discovery
+//! again, `reappearance` decides whether the answer is merely late, the restart has failed, or the machine was
+//! reinstalled.
 //!
-//! Their records say what has become of them. The roster keeps their history for a while, and also their
-//! provider steps, which have to be undone if the server doesn't come up.
+//! The stored records in `rollout` track whether a server came into service. The roster keeps its history for a
+//! day, and keeps its provider steps until the server has had time to come up, because they must be undone if it
+//! returns instead.
 //!
-//! A cycle can leave work for the next one in its commitment: to go on where it was interrupted
-//! (`must_continue`), or only to undo its steps (`must_undo`). `drop_resume` gives up the former and has any
-//! steps undone, while `finish_steps` makes them final by dropping their log.
+//! An attempt can leave work for the next attempt in the entry's `commitment`: to continue where it was interrupted
+//! (`must_continue`), or only to undo its steps (`must_undo`). `drop_resume` abandons the former and has any steps
+//! undone, while `finish_steps` makes the steps final by dropping their log.
 
 use std::time::{Duration, Instant};
 
@@ -28,10 +31,10 @@ const KEEP_DEPARTED: Duration = Duration::from_hours(24);
 /// Maximum number of such servers. The oldest are removed first.
 pub(super) const MAX_DEPARTED: usize = 50_000;
 
-/// What the records say about a server.
+/// What the stored records say about whether a server has come into service.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Standing {
-    /// The time since it was confirmed; `None` if it wasn't.
+    /// The time since the server was confirmed to be in service. `None` if it was not.
     pub served_for: Option<Duration>,
     /// Whether any server was seen after its restart. Only then does a missing confirmation mean something.
     pub sees_restarts: bool,
@@ -39,19 +42,19 @@ pub struct Standing {
 
 /// What it means that a server answers in provisioning mode after it has left.
 enum Reappearance {
-    /// It has not carried out its command yet, or the answer is from before that.
+    /// The server has not carried out its last command yet, or the answer was sent before it did.
     Leaving,
-    /// It was expected, or its cycle has to be finished.
+    /// The server was expected back, or its interrupted attempt has to be finished.
     Continues,
-    /// Its restart has not brought it into service.
+    /// The restart did not bring the server into service.
     CameBack,
-    /// It was reinstalled, or somebody else has called it back.
+    /// The server was reinstalled, or somebody else has reprovisioned it.
     New,
 }
 
 impl Roster {
-    /// Handles a server that was told to restart, update itself or shut down, or that serves already. `began`
-    /// is the start of its cycle.
+    /// Handles a server that was told to restart, update itself or shut down, or that is already in service.
+    /// `began` is the start of its attempt.
     pub(super) fn depart(&mut self, identity: &Identity, how: Departure, began: Instant, now: Instant) {
         if let Some(entry) = self.hosts.get_mut(identity) {
             entry.succeed();
@@ -62,11 +65,12 @@ impl Roster {
         self.set_left(identity, how, began, now);
     }
 
-    /// Keeps the server for a while. If the list is full, the oldest one is removed.
+    /// Sets the state `Left`, in which the server stays listed for a while. If too many servers have left, the
+    /// oldest is removed.
     pub(super) fn set_left(&mut self, identity: &Identity, how: Departure, began: Instant, since: Instant) {
         let has_steps = self.hosts.get(identity).is_some_and(|entry| entry.steps.is_some());
-        // Steps become final, and a server that was shut down is dropped, after the time that a server has to
-        // come up. See `stays_away`.
+        // Provider steps become final, and a server that was shut down is dropped, after the time that a server has
+        // to come up. See `handle_departure_timeout`.
         let wait = match how {
             Departure::Told(command) if has_steps || command == LastCommand::ShutDown => {
                 self.settings.confirm_within
@@ -91,8 +95,7 @@ impl Roster {
         }
     }
 
-    /// Handles the timeout of a server that has not returned since it left: its provider steps are there to
-    /// stay.
+    /// Handles the timeout of a server that has not returned to provisioning mode. Its provider steps become final.
     pub(super) fn stays_away(&mut self, identity: &Identity, how: Departure, since: Instant, now: Instant) {
         if how == Departure::Told(LastCommand::ShutDown) || since + KEEP_DEPARTED <= now {
             return self.release(identity);
@@ -108,9 +111,10 @@ impl Roster {
         self.events.push(RosterEvent::Released(identity.clone()));
     }
 
-    /// Handles a server that is known to serve. Returns the time since the start of its cycle, or `None` if
-    /// that is still running, if it was already confirmed, or if nothing that this instance has sent explains
-    /// it.
+    /// Handles a server that is confirmed to be in service, and returns the time since its attempt started.
+    ///
+    /// Returns `None` if the attempt is still running, if the server was already confirmed, or if no request of
+    /// this instance explains why the server is in service.
     pub(crate) fn confirm(&mut self, identity: &Identity, now: Instant) -> Option<Duration> {
         let entry = self.hosts.get_mut(identity)?;
         if entry.may_owe_steps() && !matches!(entry.state, ServerState::Provisioning { .. }) {
@@ -131,7 +135,7 @@ impl Roster {
             ServerState::Retrying { began, .. } | ServerState::Failed { since: began } if may_have_left => {
                 *began
             }
-            // The cycle is still running, so this is only noted for its end.
+            // The attempt is still running, so this is only noted for its end.
             ServerState::Provisioning { serves, .. } if may_have_left => {
                 *serves = true;
                 return None;
@@ -143,12 +147,12 @@ impl Roster {
         if was_confirmed { None } else { Some(now.saturating_duration_since(began)) }
     }
 
-    /// Ends all that is left to do for a server that serves.
+    /// Marks a server as in service, and discards all work that was left for it.
     pub(crate) fn serve(&mut self, identity: &Identity, how: Departure, began: Instant, now: Instant) {
         self.finish_steps(identity);
 
         let Some(entry) = self.hosts.get_mut(identity) else { return };
-        // No later cycle has to finish or undo anything.
+        // No later attempt has to finish or undo anything.
         entry.commitment.set(None);
         entry.announced_return = None;
 
@@ -160,7 +164,7 @@ impl Roster {
         }
     }
 
-    /// Handles a running server that was told to return to provisioning mode.
+    /// Handles a running server that was sent a reprovision request.
     pub(crate) fn called_back(&mut self, identity: &Identity, now: Instant) {
         match self.hosts.get(identity).map(|entry| entry.state) {
             None => self.insert(identity, RosterEntry { answered: true, ..RosterEntry::new(now) }),
@@ -174,11 +178,13 @@ impl Roster {
         self.depart(identity, Departure::Told(LastCommand::Reprovision), now, now);
     }
 
-    /// Handles a server that was called back and waits in provisioning mode. It is out of service, so it
-    /// skips a wait from before its call. Later ones are short.
+    /// Handles a reprovisioned server that has arrived in provisioning mode.
+    ///
+    /// The server is out of service, so a retry delay that began before the reprovision request is skipped. Later
+    /// delays are short, and are observed.
     pub(crate) fn returned(&mut self, identity: &Identity, now: Instant) {
         self.called_back(identity, now);
-        let called_for = self.calls.called_for(identity).unwrap_or_default();
+        let requested_ago = self.reprovisions.requested_ago(identity).unwrap_or_default();
         self.change(identity, |entry| {
             entry.history.last_seen = now;
             entry.answered = true;
@@ -188,9 +194,9 @@ impl Roster {
         match entry.state {
             ServerState::Provisioning { .. } => {}
             ServerState::Waiting { position, .. } if position.priority() <= Priority::Returned => {}
-            ServerState::Retrying { since, .. } if now.saturating_duration_since(since) < called_for => {}
+            ServerState::Retrying { since, .. } if now.saturating_duration_since(since) < requested_ago => {}
             _ if entry.needs_operator() && entry.must_undo() => {}
-            // A machine that was just refused its name would otherwise be tried again after each ping.
+            // A machine that was just refused admission would otherwise be tried again after each ping.
             ServerState::Pending { .. }
                 if entry.refusal().is_some_and(|refusal| now < refusal.at + self.settings.retry.first) => {}
             _ => self.enqueue(identity, now, Priority::Returned),
@@ -234,14 +240,14 @@ impl Roster {
 }
 
 impl RosterEntry {
-    /// Whether it is in the queue only because its `restart` has had no reply.
+    /// Whether the server is in the queue only because its `restart` request got no reply.
     pub(crate) fn waits_to_repeat_restart(&self) -> bool {
         matches!(self.state, ServerState::Waiting { .. })
             && self.commitment.resume() == Some(Resume::Restart { sent: true })
     }
 
-    /// Whether it could be serving although its cycle has not said so: a reply was lost or is late, or
-    /// another provisioner has it.
+    /// Whether the server could be in service although its attempt has not reported success: a reply was lost or is
+    /// late, or another provisioner has configured the server.
     pub(crate) fn may_have_left(&self) -> bool {
         match self.state {
             ServerState::Provisioning { .. } => self.must_continue(),
@@ -250,10 +256,12 @@ impl RosterEntry {
         }
     }
 
-    /// Tells a late answer from a failed restart and from a new installation, mostly by the time since the
-    /// server left. After its command, a server usually still answers for `RESTART_GRACE` or `UPDATE_GRACE`,
-    /// and it has `confirm_within` to come up. For `UNFINISHED_GRACE`, one that is unreachable may be behind
-    /// a suspended broker, and must not be configured again.
+    /// Distinguishes a late answer from a failed restart and from a new installation, mostly by the time since the
+    /// server left.
+    ///
+    /// After its command, a server usually still answers for `RESTART_GRACE` or `UPDATE_GRACE`, and it has
+    /// `confirm_within` to come up. For `UNFINISHED_GRACE`, an unreachable server may be behind a suspended broker,
+    /// and must not be configured again.
     fn reappearance(
         &self,
         standing: Standing,
@@ -265,11 +273,12 @@ impl RosterEntry {
 
         let ServerState::Left { how, since, .. } = self.state else { return Leaving };
         let left_for = now.saturating_duration_since(since);
-        // How long after it left it has announced a start in provisioning mode.
+        // How long after leaving the server announced a start in provisioning mode.
         let started_after = self.announced_return.map(|at| at.saturating_duration_since(since));
-        // Its last cycle may have configured it, and it has not been gone for long.
+        // The last attempt may have configured the server, and the server has not been gone for long.
         let is_unfinished = self.must_continue() && unseen_for < UNFINISHED_GRACE;
-        // It has not been seen to start again, so it may still come up with what its steps have made.
+        // The server has not been seen to start again, so it may still come up and need what its steps have
+        // created.
         let may_need_steps = self.may_rely_on_steps() && started_after.is_none();
 
         match (how, standing.served_for, started_after) {
@@ -277,19 +286,19 @@ impl RosterEntry {
             (Departure::Told(LastCommand::Update), ..) if left_for < UPDATE_GRACE => Leaving,
             (Departure::Told(LastCommand::Update | LastCommand::Reprovision), ..) => Continues,
 
-            // It has served. The answer may have been sent before that.
+            // The server has been in service. The answer may have been sent before that.
             (_, Some(served_for), None) if served_for.min(left_for) < RESTART_GRACE => Leaving,
-            // `Reported`: it told its cycle that it was serving already.
+            // `Reported`: the server told its attempt that it was already in service.
             (_, Some(_), _) | (Departure::Reported, ..) => New,
 
-            // `Vanished`: it disappeared after a cycle that may have configured it.
+            // `Vanished`: the server disappeared after an attempt that may have configured it.
             (Departure::Vanished, ..) if is_unfinished || may_need_steps => Continues,
             (Departure::Vanished, ..) => New,
 
             // From here on, the server was told to restart and is not confirmed.
             //
-            // A server that stays in provisioning mode sends its startup event at once. If the event came
-            // later, and this instance can't see running servers, assume that it has served in between.
+            // A server that stays in provisioning mode sends its startup event at once. If the event came later,
+            // and this instance can't see running servers, assume that the server was in service in between.
             (_, None, Some(after))
                 if after >= RESTART_GRACE.min(confirm_within)
                     && !standing.sees_restarts
@@ -297,7 +306,7 @@ impl RosterEntry {
             {
                 New
             }
-            // The restart was sent without a reply, and did not reach it.
+            // The `restart` request got no reply, and evidently did not reach the server.
             (_, None, None) if is_unfinished && left_for >= RESTART_GRACE => Continues,
             (_, None, None) if left_for < confirm_within.max(RESTART_GRACE) => Leaving,
             (_, None, _) if left_for < confirm_within + COMES_BACK_WITHIN => CameBack,

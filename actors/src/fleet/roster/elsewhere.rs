@@ -1,7 +1,9 @@
-//! Servers on which other instances work too. Each instance has its own roster and runs its own cycles.
+//! The part of the roster that handles servers on which other instances of a cluster also work. Each instance has
+//! its own roster, and the `FleetKeeper` calls these methods when it learns what another instance has done.
 //!
-//! Instances that share the work take turns with a server that keeps failing, each with its own delays. Only
-//! the one that has tried it last lists and counts it. On the others, its entry is *hidden*.
+//! Instances that share the work take turns with a server that keeps failing, each with its own retry delays. Only
+//! the instance that tried the server last lists and counts it, so that operators see it once. On the other
+//! instances, the server's entry is *hidden*.
 
 use quartermaster_proto::choria::identity::Identity;
 
@@ -10,15 +12,15 @@ use crate::host::Resume;
 use crate::journal::LastCommand;
 
 impl RosterEntry {
-    /// Whether its cycle has not reached it yet, and has nothing to finish or undo.
+    /// Whether the running attempt has had no answer from the server yet, and has nothing to finish or undo.
     pub(crate) fn awaits_first_answer(&self) -> bool {
         let is_silent =
             matches!(self.state, ServerState::Provisioning { phase, .. } if phase != ContactPhase::Talking);
         is_silent && self.has_nothing_open()
     }
 
-    /// Whether it was told to restart, into service or back into provisioning mode, and nothing remains to be
-    /// done for it here. The stored state that instances share then knows more.
+    /// Whether the server was told to restart or to reprovision, and this instance has no work left for it. The
+    /// shared record is then more up to date than this entry.
     pub(crate) fn is_only_history(&self) -> bool {
         let ServerState::Left { how, .. } = self.state else { return false };
         let was_restarted = matches!(
@@ -31,16 +33,18 @@ impl RosterEntry {
         was_restarted && has_sent_all && self.steps.is_none()
     }
 
-    /// Whether it has no restart to finish, and no steps on other systems (such as DNS) to undo.
+    /// Whether the server has no restart to finish, and no steps on other systems (such as DNS) to undo.
     pub(crate) fn has_nothing_open(&self) -> bool {
         self.commitment.resume().is_none() && self.steps.is_none()
     }
 }
 
 impl Roster {
-    /// Removes a server that another instance has provisioned, unless a cycle here has had an answer from it
-    /// or has earlier work to finish. Returns the cycle that has waited in vain, which no longer belongs to
-    /// the roster.
+    /// Removes a server that another instance has provisioned, unless an attempt here has had an answer from the
+    /// server or has earlier work to finish.
+    ///
+    /// Returns the number of the attempt that was still waiting for the server, if any. The caller must stop that
+    /// attempt.
     pub(crate) fn provisioned_elsewhere(&mut self, identity: &Identity) -> Option<u64> {
         let entry = self.hosts.get(identity)?;
         let is_at_work = matches!(entry.state, ServerState::Provisioning { phase, .. }
@@ -53,7 +57,7 @@ impl Roster {
         ended_cycle
     }
 
-    /// Handles an attempt of another instance. Returns false if that changes nothing.
+    /// Hides a server because another instance has tried it. Returns false if that changes nothing.
     pub(crate) fn retried_elsewhere(&mut self, identity: &Identity) -> bool {
         let Some(entry) = self.hosts.get_mut(identity) else { return false };
         let has_left = matches!(entry.state, ServerState::Left { .. });
@@ -71,7 +75,7 @@ impl Roster {
             entry.is_hidden = true;
             *self.hidden.of_mut(state) += 1;
 
-            // `asked_again` counts machines that were refused their name and get another try. Both counts are
+            // `rechecking` counts pending machines whose admission is being checked again. Both counts are
             // subtracted from that of the state, so an entry must not be in both.
             if entry.is_asked_again {
                 entry.is_asked_again = false;

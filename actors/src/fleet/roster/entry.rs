@@ -1,8 +1,9 @@
-//! The state of one server in the roster.
+//! The entry for one server in the roster, the instance's list of servers in provisioning mode. The roster changes
+//! entries, and the `FleetKeeper` reads them to answer queries.
 //!
-//! A server waits in the queue, gets a cycle, and then either leaves provisioning mode or waits for another
-//! attempt. Its entry also holds what must outlive a cycle: earlier failures, provider steps, and the point
-//! from which an interrupted cycle continues.
+//! A server waits in the queue, gets a provisioning attempt, and then either leaves provisioning mode or waits for
+//! another attempt. It is in exactly one `ServerState` at a time. The entry also holds what must outlive an
+//! attempt: earlier failures, provider steps, and the point from which an interrupted attempt continues.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,13 +22,13 @@ use crate::model::failure::Failure;
 use crate::model::reason::FailureReason;
 use crate::model::{AttemptResult, CycleError, CycleOutcome, HostState};
 
-/// Whether the server in a cycle has answered.
+/// Whether the server in an attempt has answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ContactPhase {
-    /// The first call is in progress.
+    /// The first RPC call is in progress.
     Contacting,
-    /// The server did not answer soon. The cycle keeps waiting, but no longer takes up one of the lanes that
-    /// limit how many run at once.
+    /// The server did not answer soon. The attempt keeps waiting, but no longer counts against the concurrency
+    /// limit `in_flight`.
     Silent,
     /// The server has answered.
     Talking,
@@ -36,11 +37,11 @@ pub enum ContactPhase {
 /// How a server left provisioning mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Departure {
-    /// It was sent this command.
+    /// The server was sent this command.
     Told(LastCommand),
-    /// It replied that it is no longer in provisioning mode.
+    /// The server replied that it is no longer in provisioning mode.
     Reported,
-    /// It disappeared after a cycle that may have configured it.
+    /// The server disappeared after an attempt that may have configured it.
     Vanished,
 }
 
@@ -49,21 +50,21 @@ pub enum Departure {
 pub enum ServerState {
     /// In the queue.
     Waiting { since: Instant, position: QueuePosition },
-    /// In a cycle.
+    /// In an attempt.
     Provisioning {
         cycle: u64,
         since: Instant,
         phase: ContactPhase,
-        /// The server has left provisioning mode since the start of the cycle.
+        /// The server has left provisioning mode since the start of the attempt.
         serves: bool,
     },
-    /// It has left provisioning mode, or is about to. What has become of it is in its record, which
-    /// `crate::rollout` keeps. `began` is the start of its cycle.
+    /// The server has left provisioning mode, or is about to. Its record in `crate::rollout` says whether it came
+    /// into service. `began` is the start of its attempt.
     Left { how: Departure, since: Instant, began: Instant },
     /// Waiting for the next attempt, after a failure or because the helper deferred the server.
     Retrying { since: Instant, until: Instant, began: Instant, deferred: bool },
-    /// Not admitted: its machine has not shown its right to the name. It is asked again at `until`, because
-    /// the proof of its host key or an operator's invitation may come late.
+    /// Admission refused the machine the name that it claims. The machine is rechecked at `until`, because its host
+    /// key attestation or an operator's invitation may arrive late.
     Pending { since: Instant, until: Instant },
     /// Not retried, until an operator requests it or the server sends a new startup event.
     Failed { since: Instant },
@@ -143,21 +144,22 @@ impl AttemptFailure<Instant> {
 pub struct RosterEntry {
     pub state: ServerState,
     pub history: ServerHistory<Instant>,
-    /// The host key that it showed when it was last found pending.
+    /// The host key that the machine presented when it was last found pending.
     pub shown_key: Option<MachineKey>,
-    /// Time in the queue before the latest cycle.
+    /// Time in the queue before the latest attempt.
     pub waited: Duration,
-    /// The helper's decision, kept while another provisioner holds the server's lock.
+    /// The helper's response, kept while another provisioner holds the server's lock.
     pub(super) decision: Option<Arc<HelperReply>>,
-    /// Whether the server may be configured already, and where its next cycle continues.
+    /// Whether the server may be configured already, and where its next attempt continues.
     pub(super) commitment: Commitment,
     /// The log of provider steps, until they are finished or undone.
     pub steps: Option<StepLog>,
     /// True if the roster's count of servers with steps to undo (`Counts::pending_undo`) includes this one.
     pub(super) counted: bool,
-    /// Another instance has tried it since this one did, and reports it. See `elsewhere.rs`.
+    /// Another instance has tried the server more recently, and reports it. See `elsewhere.rs`.
     pub is_hidden: bool,
-    /// It is asked again while it is pending, and has not been admitted. Operators still see it as pending.
+    /// The machine is pending, and is queued or in an attempt to recheck its admission. Operators still see it as
+    /// pending.
     pub is_asked_again: bool,
     /// When the state's timeout expires.
     pub(super) due: Option<Instant>,
@@ -167,7 +169,7 @@ pub struct RosterEntry {
     /// When a startup event said that the server is back in provisioning mode after its restart. Because
     /// events can be forged, this only counts once the server answers discovery.
     pub(super) announced_return: Option<Instant>,
-    /// It has been seen serving since it last left. A ping and a startup event may both say so.
+    /// The server has been seen in service since it last left. A ping and a startup event may both report that.
     pub(super) is_confirmed: bool,
 }
 
@@ -192,19 +194,19 @@ impl RosterEntry {
         }
     }
 
-    /// Whether its cycle is still waiting for an answer, and has given up its regular lane.
+    /// Whether the attempt is still waiting for an answer, and no longer counts against `in_flight`.
     pub(super) const fn is_silent(&self) -> bool {
         matches!(self.state, ServerState::Provisioning { phase: ContactPhase::Silent, .. })
     }
 
-    /// Whether its cycle is making the first call to a server that is known only from its startup event.
+    /// Whether the attempt is making the first call to a server that is known only from its startup event.
     pub(super) const fn is_first_contact(&self) -> bool {
         !self.answered
             && matches!(self.state, ServerState::Provisioning { phase: ContactPhase::Contacting, .. })
     }
 
-    /// Whether it waits for an attempt, and not for an operator's decision. It needs that if it is in doubt:
-    /// stored data that may concern it can't be read.
+    /// Whether the server is in provisioning mode and between attempts. False if it waits for an operator because
+    /// journal data that may concern it is unreadable.
     pub(crate) fn is_idle(&self) -> bool {
         self.state.name().is_some_and(|name| name != HostState::Provisioning) && !self.is_in_doubt()
     }
@@ -239,7 +241,7 @@ impl RosterEntry {
         self.history.failure = Some(Box::new(failure));
     }
 
-    /// Why the last attempt failed. `None` if the helper deferred the server, or it was not admitted.
+    /// Why the last attempt failed. `None` if the helper deferred the server, or the machine was not admitted.
     pub(crate) fn last_failure(&self) -> Option<&AttemptFailure<Instant>> {
         let is_failure = |cause: &str| cause != AttemptFailure::DEFERRED && cause != CycleOutcome::PENDING;
         self.history.failure.as_deref().filter(|failure| is_failure(&failure.cause))
@@ -262,8 +264,8 @@ impl RosterEntry {
         }
     }
 
-    /// Why the server needs attention. Unlike [`Self::failing`], a failure also counts during the next
-    /// attempt, so that a server that keeps failing doesn't seem well during each retry.
+    /// Why the server needs attention. Unlike [`Self::failing`], a failure also counts during the next attempt, so
+    /// that a server that keeps failing doesn't appear healthy during each retry.
     pub(crate) fn problem(&self) -> Option<&AttemptFailure<Instant>> {
         if self.is_hidden {
             return None;

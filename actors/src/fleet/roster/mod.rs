@@ -1,18 +1,16 @@
-//! The roster: the servers in provisioning mode, and the order of their cycles, which the keeper runs. The
-//! current time and random numbers are parameters.
+//! The roster: an instance's list of the servers in provisioning mode, which decides whose provisioning attempt
+//! starts next. It performs no I/O, and takes the time and random numbers as parameters. The `FleetKeeper` actor
+//! (the *keeper*) carries out its decisions.
 //!
-//! A server is added before its first remote call. It has one entry and one state, so it can't be queued
-//! twice. Every change of a state goes through `set`, which keeps the
-//! counters, the queue and the timeouts in step with them.
+//! A server is added before its first RPC call, and stays until its provider steps are final or undone. It has one
+//! entry and one state, so it cannot be queued twice. Every state change goes through `set`, which keeps the
+//! counters, the queue and the timeouts consistent.
 //!
-//! To *admit* a server here means to let its cycle start, which takes one of `in_flight` lanes. A cycle whose
-//! server doesn't answer soon is *silent*: it keeps waiting, but frees its lane. A server whose last cycle
-//! was interrupted, or that we told to update itself or to come back, is *urgent*, and goes first.
-//!
-//! A server stays here until its provider steps are final or undone. `must_undo` says that its next cycle
-//! only undoes them.
+//! `admit` starts an attempt, and is unrelated to the `admission` module. Each attempt occupies one of `in_flight`
+//! concurrency slots, called *lanes*. An attempt whose server doesn't answer soon is *silent*: it keeps waiting,
+//! but frees its lane. *Urgent* servers go first: those with an interrupted attempt, and those told to reprovision
+//! or to update.
 
-mod calls;
 mod departures;
 mod elsewhere;
 mod entry;
@@ -21,6 +19,7 @@ mod outcomes;
 mod pending;
 mod provider_steps;
 mod queue;
+mod reprovisions;
 mod restore;
 mod settings;
 mod sightings;
@@ -33,7 +32,7 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperReply;
 
-pub(super) use self::calls::OpenCalls;
+pub(super) use self::reprovisions::OpenCalls;
 pub use self::departures::Standing;
 pub(crate) use self::entry::{ContactPhase, RosterEntry};
 pub use self::entry::{Departure, ServerState};
@@ -60,25 +59,24 @@ const MAX_DISCOVERY_TIME: Duration = Duration::from_secs(5);
 /// The map of servers may always keep this much unused capacity.
 const SPARE_CAPACITY: usize = 4096;
 
-/// A server whose cycle may start now.
+/// A server whose attempt may start now.
 #[derive(Debug)]
 pub struct CycleTurn {
     pub identity: Identity,
-    /// Number of the cycle, unique in this roster.
+    /// Identifies the attempt. Unique among all servers in this roster.
     pub cycle: u64,
-    /// Number of the attempt, starting at 1.
+    /// Counts this server's attempts, starting at 1.
     pub attempt: u32,
-    /// What the site's helper decided in an earlier cycle that found the server locked by another
-    /// provisioner.
+    /// The helper's response from an earlier attempt that found the server locked by another provisioner.
     pub decision: Option<Arc<HelperReply>>,
-    /// Where the cycle notes that the server may be configured. It loses this right when it ends or is
-    /// replaced.
+    /// Where the attempt records that the server may be configured. The attempt loses write access when it ends or
+    /// is replaced.
     pub commitment: Commitment,
     /// Time in the queue.
     pub waited: Duration,
 }
 
-/// A state change outside of a cycle.
+/// A state change outside of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RosterEvent {
     /// The server has disappeared and was removed.
@@ -90,13 +88,14 @@ pub enum RosterEvent {
 #[derive(Debug)]
 pub struct Roster {
     settings: RosterSettings,
-    pub(super) calls: OpenCalls,
+    /// Looks up which servers are being reprovisioned.
+    pub(super) reprovisions: OpenCalls,
     /// Boxed, because the table has up to twice as many places as entries, and is copied when it grows.
     hosts: HashMap<Identity, Box<RosterEntry>>,
     queue: Queue,
     /// The servers' timeouts, earliest first.
     due: BTreeSet<(Instant, Identity)>,
-    /// The server of each running cycle, by the cycle's number.
+    /// The server of each running attempt, by `CycleTurn::cycle`.
     cycles: HashMap<u64, Identity>,
     next_cycle: u64,
     /// How many keepers have taken over this roster.
@@ -104,10 +103,10 @@ pub struct Roster {
     counts: Counts,
     /// The part of `counts` that another instance reports.
     hidden: Counts,
-    /// The part of `counts` that was refused its name and gets another try. Operators still see it as
+    /// The part of `counts` that was not admitted and is being rechecked. Operators still see these machines as
     /// pending.
     asked_again: Counts,
-    /// Number of cycles that wait for the first answer of a server known only from its startup event.
+    /// Number of attempts that wait for the first answer of a server known only from its startup event.
     first_contacts: usize,
     /// The servers that have left provisioning mode, and when, oldest first.
     departed: VecDeque<(Instant, Identity)>,
@@ -122,7 +121,7 @@ impl Roster {
     pub(crate) fn empty(settings: RosterSettings) -> Self {
         Self {
             settings,
-            calls: OpenCalls::default(),
+            reprovisions: OpenCalls::default(),
             hosts: HashMap::new(),
             queue: Queue::default(),
             due: BTreeSet::new(),
@@ -141,8 +140,8 @@ impl Roster {
         }
     }
 
-    /// The number of the current keeper. Earlier ones must not start cycles, because nobody would learn how
-    /// those end.
+    /// The number of the current keeper. Earlier ones must not start attempts, because nobody would learn how those
+    /// end.
     pub const fn keeper(&self) -> u64 {
         self.keepers
     }
@@ -168,7 +167,7 @@ impl Roster {
         self.due.first().map(|(when, _)| *when)
     }
 
-    /// Returns and clears the state changes that happened outside of a cycle.
+    /// Returns and clears the state changes that happened outside of an attempt.
     pub(crate) fn take_events(&mut self) -> Vec<RosterEvent> {
         std::mem::take(&mut self.events)
     }
@@ -177,15 +176,15 @@ impl Roster {
         std::mem::take(&mut self.removed)
     }
 
-    /// Returns the next server whose cycle may start, if a lane is free.
+    /// Returns the next server whose attempt may start, if a lane is free.
     pub fn admit(&mut self, now: Instant) -> Option<CycleTurn> {
         // Startup events are easy to forge. If many servers are silent, half of the lanes are reserved for
         // servers that have answered.
         let include_announced = self.counts.silent < self.settings.silent.div_ceil(2)
             || self.first_contacts < self.settings.in_flight.div_ceil(2);
 
-        // Cycles of new servers may fill all lanes while they wait for earlier servers to come up. An earlier
-        // server may need another cycle for that, after an interruption or an update. So urgent cycles may
+        // Attempts of new servers may fill all lanes while they wait for earlier servers to come up. An earlier
+        // server may need another attempt for that, after an interruption or an update. So urgent attempts may
         // exceed the limit, up to twice the lanes; otherwise each would wait for the other.
         let lanes = self.settings.in_flight;
         if let Some(urgent) = self.admit_next(now, 2 * lanes, Queue::take_urgent) {
@@ -195,14 +194,14 @@ impl Roster {
         self.admit_next(now, lanes, |queue| queue.take(include_announced))
     }
 
-    /// Like [`Self::admit`], but only for servers whose cycle was interrupted between `configure` and the
+    /// Like [`Self::admit`], but only for servers whose attempt was interrupted between `configure` and the
     /// restart. An instance that takes no new servers, as during a pause, may still finish those.
     pub(crate) fn admit_unfinished(&mut self, now: Instant) -> Option<CycleTurn> {
         self.admit_next(now, self.settings.in_flight, Queue::take_unfinished)
     }
 
-    /// Like [`Self::admit`], but only for servers that were told to return. They are out of service, so they
-    /// are provisioned even during a pause.
+    /// Like [`Self::admit`], but only for servers that were told to reprovision or to update. They are out of
+    /// service, so they are provisioned even during a pause.
     pub(crate) fn admit_returned(&mut self, now: Instant) -> Option<CycleTurn> {
         self.admit_next(now, 2 * self.settings.in_flight, Queue::take_returned)
     }
@@ -250,7 +249,7 @@ impl Roster {
         None
     }
 
-    /// Handles a server that has not answered soon, or has yet to prove its host key: while its cycle keeps
+    /// Handles a server that has not answered soon, or has yet to attest its host key: while its attempt keeps
     /// waiting, another server gets its lane. Vanished servers therefore don't delay the others.
     pub(crate) fn went_silent(&mut self, cycle: u64) {
         let Some(identity) = self.cycles.get(&cycle).cloned() else { return };
@@ -267,7 +266,7 @@ impl Roster {
         }
     }
 
-    /// Handles the first answer to a cycle.
+    /// Handles the first answer to an attempt.
     pub fn answered(&mut self, cycle: u64) {
         let Some(identity) = self.cycles.get(&cycle).cloned() else { return };
         self.change(&identity, |entry| {
@@ -278,7 +277,7 @@ impl Roster {
         });
     }
 
-    /// Commits as this cycle would.
+    /// Records that the server may be configured, as this attempt would.
     #[cfg(test)]
     pub(crate) fn commit(&self, cycle: u64, resume: crate::host::Resume) -> bool {
         let entry = self.cycles.get(&cycle).and_then(|identity| self.hosts.get(identity));
@@ -296,7 +295,7 @@ impl Roster {
 
         let mut gone = Vec::new();
         for identity in idle {
-            // It stays if this instance has to finish or undo its provider steps later.
+            // The server stays if this instance has to finish or undo its provider steps later.
             self.yield_cycle(&identity);
             if self.get(&identity).is_some_and(RosterEntry::has_steps_due) || self.resume_with_undo(&identity)
             {
@@ -313,8 +312,8 @@ impl Roster {
         self.cycles.get(&cycle)
     }
 
-    /// Adds a server to the queue. Servers with an unfinished cycle and those that were told to return have
-    /// priority.
+    /// Adds a server to the queue. Servers with an unfinished attempt and those that were told to reprovision or to
+    /// update have priority.
     fn enqueue(&mut self, identity: &Identity, now: Instant, priority: Priority) {
         let Some(entry) = self.hosts.get(identity) else { return };
         let priority = match entry.state {
@@ -371,7 +370,8 @@ impl Roster {
         self.count(identity);
     }
 
-    /// Changes an entry without changing its state, and corrects the counters that depend on its contact.
+    /// Changes an entry without changing its state, and corrects the counters that depend on whether the server has
+    /// answered.
     fn change(&mut self, identity: &Identity, change: impl FnOnce(&mut RosterEntry)) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         if entry.is_silent() {

@@ -1,4 +1,8 @@
-//! Operators' commands and queries on the roster: list, retry and remove servers.
+//! The roster operations behind the operator commands `status`, `retry` and `forget`. The `FleetKeeper` calls them
+//! from `fleet/queries.rs`. The roster is the instance's list of servers in provisioning mode.
+//!
+//! Two safeguards apply. A server is not forgotten while its attempt is between `configure` and the restart. And a
+//! bulk retry skips servers whose provider steps an operator must first check by hand.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -23,12 +27,13 @@ pub struct FailingServers<'a> {
 }
 
 impl RosterEntry {
-    /// Whether the server is held back for this cause or reason, by an attempt that ended by `before`.
+    /// Whether the server is failing or deferred with this cause or reason, after an attempt that ended by
+    /// `before`.
     fn fails_with(&self, cause: &str, before: Instant) -> bool {
         match self.state {
             ServerState::Waiting { .. } | ServerState::Provisioning { .. } => false,
-            // The site's rules have put it off, which is no failure but can be selected like one. A hidden
-            // server is listed by another instance.
+            // The rules or the helper have deferred the server, which is not a failure but can be selected like
+            // one. A hidden server is listed by another instance.
             ServerState::Retrying { deferred: true, since, .. } => {
                 cause == AttemptFailure::DEFERRED && !self.is_hidden && since <= before
             }
@@ -56,9 +61,10 @@ impl Roster {
         groups
     }
 
-    /// Returns up to `limit` servers that fail with this cause or reason and last failed before this time,
-    /// and the number of those that need an operator's decision one by one. These have left changes on other
-    /// systems, such as DNS, that were not undone.
+    /// Returns up to `limit` servers that fail with this cause or reason and last failed before this time, and the
+    /// number of those that need an operator's decision one by one.
+    ///
+    /// The latter have left changes on other systems, such as DNS, that were not undone.
     pub(crate) fn failing_for(&self, cause: &str, before: Instant, limit: usize) -> (Vec<Identity>, usize) {
         let mut hosts = Vec::new();
         let mut undecided = 0;
@@ -89,7 +95,7 @@ impl Roster {
     pub fn retry(&mut self, identity: &Identity, now: Instant) -> bool {
         let Some(entry) = self.hosts.get_mut(identity) else { return false };
         if !matches!(entry.state, ServerState::Provisioning { .. } | ServerState::Waiting { .. }) {
-            // The waits begin anew, but the numbers of the attempts go on.
+            // The backoff starts over, but the attempt numbers continue.
             let failures = std::mem::take(&mut entry.history.failures);
             entry.history.lost = entry.history.lost.saturating_add(failures);
             entry.history.failing_since = None;
@@ -101,14 +107,14 @@ impl Roster {
         true
     }
 
-    /// Removes a server, unless it is configured and must still be restarted. If it was in a cycle, returns
-    /// the number of the cycle, which no longer belongs to the roster.
+    /// Removes a server, unless it is configured and must still be restarted. If it was in an attempt, returns the
+    /// number of the attempt, which no longer belongs to the roster.
     pub fn forget(&mut self, identity: &Identity) -> (ForgetOutcome, Option<u64>) {
         let Some(entry) = self.hosts.get_mut(identity) else { return (ForgetOutcome::Unknown, None) };
 
         let mut ended = None;
         if let ServerState::Provisioning { cycle, .. } = entry.state {
-            // In one step, this checks that the cycle has not sent `configure`, and keeps it from doing so.
+            // In one step, this checks that the attempt has not sent `configure`, and keeps it from doing so.
             if !entry.commitment.revoke_unless_unfinished() {
                 return (ForgetOutcome::Committed, None);
             }
@@ -116,7 +122,7 @@ impl Roster {
             ended = Some(cycle);
         }
 
-        // Its changes on other systems are reported, and not undone.
+        // The server's provider steps are reported as abandoned, and are not undone.
         self.abandon_steps(identity);
         self.remove(identity);
         (ForgetOutcome::Forgotten, ended)

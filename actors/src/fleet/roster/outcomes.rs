@@ -1,9 +1,10 @@
-//! Decides what the end of a cycle means for its server: it has left provisioning mode, is retried, is given
-//! up, or is removed from the roster.
+//! The part of the roster that decides what the end of a provisioning attempt means for its server: the server has
+//! left provisioning mode, is retried, is given up, or is removed. The `FleetKeeper` calls it from
+//! `fleet/cycles.rs`.
 //!
-//! Once `configure` may have reached a server, its next cycle must continue the interrupted one instead of
-//! starting over. The entry's `commitment` says where, or that the next cycle only undoes provider steps. The
-//! actor of an ended cycle may still run, so it loses the right to change that commitment.
+//! Once `configure` may have reached a server, the next attempt must continue the interrupted one instead of
+//! starting over. The entry's `commitment` says where to continue, or that the next attempt only undoes provider
+//! steps. The actor of an ended attempt may still be running, so its write access to the commitment is revoked.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,7 +21,7 @@ use crate::model::failure::Failure;
 use crate::model::reason::FailureReason;
 use crate::model::{CycleError, CycleOutcome, RetryRule};
 
-/// What the end of a cycle means for its server.
+/// What the end of an attempt means for its server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AfterCycle {
     /// Nothing more to do for now.
@@ -30,23 +31,23 @@ pub enum AfterCycle {
     },
     /// The server never answered and was removed. If it exists, the next discovery finds it again.
     Gone,
-    /// The machine was refused its name, and was removed because too many such machines wait for an operator.
+    /// The machine was not admitted, and was removed because too many pending machines are listed.
     Unlisted,
-    /// The attempt failed, or the site's helper, which decides what servers get, has put it off.
+    /// The attempt failed, or the rules or the helper deferred the server.
     Retry {
         /// Delay before the next attempt. `None` if the server is given up.
         retry_in: Option<Duration>,
     },
-    /// The server gets another cycle, and this one doesn't count as an attempt. For example, the instance was
+    /// The server gets another attempt, and the attempt number does not increase. For example, the instance was
     /// paused.
     Requeued,
     /// Another instance is working on the server, so it was removed from this roster.
     Elsewhere,
-    /// The cycle no longer belongs to this roster, for example because its actor was replaced.
+    /// The attempt no longer belongs to this roster, for example because its actor was replaced.
     Unknown,
 }
 
-/// What a cycle knows about its failure or deferral, beside the outcome.
+/// What an attempt knows about its failure or deferral, beside the outcome.
 #[derive(Debug, Default)]
 pub(crate) struct FailureDetails {
     /// `None` if the outcome's error has all parts.
@@ -55,11 +56,11 @@ pub(crate) struct FailureDetails {
 }
 
 impl Roster {
-    /// Records what the next cycle of the server needs to know. `unfinished`: it has to finish something.
-    /// `decision` is what the server is to get, and is kept while another provisioner holds its lock.
+    /// Records what the server's next attempt needs to know. Must be called before [`Self::finish`].
     ///
-    /// Must be called before [`Self::finish`]. If a cycle's actor ends without a result, this is not called,
-    /// and its commitment is kept.
+    /// `unfinished` says that the next attempt has work to finish. `decision` is the helper's response, which is
+    /// kept while another provisioner holds the server's lock. If an attempt's actor ends without a result, this
+    /// method is not called, and the commitment is kept.
     pub(crate) fn note_end(&mut self, cycle: u64, unfinished: bool, decision: Option<Arc<HelperReply>>) {
         if let Some(identity) = self.cycles.get(&cycle)
             && let Some(entry) = self.hosts.get_mut(identity)
@@ -71,7 +72,7 @@ impl Roster {
         }
     }
 
-    /// Handles the end of a cycle. `random`, from 0 to 1, gives the delays their jitter.
+    /// Handles the end of an attempt. `random`, from 0 to 1, gives the delays their jitter.
     pub fn finish(&mut self, cycle: u64, outcome: CycleOutcome, now: Instant, random: f64) -> AfterCycle {
         self.finish_with(cycle, outcome, FailureDetails::default(), now, random)
     }
@@ -86,11 +87,11 @@ impl Roster {
     ) -> AfterCycle {
         let Some(identity) = self.cycles.remove(&cycle) else { return AfterCycle::Unknown };
         let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
-        // If the cycle's actor still runs, it must no longer change what the next cycle does.
+        // If the attempt's actor still runs, it must no longer change what the next attempt does.
         entry.commitment.revoke();
 
-        // `serves` says that the server was seen running during the cycle. Its `phase` is `Talking` if it has
-        // answered the cycle.
+        // `serves` says that the server was seen in service during the attempt. `phase` is `Talking` if the server
+        // has answered the attempt.
         let ServerState::Provisioning { cycle: current, since: began, phase, serves } = entry.state else {
             return AfterCycle::Unknown;
         };
@@ -102,8 +103,9 @@ impl Roster {
         self.update_steps(&identity, &outcome, serves);
 
         let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
-        let is_called = self.calls.has(&identity);
-        // It has started by itself, and its cycle is not over before its steps after `configure` are done.
+        let is_called = self.reprovisions.has(&identity);
+        // The server has restarted by itself, but the attempt is not over until the steps after `configure` are
+        // done.
         let owes_steps = serves && entry.may_owe_steps();
         let serves = serves && !owes_steps;
 
@@ -120,7 +122,7 @@ impl Roster {
                 self.schedule(&identity, now + 2 * self.settings.interval);
                 AfterCycle::Done { serves }
             }
-            // The server started with its new configuration while the cycle was still waiting for a reply.
+            // The server started with its new configuration while the attempt was still waiting for a reply.
             CycleOutcome::Provisioned | CycleOutcome::Failed(_) if serves => {
                 self.serve(&identity, Departure::Told(LastCommand::Restart), began, now);
                 AfterCycle::Done { serves }
@@ -142,7 +144,8 @@ impl Roster {
                 self.enqueue(&identity, now, Priority::Retry);
                 AfterCycle::Requeued
             }
-            // Another instance is working on the server. This one's provider steps wait until it is done.
+            // Another instance is working on the server. This instance's provider steps wait until the other is
+            // done.
             CycleOutcome::Elsewhere if entry.has_steps_due() => {
                 self.set_retrying(&identity, began, spread(self.settings.interval, random), now);
                 self.retried_elsewhere(&identity);
@@ -163,7 +166,7 @@ impl Roster {
                 self.set(&identity, state, Some(until));
                 AfterCycle::Retry { retry_in: Some(retry_in) }
             }
-            // The machine was refused its name, and waits for an operator to accept it.
+            // The machine was not admitted, and waits for an operator to accept it.
             CycleOutcome::Pending(machine) => self.hold_pending(&identity, machine, helper, now, random),
             CycleOutcome::Busy => {
                 let error = "another provisioner holds the server's lock".to_owned();
@@ -184,7 +187,7 @@ impl Roster {
                         self.give_up(&identity, now);
                         None
                     }
-                    // The cycle itself was lost, perhaps between `configure` and the restart.
+                    // The attempt itself was lost, perhaps between `configure` and the restart.
                     RetryRule::CycleLost if committed => {
                         Some(self.lost_restart(&identity, began, failure.helper, now))
                     }
@@ -204,8 +207,8 @@ impl Roster {
         }
     }
 
-    /// A server that did not answer its cycle was probably forged if only a startup event is known of it, or
-    /// if very many servers are failing. If it does exist, the next discovery finds it again.
+    /// A server that did not answer its attempt was probably forged if only a startup event is known of it, or if
+    /// very many servers are failing. If it does exist, the next discovery finds it again.
     fn is_probably_forged(&self, identity: &Identity) -> bool {
         let is_crowded = self.counts.retrying + self.counts.failed >= self.settings.queue;
         self.hosts
@@ -213,9 +216,11 @@ impl Roster {
             .is_some_and(|entry| (is_crowded || !entry.answered) && entry.has_nothing_open())
     }
 
-    /// Puts all servers with a running cycle back into the queue. The keeper calls this when it has restarted
-    /// and lost them. A server that may already be configured first gets time to restart; if its actor is
-    /// still running, it completes the restart. Returns the lost cycles and their servers.
+    /// Requeues all servers with a running attempt, and returns those attempts and servers. The keeper calls this
+    /// when it has restarted and lost track of them.
+    ///
+    /// A server that may already be configured first gets time to restart. If the attempt's actor is still running,
+    /// that actor completes the restart.
     pub fn recover(&mut self, now: Instant) -> Vec<(u64, Identity)> {
         self.keepers += 1;
         let lost: Vec<_> = self.cycles.drain().collect();
@@ -239,8 +244,10 @@ impl Roster {
         lost
     }
 
-    /// Handles the loss of the actor of a server that may be configured. It is unknown whether the server was
-    /// told to restart, so it gets time to come up before the next attempt. This avoids configuring it twice.
+    /// Handles the loss of the actor of a server that may be configured.
+    ///
+    /// It is unknown whether the server was told to restart, so it gets time to come up before the next attempt.
+    /// This avoids configuring it twice.
     fn lost_restart(
         &mut self,
         identity: &Identity,
@@ -267,7 +274,7 @@ impl Roster {
     ) -> Option<Duration> {
         let now = failure.at;
         // Short waits would put a server that comes back from each restart into a restart loop.
-        let is_urgent = self.calls.has(identity) && failure.reason() != FailureReason::CameBack;
+        let is_urgent = self.reprovisions.has(identity) && failure.reason() != FailureReason::CameBack;
         let entry = self.hosts.get_mut(identity)?;
         entry.fail(failure);
 

@@ -1,11 +1,11 @@
-//! Pending machines, which were refused the name that they claim.
+//! The part of the roster that handles *pending* machines, to which admission has refused the name that they claim.
 //!
-//! They stay in the roster and are asked again, because their evidence or an operator's invitation may come
-//! late. The delay begins at `retry.first` and grows with the time for which a machine has been pending. A
-//! machine that restarts is asked again too, because it may have got an invitation.
+//! Pending machines stay listed and are rechecked, because their host key attestation or an operator's invitation
+//! may arrive late. The delay starts at `retry.first`, and grows with the time for which a machine has been
+//! pending. A machine that restarts is also rechecked, because it may have received an invitation.
 //!
-//! Anybody with provisioning.jwt, the login in every image, can invent any number of them, so their number is
-//! limited and they are asked last.
+//! Anybody who has provisioning.jwt, which is in every machine image, can invent any number of pending machines.
+//! Their number is therefore limited, and they have the lowest priority in the queue.
 
 use std::time::Instant;
 
@@ -29,7 +29,7 @@ impl Roster {
         now: Instant,
         random: f64,
     ) -> AfterCycle {
-        // A machine keeps its place in the list while it is asked again. A known one always gets a place: its
+        // A machine keeps its place in the list while it is rechecked. A known machine always gets a place: its
         // name belongs to one of our servers, so it can't be invented.
         let is_listed = self.hosts.get(identity).is_some_and(|entry| entry.is_asked_again);
         let listed = self.counts.pending + self.asked_again.waiting + self.asked_again.provisioning;
@@ -45,15 +45,14 @@ impl Roster {
         entry.note_failure(AttemptFailure { helper, ..refusal });
 
         let since = entry.refusal().map_or(now, |refusal| refusal.since);
-        // The delay grows with the time for which it has been pending.
+        // The delay grows with the time for which the machine has been pending.
         let retry = self.settings.retry;
         let delay = spread(now.saturating_duration_since(since).max(retry.first), random).min(retry.cap);
         self.set_pending(identity, since, now + delay, now);
         AfterCycle::Retry { retry_in: Some(delay) }
     }
 
-    /// Handles an attempt to provision (`cycle`) that has admitted its machine, which is then no longer shown
-    /// as pending.
+    /// Handles an attempt whose machine has passed admission. The machine is no longer shown as pending.
     pub(crate) fn admitted(&mut self, cycle: u64) {
         let Some(identity) = self.cycles.get(&cycle) else { return };
         let Some(entry) = self.hosts.get_mut(identity) else { return };
@@ -64,14 +63,14 @@ impl Roster {
         }
     }
 
-    /// `since` is when the machine became pending, and `until` when it is asked again.
+    /// `since` is when the machine became pending, and `until` when it is rechecked.
     pub(super) fn set_pending(&mut self, identity: &Identity, since: Instant, until: Instant, now: Instant) {
         // Check at least once per discovery interval whether the machine has disappeared.
         let due = until.min(now + self.settings.interval);
         self.set(identity, ServerState::Pending { since, until }, Some(due));
     }
 
-    /// Handles the timeout of a pending machine that is still there.
+    /// Handles the timeout of a pending machine that still answers discovery.
     pub(super) fn ask_pending_again(
         &mut self,
         identity: &Identity,

@@ -1,9 +1,11 @@
-//! Handles provider steps in the roster. A server stays there until its steps are finished or undone, and is
-//! not provisioned afresh before they are undone.
+//! The part of the roster that tracks provider steps between provisioning attempts. These steps change other
+//! systems, such as DNS, so a server stays in the roster until its steps are final or undone. The server is not
+//! provisioned from scratch before they are undone.
 //!
-//! The steps in a server's ledger that are *left* would have to be undone if provisioning fails. The entry's
-//! `commitment` tells the next cycle whether to start over, to continue after a `configure` that may have
-//! arrived, or only to undo.
+//! A server's *ledger* records its steps, and `Ledger::left` returns those that must be undone if provisioning
+//! fails. The entry's `commitment` tells the next attempt whether to start over, to continue after a `configure`
+//! that may have arrived, or only to undo. Steps that will not be undone are handed to the `FleetKeeper`, which
+//! logs them.
 
 use std::time::Instant;
 
@@ -24,29 +26,30 @@ pub struct AbandonedSteps {
 }
 
 impl RosterEntry {
-    /// The next cycle continues where the last one was interrupted.
+    /// The next attempt continues where the last one was interrupted.
     pub(crate) fn must_continue(&self) -> bool {
         self.commitment.must_continue()
     }
 
-    /// The next cycle only undoes provider steps.
+    /// The next attempt only undoes provider steps.
     pub(super) fn must_undo(&self) -> bool {
         self.commitment.resume() == Some(Resume::Undo)
     }
 
-    /// It may hold its configuration, and its steps after `configure` are not known to be done.
+    /// The server may have its configuration, and the steps after `configure` are not known to be done.
     pub(crate) fn may_owe_steps(&self) -> bool {
         let is_open =
             matches!(self.commitment.resume(), Some(Resume::Configure(_) | Resume::Restart { sent: false }));
         is_open && self.steps.is_some()
     }
 
-    /// It may hold a configuration that relies on its steps.
+    /// The server may have a configuration that relies on its provider steps.
     pub(super) fn may_rely_on_steps(&self) -> bool {
         self.must_continue() && self.steps.is_some()
     }
 
-    /// The next cycle begins with steps, which involve other systems only. So it doesn't need the server.
+    /// The next attempt starts with provider steps or their undo. These only involve other systems, so the server
+    /// need not be reachable.
     pub(super) fn has_steps_due(&self) -> bool {
         let is_configured = self.commitment.resume() == Some(Resume::Restart { sent: false });
         self.must_undo() || (is_configured && self.steps.is_some())
@@ -63,7 +66,7 @@ impl RosterEntry {
         self.needs_operator() && self.last_failure().is_some_and(|failure| failure.cause == UNREADABLE_CAUSE)
     }
 
-    /// True if there are provider steps to undo if the cycle fails.
+    /// True if there are provider steps to undo if the attempt fails.
     pub(super) fn has_steps_to_undo(&self) -> bool {
         self.steps.as_ref().is_some_and(|log| log.look(|ledger| !ledger.left().is_empty()))
     }
@@ -79,7 +82,7 @@ impl RosterEntry {
 
         self.steps = Some(StepLog::of(ledger));
         let restarts = matches!(state, SavedState::Restarting { command: LastCommand::Restart, .. });
-        // Steps only stand if the server may still come up. An undo that has begun is always completed.
+        // Steps are only kept if the server may still come up. An undo that has started is always completed.
         if undoing || !(restarts || self.must_continue()) {
             self.commitment.set(Some(Resume::Undo));
         }
@@ -100,7 +103,7 @@ impl RosterEntry {
         }
     }
 
-    /// Discards the interrupted cycle. If it has executed provider steps, they are undone.
+    /// Discards the interrupted attempt. If it has executed provider steps, they are undone.
     pub(super) fn drop_resume(&mut self) {
         self.commitment.set(self.has_steps_to_undo().then_some(Resume::Undo));
     }
@@ -126,8 +129,8 @@ impl Roster {
     }
 
     /// Marks provider steps with an unknown outcome as checked, because an operator has retried the server.
-    /// Such steps then count as not executed, and such undo calls are sent again. Returns false if there are
-    /// none.
+    ///
+    /// Such steps then count as not executed, and such undo calls are sent again. Returns false if there are none.
     pub(crate) fn decide_steps(&self, identity: &Identity) -> bool {
         let Some(RosterEntry { state: ServerState::Failed { .. }, steps: Some(log), .. }) =
             self.get(identity)
@@ -142,8 +145,8 @@ impl Roster {
         needs_decision
     }
 
-    /// Decides what happens to the provider steps at the end of a cycle. Must be called before the server's
-    /// state changes. `serves`: it has been seen running since the cycle began.
+    /// Decides what happens to the provider steps at the end of an attempt. Must be called before the server's
+    /// state changes. `serves` says that the server has been seen in service since the attempt began.
     pub(super) fn update_steps(&mut self, identity: &Identity, outcome: &CycleOutcome, serves: bool) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         let Some(log) = &entry.steps else { return };
@@ -151,9 +154,9 @@ impl Roster {
             log.look(|ledger| (!ledger.left().is_empty(), ledger.undo_reason().is_some()));
 
         let keeps_log = match outcome {
-            // Until it is seen after its restart, it may return in provisioning mode.
+            // Until the server is seen after its restart, it may return to provisioning mode.
             CycleOutcome::Provisioned => has_steps_left && !serves,
-            // The next cycle needs the log for the steps after `configure`.
+            // The next attempt needs the log for the steps after `configure`.
             _ if entry.must_continue() && !undoing => true,
             _ => has_steps_left,
         };
@@ -185,7 +188,7 @@ impl Roster {
     /// Removes the step log of a server without undoing its steps, and reports them.
     pub(super) fn abandon_steps(&mut self, identity: &Identity) {
         let Some(log) = self.hosts.get(identity).and_then(|entry| entry.steps.as_ref()) else { return };
-        // Only the cycle that owns the log can execute steps, and no cycle has the number 0.
+        // Only the attempt that owns the log can execute steps, and no attempt has the number 0.
         log.give_to(0);
 
         let left = log.look(Ledger::left);
@@ -195,7 +198,7 @@ impl Roster {
         self.finish_steps(identity);
     }
 
-    /// Makes the next cycle of a server undo its provider steps. Returns false if it has none.
+    /// Makes the next attempt of a server undo its provider steps. Returns false if it has none.
     pub(super) fn resume_with_undo(&mut self, identity: &Identity) -> bool {
         let Some(entry) = self.hosts.get_mut(identity) else { return false };
         if !entry.has_steps_to_undo() {
@@ -207,10 +210,10 @@ impl Roster {
         true
     }
 
-    /// Handles a server that serves although it was never told to restart. Its remaining steps are still run.
+    /// Handles a server that is in service although it was never told to restart. Its outstanding steps still run.
     pub(super) fn finish_steps_in_service(&mut self, identity: &Identity, now: Instant) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
-        // After a failed step, the announced wait holds.
+        // After a failed step, keep the retry delay that is already scheduled.
         if entry.has_steps_due() && !matches!(entry.state, ServerState::Left { .. }) {
             return;
         }
@@ -219,7 +222,7 @@ impl Roster {
         self.enqueue(identity, now, Priority::Unfinished);
     }
 
-    /// Ends the interrupted cycle of a server that another instance may take over. Steps that follow `configure`
+    /// Ends the interrupted attempt of a server that another instance may take over. Steps that follow `configure`
     /// remain due, and nothing is undone while the server may hold its configuration.
     pub(super) fn yield_cycle(&mut self, identity: &Identity) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
@@ -257,7 +260,7 @@ impl Roster {
         let entry = RosterEntry {
             steps: Some(StepLog::of(ledger)),
             commitment: Commitment::new(Some(Resume::Undo)),
-            // Otherwise it would count as known only from a startup event, which anyone could have sent.
+            // Otherwise the server would count as known only from a startup event, which anyone could have sent.
             answered: true,
             ..RosterEntry::new(now)
         };

@@ -1,9 +1,9 @@
-//! The order in which waiting servers are provisioned.
+//! The priority queue from which the roster takes the next server to provision.
 //!
-//! Servers are taken by `Priority`, and within a priority in the order of their arrival. One that is known
-//! only from its startup event moves up when it answers a discovery. So that a full queue blocks nobody, one
-//! in five turns goes to a retry, and two in five go to the first servers that answered the latest discovery.
-//! Urgent servers go before all of these, and use no turn.
+//! Servers are taken by `Priority`, and within a priority in the order of their arrival. A server that is known
+//! only from its startup event moves up when it answers a discovery. So that a full queue starves nobody, one in
+//! five turns goes to a retry, and two in five go to the first servers that answered the latest discovery. Urgent
+//! servers (`Unfinished` and `Returned`) go before all of these, and use no turn.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -18,9 +18,9 @@ const RETRY_EVERY: u32 = 5;
 /// Why a server is waiting. Ordered by priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Priority {
-    /// An earlier cycle was interrupted between two steps.
+    /// An earlier attempt was interrupted between two steps.
     Unfinished,
-    /// The server was called back into provisioning mode or has updated itself.
+    /// The server is being reprovisioned, or has updated itself.
     Returned,
     /// The server answered discovery.
     Answered,
@@ -28,7 +28,7 @@ pub enum Priority {
     Retry,
     /// Only a startup event is known of the server.
     Announced,
-    /// The machine was refused the name that it claims, and nothing is known to have changed.
+    /// The machine was not admitted, and nothing is known to have changed.
     Pending,
 }
 
@@ -103,7 +103,7 @@ impl Queue {
         self.discovery.answers.extend(position);
     }
 
-    /// Removes and returns the next server with an interrupted cycle.
+    /// Removes and returns the next server with an interrupted attempt.
     pub(crate) fn take_unfinished(&mut self) -> Option<Identity> {
         self.waiting.remove(&self.first(Priority::Unfinished)?)
     }
@@ -117,9 +117,10 @@ impl Queue {
         self.waiting.remove(&self.first(Priority::Returned)?)
     }
 
-    /// Removes and returns the next server that isn't urgent. Servers known only from a startup event are
-    /// skipped unless `announced` is true. While many servers are silent, the caller uses that to keep lanes
-    /// free for those that have answered.
+    /// Removes and returns the next server that isn't urgent.
+    ///
+    /// Servers known only from a startup event are skipped unless `announced` is true. The caller uses that to
+    /// reserve capacity while many servers don't respond.
     pub fn take(&mut self, announced: bool) -> Option<Identity> {
         self.turn = (self.turn + 1) % RETRY_EVERY;
         let preferred = match self.turn {
@@ -136,8 +137,10 @@ impl Queue {
         self.waiting.remove(&position)
     }
 
-    /// The server to remove when another one that has answered needs its place: a pending one, the last one
-    /// known only from a startup event, otherwise the last one that has waited since an earlier discovery.
+    /// The server to evict when a server that has answered needs its place.
+    ///
+    /// That is the last pending server, or else the last one known only from a startup event, or else the last one
+    /// that has waited since an earlier discovery.
     pub fn least(&self) -> Option<&Identity> {
         let last = |priority, below| {
             let positions = QueuePosition(priority, 0)..QueuePosition(priority, below);

@@ -1,8 +1,9 @@
-//! Saves the roster to the journal and restores it.
+//! Converts the roster's entries to and from the form that the journal stores on disk. The `FleetKeeper` saves a
+//! server when its state changes, and the daemon restores all servers at startup.
 //!
-//! This lets a new process continue retry delays and interrupted cycles. An entry's `commitment` says what
-//! such a cycle has left to do. The roster uses monotonic instants, which mean nothing to another process, so
-//! [`Clocks`] converts them to and from wall-clock milliseconds.
+//! A new process thus keeps retry delays, and continues interrupted attempts instead of configuring a server twice.
+//! An entry's `commitment` says what such an attempt has left to do. The roster uses monotonic instants, which mean
+//! nothing to another process, so [`Clocks`] converts them to and from wall-clock milliseconds.
 
 use std::time::{Duration, Instant};
 
@@ -31,9 +32,9 @@ impl Roster {
                 let began_ms = wall(began);
                 match how {
                     Departure::Told(command) => SavedState::Restarting { command, since_ms, began_ms },
-                    // It has replied that it is no longer in provisioning mode.
+                    // The server replied that it is no longer in provisioning mode.
                     Departure::Reported => SavedState::Serving { since_ms, by_event: false },
-                    // It has disappeared after a cycle that may have configured it.
+                    // The server disappeared after an attempt that may have configured it.
                     Departure::Vanished => {
                         SavedState::Unconfirmed { command: LastCommand::Restart, since_ms, began_ms }
                     }
@@ -45,8 +46,8 @@ impl Roster {
                 began_ms: wall(began),
                 deferred,
             },
-            // A pending machine, which was refused its name, is saved like one that the site's rules have
-            // deferred. The cause of its last attempt tells them apart.
+            // A pending machine is saved like a deferred server. The cause of the last attempt distinguishes the
+            // two.
             ServerState::Pending { since, until } => SavedState::Retrying {
                 since_ms: wall(since),
                 until_ms: wall(until),
@@ -82,18 +83,18 @@ impl Roster {
         let mut entry = RosterEntry {
             history: server.history.map_times(|wall_ms| clocks.past(wall_ms)),
             commitment: Commitment::new(match server.unfinished {
-                // `material` is the saved input of `configure`. Without it, the cycle starts over.
+                // `material` is the saved input of `configure`. Without it, the attempt starts over.
                 Some(Unfinished::Configure) => material.map(|json| Resume::Configure(Material::new(json))),
                 Some(Unfinished::Restart) => Some(Resume::Restart { sent: false }),
                 Some(Unfinished::Restarted) => Some(Resume::Restart { sent: true }),
                 None => None,
             }),
-            // It is not treated like a name that is only known from a startup event, which anyone can send.
+            // Don't treat the server like one that is only known from a startup event, which anyone can send.
             answered: true,
             ..RosterEntry::new(clocks.now)
         };
 
-        // The ledger lists what cycles have changed on other systems, such as DNS, and may have to undo.
+        // The ledger lists what attempts have changed on other systems, such as DNS, and may have to undo.
         if let Some(ledger) = steps {
             let has_open_steps = entry.restore_steps(ledger, &server.state);
             if !has_open_steps {
@@ -110,8 +111,8 @@ impl Roster {
         self.restore_state(&host, server.state, unfinished, clocks);
     }
 
-    /// Restores a server whose cycle was interrupted by the end of the instance. `last_change` is the name
-    /// and time of that cycle's last request to change the server.
+    /// Restores a server whose attempt was interrupted by the end of the instance. `last_change` is the name and
+    /// time of that attempt's last request to change the server.
     fn restore_interrupted(
         &mut self,
         host: &Identity,
@@ -167,8 +168,8 @@ impl Roster {
                 let began = past(began_ms);
 
                 if self.hosts.get(host).is_some_and(|entry| entry.refusal().is_some()) {
-                    // It is pending. The host key that an operator needs to accept it is not stored, so it is
-                    // asked again soon.
+                    // The machine is pending. The host key that an operator needs for `accept` is not stored, so
+                    // recheck the machine soon.
                     let until = clocks.now + MIN_RESTORED_DELAY;
                     return self.set_pending(host, since, until, clocks.now);
                 }
@@ -190,7 +191,7 @@ impl Roster {
         }
     }
 
-    /// Sets the first cycle number.
+    /// Sets the lowest number that identifies a new attempt, so that numbers stay unique across restarts.
     pub(crate) fn count_cycles_from(&mut self, next: u64) {
         self.next_cycle = self.next_cycle.max(next);
     }

@@ -1,7 +1,8 @@
-//! The settings of the roster.
+//! The configuration keys that control the roster, which schedules the servers in provisioning mode: the discovery
+//! interval, the concurrency limit, the queue size and the retry policy.
 //!
-//! `section!` defines a struct together with its configuration keys; fields after `and` are not keys. `(+)`
-//! marks a key that the Choria Provisioner doesn't have.
+//! `section!` defines a struct together with its configuration keys, and the comments on its fields become the
+//! reference. Fields after `and` are not keys. `(+)` marks a key that Choria Provisioner doesn't have.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
-//! Handles sightings of servers in provisioning mode: replies to discovery, and startup events.
+//! The part of the roster that handles *sightings* of servers in provisioning mode: replies to discovery, and
+//! startup events. The `FleetKeeper` passes them in, and the roster decides whether to queue the server.
 //!
-//! Startup events are only hints, because anyone with a provisioning token can publish them in the name of
-//! any server. An event can add a new server to the queue, but can't do any harm otherwise. For example, a
-//! server only counts as back in provisioning mode when it answers discovery.
+//! Startup events are only hints, because anyone with a provisioning token can publish them in the name of any
+//! server. An event can queue a server, but must not be able to do other harm. For example, a server only counts as
+//! back in provisioning mode when it answers discovery.
 
 use std::time::{Duration, Instant};
 
@@ -35,7 +36,7 @@ pub enum SightingOutcome {
     Queued,
     /// The queue is full. If the server exists, it will answer the next discovery.
     QueueFull,
-    /// Nothing to do: the server is already in a cycle or waiting.
+    /// Nothing to do: the server is already in an attempt or waiting.
     Known,
     /// The startup event is a duplicate, out of order, or older than two discovery intervals.
     Replayed,
@@ -49,7 +50,7 @@ pub enum SightingOutcome {
 }
 
 impl Roster {
-    /// Handles a sighting of a server in provisioning mode. `standing` says whether it has served since it
+    /// Handles a sighting of a server in provisioning mode. `standing` says whether it has been in service since it
     /// last left that mode, and `random` is the jitter for a retry.
     pub fn notice(
         &mut self,
@@ -91,10 +92,10 @@ impl Roster {
 
         let outcome = match state {
             _ if !answered => self.notice_start(identity, now),
-            // It was thought to have left provisioning mode. `reappeared` decides whether this is a failed
+            // The server was thought to have left provisioning mode. `reappeared` decides whether this is a failed
             // restart.
             ServerState::Left { .. } => self.reappeared(identity, standing, unseen_for, now, random),
-            // It was only known from an event, which may be forged. Its answer earns it a higher priority.
+            // The server was only known from an event, which may be forged. Its answer raises its priority.
             ServerState::Waiting { since, position } if position.priority() == Priority::Announced => {
                 self.enqueue(identity, since, Priority::Answered);
                 None
@@ -127,31 +128,32 @@ impl Roster {
 
         let should_requeue = match entry.state {
             ServerState::Waiting { .. } | ServerState::Provisioning { .. } => return None,
-            // After an update, a shutdown or an order to return, a start in provisioning mode is expected.
+            // After an update, a shutdown or a reprovision request, a start in provisioning mode is expected.
             ServerState::Left { how: Departure::Told(command), .. } if command != LastCommand::Restart => {
                 true
             }
-            // It should be serving. Its return may count as a failure, so discovery has to confirm it.
+            // The server should be in service. Its return may count as a failure, so discovery has to confirm the
+            // event.
             ServerState::Left { .. } => {
                 entry.announced_return.get_or_insert(now);
                 false
             }
-            // A restart may have cured it, but forged events must not cause retries without any delay.
+            // A restart may have fixed the server, but forged events must not cause retries without any delay.
             ServerState::Retrying { .. } => state_for >= self.settings.retry.first,
-            // It was refused its name. An operator may have restarted it with an invitation, which admits it.
+            // The machine was not admitted. An operator may have restarted it with an invitation.
             ServerState::Pending { .. } => {
                 self.enqueue(identity, now, Priority::Pending);
                 return Some(SightingOutcome::Queued);
             }
-            // It was given up, so an event only counts after the longest retry delay. It is in doubt if its
-            // stored data can't be read; only an operator retries it then.
+            // Retries have ended, so an event only counts after the longest retry delay. If the server's journal
+            // data is unreadable, only an operator can retry it.
             ServerState::Failed { .. } => state_for >= self.settings.retry.cap && !entry.is_in_doubt(),
         };
         if !should_requeue {
             return None;
         }
 
-        // The server has started again in provisioning mode, so what an earlier cycle sent has no effect.
+        // The server has started again in provisioning mode, so what an earlier attempt sent has no effect.
         entry.drop_resume();
         self.enqueue(identity, now, Priority::Retry);
         Some(SightingOutcome::Queued)

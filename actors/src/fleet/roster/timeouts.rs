@@ -1,4 +1,8 @@
-//! The timeouts of servers in the roster, and the delay before a failed server is retried.
+//! The timers of the roster, and the exponential backoff with which failed servers are retried.
+//!
+//! Each server has at most one timeout. The `FleetKeeper` calls `handle_timeouts` when the earliest is due, which
+//! requeues, rechecks or removes the server, depending on its state. A server that has disappeared is not removed
+//! while its provider steps still have to be undone.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +14,7 @@ use super::{Departure, RetryPolicy, Roster, ServerState, UNFINISHED_GRACE};
 
 /// Relative jitter, in both directions.
 const JITTER: f64 = 0.25;
-/// The shortest and the longest wait of a server that was called back.
+/// The first and the maximum retry delay for a server that is being reprovisioned, and is therefore out of service.
 const CALLED_FIRST: Duration = Duration::from_secs(2);
 pub(super) const CALLED_CAP: Duration = Duration::from_secs(30);
 
@@ -36,23 +40,23 @@ impl Roster {
         let is_there = now.saturating_duration_since(entry.history.last_seen) < 2 * self.settings.interval;
 
         match entry.state {
-            ServerState::Retrying { .. } if self.calls.has(identity) => {
+            ServerState::Retrying { .. } if self.reprovisions.has(identity) => {
                 self.enqueue(identity, now, Priority::Returned);
             }
             ServerState::Retrying { .. } if is_there || entry.has_steps_due() => {
                 self.enqueue(identity, now, Priority::Retry);
             }
-            // It was refused the name that it claims. That may change, so it is asked again.
+            // The machine was not admitted. That may change, so it is rechecked.
             ServerState::Pending { since, until } if is_there => {
                 self.ask_pending_again(identity, since, until, now);
             }
-            // It has left provisioning mode, and has not come back.
+            // The server has left provisioning mode, and has not returned to it.
             ServerState::Left { how, since, .. } => self.stays_away(identity, how, since, now),
-            // It is no longer retried, but stays listed for as long as it is seen.
+            // The server is no longer retried, but stays listed for as long as it is seen.
             ServerState::Failed { .. } => {
                 let when = entry.history.last_seen + self.gone_after();
                 if entry.needs_operator() {
-                    // Its changes on other systems, such as DNS, are half done. So it stays until an
+                    // The server's changes on other systems, such as DNS, are half done, so it stays until an
                     // operator decides.
                     self.schedule(identity, now + 2 * self.settings.interval);
                 } else if when > now {
@@ -77,9 +81,10 @@ impl Roster {
         }
     }
 
-    /// Handles a server that has disappeared. If an earlier attempt may have configured it, it is kept for a
-    /// while, so that it is not configured afresh when it becomes reachable. Otherwise it is removed, once
-    /// its changes on other systems are undone.
+    /// Handles a server that has disappeared.
+    ///
+    /// If an earlier attempt may have configured the server, it is kept for a while, so that it is not configured
+    /// afresh when it becomes reachable. Otherwise it is removed, once its changes on other systems are undone.
     pub(super) fn handle_vanished(&mut self, identity: &Identity, now: Instant) {
         let Some(entry) = self.hosts.get(identity) else { return };
         if !entry.must_continue() || entry.history.last_seen + UNFINISHED_GRACE <= now {
@@ -91,7 +96,8 @@ impl Roster {
 }
 
 impl RetryPolicy {
-    /// The policy for a server that we have taken out of service. It is tried often, and never given up.
+    /// The policy for a server that is being reprovisioned. That server is out of service, so it is retried often,
+    /// and never given up.
     pub(super) fn for_called(self) -> Self {
         Self { first: self.first.min(CALLED_FIRST), cap: self.cap.min(CALLED_CAP), give_up_after: None }
     }

@@ -1,4 +1,4 @@
-//! Tests of servers that have left provisioning mode.
+//! Tests how the roster handles servers that have left provisioning mode, and those that appear there again.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Tests of the roster. Times are in seconds from the start.
+//! Tests how the roster queues, starts and retries provisioning attempts. Times are in seconds from the start.
 
 use quartermaster_runtime::supervise::ExitCause;
 use zeroize::Zeroizing;
@@ -40,7 +40,7 @@ pub(super) fn id(name: &str) -> Identity {
     Identity::parse(name).unwrap()
 }
 
-/// What an interrupted `configure` leaves for the next cycle.
+/// What an interrupted `configure` leaves for the next attempt.
 pub(super) fn configure() -> Resume {
     Resume::Configure(Material::new(Zeroizing::new("{}".to_owned())))
 }
@@ -93,7 +93,7 @@ impl ClockedRoster {
         self.roster.take_events()
     }
 
-    /// Runs one cycle of `host`, from its first sighting to `outcome`.
+    /// Runs one attempt of `host`, from its first sighting to `outcome`.
     fn run(&mut self, host: &str, outcome: CycleOutcome, seconds: u64) -> AfterCycle {
         self.answered(host, seconds);
         let (_, cycle) = self.admit(seconds).expect("admitted");
@@ -204,7 +204,7 @@ fn silent_hosts_give_their_place_to_others_up_to_a_bound() {
     for cycle in &more {
         b.roster.went_silent(*cycle);
     }
-    // All three slots for silent servers are taken, so one of the last two cycles keeps its normal slot.
+    // All three slots for silent servers are taken, so one of the last two attempts keeps its normal slot.
     assert_eq!(b.roster.counts().silent, 3);
     assert!(b.admit(4).is_some());
     assert_eq!(b.admit(4), None);

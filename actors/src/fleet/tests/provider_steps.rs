@@ -1,4 +1,4 @@
-//! Tests of provider steps in the roster: an interruption after each journal entry, and each way a cycle can
+//! Tests of provider steps in the roster: an interruption after each journal entry, and each way an attempt can
 //! end. Times are in seconds; the restart is at 1,000.
 
 use std::time::{Duration, Instant};
@@ -62,7 +62,7 @@ fn saved() -> SavedServer {
     SavedServer { state: SavedState::Waiting, history, unfinished: None }
 }
 
-/// The events of a cycle that runs a step, configures the server, and fails in the second step.
+/// The events of an attempt that runs a step, configures the server, and fails in the second step.
 enum Happens {
     Cycle(fn(&mut Journal)),
     Step(LedgerRecord),
@@ -94,7 +94,7 @@ fn story() -> Vec<Happens> {
     ]
 }
 
-/// What the next cycle has to finish if the instance stops after this many journal entries.
+/// What the next attempt has to finish if the instance stops after this many journal entries.
 fn cut_after(entries: usize) -> Option<Resume> {
     let mut journal = Journal::new(HistoryLimits::STANDARD);
     let mut records = Vec::new();
@@ -141,7 +141,7 @@ fn cut_off_after_every_entry_a_cycle_goes_on_or_is_taken_back() {
     }
 }
 
-/// A server in a cycle with one executed provider step.
+/// A server in an attempt with one executed provider step.
 fn in_cycle() -> (Roster, Instant, u64) {
     in_cycle_of(roster())
 }

@@ -198,7 +198,7 @@ fn saved_state_round_trips() {
     }
 }
 
-/// A server whose cycle has committed, with this state to resume from.
+/// A server whose attempt has committed, with this state to resume from.
 fn committed(resume: Resume) -> (ClockedRoster, u64) {
     let mut b = ClockedRoster::restored(saved(SavedState::Waiting, 1, None), Some(interrupted(None)));
     let cycle = b.admission(0).unwrap().cycle;
@@ -215,7 +215,7 @@ fn failed(step: Step) -> CycleOutcome {
     })
 }
 
-/// Checks what the next cycle has to finish after this one failed.
+/// Checks what the next attempt has to finish after this one failed.
 #[track_caller]
 fn check_next(resume: Resume, step: Step, reply_lost: bool, expected: Option<&Resume>) {
     let (mut b, cycle) = committed(resume);
@@ -303,7 +303,7 @@ fn lost_attempts_count_until_success() {
     let mut b = ClockedRoster::restored(cut, Some(interrupted(None)));
     let admission = b.admission(1).unwrap();
     assert_eq!(admission.attempt, 4);
-    // The keeper and its cycles end.
+    // The keeper and its attempts end.
     assert_eq!(b.roster.recover(b.at(2)), [(admission.cycle, id())]);
     let again = b.admission(3).unwrap();
     assert_eq!((again.attempt, b.roster.get(&id()).unwrap().history.failures), (5, 1));
