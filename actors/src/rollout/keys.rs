@@ -1,7 +1,8 @@
-//! Reports which keys this instance and its servers have, so that a rotation can tell who is behind.
+//! Reports which signing keys, CAs and provisioning tokens this instance and its servers use. With that,
+//! `quartermaster rotate` can tell who has not received a new key yet.
 //!
-//! A server's keys are read from its snapshot. Only the rehearser can open snapshots; without one, no keys
-//! are known.
+//! A server's keys are read from its *snapshot*, the encrypted copy of its last provisioning attempt. Only the
+//! `RehearsalPort`, which runs preflight checks, can decrypt snapshots. Without that port, no keys are known.
 
 use std::ops::Bound;
 
@@ -11,7 +12,7 @@ use super::Rollout;
 use crate::model::{HostKeys, InstanceKeys, KeySet};
 
 impl Rollout {
-    /// The signer, the roots and the provisioning tokens that a cycle would use now.
+    /// The signing key, the root CAs and the provisioning tokens that a provisioning attempt would use now.
     pub async fn own_keys(&self) -> InstanceKeys {
         match &self.settings.rehearser {
             Some(rehearser) => rehearser.own_keys().await,
@@ -31,7 +32,7 @@ impl Rollout {
         let now = self.records.now_ms();
         let fleet = state.fleet_state(&digest, false, 0, now);
         let obstacle = state.assess(host, record, now).why_not_reprovisioned(&fleet, now);
-        // A server that was put back has to get a new reply before it counts for a rotation.
+        // A server that was rolled back needs a new configuration before it counts for a rotation.
         let has_known_keys = !state.may_be_outdated(record) && !record.is_put_back();
         let is_silent = state.is_silent(host);
         let host = host.clone();
@@ -64,7 +65,7 @@ impl Rollout {
         Some((host, found))
     }
 
-    /// The fingerprint of the provisioning token that a server showed in its latest cycle, even if that has
+    /// The fingerprint of the provisioning token that a server presented in its latest attempt, even if that attempt
     /// failed.
     pub fn latest_token(&self, host: &Identity) -> Option<String> {
         let rehearser = self.settings.rehearser.as_ref()?;

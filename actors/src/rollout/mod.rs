@@ -1,19 +1,32 @@
-//! Follows every server from its `configure` on, and renews its credentials.
+//! Tracks every server from its `configure` request on: limits how fast a new configuration spreads (the canary
+//! rollout), confirms that servers come into service, and renews their credentials.
 //!
-//! Each server has one record, and everything else follows from the records. So instances that share them
-//! agree without further talk, and any of them can finish what another began. Each part imports only those
-//! above it:
+//! `rollout` is not an actor. It is a set of loops around one lock. The lock (`records/guard.rs`) protects one
+//! `RolloutState`, whose core is one stored *record* per server. A loop takes the lock to decide or to update the
+//! state, and releases it before it waits or does I/O. An update wakes the loops that it affects. Provisioning
+//! attempts and operator commands use the same lock, through [`Rollout`] and its parts.
 //!
-//! | part | job |
+//! [`Rollout::child`] runs all loops in one supervised task:
+//!
+//! | loop | job |
 //! |---|---|
-//! | `state` | what is known, and every decision that follows from it |
-//! | `records` | locks the state, wakes its waiters, and stores or shares the records |
-//! | `staging` | lets cycles go on while few enough servers are unconfirmed |
-//! | `census` | finds out which servers are running |
-//! | `outlook` | keeps the latest rehearsal of each server |
-//! | `renewal` | calls servers back, and asks them whether they would obey |
+//! | canary rollout (`canary/`) | grants *slots*, the permissions to configure a new server, and pauses provisioning |
+//! | confirmation (`fleet_scan/confirm.rs`) | pings each changed server until it is in service |
+//! | fleet scan (`fleet_scan/mod.rs`) | periodically discovers which servers are running |
+//! | scan retry (`fleet_scan/networks.rs`) | repeats the failed scans of single broker networks |
+//! | removal (`fleet_scan/removed.rs`) | drops the records of removed machines |
+//! | ephemeral machines (`fleet_scan/ephemeral.rs`) | frees the names of those that stay offline |
+//! | preflight checks (`outlook/`) | keeps the latest result for each server up to date |
+//! | renewal (`renewal/mod.rs`) | reprovisions servers that are due, or that an operator has requested |
+//! | authorization checks (`renewal/authorization.rs`) | asks servers whether they would accept a reprovision request |
+//! | sharing (`records/`) | synchronizes records and host key bindings with the other instances of a cluster |
+//! | network watch (`records/networks.rs`) | notes which broker networks are unreachable |
+//! | metrics (`report.rs`) | publishes the current figures every two seconds |
 //!
-//! Running servers can only be reached with the optional login `fleet`.
+//! `state/` has the data and the decisions, and `records/` the lock and the storage. The loops build on these two,
+//! never the reverse. The progress of each server is in its record, so any instance that shares the records can
+//! finish what another began. Running servers can only be reached through the optional fleet connection (the section
+//! `fleet`).
 
 mod census;
 mod keys;
@@ -80,7 +93,7 @@ pub use crate::released::rollout::{RenewalSettings, RolloutSettings, StagingSett
 pub trait InstancePort: Send + Sync {
     /// The expiry of `jwt_signing_token` in Unix seconds, or why no token can be issued.
     fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>>;
-    /// The tokens and certificates with which this instance logs in.
+    /// The tokens and certificates with which this instance authenticates to the broker.
     fn logins(&self) -> Vec<OwnCredential>;
     /// Why Vault can't sign certificates now.
     fn pki_problem(&self) -> Option<String> {
@@ -88,13 +101,13 @@ pub trait InstancePort: Send + Sync {
     }
     /// The current digest of the configuration and of the helper.
     fn digest(&self) -> String;
-    /// Whether this instance calls servers back. Only one of those that share the work does.
+    /// Whether this instance reprovisions servers. In a cluster, only one instance does.
     fn renews(&self) -> bool;
-    /// Whether a server that returns now could be provisioned.
+    /// Whether a server that enters provisioning mode now could be provisioned.
     fn can_provision(&self) -> bool;
 }
 
-/// Staged provisioning and renewal for one instance.
+/// The handle to the canary rollout, the fleet scan and renewal of one instance.
 pub struct Rollout {
     settings: Arc<wiring::RolloutSettings>,
     pub(crate) records: Arc<Records>,
@@ -102,15 +115,16 @@ pub struct Rollout {
     pub(crate) census: Arc<CensusTaker>,
     pub outlook: Arc<Outlook>,
     pub(crate) renewal: Arc<Renewal>,
-    /// Only for reports.
+    /// The clock skew of servers. It is only displayed, and no decision uses it.
     pub(crate) clock_skews: Arc<ClockSkews>,
     credentials: Mutex<Option<report::CachedCredentials>>,
-    /// The instance is about to end or to hand over, so called servers no longer wait for the site.
+    /// The instance is about to exit or to hand over, so servers that are being reprovisioned no longer wait for the
+    /// rules or the helper.
     is_stopping: AtomicBool,
 }
 
 impl wiring::RolloutSettings {
-    /// Continues with the records in the journal. The owner has to supervise [`Rollout::child`].
+    /// Creates the rollout from the records in the journal. The caller has to supervise [`Rollout::child`].
     pub fn open(self) -> Arc<Rollout> {
         let settings = Arc::new(self);
         let records = Arc::new(Records::open(Arc::clone(&settings)));
@@ -140,7 +154,7 @@ impl wiring::RolloutSettings {
 }
 
 impl Rollout {
-    /// The task that runs all parts. Their state survives its restarts.
+    /// The task that runs all loops. The state is kept outside of the task, and survives its restarts.
     pub fn child(self: &Arc<Self>) -> ChildSpec<Task> {
         let rollout = Arc::clone(self);
         task("rollout", RestartPolicy::standard().at_once(), move || {
@@ -157,19 +171,19 @@ impl Rollout {
                     rollout.report().boxed_local(),
                 ];
 
-                // Unlike `join!`, this only polls the part that was woken.
+                // Unlike `join!`, this only polls the loop that was woken.
                 FuturesUnordered::from_iter(parts).collect::<()>().await;
                 Ok(())
             }
         })
     }
 
-    /// `None` without a section `admission`.
+    /// The bindings of names to SSH host keys. `None` without a section `admission`.
     pub fn admissions(&self) -> Option<&Admissions> {
         self.records.admissions()
     }
 
-    /// Whether this instance has the login `fleet`.
+    /// Whether this instance has the fleet connection, through which it reaches running servers.
     pub fn sees_servers(&self) -> bool {
         self.records.sees_servers()
     }
@@ -194,8 +208,8 @@ impl Rollout {
         Ok(())
     }
 
-    /// Whether this server was called back and has not been configured since. Such a server is provisioned
-    /// even during a pause.
+    /// Whether this server was sent a reprovision request, and has not been configured since. Such a server is
+    /// provisioned even during a pause.
     pub fn expects(&self, host: &Identity) -> bool {
         self.records.expects(host)
     }
@@ -212,7 +226,7 @@ impl Rollout {
         self.is_stopping.load(Ordering::Relaxed)
     }
 
-    /// Drops the requests for all servers that have not been called yet. Returns false if there were none.
+    /// Cancels the operators' reprovision requests that have not been sent yet. Returns false if there were none.
     pub fn cancel_requests(&self) -> bool {
         self.records.cancel_requests()
     }
@@ -232,13 +246,13 @@ impl Rollout {
         self.records.forget(host)
     }
 
-    /// Whether this is the one instance that calls servers back.
+    /// Whether this is the one instance that reprovisions servers.
     pub fn is_responsible(&self) -> bool {
         self.records.is_responsible()
     }
 
-    /// Completes a server's record from its row in the journal, where earlier releases kept whether it
-    /// serves.
+    /// Completes a server's record from its row in the journal, where earlier releases stored whether it is in
+    /// service.
     pub fn complete(&self, host: &Identity, row: SavedState) {
         self.records.complete(host, row);
     }
@@ -248,17 +262,19 @@ impl Rollout {
         self.records.pause_all(pause).await
     }
 
-    /// Whether `resume` would change anything: end an automatic pause or a hold, or clear a failed renewal.
+    /// Whether `resume` would change anything: end an automatic pause or a stop of renewal, or clear a failed
+    /// renewal.
     pub fn is_braked(&self) -> bool {
         self.staging.is_braked()
     }
 
-    /// Ends an automatic pause and clears all failed renewals, on all instances. `ends_pause`: also ends the pause of all instances.
+    /// Ends an automatic pause and clears all failed renewals, on all instances. With `ends_pause`, an operator's
+    /// pause of all instances ends too.
     pub async fn resume(&self, ends_pause: bool) -> Result<(), String> {
         self.staging.resume(ends_pause).await
     }
 
-    /// Calls these servers back, after those requested earlier that expire sooner. Returns `None` if another
+    /// Reprovisions these servers, after those requested earlier that expire sooner. Returns `None` if another
     /// instance is responsible. The error completes "this instance is …".
     pub async fn reprovision(
         &self,
@@ -278,7 +294,8 @@ impl Rollout {
         self.renewal.takes_requests().await
     }
 
-    /// Stores the request to call these servers back. The plan follows from their latest rehearsals.
+    /// Stores an operator's request to reprovision these servers. The plan follows from their latest preflight
+    /// checks.
     pub async fn request_calls(&self, hosts: &BTreeSet<Identity>, options: CallOptions) -> CallPlan {
         self.renewal.request_calls(hosts, options).await
     }
@@ -293,18 +310,18 @@ impl Rollout {
         self.records.wait_until_read().await
     }
 
-    /// For each name, the one in the record of its server. `None` if there is no record, and nobody answers
-    /// to it.
+    /// Maps each name to the name in its server's record. `None` if there is no record, and no server answers to the
+    /// name.
     pub async fn recorded_names(&self, names: &[Identity]) -> Vec<Option<Identity>> {
         self.renewal.recorded_names(names).await
     }
 
-    /// How far the servers of one request are. `request` is from [`CallPlan::request`].
+    /// The progress of the servers of one reprovision request. `request` is from [`CallPlan::request`].
     pub fn progress(&self, request: i64) -> CallProgress {
         self.renewal.progress(request)
     }
 
-    /// Asks all running servers to answer now.
+    /// Runs a fleet scan now. Fails if the scan is incomplete.
     pub(crate) async fn count_running(&self) -> Result<(), String> {
         if !self.sees_servers() {
             return Ok(());

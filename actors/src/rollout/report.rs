@@ -1,8 +1,9 @@
-//! Reports on staging and on the servers' credentials, for operators and for the metrics.
+//! Reports on the canary rollout and on credential expiry, for operator commands and for the metrics. Reports never
+//! change a server's record.
 //!
-//! [`Rollout::view`] has the figures. Texts come in three grades: *obstacles* stop provisioning, *warnings*
-//! include them and need a fix, and *advice* can wait. A server counts as stranded if it is out of service
-//! since we changed it, or if its credentials have expired and it was not absent.
+//! [`Rollout::view`] has the figures. Messages have three levels: *obstacles* stop provisioning, *warnings* include
+//! the obstacles and need a fix, and *advice* can wait. The figure `stranded` counts the servers that are out of
+//! service since we changed them, and those whose credentials have expired while they were not absent.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,9 +31,9 @@ const MAX_NOT_SERVING: usize = 50;
 /// How long before its expiry a credential of our own is warned about, in seconds.
 const WARN_BEFORE: i64 = 30 * 86_400;
 
-/// A credential on which this instance depends: one of its logins, or a CA.
+/// A credential on which this instance depends: one of its own tokens or certificates, or a CA.
 struct CredentialLifetime {
-    /// What messages call it.
+    /// The credential's name in messages.
     what: String,
     /// Seconds until it expires; negative afterwards.
     left: i64,
@@ -41,9 +42,9 @@ struct CredentialLifetime {
 
 /// The last summary of the servers' credentials.
 pub(super) struct CachedCredentials {
-    /// The generation of the records when it was made.
+    /// The generation of the records from which the summary was computed.
     generation: u64,
-    /// Until then it is reused whatever changes.
+    /// Until this time, the summary is reused even if records change.
     fresh_until: Instant,
     summary: CredentialsView,
 }
@@ -54,7 +55,7 @@ fn span(seconds: i64) -> String {
 }
 
 impl Rollout {
-    /// The current figures of staging and renewal.
+    /// The current figures of the canary rollout and of renewal.
     pub fn view(&self) -> RolloutView {
         let digest = self.digest();
         let staging = &self.settings.staging;
@@ -182,7 +183,7 @@ impl Rollout {
         view
     }
 
-    /// The servers whose credentials expire within this time, those that are stranded, and those that are
+    /// The servers whose credentials expire within this time, those that are out of service, and those that are
     /// locked out because their certificate expired while they were absent.
     pub fn expiring(&self, within: Duration) -> BTreeSet<Identity> {
         let now = self.records.now();
@@ -199,7 +200,7 @@ impl Rollout {
     /// unknown.
     pub fn with_unknown_expiry(&self) -> BTreeSet<Identity> {
         let has_unknown_jwt = |record: &ServerRecord| {
-            // We have seen its token, but somebody else has provisioned it.
+            // We have seen the server's token, but another provisioner has configured the server.
             let is_discovered = record.credential.expires.is_some() && record.change.is_none();
             (is_discovered || self.settings.renewal.enabled)
                 && record.credential.provisioning_expires.is_none()
@@ -214,7 +215,8 @@ impl Rollout {
         selected.map(|(host, _)| host.clone()).collect()
     }
 
-    /// Number of servers that this instance has called back and that have not returned yet.
+    /// Number of servers that this instance has sent a reprovision request, and that have not entered provisioning
+    /// mode yet.
     pub fn called(&self) -> usize {
         let state = self.records.read();
         let is_called = |record: &ServerRecord| {
@@ -229,8 +231,8 @@ impl Rollout {
         let state = self.records.read();
         let mut obstacles = Vec::new();
 
-        // Without a brake, provisioning waits neither for JetStream nor for confirmations, which need
-        // `fleet`, the login for running servers.
+        // Unless the canary rollout is enforced, provisioning waits neither for JetStream nor for confirmations,
+        // which need the fleet connection.
         if self.settings.staging.has_brake() {
             if let Some(error) = login_problem {
                 obstacles.push(format!(
@@ -241,7 +243,7 @@ impl Rollout {
                 obstacles.push(format!("no server is configured until JetStream can be used: {error}"));
             }
         }
-        // It may be that of a server whose loss has paused provisioning.
+        // An unreadable record may belong to a server whose failure has paused provisioning.
         if let Some(name) = state.bucket.unreadable.first() {
             let records = counted(state.bucket.unreadable.len(), "record", "records");
             obstacles.push(format!(
@@ -257,7 +259,7 @@ impl Rollout {
         obstacles
     }
 
-    /// Whether the token or the CA has expired with which the credentials of servers are signed.
+    /// Whether the signing token or the CA that signs the credentials of servers has expired.
     fn has_expired_signer(&self) -> bool {
         let now = self.records.now();
         let state = self.records.read();
@@ -297,8 +299,8 @@ impl Rollout {
         }
 
         warnings.extend(self.census.incomplete_scan_warnings());
-        // A failed count of the running servers may merely be a consequence of the problems above. Each of several
-        // networks has a finding of its own.
+        // A failed fleet scan may merely be a consequence of the problems above. With several networks, each is
+        // reported separately.
         if warnings.is_empty()
             && !self.records.has_several_networks()
             && let Some(error) = &state.census.error
@@ -333,7 +335,7 @@ impl Rollout {
         if expiry_unknown > 0 {
             let servers = counted(expiry_unknown, "running server", "running servers");
             let they_are = if expiry_unknown == 1 { "it is" } else { "they are" };
-            // A server whose record may be older is renewed by the dates in that record.
+            // A server whose record may be outdated is still renewed by the dates in that record.
             let is_outdated = |record: &ServerRecord| {
                 record.phase() == RecordPhase::Serving && state.may_be_outdated(record)
             };
@@ -418,7 +420,7 @@ impl Rollout {
         advice
     }
 
-    /// The instance's logins and the helper's CA.
+    /// The remaining lifetimes of this instance's own credentials, and of the CA that the helper returns.
     fn lifetimes(&self, state: &RolloutState) -> Vec<CredentialLifetime> {
         let UnixSeconds(now) = self.records.now();
         let mut lifetimes = Vec::new();
@@ -442,8 +444,8 @@ impl Rollout {
         lifetimes
     }
 
-    /// Keeps the metrics up to date, and lets helpers run during a pause while servers that were called back
-    /// need them.
+    /// The loop that keeps the metrics up to date. It also lets helpers run during a pause while servers that are
+    /// being reprovisioned need them.
     pub(super) async fn report(&self) {
         let control = &self.settings.control;
         let mut run_state = control.subscribe();
@@ -454,7 +456,7 @@ impl Rollout {
             self.renewal.read_logins();
             self.credentials.lock().take_if(|cached| Instant::now() >= cached.fresh_until);
             {
-                // The lock keeps a call from being recorded between these two.
+                // The lock prevents a reprovision request from being recorded between this check and `finish_called`.
                 let state = self.records.read();
                 let mut awaited = state.records.awaited_records();
                 control.finish_called(awaited.any(|(_, record)| record.before_cycle().is_called()));
@@ -496,6 +498,7 @@ fn count_expiry(view: &mut CredentialsView, expires: UnixSeconds, now: UnixSecon
     }
 }
 
+/// The warning about servers with an outstanding `once` step whose data this instance can't decrypt.
 fn unreadable_debts(state: &RolloutState) -> Option<String> {
     let is_unreadable =
         |host: &&Identity| state.records.get(host).is_some_and(ServerRecord::has_unreadable_debt);

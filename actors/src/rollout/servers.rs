@@ -1,8 +1,9 @@
-//! Talks to running servers: pings them, takes a census of all, and calls them back into provisioning mode.
+//! Sends requests to running servers: pings, fleet scans, reprovision requests, authorization checks and requests for
+//! facts.
 //!
-//! The provisioner's own login only reaches machines in provisioning mode, so this needs a second one,
-//! `fleet`. The rest of the rollout uses the trait [`RunningServers`], which [`FleetLogin`] implements over
-//! the broker.
+//! The provisioning connection only reaches machines in provisioning mode, so these requests use a second one, the
+//! fleet connection. The rollout's loops use the trait [`RunningServers`], which [`FleetLogin`] implements over the
+//! broker and tests simulate. A failure on our side is never reported as a server that is not responding.
 
 use std::sync::Arc;
 
@@ -32,16 +33,16 @@ const MAX_MESSAGE: usize = 200;
 pub struct ServerRoute {
     /// The link of the network and collective in which it has answered.
     link: Option<LinkHandle>,
-    /// Seconds by which its clock is ahead. A call is valid so briefly that it has to carry the server's own
-    /// time.
+    /// Seconds by which the server's clock is ahead. A request is valid so briefly that it has to carry the server's
+    /// own time.
     clock_offset: i64,
-    /// Tells it from earlier machines that may still run under its name.
+    /// Distinguishes the server from earlier machines that may still run under its name.
     addressee: Addressee,
 }
 
 #[expect(clippy::large_enum_variant, reason = "nearly every ping is answered, and no result is stored")]
 pub enum PingResult {
-    /// `token` has signed the reply.
+    /// The server has answered. `token` is the token with which it signed the reply.
     Answered {
         route: ServerRoute,
         token: Option<String>,
@@ -51,7 +52,7 @@ pub enum PingResult {
     Unknown,
 }
 
-/// Tests replace the servers with a simulation.
+/// The requests that the rollout sends to the servers of one broker network. Tests implement this with a simulation.
 pub trait RunningServers: Send + Sync {
     /// Why servers can't be reached.
     fn problem(&self) -> Option<String>;
@@ -63,7 +64,7 @@ pub trait RunningServers: Send + Sync {
         self.ping(host)
     }
 
-    /// Tells a server to restart in provisioning mode. Fails only if it certainly won't.
+    /// Tells a server to restart in provisioning mode. Fails only if the server certainly won't.
     fn reprovision<'a>(&'a self, host: &'a Identity, route: ServerRoute)
     -> BoxFuture<'a, Result<(), String>>;
 
@@ -73,7 +74,7 @@ pub trait RunningServers: Send + Sync {
     /// Shuts down a machine in provisioning mode. Fails only if it refuses.
     fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), String>>;
 
-    /// Returns all running servers.
+    /// Runs a fleet scan, which returns all running servers.
     fn census(&self) -> BoxFuture<'_, Result<Census, LinkError>>;
 
     /// Why the latest fleet scan is incomplete. A loss may only become known after the scan has ended.
@@ -85,16 +86,16 @@ pub trait RunningServers: Send + Sync {
     fn reconnected(&self) -> BoxFuture<'_, ()>;
 }
 
-/// The connection to one broker network.
+/// The fleet connection to one broker network.
 pub struct FleetLogin {
-    /// One for each collective (a group of servers with its own subjects), because servers may only reply
-    /// within theirs.
+    /// One broker connection for each collective (a group of servers with its own subjects), because servers may only
+    /// reply within theirs.
     pub links: Vec<LinkHandle>,
     /// Reaches machines in provisioning mode.
     pub provisioning: LinkHandle,
     /// Verifies server tokens.
     pub vault: VaultHandle,
-    /// The provisioning token: the shared secret without which servers refuse our orders.
+    /// The provisioning token: the shared secret without which servers refuse `reprovision` and `shutdown`.
     pub token: SecretString,
 }
 
@@ -179,7 +180,8 @@ impl RunningServers for FleetLogin {
 }
 
 impl FleetLogin {
-    /// Calls an action that takes only the provisioning token. The server may end before it replies.
+    /// Calls an action that takes only the provisioning token. The server may exit before it replies, so only an
+    /// explicit refusal is an error.
     async fn order(
         &self,
         link: &LinkHandle,
@@ -214,13 +216,15 @@ impl FleetLogin {
     }
 }
 
-/// Asks running servers whether they would obey a call. Unlike [`FleetLogin`], it doesn't have the provisioning token.
+/// Sends authorization checks, which ask running servers whether they would accept a reprovision request.
+///
+/// Unlike [`FleetLogin`], this type doesn't have the provisioning token.
 pub struct Questioner {
     pub network: Arc<KnownNetwork>,
 }
 
 impl Questioner {
-    /// Changes with all of our login by which servers decide.
+    /// A digest of everything in our client identity on which a server bases its answer.
     pub(super) fn login(&self) -> u64 {
         let logins = self.network.monitored().map(KnownNetwork::login);
         let mut words: Vec<Vec<_>> = logins
@@ -231,7 +235,7 @@ impl Questioner {
         short_digest(parts.join(" ").as_bytes())
     }
 
-    /// `None` if it has failed for a reason that says nothing about the server.
+    /// Sends one check. `None` if the request failed for a reason that says nothing about the server.
     pub(super) async fn ask(
         host: &Identity,
         route: ServerRoute,
@@ -256,7 +260,7 @@ pub struct FactReader {
 pub(super) enum InventoryAnswer {
     /// The outputs of `rpcutil#inventory`.
     Inventory(Box<RawValue>),
-    /// Its policy doesn't allow the request, or its reply is invalid.
+    /// The server's action policy doesn't allow the request, or its reply is invalid.
     Refused,
     None,
 }

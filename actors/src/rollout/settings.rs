@@ -1,10 +1,10 @@
-//! The sections `staging` and `renewal` of the configuration.
+//! The configuration sections `staging` (the canary rollout) and `renewal`, which the daemon reads at startup.
 //!
-//! Staging limits how many servers may be unconfirmed, so that a mistake in the configuration or the helper
-//! reaches only a few. Seeing and renewing running servers needs a second login to the broker, `fleet`.
+//! The canary rollout limits how many servers may be unconfirmed, so that a mistake in the rules or the helper
+//! reaches only a few. Confirming servers by ping and renewing them needs the fleet connection (the section `fleet`).
 //!
-//! `section!` defines a struct together with its keys, their defaults and their ranges. Fields after `and`
-//! are not keys.
+//! `section!` defines a struct together with its keys, defaults and ranges, so every value read from a file is in
+//! range. Its doc comments become the configuration reference. Fields after `and` are not keys.
 
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ section! {
 }
 
 impl StagingSettings {
-    /// Whether staging may delay and pause provisioning.
+    /// Whether the canary rollout is enforced, so that it may delay and pause provisioning.
     pub const fn has_brake(&self) -> bool {
         self.enabled && !self.only_warns
     }
@@ -53,7 +53,7 @@ impl StagingSettings {
         self.canary.min(self.max_unconfirmed)
     }
 
-    /// Whether this many bad results are a reason to stop. A single one never is.
+    /// Whether `bad` of `all` results exceed `pause_at`. A single bad result never does.
     pub(super) fn is_too_many(&self, bad: usize, all: usize) -> bool {
         bad >= 2 && bad * 100 > all * usize::from(self.pause_at.0)
     }

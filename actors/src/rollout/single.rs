@@ -1,7 +1,7 @@
-//! A ready-made [`Rollout`] for tests: that of a single instance that can't reach running servers.
+//! A ready-made [`Rollout`] for the tests of other modules: a single instance that can't reach running servers.
 //!
-//! A rollout would ping them through `servers`, which needs the login `fleet` of the configuration. The field
-//! `fleet` is something else: it is told of the servers that were seen, and ignores them here.
+//! The setting `servers`, which stands for the fleet connection, is `None` here. The setting `fleet` is unrelated to
+//! that connection: it receives news of servers that were seen, and here it ignores them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -50,7 +50,7 @@ impl SeenPort for SingleInstance {
 }
 
 impl RolloutSettings {
-    /// The defaults of a single instance without the login `fleet`, whose clock stands still.
+    /// The defaults of a single instance without the fleet connection, whose clock stands still.
     pub fn for_tests(control: ControlHandle, journal: JournalHandle, recorder: Recorder) -> Self {
         Self {
             staging: StagingSettings::default(),
@@ -81,8 +81,8 @@ impl RolloutSettings {
 }
 
 impl Rollout {
-    /// The rollout of a single instance without the login `fleet` and without brakes. Its clock starts at 0
-    /// and follows tokio's.
+    /// The rollout of a single instance that has no fleet connection and doesn't enforce the canary rollout. Its
+    /// clock starts at 0 and follows tokio's.
     pub fn for_tests(journal: &JournalHandle, recorder: &Recorder) -> Arc<Self> {
         let state = Arc::new(tokio::sync::watch::Sender::new(RunState::working()));
         let control = ControlHandle::new(state, recorder.clone(), journal.clone());
@@ -102,7 +102,7 @@ impl Rollout {
         settings.open()
     }
 
-    /// Waits for the servers after their restart, for ever.
+    /// Runs only the loop that confirms restarted servers. It never returns.
     pub async fn follow_servers(self: Arc<Self>) {
         self.census.confirm_servers().await;
     }

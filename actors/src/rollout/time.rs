@@ -1,6 +1,8 @@
-//! Points on the wall clock. Credentials are dated in seconds and changes in milliseconds, and the two types
-//! keep one from being taken for the other. Both are stored as plain numbers, and all arithmetic saturates,
-//! because stored times may be anything.
+//! Wall-clock timestamps for the rollout's records and decisions.
+//!
+//! Credentials are dated in seconds, and changes to servers in milliseconds. Two types keep these units from being
+//! confused. Both are stored as plain numbers, and all arithmetic saturates, because a stored time may have any
+//! value.
 
 use std::ops::{Add, Sub};
 use std::time::Duration;
@@ -51,7 +53,7 @@ unix_time!(UnixSeconds, as_secs, from_secs);
 unix_time!(UnixMillis, as_millis, from_millis);
 
 impl UnixSeconds {
-    /// The expiry of what does not expire.
+    /// The expiry of a credential that never expires.
     pub const END: Self = Self(i64::MAX);
 
     /// The day in UTC, such as `2026-12-23`.
@@ -72,7 +74,8 @@ impl UnixMillis {
 }
 
 /// How long a summary of the fleet is reused although records change: 50 ms for each full thousand of servers.
-/// Making one visits every record under the lock, so a large fleet would otherwise spend its time on summaries.
+///
+/// Computing one visits every record under the lock, so a large fleet would otherwise spend its time on summaries.
 pub(super) fn summary_lifetime(servers: usize) -> Duration {
     Duration::from_millis(50) * u32::try_from(servers / 1_000).unwrap_or(u32::MAX)
 }

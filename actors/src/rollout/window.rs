@@ -1,4 +1,7 @@
-//! The section `renewal.window`: the hours of the week in which due servers are called back.
+//! The maintenance window, `renewal.window`: the hours of the week in which due servers are reprovisioned.
+//!
+//! This module parses the section and finds the next opening. `state/schedule.rs` decides which servers wait for it.
+//! Days and hours are local to the configured time zone, so the window follows daylight saving time.
 
 use std::ops::Range;
 
@@ -35,11 +38,13 @@ impl RenewalWindow {
     pub(crate) fn next(&self, time: UnixSeconds) -> Option<Range<UnixSeconds>> {
         let today = self.time_zone.0.to_datetime(Timestamp::from_second(time.0).ok()?).date();
 
-        // Yesterday's may still be open. A change to summer time can swallow that of a whole week.
+        // Yesterday's window may still be open. The start of daylight saving time can skip a week's only window, so
+        // two weeks are searched.
         let dates = std::iter::successors(today.yesterday().ok(), |date| date.tomorrow().ok());
         dates.take(2 * DAYS.len() + 2).filter_map(|date| self.on(date)).find(|open| time < open.end)
     }
 
+    /// The window that opens on this date. `None` if none does.
     fn on(&self, date: Date) -> Option<Range<UnixSeconds>> {
         let is_chosen = self.days.is_empty() || self.days.iter().any(|days| days.contains(date.weekday()));
         if !is_chosen {

@@ -1,4 +1,7 @@
-//! What a rollout is made from.
+//! The settings and dependencies from which a `Rollout` is created.
+//!
+//! The daemon fills in [`RolloutSettings`] at startup (`src/app` of the root package), and tests start from the
+//! defaults in `single.rs`. All loops of the rollout share the value, and it never changes after `open`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,13 +37,14 @@ pub struct RolloutSettings {
     pub servers: Option<Arc<dyn RunningServers>>,
     /// The monitored entries of `fleet.networks`.
     pub networks: BTreeMap<NetworkName, Arc<dyn RunningServers>>,
+    /// Maps broker addresses to the declared networks.
     pub directory: Arc<NetworkDirectory>,
-    /// `None` if the records are in the journal.
+    /// The JetStream storage through which instances share records. `None` if the records are in the local journal.
     pub shared: Option<SharedStore>,
     /// Which machine may have which name. `None` without a section `admission`.
     pub admissions: Option<Arc<Admissions>>,
-    /// Tells the actor that schedules cycles about confirmed servers and those that were called back. It has
-    /// nothing to do with the login `fleet`.
+    /// Tells the actor that schedules provisioning attempts about confirmed and reprovisioned servers. Despite its
+    /// name, this is not the fleet connection.
     pub fleet: Arc<dyn SeenPort>,
     pub control: ControlHandle,
     pub journal: JournalHandle,
@@ -48,11 +52,11 @@ pub struct RolloutSettings {
     pub clock: Clock,
     /// The names of the steps with `once: true`.
     pub once_steps: BTreeSet<String>,
-    /// `None` if servers are not asked whether they would obey a call.
+    /// Sends authorization checks. `None` if they are off.
     pub questioner: Option<Questioner>,
-    /// Without it, preflight checks only use stored facts.
+    /// Reads the current facts of servers. If `None`, preflight checks only use stored facts.
     pub fact_reader: Option<FactReader>,
-    /// Without it, calls are not rehearsed, and records hold nothing that must be sealed.
+    /// Runs preflight checks. If `None`, there are none, and records contain nothing that must be encrypted.
     pub rehearser: Option<Arc<dyn RehearsalPort>>,
     /// Returns what earlier releases would return for [`InstancePort::digest`], the latest release first.
     pub earlier_digests: Box<dyn Fn() -> Vec<String> + Send + Sync>,

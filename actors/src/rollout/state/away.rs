@@ -1,4 +1,8 @@
-//! Why a server is out of service by our order, and which record it goes back to if that order has no effect.
+//! Says why we have taken a server out of service, and which record to restore if our request has no effect.
+//!
+//! [`OutOfService`] is a field of every `ServerRecord`, and `record/events.rs` makes its transitions. Only the part
+//! in `StoredOutOfService` is stored, because earlier releases share the records. In particular, `before` is usually
+//! only known to the process that began the change.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,50 +10,53 @@ use super::record::ServerRecord;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "StoredAway", into = "StoredAway")]
-pub enum Away {
-    /// It serves, is new, or is gone for another reason.
+pub(crate) enum Away {
+    /// The server is in service, is new, or is missing through no request of ours.
     #[default]
     No,
-    /// It was told to update itself, and not in the course of a renewal.
+    /// The server was told to upgrade Choria, and not as part of a renewal.
     Updating,
-    /// It was called back, and has not been configured since. Only the process that has called it knows `before`.
-    Called { before: Option<Box<ServerRecord>> },
-    /// A cycle of this process is configuring it. If that `keeps_call`, `before` is stored, so that another
-    /// process can still put the server back.
-    InCycle { before: Box<ServerRecord>, keeps_call: bool },
-    /// It may have been configured since its call, and has not served yet. The record of the `call` stays until
-    /// the server is told to restart.
+    /// The server was sent a reprovision request, and has not been configured since. Only the process that sent the
+    /// request knows the record from `before` it.
+    ReprovisionSent { before: Option<Box<ServerRecord>> },
+    /// A provisioning attempt of this process is configuring the server. With `stores_before`, the record from
+    /// `before` the attempt is stored, so that another process can still roll the server back.
+    InCycle { before: Box<ServerRecord>, stores_before: bool },
+    /// The server may have been configured since its reprovision request, and is not in service yet. `call` is the
+    /// record as of that request, which is kept until the server is told to restart.
     Reconfigured { call: Option<Box<ServerRecord>> },
 }
 
 impl Away {
-    /// The record to go back to, if this process is making the change.
+    /// The record to restore if the change has no effect. `None` unless this process is making the change.
     pub(super) fn before(&self) -> Option<&ServerRecord> {
         match self {
-            Self::Called { before: Some(before) } | Self::InCycle { before, .. } => Some(before),
+            Self::ReprovisionSent { before: Some(before) } | Self::InCycle { before, .. } => Some(before),
             _ => None,
         }
     }
 
     pub(super) fn before_mut(&mut self) -> Option<&mut ServerRecord> {
         match self {
-            Self::Called { before: Some(before) } | Self::InCycle { before, .. } => Some(before),
+            Self::ReprovisionSent { before: Some(before) } | Self::InCycle { before, .. } => Some(before),
             _ => None,
         }
     }
 
-    /// What another process would read.
+    /// The value that another process would read from storage.
     pub(super) fn as_stored(&self) -> Self {
         StoredAway::from(self.clone()).into()
     }
 
-    /// What is left when a phase ends: a call holds until the server is configured or serves.
+    /// The value with which the next phase begins. Only a reprovision request carries over, until the server is
+    /// configured or in service.
     pub(super) const fn in_next_phase(&self) -> Self {
-        if matches!(self, Self::Called { .. }) { Self::Called { before: None } } else { Self::No }
+        if matches!(self, Self::ReprovisionSent { .. }) { Self::ReprovisionSent { before: None } } else { Self::No }
     }
 }
 
-/// The members that instances of all versions share. `ServerRecord::settled` derives the rest from phase and change.
+/// The stored fields, which all releases share. `ServerRecord::with_derived_out_of_service` derives the other
+/// variants from the record's phase and change.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct StoredAway {
@@ -61,11 +68,11 @@ struct StoredAway {
 
 impl From<Away> for StoredAway {
     fn from(away: Away) -> Self {
-        let called_back = matches!(away, Away::Called { .. });
+        let called_back = matches!(away, Away::ReprovisionSent { .. });
         let call = match away {
-            Away::InCycle { before, keeps_call } => keeps_call.then_some(before),
+            Away::InCycle { before, stores_before } => stores_before.then_some(before),
             Away::Reconfigured { call } => call,
-            Away::No | Away::Updating | Away::Called { .. } => None,
+            Away::No | Away::Updating | Away::ReprovisionSent { .. } => None,
         };
         Self { called_back, call }
     }
@@ -74,7 +81,7 @@ impl From<Away> for StoredAway {
 impl From<StoredAway> for Away {
     fn from(stored: StoredAway) -> Self {
         match stored {
-            StoredAway { called_back: true, .. } => Self::Called { before: None },
+            StoredAway { called_back: true, .. } => Self::ReprovisionSent { before: None },
             StoredAway { call: None, .. } => Self::No,
             StoredAway { call, .. } => Self::Reconfigured { call },
         }

@@ -1,18 +1,21 @@
-//! The brake for new machines: how many may be unconfirmed, and when provisioning pauses. It follows from the
-//! servers' stored states alone, so all instances agree, and a pause ends when its servers turn up.
+//! Computes the limit of the canary rollout: how many new servers may be unconfirmed, and when provisioning pauses.
+//! The loop that grants slots (`canary/mod.rs`) enforces it. The results come from the servers' records, so a pause
+//! ends by itself when its missing servers come back.
 //!
-//! Each revision has its own [`Brake`]. Its limit begins at the setting `canary` and grows as servers are
-//! confirmed. It pauses if more than the share `pause_at` are lost. `is_too_many(bad, all)` makes that
-//! comparison, but a single bad result is never too many.
+//! Each *revision* (a version of helper and configuration) has its own [`CanaryLimit`]. The limit begins at the
+//! setting `canary`, and grows as servers are confirmed. Provisioning pauses if more than the share `pause_at` are
+//! *lost*, that is, did not come into service. A single lost server never causes a pause.
 //!
-//! During a pause, single servers are tried as *probes*, and `canary` good ones in a row end it. Only a
-//! *proven* revision gets probes, that is, one that was within `pause_at` after `PROOF` new servers, or as
-//! many renewals. So does one whose lost servers all got a reply with which another server works, apart from
-//! its name and credentials, or never answered `configure`.
+//! During a pause, single servers are tried as *probes*, and `canary` successes in a row end the pause. A revision
+//! only gets probes if the machines are the likely cause:
 //!
-//! Broken machines tend to come in batches, so the probe is the server whose name differs most from those of
-//! the lost ones. The first starts `confirm_within` after the latest loss. After each probe that doesn't come
-//! up, that wait doubles, up to an hour.
+//! - The revision is *proven*: it was within `pause_at` after `PROVEN_AFTER` new servers, or as many renewals.
+//! - Or each lost server never answered `configure`, or got a configuration with which another server works, apart
+//!   from its name and credentials.
+//!
+//! Broken machines tend to come in batches, so the probe is the server whose name differs most from those of the lost
+//! ones. The first probe starts `confirm_within` after the latest loss. That wait doubles with each failed probe, up
+//! to an hour.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -38,12 +41,12 @@ const GROWTH: usize = 4;
 /// The longest backoff after probes have failed.
 const MAX_PROBE_DELAY: Duration = Duration::from_hours(1);
 
-/// What a revision may do now.
+/// How many new servers may be configured with a revision now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Clearance {
     /// This many servers may be unconfirmed.
     Open(usize),
-    /// It is paused, but one server may test whether that is still right.
+    /// The revision is paused, but one server may test whether the pause can end.
     Probe,
     Paused,
 }
@@ -54,7 +57,7 @@ fn common_prefix(one: &Identity, other: &Identity) -> usize {
     pairs.take_while(|(a, b)| a == b).count()
 }
 
-/// The results of one revision of helper and configuration.
+/// The canary limit of one revision of helper and configuration, with the results from which it follows.
 #[derive(Debug)]
 pub struct Brake {
     revision: String,
@@ -63,17 +66,18 @@ pub struct Brake {
     pub limit: usize,
     /// Confirmations that have not yet raised the limit.
     confirmed: usize,
+    /// The revision has worked for enough servers to get probes during a pause.
     pub is_proven: bool,
 }
 
-/// A brake whose revision has lost too many servers.
+/// The automatic pause of a revision with which too many servers did not come into service.
 pub struct AppliedBrake<'a> {
     pub brake: &'a Brake,
-    /// What is wrong, for operators.
+    /// The reason for the pause, for operators.
     pub finding: String,
 }
 
-/// The results at one moment.
+/// The counts of a revision's results at one moment.
 #[derive(Default)]
 struct Tally {
     confirmed: usize,
@@ -140,7 +144,7 @@ impl Brake {
         }
     }
 
-    /// Whether there is reason to think that its losses lie with the machines, or will pass.
+    /// Whether probes are allowed, because the losses are probably temporary or caused by the machines.
     pub fn may_probe(&self) -> bool {
         let mut losses = self.results.values().filter(|result| result.is_lost());
         self.is_proven || losses.all(|loss| loss.is_reply_blameless)
@@ -163,8 +167,8 @@ impl Brake {
         Clearance::Open(self.limit.saturating_sub(withheld))
     }
 
-    /// When the next probe may begin: at once after a good one, and ever later after each failed one. `None`
-    /// while one is under way.
+    /// When the next probe may begin: at once after a success, and with exponential backoff after failures. `None`
+    /// while a probe is in progress.
     fn next_probe(&self, settings: &StagingSettings) -> Option<UnixMillis> {
         let probes = self.results.values().rev().take_while(|result| result.change.is_probe);
         match probes.clone().next() {
@@ -191,7 +195,7 @@ impl Brake {
         likeness
     }
 
-    /// The lost servers, the latest first.
+    /// The servers that did not come into service, with their reasons, the latest first.
     pub fn lost(&self) -> impl Iterator<Item = (&Identity, &str)> {
         self.results.iter().rev().filter_map(|(host, result)| match &result.outcome {
             ChangeOutcome::Lost(why) => Some((host, why.as_str())),
@@ -199,7 +203,7 @@ impl Brake {
         })
     }
 
-    /// What is wrong; `None` if nothing is.
+    /// The reason for pausing this revision, for operators. `None` if its losses are within `pause_at`.
     pub fn finding(&self, now: UnixMillis, settings: &StagingSettings) -> Option<String> {
         if self.results.lost() == 0 {
             return None;
@@ -220,7 +224,7 @@ impl Brake {
         ))
     }
 
-    /// How its pause ends.
+    /// Tells operators how the pause ends.
     pub fn advice(&self, settings: &StagingSettings) -> String {
         if self.may_probe() {
             let evidence = if self.is_proven {
@@ -240,15 +244,15 @@ impl Brake {
     }
 }
 
-/// The brakes of the recent revisions.
+/// The canary limits of the recent revisions.
 #[derive(Debug, Default)]
 pub struct Brakes {
     settings: StagingSettings,
-    /// The one that was used last is last.
+    /// Ordered by use, with the latest revision at the back.
     all: VecDeque<Brake>,
     /// When the newest change began.
     newest: UnixMillis,
-    /// When an operator last released the brakes.
+    /// When an operator last ran `resume`.
     resumed: UnixMillis,
 }
 
@@ -258,25 +262,25 @@ impl Brakes {
     }
 
     pub fn get(&self, revision: &str) -> Option<&Brake> {
-        self.all.iter().rfind(|brake| brake.revision == revision)
+        self.all.iter().rfind(|canary| canary.revision == revision)
     }
 
     pub fn of_digest(&self, digest: &str) -> impl Iterator<Item = &Brake> {
-        self.all.iter().filter(move |brake| brake.revision.starts_with(digest))
+        self.all.iter().filter(move |canary| canary.revision.starts_with(digest))
     }
 
     /// Whether any revision counts this server as lost.
     pub fn counts_loss(&self, host: &Identity) -> bool {
-        self.all.iter().any(|brake| brake.results.get(host).is_some_and(ChangeResult::is_lost))
+        self.all.iter().any(|canary| canary.results.get(host).is_some_and(ChangeResult::is_lost))
     }
 
     /// Notes that the cause of this server's loss seems to be gone. The new settings may be just as wrong, so
     /// they get no higher limit than a new revision.
     pub fn note_correction(&mut self, host: &Identity) {
-        for brake in &mut self.all {
-            if brake.results.get(host).is_some_and(ChangeResult::is_lost) {
-                brake.limit = self.settings.initial_limit();
-                brake.confirmed = 0;
+        for canary in &mut self.all {
+            if canary.results.get(host).is_some_and(ChangeResult::is_lost) {
+                canary.limit = self.settings.initial_limit();
+                canary.confirmed = 0;
             }
         }
     }
@@ -284,17 +288,17 @@ impl Brakes {
     /// The revision that was used last among those with this digest of helper and configuration. A revision
     /// begins with its digest, and the helper may add to that.
     pub fn latest(&self, digest: &str) -> String {
-        let brake = self.all.iter().rfind(|brake| brake.revision.starts_with(digest));
-        brake.map_or(digest, |brake| &brake.revision).to_owned()
+        let canary = self.all.iter().rfind(|canary| canary.revision.starts_with(digest));
+        canary.map_or(digest, |canary| &canary.revision).to_owned()
     }
 
     /// Makes this the latest revision.
     pub fn using(&mut self, revision: &str) {
-        let position = self.all.iter().rposition(|brake| brake.revision == revision);
+        let position = self.all.iter().rposition(|canary| canary.revision == revision);
         let known = position.and_then(|index| self.all.remove(index));
-        let brake = known.unwrap_or_else(|| self.new_brake(revision));
+        let canary = known.unwrap_or_else(|| self.new_brake(revision));
 
-        self.all.push_back(brake);
+        self.all.push_back(canary);
         while self.all.len() > MAX_REVISIONS {
             self.all.pop_front();
         }
@@ -308,61 +312,63 @@ impl Brakes {
         Brake { revision: revision.to_owned(), results, limit, confirmed: 0, is_proven: false }
     }
 
-    /// Learns of a change, in any order. The revision of the newest one is the latest.
+    /// Registers the revision of a change. Changes may arrive in any order, and the revision of the newest one is the
+    /// latest.
     pub fn note(&mut self, change: &ServerChange) {
         if change.started >= self.newest {
             self.newest = change.started;
             self.using(&change.revision);
         } else if self.get(&change.revision).is_none() && self.all.len() < MAX_REVISIONS {
-            // An older change must not make its revision the latest, so the new brake moves to the front.
+            // An older change must not make its revision the latest, so the new entry moves to the front.
             self.using(&change.revision);
             self.all.rotate_right(1);
         }
     }
 
-    /// A revision that has renewed enough servers has worked before, even if it has met few new machines.
+    /// Marks a revision as proven if it has renewed enough servers, even if it has provisioned few new ones.
     pub fn note_renewals(&mut self, revision: &str, renewals: &ChangeResults) {
-        let unproven = self.all.iter_mut().rfind(|brake| brake.revision == revision && !brake.is_proven);
-        let Some(brake) = unproven else { return };
+        let unproven = self.all.iter_mut().rfind(|canary| canary.revision == revision && !canary.is_proven);
+        let Some(canary) = unproven else { return };
 
         let own = renewals.values().filter(|result| result.change.revision == revision);
         let confirmed = own.clone().filter(|result| result.is_confirmed()).count();
         let lost = own.filter(|result| result.is_lost()).count();
-        brake.is_proven = confirmed >= PROOF && !self.settings.is_too_many(lost, confirmed + lost);
+        canary.is_proven = confirmed >= PROOF && !self.settings.is_too_many(lost, confirmed + lost);
     }
 
-    /// Sets the result of a server's latest change as a new machine. Its earlier confirmations still count,
-    /// but a loss or an open change is withdrawn from every revision. That is how a pause ends when lost
-    /// servers turn up.
+    /// Sets the result of a server's latest provisioning as a new server.
+    ///
+    /// Its earlier confirmations still count, but a loss or an open change is withdrawn from every revision. That is
+    /// how a pause ends when lost servers come back.
     pub fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
-        for brake in &mut self.all {
-            if brake.results.get(host).is_some_and(|old| !old.is_confirmed()) {
-                brake.results.remove(host);
+        for canary in &mut self.all {
+            if canary.results.get(host).is_some_and(|old| !old.is_confirmed()) {
+                canary.results.remove(host);
             }
         }
 
         let Some(result) = result else { return };
         let revision = &result.change.revision;
         self.note(&result.change);
-        let Some(brake) = self.all.iter_mut().rfind(|brake| brake.revision == *revision) else { return };
-        // Each change records whether its revision was proven when it began, so the proof can be restored
-        // from the servers' states.
-        brake.is_proven |= result.change.is_proven;
+        let Some(canary) = self.all.iter_mut().rfind(|canary| canary.revision == *revision) else { return };
+        // Each change records whether its revision was proven when it began, so that `is_proven` can be restored from
+        // the records.
+        canary.is_proven |= result.change.is_proven;
 
-        let is_known = brake.results.get(host).is_some_and(|old| old.change.started == result.change.started);
+        let is_known = canary.results.get(host).is_some_and(|old| old.change.started == result.change.started);
         let is_new_confirmation = result.is_confirmed() && !is_known;
-        let is_counted = brake.results.insert(host, result);
+        let is_counted = canary.results.insert(host, result);
         if is_counted && is_new_confirmation {
-            brake.confirmed += 1;
+            canary.confirmed += 1;
         }
     }
 
-    /// Draws the conclusions from the results so far. `resumed`: when an operator last released the brakes.
+    /// Updates all limits for the results so far. `resumed` is when an operator last ran `resume`.
     pub fn advance(&mut self, now: UnixMillis, resumed: UnixMillis) {
         self.resumed = resumed;
-        for brake in &mut self.all {
-            brake.start_over(resumed, &self.settings);
-            brake.advance(now, &self.settings);
+        for canary in &mut self.all {
+            canary.start_over(resumed, &self.settings);
+            canary.advance(now, &self.settings);
         }
     }
 }

@@ -1,4 +1,9 @@
-//! What this instance knows about the bucket in which a cluster shares its records.
+//! Tracks how this instance's records compare with the JetStream key-value bucket in which a cluster shares them.
+//!
+//! `records/bucket.rs` does the I/O: it watches the bucket and writes our changes. This module keeps the books: which
+//! version is stored, what is still to be written, and whether JetStream is usable. A watch can lag behind, so a
+//! value that may be stale is marked for a read from the stream's leader before it counts. A value that can't be
+//! decoded is only overwritten after an operator's `forget`.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -8,12 +13,12 @@ use super::record::ServerRecord;
 use super::{RolloutState, Waiter};
 use crate::rollout::time::UnixMillis;
 
-/// The key of a record in the journal and in the bucket. A server's name follows.
+/// The prefix of a record's key in the journal and in the bucket. The server's name follows.
 pub const RECORD: &str = "credential.";
 /// How many unreadable records are remembered. Servers may be able to write any number of them.
 const MAX_UNREADABLE: usize = 100_000;
 
-/// What the bucket has for one server.
+/// Identifies the value that the bucket has for one server.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct RecordStamp {
     pub sequence: u64,
@@ -28,17 +33,19 @@ pub struct BucketState {
     /// For each removal that is not written yet: the versions that it may delete, which are ours and the one
     /// that the bucket had then. Any other is a new record of another instance.
     pub removed: HashMap<Identity, [i64; 2]>,
-    /// The servers whose value is of another version, and can't be read. It is not overwritten.
+    /// The servers whose value was written by another release, and can't be decoded. Such a value is not overwritten.
     pub unreadable: BTreeSet<Identity>,
-    /// Those of them that an operator has forgotten, so that their value is overwritten after all.
+    /// The servers in `unreadable` that an operator has forgotten, so that their value is overwritten after all.
     pub discarded: HashSet<Identity>,
     /// The highest sequence number that this instance has seen.
     pub highest_seen: u64,
-    /// Servers about which a watch may be behind, with the sequence number that it has delivered, or 0.
+    /// Servers whose value has to be read again because the watch may lag, with the sequence number that the watch
+    /// has delivered, or 0.
     doubted: HashMap<Identity, u64>,
-    /// Servers that another instance has removed for good, until our queue of waiting servers drops them too.
+    /// Servers that another instance has removed for good, until our list of servers in provisioning mode drops them
+    /// too.
     forgotten: HashSet<Identity>,
-    /// The bucket was read once, so nothing is done in ignorance of a pause.
+    /// The whole bucket has been read once, so this instance knows about any pause.
     is_read: bool,
     /// `pause_changed` of the last order that this instance has followed.
     followed_pause: UnixMillis,
@@ -79,8 +86,10 @@ impl BucketState {
         self.removed.insert(host.clone(), [version, stored]);
     }
 
-    /// Whether a stored record counts instead of ours. A cycle that ends without a change removes its record,
-    /// and meanwhile another instance may have configured the server.
+    /// Whether the record `found` in the bucket replaces our `own`.
+    ///
+    /// An attempt that ends without a change removes its record, and meanwhile another instance may have configured
+    /// the server. So our unwritten removal loses against any version that it didn't know.
     pub fn prevails(&self, host: &Identity, found: &ServerRecord, own: Option<&ServerRecord>) -> bool {
         match own {
             Some(own) => found.version >= own.version,
@@ -110,7 +119,8 @@ impl BucketState {
         &self.doubted
     }
 
-    /// Ends the doubt about a value. One that has arrived meanwhile needs a read of its own.
+    /// Notes that a possibly stale value was read again. If the watch has delivered another meanwhile, that needs a
+    /// read of its own.
     pub fn settle_doubt(&mut self, host: &Identity, delivered: u64) {
         if self.doubted.get(host) == Some(&delivered) {
             self.doubted.remove(host);
@@ -127,7 +137,7 @@ impl BucketState {
     }
 }
 
-/// The two things in JetStream that can fail by themselves.
+/// The two JetStream resources that can fail independently.
 #[derive(Debug, Clone, Copy)]
 pub enum SharedPart {
     Bucket,
@@ -135,6 +145,7 @@ pub enum SharedPart {
 }
 
 impl RolloutState {
+    /// Queues a server's record, or its removal, for writing to the bucket.
     pub fn mark_unwritten(&mut self, host: &Identity) {
         self.records.unwritten.insert(host.clone());
         self.wake(&[Waiter::Sharing]);
@@ -155,14 +166,14 @@ impl RolloutState {
         }
     }
 
-    /// Has a server's record read from the stream's leader, because the watch may be behind.
+    /// Schedules a read of the server's record from the stream's leader, because the watch may lag.
     pub fn doubt_value(&mut self, host: Identity, delivered: u64) {
         self.bucket.doubted.insert(host, delivered);
         self.wake(&[Waiter::Sharing]);
     }
 
-    /// Notes that the watch has delivered all values. A broker that is behind may only seem to lack a record,
-    /// and hide that it was removed.
+    /// Notes that the watch has delivered all values. Records that the bucket seems to lack are read again, because a
+    /// lagging broker could hide that they were removed.
     pub fn note_bucket_read(&mut self) {
         for (host, record) in self.records.all() {
             if self.bucket.stored_version(host) < record.version {
@@ -184,7 +195,7 @@ impl RolloutState {
         self.wake(&[Waiter::Staging]);
     }
 
-    /// Returns whether this has changed why JetStream can't be used.
+    /// Sets or clears the error of one resource. Returns whether [`BucketState::error`] has changed.
     pub fn note_error(&mut self, part: SharedPart, error: Option<String>) -> bool {
         let before = self.bucket.error().cloned();
         match part {

@@ -1,4 +1,9 @@
-//! What the latest census has found, besides what the records say.
+//! What the latest fleet scan has found beyond the servers' records, such as servers that are not responding and
+//! names that several machines share.
+//!
+//! The loops in `fleet_scan/` maintain [`FleetScanState`], and renewal and the reports read it. In a cluster, one
+//! instance scans for all and shares a [`CensusReport`]. Running servers may be able to forge that report, so renewal
+//! only relies on this instance's own scan.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -13,38 +18,38 @@ use crate::rollout::time::UnixMillis;
 
 #[derive(Default)]
 pub struct CensusState {
-    /// Servers that have not answered the latest censuses.
+    /// Servers that have not answered the latest scans.
     pub silent: SilentServers,
-    /// The names that several machines have answered to in the last census.
+    /// The names to which several machines have answered in the last scan.
     pub cloned: BTreeSet<Identity>,
     /// Those of `cloned` that admission has not bound to a host key, so that nothing tells their machines apart.
     pub ambiguous: BTreeSet<Identity>,
     /// The first fleet scan of this process has not ended yet, so clones are unknown.
     pub is_first_pending: bool,
-    /// The names under which a machine has answered in the last census although it was removed or replaced.
+    /// The names under which a machine has answered in the last scan, although it was removed or replaced.
     pub ousted: BTreeSet<Identity>,
-    /// Servers that are called back into provisioning mode although another machine waits there under their
-    /// name. The name is bound to one host key, which tells the two apart.
+    /// Servers that are being reprovisioned although another machine waits in provisioning mode under their name. The
+    /// name is bound to one host key, which tells the two apart.
     pub contested: BTreeSet<Identity>,
-    /// Called servers whose machines have returned under other names.
+    /// Reprovisioned servers whose machines have come back under other names.
     pub(super) renamings: Vec<Renaming>,
-    /// Since when each ephemeral machine has been silent while this instance could have heard it.
+    /// Since when each ephemeral machine has not responded, while this instance could have reached it.
     pub away_since: HashMap<Identity, Instant>,
-    /// Bound names that have answered in provisioning mode after their restart. That only counts once the
-    /// machine has shown its key.
+    /// Names with a host key binding that have answered in provisioning mode after their restart. That only counts as
+    /// a failure once the machine has attested its host key.
     pub doubted: BTreeSet<Identity>,
-    /// Without a login for running servers: a startup event has shown that a server came up.
+    /// Without the fleet connection: a startup event has shown that some server came into service.
     pub has_seen_restart: bool,
-    /// A census has ended. Until then, a name without a record may well be that of a running server.
+    /// A scan by this instance has ended. Until then, a name without a record may well be that of a running server.
     pub(super) was_taken: bool,
-    /// When the last census began.
+    /// When the last scan began.
     pub began: UnixMillis,
-    /// The latest report in the bucket that instances share, until it is looked at.
+    /// The latest report from the shared bucket, until the fleet scan loop has processed it.
     pub report: Option<CensusReport>,
-    /// The last census is another instance's. Running servers may be able to forge a report, so no server is
-    /// called back on its word.
+    /// The last scan is another instance's. Running servers may be able to forge a report, so no server is
+    /// reprovisioned on the basis of one.
     pub(super) is_reported: bool,
-    /// Why the last census failed.
+    /// Why the last scan failed.
     pub error: Option<String>,
 }
 
@@ -58,7 +63,8 @@ impl CensusState {
     }
 }
 
-/// The result of a census. All other servers whose stored records say `serving` have answered.
+/// The result of a fleet scan, as instances share it. All servers whose stored records say `serving` have answered,
+/// except those in `silent`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct CensusReport {
     pub began: UnixMillis,

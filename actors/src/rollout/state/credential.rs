@@ -1,5 +1,8 @@
-//! The dates of a server's token or certificate. They are a part of its record, and decide when it gets a new
-//! one.
+//! The dates of a server's token or certificate, from which `schedule.rs` computes when the server is renewed.
+//!
+//! A [`ServerCredential`] is created when a provisioning attempt issues credentials, or when a running server
+//! presents a token that it got elsewhere. It is a part of the server's record, which others may be able to read, so
+//! it contains only dates and digests, and never a secret.
 
 use std::cmp::Ordering;
 use std::time::Duration;
@@ -15,8 +18,8 @@ use crate::rollout::time::UnixSeconds;
 use crate::snapshot::short_digest;
 use crate::vault::VerifiedServerToken;
 
-/// A certificate that expires at most this long before its CA counts as cut short by it. The
-/// gap is also limited to a tenth of its life.
+/// A certificate that expires at most this long before its CA counts as cut short by the CA. The gap is also limited
+/// to a tenth of the certificate's lifetime.
 const MAX_GAP_TO_CA: Duration = Duration::from_mins(10);
 /// From this version on, Choria enters provisioning mode when it starts with an expired token.
 const RETURNS_BY_ITSELF_FROM: &str = "0.30.0";
@@ -27,28 +30,29 @@ const RETURNS_BY_ITSELF_FROM: &str = "0.30.0";
 pub struct ServerCredential {
     pub issued: UnixSeconds,
     pub expires: Option<UnixSeconds>,
-    /// If it only stands in for an earlier one with the same end: when that was issued.
+    /// After a rollback, which reissues a credential with the same expiry: when the original was issued.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub first_issued: Option<UnixSeconds>,
-    /// Tells the token from others, if the server signs its replies with it.
+    /// Identifies the token, if the server signs its replies with it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token_id: Option<u64>,
-    /// Whether its version of Choria returns to provisioning mode with an expired token. `None` if unknown.
+    /// Whether the server's version of Choria returns to provisioning mode with an expired token. `None` if unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub returns_by_itself: Option<bool>,
     /// Expiry of the server's provisioning.jwt, which it needs to return for a renewal. `None` if unknown.
     pub provisioning_expires: Option<UnixSeconds>,
-    /// When the first of the CAs in its certificate's chain expires.
+    /// The earliest expiry of the CAs in the certificate's chain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca_expires: Option<UnixSeconds>,
-    /// It resulted from a renewal, but expires no later than the one before, and not because of the CA.
+    /// The credential resulted from a renewal, but expires no later than the previous one, and the CA is not the
+    /// cause.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub not_extended: bool,
 }
 
 impl ServerCredential {
-    /// Describes what a server is about to get: the certificate in the `reply` of the site's helper, and its
-    /// new `token`. It expires with the first of these or of their CAs. `issued` is not set here.
+    /// Describes what a server is about to get: the certificate in the helper's `reply`, and the new `token`. The
+    /// expiry is the earliest of these and of their CAs. `issued` is not set here.
     pub fn new(reply: &HelperReply, token: Option<&str>, provisioning: Option<&ProvisioningClaims>) -> Self {
         let token = token.and_then(|token| token_expiry(&parse_server(token).ok()?.standard));
 
@@ -97,12 +101,12 @@ impl ServerCredential {
         }
     }
 
-    /// Whether it has expired by this time.
+    /// Whether the credential has expired by this time.
     pub(crate) fn has_expired(&self, at: UnixSeconds) -> bool {
         self.expires.is_some_and(|expires| expires <= at)
     }
 
-    /// When its life began, by which its renewal is timed.
+    /// The start of the lifetime by which the renewal is timed.
     pub fn began(&self) -> UnixSeconds {
         self.first_issued.unwrap_or(self.issued)
     }
@@ -111,30 +115,31 @@ impl ServerCredential {
         Some(self.expires?.since(self.began()))
     }
 
-    /// Whether it lasts about as long as a CA with this expiry, so that a renewal by that CA can't extend it.
-    /// There is a tolerance, because certificates from HashiCorp Vault end just before their CA.
+    /// Whether the credential expires about when this CA does, so that a renewal by that CA can't extend it.
+    ///
+    /// There is a tolerance, because certificates from HashiCorp Vault expire just before their CA.
     pub(crate) fn ends_with(&self, ca_expires: UnixSeconds) -> bool {
         let Some((expires, life)) = self.expires.zip(self.life()) else { return false };
         ca_expires <= expires + (life / 10).min(MAX_GAP_TO_CA)
     }
 
-    /// The time at which this share of its life is over.
+    /// The time at which this share of the lifetime is over.
     pub fn at(&self, share: Percent) -> Option<UnixSeconds> {
         Some(self.began() + self.life()?.saturating_mul(share.0.into()) / 100)
     }
 }
 
-/// A token is also refused once the token of its signer has expired.
+/// The effective expiry of a token. Brokers also refuse a token once the token that signed it has expired.
 fn token_expiry(claims: &StandardClaims) -> Option<UnixSeconds> {
     claims.exp.into_iter().chain(claims.issexp).min().map(UnixSeconds)
 }
 
-/// Lets a record recognise a token without containing it.
+/// Lets a record recognize a token without containing it.
 pub fn token_digest(token: &str) -> String {
     hex::encode(digest(&SHA256, token.as_bytes()))
 }
 
-/// The short form of that, which a record keeps for as long as the server has the token.
+/// A short digest of a token, which a record keeps for as long as the server has the token.
 pub fn token_id(token: &str) -> u64 {
     short_digest(token.as_bytes())
 }

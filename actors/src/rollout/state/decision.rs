@@ -1,8 +1,10 @@
 //! Decides whether a server may be reprovisioned now. The renewal loop acts on this decision, and
 //! `reprovision --dry-run` displays it.
 //!
-//! [`decide`] checks in turn whether a renewal is wanted, whether the server has an [`Obstacle`], and whether it
-//! has to wait. It doesn't read a server's answer to the authorization check, which could be forged.
+//! [`decide`] is a pure function, whose inputs `renewal.rs` gathers. It checks in turn whether a renewal is wanted,
+//! whether the server has an [`Obstacle`], and whether it has to wait. It doesn't read a server's answer to the
+//! authorization check, which could be forged. An *emergency renewal*, of credentials that are about to expire,
+//! overrides most obstacles and delays.
 
 use super::assessment::Obstacle;
 use super::diffs::ReplyDiff;
@@ -14,13 +16,14 @@ use super::schedule::RenewalSchedule;
 use crate::model::{Rehearsal, RehearsalReason};
 use crate::rollout::time::{UnixMillis, UnixSeconds};
 
+/// Whether to reprovision a server now, later, or only after an obstacle is removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CallDecision<'a> {
     Call {
         urgency: Urgency,
     },
     Wait {
-        /// `None` if it doesn't depend on the time alone.
+        /// When the wait ends. `None` if that doesn't depend on the time alone.
         until: Option<UnixSeconds>,
         because: WaitReason,
     },
@@ -63,7 +66,7 @@ impl CallDecision<'_> {
         matches!(self, Self::Call { .. } | Self::Wait { because: Paused | UnknownIsAway | Turn, .. })
     }
 
-    /// Whether the decision changes when a hold of the whole fleet ends.
+    /// Whether the decision changes when a fleet-wide [`RenewalHold`] ends.
     pub const fn is_held(&self) -> bool {
         matches!(
             self,
@@ -73,37 +76,40 @@ impl CallDecision<'_> {
     }
 }
 
-/// All that is known of one server.
+/// The inputs of [`decide`] that concern one server.
 #[derive(Debug, Clone, Copy)]
 pub struct CallSubject<'a> {
     pub record: &'a ServerRecord,
+    /// The result of the server's latest preflight check.
     pub rehearsal: Option<&'a Rehearsal>,
+    /// An operator's reprovision request that has not been sent yet.
     pub request: Option<CallRequest>,
-    /// Its network, or the one to which it would move, is unreachable or not monitored.
+    /// The server's network, or the one to which it would move, is unreachable or not monitored.
     pub network_obstacle: Option<Obstacle<'a>>,
-    /// When its renewal is due. `None` if it has none.
+    /// When the server's renewal is due. `None` if it is not renewed automatically.
     pub renews: Option<UnixSeconds>,
-    /// It may have newer credentials than its record says.
+    /// The server may have newer credentials than its record says, because the records were restored from a backup.
     pub may_be_outdated: bool,
-    /// It did not answer when it was last asked.
+    /// The server did not answer the last ping or fleet scan.
     pub is_silent: bool,
-    /// Several machines answer to its name, and admission can't tell them apart.
+    /// Several machines answer to the server's name, and admission can't tell them apart.
     pub is_ambiguous: bool,
-    /// The end of the delay after an attempt that did not reach it, or that it has refused.
+    /// The end of the backoff after a reprovision request that did not reach the server, or that it refused.
     pub rests_until: Option<UnixSeconds>,
 }
 
 impl CallSubject<'_> {
-    /// Whether we can't predict if it would return from a call.
+    /// Whether too little is known to predict if the server would come back from reprovisioning.
     pub fn is_unknown(&self) -> bool {
         self.record.is_unknown(self.rehearsal)
     }
 
-    /// Whether a call would change the server, make it known, or clear a finding. Remedies recommend such calls.
+    /// Whether reprovisioning would change the server, tell us more about it, or clear a problem. The fixes that we
+    /// show to operators recommend it in these cases.
     fn gains_more_than_time(&self) -> bool {
         let record = self.record;
-        let has_finding = record.put_back.is_some() || record.refusal.is_some() || record.owes_steps();
-        has_finding
+        let has_problem = record.put_back.is_some() || record.refusal.is_some() || record.owes_steps();
+        has_problem
             || self.is_unknown()
             || self.may_be_outdated
             || self.rehearsal.is_some_and(Rehearsal::is_outdated)
@@ -118,7 +124,8 @@ impl CallSubject<'_> {
         tally.has_known_bad_changes() && self.diff().is_some_and(|diff| tally.known_bad(&diff).is_some())
     }
 
-    /// Old dates must not take a server down that may have plenty of time.
+    /// Whether the credentials are about to expire. The dates of a restored record don't count, because the server
+    /// may have plenty of time.
     fn is_emergency(&self, schedule: &RenewalSchedule, now: UnixSeconds) -> bool {
         self.is_due(now) && !self.may_be_outdated && schedule.is_about_to_expire(&self.record.credential, now)
     }
@@ -135,25 +142,27 @@ impl CallSubject<'_> {
         self.rehearsal.is_some_and(Rehearsal::shuts_down)
     }
 
-    /// Whether the operator who asked for it was shown that it would be shut down.
+    /// Whether the server would be shut down, and the operator who requested its reprovisioning was shown that.
     pub fn is_meant_to_shut_down(&self) -> bool {
         self.would_shut_down() && self.request.is_some_and(|request| request.expects_shutdown)
     }
 }
 
-/// All that is known of the fleet. It is the same for every server.
+/// The inputs of [`decide`] that are the same for every server.
 #[derive(Debug, Clone)]
 pub struct FleetState<'a> {
     pub schedule: &'a RenewalSchedule,
-    /// The latest revision.
+    /// The latest revision of helper and configuration.
     pub revision: String,
+    /// When an operator last ran `resume`.
     pub resumed: UnixMillis,
+    /// When the rules' lookup table or our keys last changed.
     pub data_changed: UnixMillis,
     pub is_paused: bool,
     pub pace: Pace,
-    /// A server of which little is known has been called, and has not returned yet.
+    /// A server with an unpredictable outcome is being reprovisioned, and has not come back yet.
     pub is_unknown_away: bool,
-    /// Such a server has returned since the last request.
+    /// Such a server has come back since an operator's last request.
     pub has_unknown_returned: bool,
 }
 
@@ -163,6 +172,7 @@ impl FleetState<'_> {
     }
 }
 
+/// Decides whether to reprovision this server now.
 pub fn decide<'a>(server: &CallSubject<'a>, fleet: &FleetState<'_>, now: UnixMillis) -> CallDecision<'a> {
     let phase = server.record.phase();
     if phase.is_under_way() || phase == RecordPhase::Returned {
@@ -198,7 +208,7 @@ pub fn decide<'a>(server: &CallSubject<'a>, fleet: &FleetState<'_>, now: UnixMil
     }
 }
 
-/// Whether a wanted renewal would do good, and how urgent it is.
+/// Returns the urgency of a due or requested renewal, or the obstacle that blocks it.
 fn check_obstacles<'a>(
     server: &CallSubject<'a>,
     fleet: &FleetState<'_>,
@@ -215,7 +225,8 @@ fn check_obstacles<'a>(
         None => {}
     }
 
-    // New credentials would end no later, and with expired ones it could not even be reprovisioned.
+    // New credentials would not last longer, but with expired ones the server could not even be reprovisioned. So it
+    // is sent to wait in provisioning mode for a new signing key.
     let waits_for_signer = is_emergency
         && credential.provisioning_expires.is_some()
         && schedule.may_lock_out(credential)
@@ -285,7 +296,8 @@ fn is_behind(server: &CallSubject<'_>, fleet: &FleetState<'_>, now: UnixSeconds)
     expires.is_some_and(|expires| expires < now || expires.since(now) / 2 < fleet.pace.backlog_takes)
 }
 
-/// What the expiry dates of the server, our signer and the CA say against a call.
+/// The obstacle that follows from the expiry dates of the server's credentials, its provisioning.jwt, our signing key
+/// and the CA.
 fn date_obstacle(
     record: &ServerRecord,
     schedule: &RenewalSchedule,
@@ -302,11 +314,12 @@ fn date_obstacle(
         .or_else(|| is_unknown.then_some(Obstacle::ProvisioningJwtUnknown))
 }
 
-/// Whether its provisioning.jwt would outlast a call at this time, as far as we know.
+/// Whether the server's provisioning.jwt would outlast a reprovisioning at this time, as far as we know.
 pub(super) fn can_return(record: &ServerRecord, schedule: &RenewalSchedule, at: UnixSeconds) -> bool {
     record.credential.provisioning_expires.is_none_or(|expires| expires > at + schedule.confirm_within)
 }
 
+/// Why new credentials would not last longer than the present ones. `None` if they would.
 pub(super) fn why_no_time_is_gained(
     record: &ServerRecord,
     schedule: &RenewalSchedule,
@@ -316,7 +329,7 @@ pub(super) fn why_no_time_is_gained(
     let credential = &record.credential;
     let old_expiry = credential.expires.unwrap_or(now).max(now);
     let signer_ends = schedule.signer_expires.unwrap_or(UnixSeconds::END);
-    // An operator may call a server for a new configuration, even if its next token is shorter.
+    // An operator may reprovision a server for a new configuration, even if its next token is shorter.
     let new_token_expiry = schedule
         .token_validity
         .map(|validity| if is_requested { signer_ends } else { signer_ends.min(now + validity) });
@@ -334,7 +347,7 @@ pub(super) fn why_no_time_is_gained(
     }
 }
 
-/// Until when this server waits, whatever the others do.
+/// Until when and why this server waits, independently of all other servers.
 fn own_delay(
     server: &CallSubject<'_>,
     fleet: &FleetState<'_>,
@@ -358,7 +371,7 @@ fn own_delay(
     delays.into_iter().find_map(|(until, because)| Some((until.filter(|until| now < *until)?, because)))
 }
 
-/// Why this server can't be the next one, although no hold applies to it.
+/// Why this server can't be the next one, although no [`RenewalHold`] applies to it.
 fn fleet_delay(
     server: &CallSubject<'_>,
     fleet: &FleetState<'_>,
@@ -369,7 +382,8 @@ fn fleet_delay(
         return Some(WaitReason::Paused);
     }
 
-    // Unknown servers may all be unable to return. Once one has, bulk renewal may take the others together.
+    // Servers with an unpredictable outcome may all be unable to come back. Once one has come back, bulk renewal may
+    // take the others together.
     let goes_alone = match urgency {
         Urgency::Due => true,
         Urgency::Bulk => !fleet.has_unknown_returned,

@@ -1,7 +1,8 @@
-//! A label for what a renewal changes on a server, and the set of changes that have worked.
+//! Summarizes what a renewal changes in a server's configuration as a [`ReplyDiff`], which can be compared between
+//! servers. [`WorkingChanges`] remembers the diffs with which a server has come back.
 //!
-//! Comparing labels can only make renewal slower, or decide what an emergency renewal sends. It never clears a
-//! failure; see `failure_limit.rs`.
+//! `failure_limit.rs` and `pace.rs` use both to tell untried and known bad changes from those that have worked. A
+//! comparison can only make renewal slower, or decide what an emergency renewal sends. It never clears a failure.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,14 +21,15 @@ const MAX_TEXT: usize = 200;
 /// Number of working changes that are remembered.
 const MAX_WORKING: usize = 1000;
 
-/// What a new reply changes for a server. It has no values but the brokers, so servers with values of their own
-/// have the same diff. Operators know it as a *change*.
+/// What a new configuration changes for a server. Operators know it as a *change*.
+///
+/// It contains no values except the brokers, so servers with values of their own still have the same diff.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReplyDiff {
-    /// The settings, policies and other parts that differ.
+    /// The names of the settings, policies and other parts that differ.
     names: String,
-    /// Empty if they stay the same.
+    /// The new brokers. Empty if they stay the same.
     brokers: String,
 }
 
@@ -48,7 +50,7 @@ impl ReplyDiff {
     }
 }
 
-/// A digest keeps long texts apart.
+/// Truncates a text to `MAX_TEXT` characters. A digest at the end keeps different long texts distinct.
 fn shortened(text: &str) -> String {
     if text.chars().count() <= MAX_TEXT {
         return text.to_owned();
@@ -59,7 +61,7 @@ fn shortened(text: &str) -> String {
 }
 
 impl fmt::Display for ReplyDiff {
-    /// The texts are a helper's, and others may be able to write to records.
+    /// Escapes the texts, because they come from a helper, and others may be able to write to records.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the change of {}", escape_bounded(&self.names, MAX_TEXT))?;
         if !self.brokers.is_empty() {

@@ -1,12 +1,15 @@
-//! Why a server is not serving, as its record stores it: a kind for decisions, and a text for operators.
+//! Why a server is not in service, as its record stores it: a kind for decisions, and a text for operators.
+//!
+//! The rollout's loops pass a [`RecordFailure`] with the event that marks a server as failed. Release 0.2.0 stores no
+//! kind and compares the texts, so the texts that it knows must never change.
 
 use serde::{Deserialize, Serialize};
 
-/// What operators read about a server that is lost after its restart.
+/// The message for operators about a server that did not come back after its restart.
 pub const NOT_SEEN: &str =
     "not seen since its restart: check that the server is running and can reach its broker";
 
-// Instances of version 0.2.0 store no kind, and recognise these texts.
+// Instances of version 0.2.0 store no kind, and recognize these texts.
 const NO_ANSWER: &str = "no answer after the restart";
 const NO_RETURN: &str = "not provisioned again after `reprovision` or an upgrade";
 const PENDING: &str = "it is pending: ";
@@ -14,16 +17,16 @@ const PENDING: &str = "it is pending: ";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordFailureKind {
-    /// It was not seen after its restart.
+    /// The server was not seen after its restart.
     NoAnswer,
-    /// It was not seen after a call or an update.
+    /// The server was not seen after a reprovision request or an upgrade.
     NoReturn,
-    /// It has returned after a call, and waits for an operator because it has not shown its right to the
-    /// name.
+    /// The server is in provisioning mode after a reprovision request, and waits for an operator because admission
+    /// could not verify that the name is its own.
     Pending,
-    /// It was shut down after a call, as the site's rules or helper program have decided.
+    /// The rules or the helper have shut the server down after a reprovision request.
     Retired,
-    /// It was not seen after its restart, and has returned to provisioning mode since.
+    /// The server was not seen after its restart, and has returned to provisioning mode since.
     Rescued,
     #[serde(other)]
     Other,

@@ -1,8 +1,12 @@
-//! The failure limit: renewal stops when `renewal.max_failures` servers have failed.
+//! The failure limit: renewal stops when `renewal.max_failures` servers have failed. `pace.rs` applies the limit to
+//! each reprovision request, and the reports show why renewal is stopped.
 //!
 //! [`RenewalTally`] counts the failed servers and those in progress from their records, so it is the same after a
-//! restart or a failover. It never asks why a server has failed. A failure is cleared only when that server works
+//! restart or a failover. The cause of a failure doesn't matter. A failure is cleared only when that server works
 //! again (`record/events.rs`), when its record is deleted, or by `resume`.
+//!
+//! The tally also lists the *known bad* configuration changes, which an emergency renewal must not send to more
+//! servers.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +65,7 @@ pub struct KnownBadChange {
 /// The generation of the records, and the time of the last `resume`.
 type TallyInputs = (u64, UnixMillis);
 
-/// The latest tally, and what it was made from.
+/// The latest tally, and the inputs from which it was computed.
 #[derive(Default)]
 pub(super) struct TallyCache(RefCell<Option<(TallyInputs, Arc<RenewalTally>)>>);
 
@@ -129,7 +133,7 @@ impl RolloutState {
         record.failed_at().filter(|at| *at >= self.orders.resumed)
     }
 
-    /// Counting visits every open renewal, so the result is reused until a record changes.
+    /// The current tally. Counting visits every open renewal, so the result is reused until a record changes.
     pub fn renewal_tally(&self) -> Arc<RenewalTally> {
         let key = (self.records.generation(), self.orders.resumed);
         let mut cached = self.tally_cache.0.borrow_mut();
@@ -183,7 +187,8 @@ impl RolloutState {
         tally
     }
 
-    /// The stop to report. Without automatic renewal and without requests, it holds nothing back.
+    /// The stop of renewal to report. `None` without automatic renewal and without requests, because a stop then has
+    /// no effect.
     pub fn reported_stop(&self) -> Option<RenewalStop> {
         let has_work = self.records.schedule.renews_automatically() || !self.records.requested().is_empty();
         self.renewal_tally().stop.clone().filter(|_| has_work)

@@ -1,13 +1,16 @@
-//! What this instance knows about the slots of a cluster's governor: those that it has taken in advance,
-//! those that it has to free, and orphans, which no record names.
+//! Keeps the books on a cluster's *governor*, the semaphore in JetStream from which all instances take the *slots* of
+//! the canary rollout. A slot permits one unconfirmed server, and is a numbered message in a stream.
+//! `canary/governor.rs` does the I/O, and asks this module when to count slots, how many to take and which to free.
 //!
-//! The slots are counted at the start, when a cycle could get one, when the last server has given up its
-//! slot, and once a second while the governor fails or had more slots than the records name. The record of a
-//! slot may still be on its way, so orphans are only freed after `ORPHANED_AFTER`.
+//! An *orphan* is a slot that no server's record names, because the instance that took it has exited. The record of a
+//! slot may still be on its way, so orphans are only freed after `ORPHANED_AFTER`. Slots are counted at startup, when
+//! an attempt could get one, when the last server has given up its slot, and once a second while the governor fails
+//! or had more slots than the records name.
 //!
-//! A block has as many spare slots as the last one had slots, if that is younger than `SPARE_FOR`. They are
-//! at most `BLOCK`, and at most an eighth of the free slots. Unused ones are freed after `SPARE_FOR`, which
-//! must stay well below `ORPHANED_AFTER`, or another instance would take them for orphans.
+//! A busy instance takes slots in a *block*: one for each waiting attempt, plus *spare* ones for the next attempts.
+//! There are as many spare slots as the previous block had slots, if that is younger than `SPARE_FOR`, but at most
+//! `BLOCK`, and at most an eighth of the free slots. Unused ones are freed after `SPARE_FOR`, which must stay well
+//! below `ORPHANED_AFTER`, or another instance would take them for orphans.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
@@ -17,13 +20,13 @@ use tokio::time::Instant;
 use super::table::RecordTable;
 use crate::link::GovernorUsage;
 
-/// Maximum number of waiting cycles in a block, and of its spare slots.
+/// Maximum number of waiting attempts in a block, and of its spare slots.
 pub const BLOCK: usize = 64;
 /// Spare slots take at most this fraction of the free ones, so that other instances don't wait for them.
 const SPARE_SHARE: usize = 8;
 /// Spare slots are freed after this time, long before another instance takes them for orphans.
 const SPARE_FOR: Duration = Duration::from_secs(1);
-/// A slot that no record has named for this long was left by an instance that ended.
+/// A slot that no record has named for this long was left by an instance that has exited.
 const ORPHANED_AFTER: Duration = Duration::from_secs(10);
 /// How often to count while there may be orphans.
 const COUNT_EVERY: Duration = Duration::from_secs(1);
@@ -33,13 +36,13 @@ const MAX_ORPHANS: usize = 2048;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TakenSlot {
     pub number: u64,
-    /// At most this many slots were in use when it was taken. It is only good for a higher limit.
+    /// At most this many slots were in use when this one was taken. The slot may only be used under a higher limit.
     pub ahead: usize,
 }
 
 impl TakenSlot {
-    /// `used` slots were counted when `last` was the latest. All that were taken since are assumed to be in
-    /// use.
+    /// `used` is the latest count of slots, and `last` the highest slot number at that count. All slots that were
+    /// taken since are assumed to be in use.
     pub fn new(number: u64, used: usize, last: u64) -> Self {
         // A lower number comes from a new governor, about which the count says nothing.
         let taken_since = number.checked_sub(last.saturating_add(1));
@@ -59,9 +62,9 @@ pub struct GovernorState {
     /// Slots in use at the last count.
     pub used: usize,
     counted_at: Option<Instant>,
-    /// Since when the governor has had more slots than the records, and its last slot then.
+    /// Since when the governor has had more slots than the records name, and its highest slot number then.
     surplus: Option<(Instant, u64)>,
-    /// Servers have held slots since the last count without any. Their instances may have left others behind.
+    /// Servers have held slots since the last count that found none. Their instances may have left orphans behind.
     pub was_busy: bool,
     /// The slot after the last one that was freed as an orphan.
     swept_until: u64,
@@ -85,20 +88,22 @@ impl GovernorState {
         self.spare.front().copied()
     }
 
-    /// Blocks grow while each is used up in time. `room` is the number of slots that stay free without spare
-    /// ones.
+    /// The number of spare slots for the next block, which grows while each block is used up in time. `room` is the
+    /// number of slots that stay free without spare ones.
     fn spare_wanted(&self, room: usize) -> usize {
         let demand = self.block.map_or(0, |(_, size)| size);
         demand.min(room / SPARE_SHARE).min(BLOCK)
     }
 
-    /// Whether to count although no cycle needs it: at the start, and while there may be orphans.
+    /// Whether to count the slots although no attempt needs one: at startup, and while there may be orphans. `held`
+    /// is the number of slots that records name.
     pub fn is_count_due(&self, held: usize) -> bool {
         let may_have_orphans = self.used > held || (self.was_busy && held == 0);
         self.counted_at.is_none_or(|at| may_have_orphans && at.elapsed() >= COUNT_EVERY)
     }
 
-    /// Returns the size of the next block.
+    /// Releases the old spare slots, and returns how many slots to take for `waiting` attempts while `room` slots are
+    /// free.
     pub fn begin_block(&mut self, waiting: usize, room: usize) -> usize {
         let size = waiting + self.spare_wanted(room.saturating_sub(waiting));
 
@@ -107,7 +112,7 @@ impl GovernorState {
         size
     }
 
-    /// Takes note of a count, and plans to free the slots that no server holds, whoever took them.
+    /// Stores a count of the governor's slots, and queues orphans for freeing, whichever instance took them.
     pub fn note_count(&mut self, usage: &GovernorUsage, records: &RecordTable, has_all_records: bool) {
         self.used = usage.messages.saturating_sub(self.spare.len());
         self.counted_at = Some(Instant::now());
@@ -132,7 +137,7 @@ impl GovernorState {
         }
     }
 
-    /// Plans to free the slots from the oldest one up to `last`, unless servers hold them.
+    /// Queues the slots from `oldest` to `last` for freeing, except those that servers hold.
     fn sweep(&mut self, oldest: u64, last: u64, held: &HashSet<u64>) {
         // Most slots after that of a slow server were freed long ago, so they are only tried once.
         let first = if held.contains(&oldest) { oldest.max(self.swept_until) } else { oldest };

@@ -1,10 +1,13 @@
-//! What the rollout knows, and all that follows from it. Nothing here waits or reads the wall clock.
+//! The data behind the rollout's one lock, and the decisions that follow from it. The rollout's loops reach
+//! [`RolloutState`] through `Records::read` and `Records::change`. Nothing here waits or reads the wall clock, so
+//! callers pass in `now`.
 //!
-//! The records are the truth. The table's indexes, the brakes and the schedule are derived from them, and
-//! `decision.rs` says what they mean for a call.
+//! The authoritative data is one *record* per server (`record/`). `table.rs` holds the records, and derives its
+//! indexes, the canary limits (`canary_limit.rs`) and the renewal schedule (`schedule.rs`) from them. `decision.rs`
+//! decides whether a server may be reprovisioned, and `assessment/` what operators are told about that.
 //!
-//! A field that some task waits on is private. The methods that change it note whom that concerns, and
-//! `Records::change` wakes those tasks when its guard is dropped. So no caller can forget a waiter.
+//! A field that a loop waits on is private. The methods that change such a field note which [`Waiter`] is affected,
+//! and the guard of `Records::change` wakes those loops when it is dropped. So no caller can forget to wake one.
 
 pub(super) mod assessment;
 pub(super) mod away;
@@ -52,31 +55,33 @@ use self::table::{Awaited, RecordTable};
 use super::settings::StagingSettings;
 use super::time::{UnixMillis, UnixSeconds};
 
-/// The tasks that wait for changes of the state.
+/// The loops that wait for changes of the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Waiter {
-    /// Grants slots, and shows the automatic pause.
+    /// The canary rollout, which grants slots and reports the automatic pause.
     Staging,
     /// Pings the servers that are expected to answer.
     Confirmation,
     Renewal,
     /// Sends authorization checks.
     Authorization,
-    /// Writes records and orders to the bucket.
+    /// Writes records and operators' orders to the bucket that a cluster shares.
     Sharing,
-    /// Whoever lists the fleet.
+    /// All subscribers of `Records::changes`, such as the code that lists the fleet.
     Readers,
 }
 
-/// It survives restarts of the rollout's task.
+/// All state that the rollout's loops share. It survives restarts of their task.
 #[derive(Default)]
 pub struct RolloutState {
-    /// Its methods that change a record are only open to this module.
+    /// The records of all servers. Only this module can replace or remove one, so that the loops are always woken.
     pub records: RecordTable,
     pub bucket: BucketState,
     pub governor: GovernorState,
+    /// What the latest fleet scan has found.
     pub census: CensusState,
     pub networks: NetworkState,
+    /// The provisioning attempts that wait for a slot of the canary rollout.
     pub queue: SlotQueue,
     staging: StagingSettings,
     orders: OperatorOrders,
@@ -100,7 +105,7 @@ impl RolloutState {
         }
     }
 
-    /// Whom the changes since the last call concern.
+    /// Takes the loops that have to be woken for the changes made so far.
     pub fn take_waiters(&mut self) -> impl Iterator<Item = Waiter> {
         self.to_wake.drain(..)
     }
@@ -109,7 +114,7 @@ impl RolloutState {
     pub fn set_record(&mut self, host: &Identity, record: Option<ServerRecord>) -> Option<ServerRecord> {
         let old = self.records.set(host, record);
 
-        // What was noted about the previous record may no longer hold.
+        // What was noted about the previous record may no longer be true.
         let phase_and_start = |record: &ServerRecord| (record.phase, record.since);
         let has_new_phase = old
             .as_ref()
@@ -132,13 +137,13 @@ impl RolloutState {
         old
     }
 
-    /// Removes a record, but its result still counts for the brakes.
+    /// Removes a record, but lets its result keep counting for the canary limit and for slow start.
     pub fn discard_record(&mut self, host: &Identity) {
         self.records.discard(host);
         self.wake(&[Waiter::Readers]);
     }
 
-    /// Has a server pinged at once, if it is awaited.
+    /// Schedules an immediate ping, if the confirmation loop is waiting for this server.
     pub fn ping_soon(&mut self, host: &Identity) {
         if let Some(awaited) = self.records.awaited.get_mut(host) {
             awaited.next_check = Some(Instant::now());
@@ -146,19 +151,19 @@ impl RolloutState {
         }
     }
 
-    /// Has a server sent an authorization check soon. `is_urgent`: an operator waits for the answer.
+    /// Schedules an early authorization check. `is_urgent` means that an operator is waiting for the answer.
     pub fn request_authorization_check(&mut self, host: &Identity, is_urgent: bool) {
         self.records.questions.request(host, is_urgent);
         self.wake(&[Waiter::Authorization]);
     }
 
-    /// Awaits a server that is absent, because there is news of it.
+    /// Makes the confirmation loop ping an absent server, because there is a sign that it is back.
     pub fn await_absent(&mut self, host: &Identity) {
         self.records.awaited.insert(host.clone(), Awaited { since: Instant::now(), next_check: None });
         self.wake(&[Waiter::Confirmation]);
     }
 
-    /// Notes that a census has ended: our own, or the one that another instance has reported.
+    /// Notes that a fleet scan has ended: our own, or with `is_reported` one that another instance has reported.
     pub fn note_census(&mut self, is_reported: bool) {
         self.census.was_taken |= !is_reported;
         self.census.is_reported = is_reported;
@@ -176,6 +181,7 @@ impl RolloutState {
         &self.orders
     }
 
+    /// Updates the operators' orders, and wakes the loops if that has changed anything.
     pub fn change_orders(&mut self, change: impl FnOnce(&mut OperatorOrders)) {
         let before = self.orders.clone();
         change(&mut self.orders);
@@ -194,7 +200,8 @@ impl RolloutState {
         self.wake(&[Waiter::Staging]);
     }
 
-    /// Clears all present failures of renewal, and lets the canary rollout disregard all changes so far.
+    /// Implements `resume`: clears all present failures of renewal, and lets the canary rollout disregard all changes
+    /// so far.
     pub fn release_brakes(&mut self, now: UnixMillis) {
         // Changes that began in this very millisecond no longer count either.
         self.change_orders(|orders| orders.resumed = UnixMillis(now.0 + 1));
@@ -202,13 +209,13 @@ impl RolloutState {
         self.advance(now);
     }
 
-    /// Lets both brakes draw their conclusions.
+    /// Updates the canary limits and slow start for the results so far, and for the time that has passed.
     pub fn advance(&mut self, now: UnixMillis) {
         self.records.brakes.advance(now, self.orders.resumed);
         self.records.pace.advance(now, self.orders.resumed, &self.staging);
     }
 
-    /// Notes that the helper and our keys have worked for a server, with a revision that is now the latest.
+    /// Notes that the helper and our signing keys have worked for a server. `revision` becomes the latest revision.
     pub fn note_decision(&mut self, host: &Identity, revision: &str) {
         self.records.pace.cycle_succeeded(host);
         self.records.brakes.using(revision);
@@ -220,7 +227,8 @@ impl RolloutState {
         self.wake(&[Waiter::Staging]);
     }
 
-    /// The brake that holds new machines back: that of the latest revision, or of one for which servers wait.
+    /// The automatic pause of new servers, if the latest revision or one for which attempts wait has too many
+    /// failures.
     pub fn applied_brake(&self, digest: &str, now: UnixMillis) -> Option<AppliedBrake<'_>> {
         let latest = self.records.brakes.latest(digest);
 
@@ -230,7 +238,8 @@ impl RolloutState {
         })
     }
 
-    /// Whether the server's credentials have expired while it was absent, and it doesn't return by itself.
+    /// Whether the server's credentials have expired while it was absent, and it won't enter provisioning mode by
+    /// itself.
     pub fn is_locked_out(&self, record: &ServerRecord, now: UnixSeconds) -> bool {
         let has_expired = record.credential.has_expired(now) && !self.may_be_outdated(record);
         // A deployment that issues no tokens uses certificates.
@@ -239,7 +248,8 @@ impl RolloutState {
         stays_out && has_expired && record.phase() == RecordPhase::Absent && !record.is_retired()
     }
 
-    /// Whether the server may have been changed since its record was written, because the records were restored.
+    /// Whether the server may have been changed since its record was written, because the records were restored from
+    /// a backup.
     pub fn may_be_outdated(&self, record: &ServerRecord) -> bool {
         self.predates_restore(record) && record.is_configured()
     }

@@ -1,6 +1,8 @@
-//! What this instance knows about each broker network, and what that means for the renewal of a server.
+//! Tracks which broker networks this instance can reach and has scanned, in a deployment that has several.
 //!
-//! None of it is stored. Instances of a cluster may differ in which networks they can reach.
+//! Renewal asks whether a server's network is an obstacle, and the fleet scan asks which servers it has covered. A
+//! server in a network that was not scanned never counts as not responding. None of this state is stored, and the
+//! instances of a cluster may differ in which networks they can reach.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +19,7 @@ use crate::rollout::time::UnixMillis;
 #[derive(Default)]
 pub struct NetworkState {
     pub directory: Arc<NetworkDirectory>,
-    /// The networks in which no server is reprovisioned. Always empty if there is only one.
+    /// The unreachable networks, in which no server is reprovisioned. Always empty if there is only one network.
     unreachable: BTreeSet<NetworkName>,
     /// The networks that have been scanned since this process started. In others, clones are unknown.
     pub scanned: BTreeSet<NetworkName>,
@@ -28,7 +30,7 @@ pub struct NetworkState {
 }
 
 impl NetworkState {
-    /// The network in which the server of this record is expected. `None` if it may be in any.
+    /// The network in which the server of this record is expected. `None` if the server may be in any.
     pub fn of<'a>(&self, record: &'a ServerRecord) -> Option<&'a NetworkName> {
         self.directory.network_of(&record.placement)
     }
@@ -37,7 +39,8 @@ impl NetworkState {
         &self.unreachable
     }
 
-    /// What the server's network, or the one to which its renewal would move it, says against that renewal.
+    /// The obstacle to renewal, if the server's network is unmonitored or unreachable, or the renewal would move the
+    /// server to an unreachable one.
     pub fn obstacle<'a>(
         &'a self,
         record: &'a ServerRecord,
@@ -62,7 +65,8 @@ impl NetworkState {
 }
 
 impl RolloutState {
-    /// When a network has become reachable again, renewal reconsiders the due servers and restarts slow start.
+    /// Sets the unreachable networks. If one has become reachable again, renewal reconsiders the due servers and
+    /// restarts slow start.
     pub fn set_unreachable(&mut self, networks: BTreeSet<NetworkName>, now: UnixMillis) {
         let has_any_returned = !self.networks.unreachable.is_subset(&networks);
         self.networks.unreachable = networks;
@@ -87,7 +91,7 @@ impl RolloutState {
         self.networks.of(record).map_or(coverage.is_whole, |network| coverage.networks.contains(network))
     }
 
-    /// Those of these running names about which a scan with this coverage says nothing.
+    /// Selects the running names about which a scan with this coverage says nothing.
     pub fn uncovered(&self, names: &BTreeSet<Identity>, coverage: &ScanCoverage) -> Vec<Identity> {
         let is_covered = |name: &Identity| {
             let record = self.records.get(self.records.recorded_name(name));
@@ -97,10 +101,10 @@ impl RolloutState {
     }
 }
 
-/// The networks that a fleet scan has reached. Silence says nothing about the servers in others.
+/// The networks that a fleet scan has reached. A missing answer says nothing about a server in another network.
 #[derive(Debug, Clone)]
 pub struct ScanCoverage {
     pub networks: BTreeSet<NetworkName>,
-    /// They are all monitored networks.
+    /// The scan has reached every monitored network.
     pub is_whole: bool,
 }

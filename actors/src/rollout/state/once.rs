@@ -1,4 +1,9 @@
-//! Which of the steps with `once` are done for a server, and which it still owes.
+//! Tracks the provider steps with `once: true` for one server: which are done, and which are outstanding.
+//!
+//! Such a step, for example a registration in an inventory, belongs to a server's first provisioning and is not
+//! repeated at renewal. `host/once.rs` updates [`OnceSteps`] as steps run, and the server's record stores it
+//! encrypted. A step is never both done and outstanding. The outputs of finished steps may be secret, so they are
+//! limited in size, and wiped once the server is in service and no step is outstanding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,13 +20,14 @@ const MAX_OUTPUTS: usize = 4 * 1024;
 
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OnceSteps {
-    /// Of two copies, the one with the higher version counts. It is at least the time of the last change.
+    /// Of two copies, the one with the higher version wins. The version is at least the time of the last update.
     pub version: UnixMillis,
-    /// When the latest of the debts arose.
+    /// When a step last became outstanding.
     pub owed_since: UnixMillis,
+    /// The names of the outstanding steps.
     owed: BTreeSet<String>,
     done: BTreeSet<String>,
-    /// As JSON, for as long as another step of the first provisioning may read them.
+    /// The outputs of finished steps as JSON, for as long as another step of the first provisioning may read them.
     outputs: BTreeMap<String, String>,
     /// The steps whose outputs did not all fit, each with the values that were kept.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -37,23 +43,24 @@ impl OnceSteps {
         &self.done
     }
 
-    /// A step of which nothing is known is only for a new server.
+    /// Whether the step has to run. A step that is neither done nor outstanding only runs for a new server.
     pub fn is_due(&self, step: &str, is_new: bool) -> bool {
         self.owed.contains(step) || (is_new && !self.done.contains(step))
     }
 
+    /// Marks a step as outstanding, unless it is done.
     pub fn owe(&mut self, step: &str) {
         if !self.done.contains(step) {
             self.owed.insert(step.to_owned());
         }
     }
 
-    /// Its condition is false, or its failure is ignored.
+    /// Drops an outstanding step whose condition is false, or whose failure is ignored.
     pub fn waive(&mut self, step: &str) {
         self.owed.remove(step);
     }
 
-    /// Keeps all outputs if they fit, and otherwise those that are `referenced` by steps.
+    /// Marks a step as done. Keeps all outputs if they fit, and otherwise those that are `referenced` by steps.
     pub fn finish(&mut self, step: &str, outputs: Option<&Members>, referenced: &BTreeSet<OutputPath>) {
         self.owed.remove(step);
         let is_news = self.done.insert(step.to_owned());
@@ -100,6 +107,7 @@ impl OnceSteps {
         self.outputs.iter().filter_map(|(step, json)| Some((step.clone(), parse(json)?))).collect()
     }
 
+    /// Makes a finished step outstanding again, because it was undone.
     pub fn undo(&mut self, step: &str) {
         self.outputs.remove(step).zeroize();
         self.trimmed.remove(step);
@@ -108,7 +116,8 @@ impl OnceSteps {
         }
     }
 
-    /// What a step of the first provisioning sees of these steps. One that is not done has the outputs `null`.
+    /// The outputs of these steps, as a later step of the first provisioning sees them. A step that is not done has
+    /// the outputs `null`.
     pub fn earlier_run<'s>(&self, steps: impl Iterator<Item = &'s str>) -> EarlierRun {
         let why_dropped = format!(
             "at most {} KiB of the outputs of `once` steps are kept for a server, and only while a step is \
@@ -130,7 +139,7 @@ impl OnceSteps {
         earlier
     }
 
-    /// Drops the outputs of a server in service, unless an owed step may need them.
+    /// Wipes the outputs once the server has been in service, unless an outstanding step may need them.
     pub(super) fn note_service(&mut self) {
         if self.owed.is_empty() {
             self.wipe_outputs();
@@ -145,7 +154,7 @@ impl OnceSteps {
     }
 }
 
-/// Outputs may be secret.
+/// Omits the outputs, which may be secret.
 impl fmt::Debug for OnceSteps {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("OnceSteps")

@@ -1,4 +1,8 @@
-//! What holds for all instances of a cluster. Each member only grows, so copies can be merged in any order.
+//! The operators' orders that apply to all instances of a cluster: the pause, the last `resume`, and the time of the
+//! last restore from a backup.
+//!
+//! Each instance keeps a copy in its journal, and `records/bucket.rs` merges that with the copy in the shared bucket.
+//! Every field only grows, or belongs to a timestamp that does, so copies can be merged in any order.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,15 +16,15 @@ pub struct OperatorOrders {
     pub pause: Option<PausedBy>,
     /// When `pause` was last set or cleared.
     pub pause_changed: UnixMillis,
-    /// When an operator last released the brakes. Failures of earlier changes no longer count.
+    /// When an operator last ran `resume`. Failures of earlier changes no longer count.
     pub resumed: UnixMillis,
-    /// When an instance last started with a state that may be older than the servers.
+    /// When an instance last started with records that may be outdated, such as those of a backup.
     #[serde(skip_serializing_if = "UnixMillis::is_unset")]
     pub restored: UnixMillis,
     /// When an operator last paused any instance.
     #[serde(skip_serializing_if = "UnixMillis::is_unset")]
     paused_at: UnixMillis,
-    /// When such a pause was last ended, and the time of sending that identifies that command.
+    /// When such a pause was last ended, and the ID of that `resume` command, which is the time at which it was sent.
     #[serde(skip_serializing_if = "Option::is_none")]
     unpaused: Option<(UnixMillis, Option<u64>)>,
 }
@@ -43,7 +47,8 @@ impl OperatorOrders {
         self.unpaused.map(|(at, _)| at).unwrap_or_default()
     }
 
-    /// It has to come after the last end of a pause, even if that instance's clock was ahead of ours.
+    /// Notes an operator's pause. Its time must come after the last end of a pause, even if the clock of the instance
+    /// that ended it was ahead of ours.
     pub fn note_pause(&mut self, now: UnixMillis) {
         self.paused_at = now.max(self.paused_at).max(UnixMillis(self.unpaused_at().0.saturating_add(1)));
     }
@@ -52,8 +57,8 @@ impl OperatorOrders {
         self.unpaused = Some((now.max(self.paused_at).max(self.unpaused_at()), command));
     }
 
-    /// Notes that an instance has resumed because of the stored order. The command's ID stays, so that its late
-    /// arrival releases no brake.
+    /// Notes that an instance has resumed because of the stored order. The command's ID stays, so that the command
+    /// clears no failures if it arrives late.
     pub fn note_followed_end(&mut self, now: UnixMillis) {
         self.note_end_of_pause(self.unpaused.and_then(|(_, command)| command), now);
     }
@@ -63,8 +68,8 @@ impl OperatorOrders {
         self.paused_at > self.unpaused_at()
     }
 
-    /// Whether a `resume` for all instances ends a pause of any of them. Another one may have got the same
-    /// command first, and have ended it already.
+    /// Whether a `resume` for all instances ends a pause of any of them. Another instance may have received the same
+    /// command first, and have ended the pause already.
     pub fn is_pause_ended_by(&self, command: Option<u64>) -> bool {
         let is_same_command = command.is_some() && self.unpaused.is_some_and(|(_, by)| by == command);
         is_same_command || self.has_pause()

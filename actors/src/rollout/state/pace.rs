@@ -1,10 +1,11 @@
-//! How many servers may be reprovisioned at the same time, and what holds renewal back.
+//! Limits how many servers are reprovisioned at the same time, and says when renewal is stopped or backing off.
 //!
-//! `decision.rs` asks a [`Pace`] before each reprovision request. It combines the failure limit
-//! (`failure_limit.rs`) with *slow start*: renewal begins with one server, and concurrency grows with each success.
-//! A failure, a rollback, a new revision and any interruption reset it to one.
+//! `decision.rs` consults a [`Pace`] before each reprovision request. A pace combines the failure limit
+//! (`failure_limit.rs`) with *slow start*: renewal begins with one server, and concurrency grows with each success. A
+//! failure, a rollback, a new revision of helper and configuration, and any interruption reset concurrency to one.
 //!
-//! A [`RenewalHold`] applies to the whole fleet. No hold delays an emergency renewal.
+//! A [`RenewalHold`] stops or delays renewal for the whole fleet. It never delays an emergency renewal, which is that
+//! of a server whose credentials are about to expire.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -23,7 +24,7 @@ use crate::rollout::time::{UnixMillis, UnixSeconds};
 
 /// The longest backoff after rollbacks.
 const MAX_BACKOFF: Duration = Duration::from_hours(1);
-/// Maximum number of servers of which it is remembered that their cycles fail.
+/// Maximum number of remembered servers whose provisioning attempts fail.
 const MAX_FAILING: usize = 10_000;
 /// Each success adds this many servers to the concurrency.
 const GROWTH_PER_SUCCESS: usize = 4;
@@ -31,13 +32,13 @@ const GROWTH_PER_SUCCESS: usize = 4;
 /// Why a server is reprovisioned, which decides the limits that apply to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Urgency {
-    /// Its regular renewal is due.
+    /// The server's regular renewal is due.
     Due,
-    /// An operator has requested it, or the backlog is too long for the regular pace.
+    /// An operator has requested the renewal, or the backlog is too long for the regular pace.
     Bulk,
-    /// Its credentials are about to expire.
+    /// The server's credentials are about to expire.
     Emergency {
-        /// It will probably get no configuration, and wait in provisioning mode instead of being locked out.
+        /// The server will probably get no configuration, and wait in provisioning mode instead of being locked out.
         is_expected_to_wait: bool,
     },
 }
@@ -68,10 +69,10 @@ impl RenewalHold {
     }
 }
 
-/// The limits at one moment.
+/// The limits of renewal at one moment.
 #[derive(Debug, Clone)]
 pub struct Pace {
-    /// The most serious one first.
+    /// Why renewal is stopped or backing off, the most serious reason first.
     pub holds: Vec<RenewalHold>,
     pub tally: Arc<RenewalTally>,
     /// About how long the due servers take without bulk renewal.
@@ -83,7 +84,8 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// The failures that count against a server. `--force` overrides those from before its request.
+    /// The number of failed renewals that limit a server with this request. `--force` overrides the failures from
+    /// before the request.
     fn failures_for(&self, request: Option<CallRequest>, now: UnixSeconds) -> usize {
         match request.filter(|request| request.forces(now)) {
             Some(forced) => self.tally.failed_since(forced.at),
@@ -120,16 +122,16 @@ impl Pace {
     }
 }
 
-/// What the pace remembers of finished renewals.
+/// The history of recent renewals, from which slow start and the backoffs are computed.
 #[derive(Debug, Default)]
 pub struct RenewalPace {
     results: ChangeResults,
     working_changes: WorkingChanges,
     /// Only the successes of renewals that began later raise the concurrency.
     slow_start_since: UnixMillis,
-    /// The latest failure of the helper or our keys, unless a cycle has succeeded since.
+    /// The latest failure of the helper or our signing keys, unless an attempt has succeeded since.
     failure: Option<(UnixMillis, String)>,
-    /// The servers of these failures.
+    /// The servers for which the helper or our keys have failed since the last success.
     failing: HashSet<Identity>,
     /// Servers that failed although others succeeded afterwards. Their failures say nothing about the others.
     broken: HashSet<Identity>,
@@ -167,14 +169,15 @@ impl RenewalPace {
         self.slow_start_since = now;
     }
 
-    /// The same for a failure or a rollback in a record. Records may arrive in any order.
+    /// Restarts slow start as of a failure or a rollback in a record. Records may arrive in any order.
     pub fn note_failure(&mut self, at: UnixMillis) {
         self.slow_start_since = self.slow_start_since.max(at);
     }
 
-    /// The helper or our keys have failed for a server.
+    /// Notes that the helper or our signing keys have failed for a server.
     pub fn cycle_failed(&mut self, host: &Identity, why: String, now: UnixMillis) {
-        // The failures of a single server may be its own. Another server has to show that.
+        // The cause may be specific to this server, so its repeated failures only count once another server fails
+        // too.
         let is_repetition = self.failing.len() == 1 && self.failing.contains(host);
         if self.broken.contains(host) || is_repetition {
             return;
@@ -187,7 +190,7 @@ impl RenewalPace {
         self.restart_slow_start(now);
     }
 
-    /// The helper and our keys have worked for a server.
+    /// Notes that the helper and our signing keys have worked for a server.
     pub fn cycle_succeeded(&mut self, host: &Identity) {
         if self.broken.len() >= MAX_FAILING {
             self.broken.clear();
@@ -231,7 +234,8 @@ impl RenewalPace {
         median.saturating_mul(u32::try_from(servers.div_ceil(at_once.max(1))).unwrap_or(u32::MAX))
     }
 
-    /// The failures of a single server may be its own, so another one is tried after `confirm_within`.
+    /// Backs off after a failure of the helper or our keys. The cause may be specific to one server, so another is
+    /// tried after `confirm_within`.
     fn hold_while_failing(&self, now: UnixMillis, settings: &StagingSettings) -> Option<RenewalHold> {
         let (at, why) = self.failure.as_ref()?;
         (now.since(*at) < settings.confirm_within).then(|| RenewalHold::Failing(why.clone()))
@@ -247,8 +251,8 @@ impl RenewalPace {
         own.filter_map(|(host, result)| Some((host, result, rollback_cause(result)?)))
     }
 
-    /// The next server waits for `confirm_within` after a rollback. From `canary` rollbacks in a row on, that
-    /// time doubles. Servers that were away together count as one.
+    /// Backs off for `confirm_within` after a rollback. From `canary` rollbacks in a row on, that time doubles.
+    /// Servers that were reprovisioned together count as one.
     fn hold_after_rollback(
         &self,
         revision: &str,

@@ -1,5 +1,9 @@
-//! The part of a record that is only stored under seal, because running servers may be able to read and write
-//! shared records: what a helper, a provider or a server has said, and the steps with `once`.
+//! Splits a server's record into a public part, and a private part that is only stored encrypted. `records/seal.rs`
+//! does the encryption when it writes and reads records.
+//!
+//! Running servers may be able to read and write the records that a cluster shares. So the steps with `once`, and all
+//! texts from a helper, a provider or a server, go into the [`PrivatePart`]. The public part gets fixed sentences in
+//! place of those texts, for instances that can't decrypt them.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,11 +16,12 @@ use super::record::{RecordPhase, ServerRecord};
 #[serde(default)]
 pub struct PrivatePart {
     texts: ForeignTexts,
-    /// Those in the record of its call.
+    /// The texts of the nested record that is kept for a rollback.
     texts_of_call: ForeignTexts,
     once: Option<Box<OnceSteps>>,
 }
 
+/// The fields of a record that may quote a helper, a provider or a server.
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct ForeignTexts {
@@ -30,11 +35,12 @@ impl ServerRecord {
         self.once.as_ref().is_some_and(|once| !once.owed().is_empty())
     }
 
+    /// Whether the record has an outstanding step in a private part that this instance can't decrypt.
     pub const fn has_unreadable_debt(&self) -> bool {
         self.sealed.is_some() && self.sealed_debt.is_some()
     }
 
-    /// Leaves what anybody may read. `None` if that is all.
+    /// Removes and returns the private part, and leaves what anybody may read. `None` if nothing is private.
     pub fn take_private(&mut self) -> Option<PrivatePart> {
         self.away = self.away.as_stored();
         let mut part =
@@ -46,11 +52,13 @@ impl ServerRecord {
         (part != PrivatePart::default()).then_some(part)
     }
 
+    /// Merges a decrypted private part back into the record.
     pub fn restore_private(&mut self, part: PrivatePart) {
         self.sealed = None;
         self.once = part.once;
 
-        // Only the debts still hold if an instance without the key has provisioned the server since.
+        // If an instance without the key has provisioned the server since, the texts are outdated, and only the steps
+        // still apply.
         if self.sealed_debt.take().is_some_and(|issued| issued != self.credential.issued) {
             return;
         }
@@ -60,13 +68,13 @@ impl ServerRecord {
         }
     }
 
-    /// Puts our own sentences in their place, for instances that can't open the seal.
+    /// Removes and returns the private texts, and leaves fixed sentences for instances that can't decrypt them.
     fn take_texts(&mut self) -> ForeignTexts {
         let take = |text: Option<&mut String>, own: &str| {
             text.filter(|text| *text != own).map(|text| std::mem::replace(text, own.to_owned()))
         };
         let own_failure = match (self.phase(), self.failure_kind) {
-            // These have no other words than ours.
+            // These failures never quote anybody else.
             (RecordPhase::Lost, _) | (_, Some(RecordFailureKind::Retired)) => None,
             (_, Some(RecordFailureKind::Pending)) => Some(RecordFailure::pending("it was not admitted").text),
             (RecordPhase::Returned, _) => Some("it waits in provisioning mode".to_owned()),

@@ -1,4 +1,8 @@
-//! What a record keeps of a server that got its last reply again, because its renewal had no new one.
+//! What a server's record keeps about a renewal rollback, and when the renewal is retried.
+//!
+//! A server is rolled back to its previous configuration if its renewal produces no new one. `records/rollback.rs`
+//! creates the `Rollback`, and `decision.rs` asks it for the time of the retry. Each retry restarts the server, so
+//! there are only three, with exponential backoff. After that, something has to change first (see [`RetryTriggers`]).
 
 use std::time::Duration;
 
@@ -6,45 +10,48 @@ use serde::{Deserialize, Serialize};
 
 use crate::rollout::time::UnixMillis;
 
-/// The delay after each failed renewal in a row, as a multiple of `staging.confirm_within`. After the last of
-/// them, only a change leads to another.
+/// The delay after each rollback in a row, as a multiple of `staging.confirm_within`. After the last of them, a retry
+/// needs one of the [`RetryTriggers`] or an operator's request.
 const DELAYS: [u32; 3] = [1, 4, LONGEST_DELAY];
 const LONGEST_DELAY: u32 = 16;
 
+/// The latest rollback of a server.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct PutBack {
-    /// Why there was no new reply.
+pub(crate) struct PutBack {
+    /// Why the renewal produced no new configuration.
     pub cause: String,
     pub at: UnixMillis,
     /// The revision that has failed.
     pub revision: String,
-    /// How often it was put back since that revision began, or since an operator asked for it.
+    /// How often the server was rolled back since that revision began, or since an operator's last request.
     pub times: usize,
 }
 
-/// What may have cured the cause.
+/// The changes in the deployment that may have fixed the cause of a rollback, and so allow another retry.
 #[derive(Debug, Clone, Copy)]
 pub struct SiteChanges<'a> {
+    /// The latest revision of helper and configuration.
     pub revision: &'a str,
-    /// When an operator last released the brakes.
+    /// When an operator last ran `resume`.
     pub resumed: UnixMillis,
-    /// When the table of the rules or our keys last changed.
+    /// When the rules' lookup table or our keys last changed.
     pub data_changed: UnixMillis,
 }
 
 impl PutBack {
-    /// The failures so far that count against the retries.
-    pub fn failures(&self, site: SiteChanges<'_>) -> usize {
-        if self.revision == site.revision && self.at >= site.resumed { self.times } else { 0 }
+    /// The number of rollbacks that count against the retries. A new revision or `resume` resets it.
+    pub fn failures(&self, triggers: SiteChanges<'_>) -> usize {
+        if self.revision == triggers.revision && self.at >= triggers.resumed { self.times } else { 0 }
     }
 
-    /// When the server may be called again. `None` if something has to change first.
-    pub fn retry_at(&self, site: SiteChanges<'_>, confirm_within: Duration) -> Option<UnixMillis> {
-        let Some(retries) = self.failures(site).checked_sub(1) else { return Some(UnixMillis::default()) };
+    /// When the server may be reprovisioned again. `None` if something has to change first.
+    pub fn retry_at(&self, triggers: SiteChanges<'_>, confirm_within: Duration) -> Option<UnixMillis> {
+        let Some(retries) = self.failures(triggers).checked_sub(1) else { return Some(UnixMillis::default()) };
 
-        // A table may be exported every minute, and each attempt restarts the server.
-        let after_new_data = (site.data_changed > self.at).then_some(LONGEST_DELAY);
+        // New data gets the longest delay, because a table may be exported every minute, and each attempt restarts
+        // the server.
+        let after_new_data = (triggers.data_changed > self.at).then_some(LONGEST_DELAY);
         let factor = DELAYS.get(retries).copied().or(after_new_data)?;
         Some(self.at + confirm_within * factor)
     }

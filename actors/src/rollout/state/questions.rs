@@ -1,4 +1,8 @@
-//! When each server is next asked whether it would obey a call. The answers are in the records.
+//! Schedules *authorization checks*, which ask a running server whether it would accept a reprovision request. The
+//! loop in `renewal/authorization.rs` sends the checks, and stores the answers in the servers' records.
+//!
+//! The schedule is derived from those records. A server is checked soon after it is configured, then about daily, and
+//! hourly while it doesn't accept. If any server has taken a check for a real request, all checks are suspended.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -11,53 +15,57 @@ use super::record::{RecordPhase, ServerRecord};
 use crate::digest::short_digest;
 use crate::rollout::time::UnixSeconds;
 
-/// Each server has its own interval within this spread, so that those of one rush drift apart.
+/// Each server has its own interval within this spread, so that servers that were provisioned together drift apart.
 const MIN_INTERVAL: Duration = Duration::from_hours(20);
 const SPREAD: Duration = Duration::from_hours(8);
-/// The interval for a server that has not agreed.
+/// The interval for a server whose last answer was not an acceptance.
 const IN_DOUBT: Duration = Duration::from_hours(1);
 
-/// The turn of a question for which renewal waits, of one for which an operator waits, and of a first one.
+/// Times in the past, which serve as priorities: for a check that a renewal waits for, one that an operator waits
+/// for, and a server's first one.
 const AFTER_RENEWAL: UnixSeconds = UnixSeconds(-1);
 const URGENT: UnixSeconds = UnixSeconds(0);
 const SOON: UnixSeconds = UnixSeconds(1);
 
+/// The result of an authorization check, as the server's record stores it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerAnswer {
     pub says: CallAnswer,
     pub at: UnixSeconds,
-    /// A digest of the login that has asked.
+    /// A digest of the client identity that sent the check.
     pub login: u64,
 }
 
 #[derive(Default)]
 pub struct QuestionSchedule {
-    /// A digest of our login. `None` if this site doesn't ask.
+    /// A digest of our client identity. `None` if authorization checks are off.
     pub(super) login: Option<u64>,
+    /// When each server is checked next, ordered by time. `turn_of` is the reverse index.
     turns: BTreeSet<(UnixSeconds, Identity)>,
     turn_of: HashMap<Identity, UnixSeconds>,
-    /// The servers that are being asked.
+    /// The servers with a check in progress.
     pub open: HashSet<Identity>,
+    /// The servers that have taken a check for a real reprovision request.
     obeyed: BTreeSet<Identity>,
 }
 
 impl QuestionSchedule {
-    /// Our login, unless nobody is asked.
+    /// The digest of our client identity. `None` if checks are off or suspended.
     pub fn asks_as(&self) -> Option<u64> {
         self.login.filter(|_| self.obeyed.is_empty())
     }
 
-    /// A server that has taken the question for a call.
+    /// A server that has taken a check for a real reprovision request, and so has suspended all checks.
     pub fn obeyed(&self) -> Option<&Identity> {
         self.obeyed.first()
     }
 
-    /// What the server has said to our present login.
+    /// The server's last answer, if it was given to our present client identity.
     pub fn answer(&self, record: &ServerRecord) -> Option<ServerAnswer> {
         record.answer.filter(|answer| Some(answer.login) == self.asks_as())
     }
 
-    /// Follows a new record.
+    /// Reschedules a server whose record has changed or was removed.
     pub fn note(&mut self, host: &Identity, record: Option<&ServerRecord>) {
         let Some(login) = self.login else { return };
         if record.is_some_and(ServerRecord::has_obeyed_question) {
@@ -71,7 +79,7 @@ impl QuestionSchedule {
             return self.insert(host, AFTER_RENEWAL);
         }
 
-        // Only a snapshot has the server's version.
+        // Whether a server can be checked depends on its version of Choria, which only its snapshot has.
         let Some(record) =
             record.filter(|record| record.phase() == RecordPhase::Serving && record.snapshot.is_some())
         else {
@@ -100,7 +108,7 @@ impl QuestionSchedule {
         self.turns.insert((turn, host.clone()));
     }
 
-    /// Does nothing for a server that has no turn.
+    /// Moves a server's next check to this time. Does nothing if the server has no check scheduled.
     pub fn move_to(&mut self, host: &Identity, turn: UnixSeconds) {
         if self.remove(host) {
             self.insert(host, turn);
@@ -118,7 +126,7 @@ impl QuestionSchedule {
         self.open.contains(host) || self.turn_of.get(host).is_some_and(|turn| *turn <= URGENT)
     }
 
-    /// The server whose turn it is, and whether renewal or an operator waits for it.
+    /// The next server that is due for a check, and whether renewal or an operator waits for the answer.
     pub fn next(&self, now: UnixSeconds) -> Option<(Identity, bool)> {
         let mut due = self.turns.iter().take_while(|(turn, _)| *turn <= now);
         due.find(|(_, host)| !self.open.contains(host)).map(|(turn, host)| (host.clone(), *turn <= URGENT))
@@ -126,6 +134,7 @@ impl QuestionSchedule {
 }
 
 impl ServerRecord {
+    /// Whether the server has taken an authorization check for a real reprovision request.
     pub fn has_obeyed_question(&self) -> bool {
         self.answer.is_some_and(|answer| answer.says == CallAnswer::Obeyed)
     }

@@ -1,4 +1,12 @@
-//! The cycles of new machines that wait for a slot, in the order of their requests.
+//! The queue of provisioning attempts that wait for a *slot*, the canary rollout's permission to configure a new
+//! server.
+//!
+//! An attempt adds a [`SlotRequest`] once the helper has produced its configuration. The loop in `canary/` grants
+//! requests in order, as far as the [`Clearance`] of their revision (the version of helper and configuration) allows.
+//!
+//! A request that has waited during a pause is never granted, because its configuration may be the cause of the
+//! pause. It is *refreshed* instead: the request is dropped, so that its attempt starts over and runs the helper
+//! again.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -14,29 +22,29 @@ use crate::rollout::time::{UnixMillis, UnixSeconds};
 
 /// During a pause, the helper is asked again for one server this often, because it may name a new revision.
 const REFRESH_EVERY: Duration = Duration::from_secs(10);
-/// The same while a probe is due, which needs a new decision.
+/// The interval while a probe is due, because a probe needs a fresh configuration.
 const PROBE_REFRESH_EVERY: Duration = Duration::from_secs(1);
-/// The same while the latest revision is not paused.
+/// The interval while the latest revision is not paused.
 const QUICK_REFRESH_EVERY: Duration = Duration::from_millis(100);
-/// Maximum number of earlier decisions that are remembered.
+/// Maximum number of entries in `earlier_settings`.
 const MAX_EARLIER: usize = 4096;
 
-/// A cycle's request to configure its server.
+/// An attempt's request to configure its server.
 pub struct SlotRequest {
     pub host: Identity,
     pub planned: PlannedChange,
-    /// It has waited during a pause, so the helper's decision may be the cause of that pause. It is never
-    /// granted.
+    /// The request has waited during a pause, so its configuration may be the cause of that pause. Such a request is
+    /// never granted.
     pub is_outdated: bool,
-    /// When the server had last got credentials at the time of the request.
+    /// When the server's credentials were issued, as known at the time of the request.
     pub issued: Option<UnixSeconds>,
-    /// When the cycle began to wait.
+    /// When the attempt began to wait.
     pub since: Instant,
-    /// Dropping it makes the cycle start over.
+    /// Sending grants the slot. Dropping the sender makes the attempt start over.
     pub granted: oneshot::Sender<()>,
 }
 
-/// A request that the brake of its revision lets through.
+/// A request that the canary limit of its revision allows.
 pub struct ClearedRequest {
     pub request: SlotRequest,
     /// How many servers may be unconfirmed. `None` for a probe.
@@ -45,13 +53,13 @@ pub struct ClearedRequest {
 
 #[derive(Default)]
 pub struct SlotQueue {
-    /// At most one for each cycle.
+    /// At most one request for each attempt.
     waiting: VecDeque<SlotRequest>,
-    /// When a request that a pause holds was last sent back to the helper.
+    /// When an outdated request was last refreshed.
     last_refresh: Option<Instant>,
-    /// The server of that request, until its cycle asks for a slot again.
+    /// The server of that request, until its next attempt asks for a slot.
     refreshing: Option<Identity>,
-    /// The digest of the settings in the last decision of each machine that was sent back to the helper.
+    /// For each server whose request was refreshed, the digest of the settings in that request.
     earlier_settings: HashMap<Identity, u64>,
 }
 
@@ -60,7 +68,7 @@ impl SlotQueue {
         self.waiting.is_empty()
     }
 
-    /// The number of cycles that have waited for longer than this.
+    /// The number of attempts that have waited for longer than this.
     pub fn waiting_longer_than(&self, time: Duration) -> usize {
         let is_open = |request: &&SlotRequest| !request.granted.is_closed();
         self.waiting.iter().filter(is_open).filter(|request| request.since.elapsed() > time).count()
@@ -71,12 +79,12 @@ impl SlotQueue {
         self.waiting.push_back(request);
     }
 
-    /// Gives a request its place again, because it has got no slot after all.
+    /// Returns a request to the front of the queue, because it got no slot after all.
     pub fn push_front(&mut self, request: SlotRequest) {
         self.waiting.push_front(request);
     }
 
-    /// The revisions with this digest for which cycles wait.
+    /// The revisions with this digest for which attempts wait.
     pub(super) fn revisions(&self, digest: &str) -> Vec<&str> {
         let mut revisions = Vec::new();
         for request in &self.waiting {
@@ -125,8 +133,7 @@ impl SlotQueue {
 }
 
 impl RolloutState {
-    /// Sends outdated requests back to the helper once that is of use, and returns the clearance of each
-    /// revision that waits.
+    /// Refreshes the outdated requests whose turn has come, and returns the clearance of each revision in the queue.
     pub fn sort_out_requests(
         &mut self,
         digest: &str,
@@ -154,12 +161,12 @@ impl RolloutState {
             waiting.make_contiguous().sort_by_cached_key(|request| brake.likeness(&request.host));
         }
 
-        // Dropping a request makes its cycle start over, and so ask the helper again.
+        // Dropping a request makes its attempt start over, and so run the helper again.
         let mut clearances: BTreeMap<String, Clearance> = BTreeMap::new();
         waiting.retain_mut(|request| {
             let revision = &request.planned.revision;
-            // A revision begins with the digest of helper and configuration, so one of them has changed,
-            // perhaps because of decisions like this one.
+            // A revision begins with the digest of helper and configuration. If that differs, one of them has been
+            // edited, perhaps to correct configurations like this one.
             if !revision.starts_with(digest) {
                 return false;
             }
@@ -194,7 +201,7 @@ impl RolloutState {
     }
 }
 
-/// The shortest time between two outdated requests that are sent back to the helper.
+/// The shortest time between two refreshes of outdated requests.
 fn refresh_interval(
     clearance: Clearance,
     is_draining: bool,
@@ -202,9 +209,9 @@ fn refresh_interval(
     is_refreshing: bool,
 ) -> Duration {
     match clearance {
-        // The pause is over, so all may get a new decision at once.
+        // The pause is over, so all servers may get a new configuration at once.
         Clearance::Open(_) => Duration::ZERO,
-        // The instance is stopping, and waits for these cycles to end.
+        // The instance is stopping, and waits for these attempts to end.
         _ if is_draining => Duration::ZERO,
         // If the helper names several revisions, one may be paused while the latest is not.
         Clearance::Paused if is_latest_open => QUICK_REFRESH_EVERY,

@@ -1,6 +1,10 @@
-//! The latest rehearsal of each server. Results are not stored, because each instance can work them out.
+//! Caches the result of each server's latest preflight check. The loop in `outlook/` fills the cache, and renewal
+//! decisions and reports read it. Results are not stored, because each instance can compute them again.
 //!
-//! A result is stale once its snapshot or the edition has changed. It stays readable until it is replaced.
+//! A result depends on the server's *snapshot*, the copy of its last provisioning attempt, and on the *edition*, a
+//! string that stands for all other inputs, such as the rules and our keys. A new snapshot removes the result. A new
+//! edition only makes it *stale*: the server is queued for another check, and the old result stays readable until
+//! then.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -13,16 +17,17 @@ use crate::snapshot::RecentSnapshots;
 
 #[derive(Default)]
 pub struct Rehearsals {
-    /// Each result, and when its rehearsal began. Boxed, because the nodes of the map are often half empty.
+    /// Each result, and when its check began. Boxed, because the nodes of the map are often half empty.
     found: BTreeMap<Identity, (Box<Rehearsal>, UnixMillis)>,
+    /// The servers that need a new check, including those without a result.
     stale: BTreeSet<Identity>,
-    /// Since when the inventory could not be asked about these servers.
+    /// Since when inventory lookups for these servers have gone unanswered.
     unasked_since: BTreeMap<Identity, UnixMillis>,
-    /// Stands for everything but the snapshots that results depend on.
+    /// Stands for all inputs of the results, other than the snapshots.
     edition: String,
     /// When one edition last replaced another.
     edition_changed: UnixMillis,
-    /// Counts the changes, so that readers know when to count again.
+    /// Increases with each change, so that cached summaries can be invalidated.
     generation: u64,
     pub recent: RecentSnapshots,
 }
@@ -40,19 +45,20 @@ impl Rehearsals {
         self.found.get(host).map(|(_, at)| *at)
     }
 
-    /// When the server's result was worked out. `None` if it has none, or a stale one.
+    /// When the server's result was computed. `None` if it has none, or a stale one.
     pub fn current_at(&self, host: &Identity) -> Option<UnixMillis> {
         self.found.get(host).filter(|_| !self.stale.contains(host)).map(|(_, at)| *at)
     }
 
-    /// Whether the server was rehearsed after this time, and with the present edition. A doubt about all results
-    /// doesn't undo that, because a long comparison may raise it itself.
+    /// Whether the server was checked after this time, and with the present edition.
+    ///
+    /// Marking all results as stale doesn't undo that, because a long comparison may cause this itself.
     pub fn is_later(&self, host: &Identity, since: UnixMillis) -> bool {
         let Some((_, at)) = self.found.get(host).filter(|(_, at)| *at > since) else { return false };
         !self.stale.contains(host) || (!since.is_unset() && *at > self.edition_changed)
     }
 
-    /// Whether the server's result is of an earlier edition, and not only in doubt.
+    /// Whether the server's result is from an earlier edition, and not merely marked for another check.
     pub fn predates_change(&self, host: &Identity) -> bool {
         self.stale.contains(host) && self.found.get(host).is_some_and(|(_, at)| *at <= self.edition_changed)
     }
@@ -85,20 +91,21 @@ impl Rehearsals {
         self.doubt_all();
     }
 
-    /// Returns the previous result.
+    /// Stores a result, and returns the previous one.
     pub(super) fn insert(&mut self, host: &Identity, found: Rehearsal, at: UnixMillis) -> Option<Rehearsal> {
         self.generation += 1;
         self.found.insert(host.clone(), (Box::new(found), at)).map(|(old, _)| *old)
     }
 
-    /// Notes that the server's result is of this edition.
+    /// Notes that the server's result was computed with `edition`. If that is the present one, the result is no
+    /// longer stale.
     pub fn settle(&mut self, host: &Identity, edition: &str) {
         if self.edition == edition && self.found.contains_key(host) {
             self.stale.remove(host);
         }
     }
 
-    /// Handles a new record, or a new snapshot.
+    /// Drops the result of a server that has a new record or snapshot, and queues the server for a check.
     pub(super) fn reset(&mut self, host: &Identity) {
         self.remove(host);
         self.recent.remove(host);
@@ -129,7 +136,7 @@ impl Rehearsals {
         self.generation += 1;
     }
 
-    /// Notes that the inventory could not be asked about this server, and returns since when that is so.
+    /// Notes that an inventory lookup for this server went unanswered. Returns since when lookups have.
     pub fn note_unasked(&mut self, host: &Identity, now: UnixMillis) -> UnixMillis {
         *self.unasked_since.entry(host.clone()).or_insert(now)
     }

@@ -1,7 +1,9 @@
-//! Called servers whose machines have returned under another host name.
+//! Links a reprovisioned server that seems to be missing to the machine that came back under another host name, so
+//! that operators are shown the cause under both names.
 //!
-//! Choria takes the machine's host name when it loses its configuration. Only the instance that has verified the
-//! host key knows that the two names belong together, and it learns that again with each attempt.
+//! Choria uses the machine's host name once it has discarded its configuration. Only the instance that has verified
+//! the SSH host key knows that the two names belong together. The link is not stored, because each provisioning
+//! attempt finds it again, and it only applies while the same reprovision request is open.
 
 use quartermaster_proto::choria::Identity;
 
@@ -12,7 +14,7 @@ use crate::rollout::time::UnixMillis;
 pub struct Renaming {
     old: Identity,
     new: Identity,
-    /// The start of the call that the machine has followed.
+    /// When the reprovision request was sent that the machine has followed.
     called_at: UnixMillis,
 }
 
@@ -27,25 +29,26 @@ impl Renaming {
 }
 
 impl RolloutState {
-    /// Returns false if that was known already, or if `old` is not missing.
+    /// Notes that the server `old` has come back as `new`. Returns false if that was known already, or if `old` is
+    /// not being reprovisioned.
     pub fn note_renaming(&mut self, old: &Identity, new: &Identity) -> bool {
         let Some(called_at) = self.called_at(old) else { return false };
         let renaming = Renaming { old: old.clone(), new: new.clone(), called_at };
         let is_new = !self.census.renamings.contains(&renaming);
 
-        // So there is at most one for each called server.
+        // Keeps at most one entry for each server that is being reprovisioned.
         self.census.renamings = self.open_renamings().filter(|other| other.old != *old).cloned().collect();
         self.census.renamings.push(renaming);
         is_new
     }
 
-    /// What operators read about a called server whose machine has another name now.
+    /// The message for operators about a reprovisioned server whose machine has another name now.
     pub fn note_on_old_name(&self, host: &Identity) -> Option<String> {
         let renaming = self.open_renamings().find(|renaming| renaming.old == *host)?;
         Some(format!("this server came back under the name {}; {}", renaming.new, renaming.remedy()))
     }
 
-    /// What they read about that machine.
+    /// The message for operators about the machine with the new name.
     pub fn note_on_new_name(&self, host: &Identity) -> Option<String> {
         let renaming = self.open_renamings().find(|renaming| renaming.new == *host)?;
         Some(format!(

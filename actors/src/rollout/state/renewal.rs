@@ -1,4 +1,8 @@
-//! Gathers what [`decide`] needs from the state, and keeps the schedule in step with its answers.
+//! Connects the pure function [`decide`] to the rollout's state, for the renewal loop and for `assessment/`.
+//!
+//! The methods here gather the inputs of a decision, and take due servers from the schedule. A due server that is
+//! taken is always scheduled again, so a renewal that is blocked or fails is retried. [`RenewalState`] holds the few
+//! inputs that are only in memory, such as the backoff of each server.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -15,12 +19,13 @@ use super::{RolloutState, Waiter};
 use crate::model::{OwnCredential, Rehearsal, RehearsalReason};
 use crate::rollout::time::{DAY, UnixMillis, UnixSeconds};
 
-/// The longest time between two looks at a due server that is not called. Looking sends nothing.
+/// The longest time before a blocked server is evaluated again. An evaluation sends no request.
 const MAX_OBSTACLE_DELAY: Duration = Duration::from_mins(5);
 
 #[derive(Default)]
 pub(super) struct RenewalState {
-    /// Servers that were silent or have refused their call: when that was, and how long they rest.
+    /// Servers that did not respond or refused their reprovision request: when that was, and the length of their
+    /// backoff.
     pub resting: HashMap<Identity, (UnixSeconds, Duration)>,
     has_unknown_returned: bool,
     signer_error: Option<String>,
@@ -28,20 +33,21 @@ pub(super) struct RenewalState {
 }
 
 impl ServerRecord {
-    /// Whether too little is known to tell if it would return after a call.
+    /// Whether too little is known to predict if the server would come back from reprovisioning.
     pub(super) fn is_unknown(&self, rehearsal: Option<&Rehearsal>) -> bool {
         let reason = rehearsal.and_then(|found| found.reason);
         self.credential.provisioning_expires.is_none()
             || matches!(reason, Some(RehearsalReason::FactsUnknown | RehearsalReason::RouteUnknown))
     }
 
-    /// Whether it has returned after a call, and its machine was not admitted.
+    /// Whether the server has entered provisioning mode after a reprovision request, and admission has not accepted
+    /// its machine.
     pub fn is_refused_its_name(&self) -> bool {
         self.phase() == RecordPhase::Returned && self.failure_kind == Some(RecordFailureKind::Pending)
     }
 }
 
-/// When to look at a due server again after this decision. Emergency renewal begins at `emergency_from`.
+/// When to evaluate a due server again after this decision. Emergency renewal begins at `emergency_from`.
 const fn next_look(decision: &CallDecision<'_>, emergency_from: Option<UnixSeconds>) -> NextLook {
     let (longest, until, is_held) = match decision {
         _ if decision.is_held() => (MAX_OBSTACLE_DELAY, emergency_from, true),
@@ -49,20 +55,21 @@ const fn next_look(decision: &CallDecision<'_>, emergency_from: Option<UnixSecon
         CallDecision::Wait { because: WaitReason::PutBack | WaitReason::Window, until } => {
             (MAX_OBSTACLE_DELAY, *until, false)
         }
-        // A silent server is planned again when it answers.
+        // A server that is not responding is scheduled again when it answers.
         CallDecision::Wait { .. } | CallDecision::Call { .. } => (DAY, None, false),
     };
     NextLook { longest, until, is_held }
 }
 
 impl RolloutState {
+    /// Gathers the inputs of [`decide`] that concern this server.
     pub fn subject<'a>(
         &'a self,
         host: &Identity,
         record: &'a ServerRecord,
         now: UnixMillis,
     ) -> CallSubject<'a> {
-        // A rest that seems to begin in the future is from before the clock was set back.
+        // A backoff that seems to begin in the future is from before the clock was set back.
         let rest = self.renewal.resting.get(host).filter(|(since, _)| *since <= now.seconds());
 
         let rehearsal = self.records.rehearsals.get(host);
@@ -84,7 +91,8 @@ impl RolloutState {
         }
     }
 
-    /// The fleet as it is. `in_line` is the number of due servers that the schedule has already given out.
+    /// Gathers the fleet-wide inputs of [`decide`]. `in_line` is the number of due servers that the caller has
+    /// already taken from the schedule.
     pub fn fleet_state(
         &self,
         digest: &str,
@@ -119,7 +127,7 @@ impl RolloutState {
         SiteChanges { revision, resumed: self.orders.resumed, data_changed }
     }
 
-    /// `None` if the server has no record.
+    /// Decides whether to reprovision this server now. `None` if it has no record.
     pub fn decision(
         &self,
         host: &Identity,
@@ -129,19 +137,22 @@ impl RolloutState {
         Some(decide(&self.subject(host, self.records.get(host)?, now), fleet, now))
     }
 
-    /// Whether the server did not answer when it was last asked.
+    /// Whether the server did not answer the last ping or fleet scan.
     pub fn is_silent(&self, host: &Identity) -> bool {
         self.census.silent.contains(host)
             || matches!(self.records.phase(host), Some(RecordPhase::Absent | RecordPhase::Lost))
     }
 
-    /// Whether the expiry of its provisioning.jwt is unknown, which it needs to return after a call.
+    /// Whether the expiry of the server's provisioning.jwt is unknown. The server needs that file to be provisioned
+    /// again.
     pub fn has_unknown_token(&self, host: &Identity) -> bool {
         self.records.get(host).is_none_or(|known| known.credential.provisioning_expires.is_none())
     }
 
-    /// Gives out up to `count` due servers that are in line, those that expire first. Every server that is looked
-    /// at is planned again, in case it gets no new credentials. Silent servers are returned, but not counted.
+    /// Takes up to `count` due servers that only wait for their turn, beginning with the earliest expiry.
+    ///
+    /// Every server that is evaluated is scheduled again, in case it gets no new credentials. Servers that are not
+    /// responding are returned too, but don't count toward `count`.
     pub fn take_due(&mut self, digest: &str, count: usize, now: UnixMillis) -> Vec<Identity> {
         let pace = self.fleet_state(digest, false, 0, now).pace;
         if pace.holds.is_empty() {
@@ -181,24 +192,25 @@ impl RolloutState {
         taken
     }
 
-    /// Has the loop look at a server again that it has passed over.
+    /// Makes the renewal loop reconsider a server that it has skipped.
     pub fn plan_again(&mut self, host: &Identity) {
         self.records.plan_again(host);
         self.wake(&[Waiter::Renewal]);
     }
 
-    /// Lets some time pass before the next renewal of a server whose call has failed.
+    /// Delays the next renewal of a server whose reprovision request has failed.
     pub fn postpone(&mut self, host: &Identity, now: UnixSeconds) {
         self.records.postpone(host, now);
     }
 
+    /// Starts a backoff, during which a server that is not responding or has refused a request is left alone.
     pub fn rest(&mut self, host: &Identity, now: UnixSeconds, time: Duration) {
         if self.records.get(host).is_some() {
             self.renewal.resting.insert(host.clone(), (now, time));
         }
     }
 
-    /// Ends the rest of a server. Returns false if it had none.
+    /// Ends a server's backoff. Returns false if it had none.
     pub fn end_rest(&mut self, host: &Identity) -> bool {
         self.renewal.resting.remove(host).is_some()
     }
@@ -213,7 +225,8 @@ impl RolloutState {
         self.records.pace.restart_slow_start(now);
     }
 
-    /// A change that has not worked in this revision goes to one server at a time. Other changes don't wait for it.
+    /// Whether another server may receive this change now. A change that has not worked in this revision goes to one
+    /// server at a time. Other changes don't wait for it.
     pub fn has_room_for_change(&self, revision: &str, change: &ReplyDiff) -> bool {
         self.records.pace.has_worked(revision, change)
             || !self.renewal_tally().changes_on_trial.contains(change)
@@ -224,13 +237,13 @@ impl RolloutState {
         self.records.pace.cycle_failed(host, why, now);
     }
 
-    /// Keeps a result. Returns the previous one.
+    /// Stores the result of a preflight check, and returns the previous one.
     pub fn keep_rehearsal(&mut self, host: &Identity, found: Rehearsal, at: UnixMillis) -> Option<Rehearsal> {
         let standing = |found: &Rehearsal| (found.reason, found.changes.clone());
         let new = standing(&found);
         let old = self.records.rehearsals.insert(host, found, at);
 
-        // The loop has passed the server over because of the old result.
+        // The renewal loop may have skipped the server because of the old result.
         if old.as_ref().is_some_and(|old| (old.would_fail() || old.is_outdated()) && standing(old) != new) {
             self.plan_again(host);
         }
@@ -255,7 +268,7 @@ impl RolloutState {
         &self.renewal.logins
     }
 
-    /// `own_ca` is the expiry of the CA with which this instance signs.
+    /// Stores this instance's own credentials. `own_ca` is the expiry of the CA with which this instance signs.
     pub fn note_logins(&mut self, logins: Vec<OwnCredential>, own_ca: Option<UnixSeconds>, now: UnixSeconds) {
         if let Some(expires) = own_ca {
             self.records.schedule.note_own_ca(expires, now);

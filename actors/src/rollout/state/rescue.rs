@@ -1,10 +1,11 @@
-//! Recognises servers that were locked out and have returned to provisioning mode. See
-//! docs/rescue.md.
+//! Recognizes servers that were locked out, and that the rescue script has returned to provisioning mode (see
+//! docs/rescue.md). `canary/rescue.rs` uses this to count the lockout against the configuration that caused it.
 //!
-//! A script on the server performs this rescue if the server can't connect with its configuration or its
-//! credentials. A server doesn't say why it is in provisioning mode, so the cause is inferred from its
-//! record, and a reset by hand looks like one by the script. In a record, `seen` is the time of the server's
-//! last answer, and `since` the start of its phase.
+//! The script runs on the server, and acts if Choria can't connect with its configuration or its credentials. A
+//! server doesn't say why it is in provisioning mode, so the cause is inferred from its record, and a manual reset
+//! looks like a rescue. A server that we have reprovisioned or shut down ourselves never counts as rescued.
+//!
+//! In a record, `seen` is the time of the server's last answer, and `since` the start of its phase.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use super::failure::RecordFailureKind;
 use super::record::{RecordPhase, ServerRecord};
 use crate::rollout::time::UnixMillis;
 
-/// A server that is back sooner, and was not missed meanwhile, has never left.
+/// The shortest time that a rescue takes. A server that is back sooner, and was not missed meanwhile, was not locked
+/// out.
 const AWAY_FOR: Duration = Duration::from_mins(5);
 /// A server that was last seen this soon after its change began may have crashed on its configuration.
 const CRASHES_WITHIN: Duration = Duration::from_mins(2);
@@ -26,9 +28,9 @@ named_enum! {
     #[derive(Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum RescueCause {
-        /// It did not come up with its last configuration, or fell silent soon afterwards.
+        /// The server did not come into service with its last configuration, or stopped responding soon afterwards.
         Configuration = "configuration",
-        /// Its token or certificate had expired.
+        /// The server's token or certificate had expired.
         Expired = "expired",
     }
 }
@@ -51,14 +53,14 @@ pub struct ServerRescue {
     pub cause: RescueCause,
     /// The server gets the configuration that has locked it out once more.
     pub is_repetition: bool,
-    /// Until it serves, it still counts as lost for this version of the site's rules or helper, so that its
-    /// return doesn't end a pause of provisioning.
+    /// Until the server is in service, it still counts as lost for this revision of the rules or the helper, so that
+    /// its return doesn't end a pause of provisioning.
     pub is_counted: bool,
 }
 
 impl ServerRecord {
-    /// What the server was rescued from, given that it is in provisioning mode now. `is_silent`: it did not
-    /// answer when all running servers were last asked.
+    /// What the server was rescued from, given that it is in provisioning mode now. `is_silent` means that it did not
+    /// answer the last fleet scan.
     pub fn rescue_cause(&self, is_silent: bool, now: UnixMillis) -> Option<RescueCause> {
         // We have sent it into provisioning mode or shut it down ourselves, so it was not locked out.
         if self.is_called() || self.is_retired() {
@@ -66,14 +68,14 @@ impl ServerRecord {
         }
 
         let was_missed = match (self.phase(), self.failure_kind) {
-            // It did not answer in time after our change, or this rescue has been noted before.
+            // The server did not answer in time after our change, or this rescue has been noted before.
             (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer | RecordFailureKind::Rescued)) => true,
             // If `confirm_within` gives servers a long time to come up, the script can act before we miss
             // the server. Its record then still says `Restarting`, or became `Lost` only through its return.
             // In both cases, the length of its silence tells whether it had left.
             (RecordPhase::Restarting, _) => now.since(self.seen) >= AWAY_FOR,
             (RecordPhase::Lost, Some(RecordFailureKind::Other)) => self.since.since(self.seen) >= AWAY_FOR,
-            // It did come up, and has been silent since: for a short time, or for long (`Absent`).
+            // The server came into service, and has not responded since: for a short time, or for long (`Absent`).
             (RecordPhase::Serving, _) => is_silent && self.has_served_briefly(now),
             (RecordPhase::Absent, _) => self.has_served_briefly(now),
             _ => false,
@@ -86,7 +88,8 @@ impl ServerRecord {
         has_expired.then_some(RescueCause::Expired)
     }
 
-    /// Whether it fell silent right after its change, and has been away for as long as a rescue takes.
+    /// Whether the server stopped responding right after its change, and has been missing for as long as a rescue
+    /// takes.
     fn has_served_briefly(&self, now: UnixMillis) -> bool {
         let Some(change) = &self.change else { return false };
 
@@ -96,7 +99,7 @@ impl ServerRecord {
         ended_at_once && !has_expired && (AWAY_FOR..RETURNS_WITHIN).contains(&away_for)
     }
 
-    /// The rescue that has led to its latest change.
+    /// The rescue that has led to the server's latest change.
     pub fn rescue(&self) -> Option<ServerRescue> {
         self.change.as_ref()?.rescue
     }

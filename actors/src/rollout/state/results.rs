@@ -1,8 +1,10 @@
-//! A sliding window of the latest results of changes. The canary rollout pauses if too many are bad, and slow start
-//! grows with the good ones.
+//! A sliding window over the results of the latest *changes*, that is, provisionings and renewals of servers. The
+//! canary rollout (`canary_limit.rs`) pauses if too many are bad, and slow start (`pace.rs`) grows with the good
+//! ones.
 //!
-//! Each server has at most one result. Results are ordered by the start of their changes. The order of their
-//! ends would mislead, because those of lost servers arrive last, and all together.
+//! [`ChangeResult::of`] derives a result from a server's record, and each server has at most one in a window. Results
+//! are ordered by the start of their changes. The order of their ends would mislead, because the results of servers
+//! that don't come back arrive last, and all together.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -21,11 +23,11 @@ pub enum ChangeOutcome {
     UnderWay,
     /// The server has come into service, as far as this instance can tell.
     Confirmed,
-    /// The server is not serving, for this reason.
+    /// The server did not come back in working order, for this reason.
     Lost(String),
-    /// The server was shut down, as the site's rules or helper program have decided.
+    /// The rules or the helper have shut the server down.
     Retired,
-    /// The server got no new reply, for this reason, and serves with its last one.
+    /// The server got no new configuration, for this reason, and was rolled back.
     PutBack(String),
 }
 
@@ -33,17 +35,18 @@ pub enum ChangeOutcome {
 pub struct ChangeResult {
     pub change: ServerChange,
     pub outcome: ChangeOutcome,
-    /// Since when it has this outcome.
+    /// Since when the change has this outcome.
     pub at: UnixMillis,
-    /// For the canary rollout: its server was lost before it could use a reply, or with one that works elsewhere.
+    /// For the canary rollout: the server was lost before it could use its new configuration, or with one that works
+    /// elsewhere.
     pub is_reply_blameless: bool,
 }
 
 impl ChangeResult {
-    /// The result of a server's latest change, from its stored state. `None` if it has had none that counts.
+    /// The result of a server's latest change, from its record. `None` if the server has had no change that counts.
     pub fn of(record: &ServerRecord) -> Option<Self> {
-        // We expected this when we called the server back into provisioning mode: that it would be shut down,
-        // or have to wait there. So it says nothing about other servers.
+        // When we reprovisioned the server, we expected that it would be shut down or wait in provisioning mode. So
+        // this result says nothing about other servers.
         if record.is_foreseen() && (record.is_retired() || record.phase() == RecordPhase::Returned) {
             return None;
         }
@@ -62,14 +65,14 @@ impl ChangeResult {
             _ if record.is_retired() => ChangeOutcome::Retired,
             RecordPhase::Expected | RecordPhase::Configuring | RecordPhase::Restarting => {
                 match record.rescue() {
-                    // Its previous change locked it out, until a script on it went back to provisioning mode.
-                    // That loss counts until it serves, or its mere return would end a pause.
+                    // The previous change locked the server out, until the rescue script returned it to provisioning
+                    // mode. That loss counts until the server is in service, or its mere return would end a pause.
                     Some(rescue) if rescue.is_counted => ChangeOutcome::Lost(rescue.cause.note().to_owned()),
                     _ => ChangeOutcome::UnderWay,
                 }
             }
-            // `Absent` has served, and fell silent later through no change of ours. `Unverified` was not seen
-            // by an instance that can't ping servers, which is no sign of a failure.
+            // An `Absent` server was in service, and stopped responding through no change of ours. An `Unverified`
+            // one was not seen by an instance that can't ping servers, which is no sign of a failure.
             RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => match &record.put_back {
                 Some(put_back) => ChangeOutcome::PutBack(put_back.cause.clone()),
                 None if record.awaits_check() => ChangeOutcome::UnderWay,
@@ -78,7 +81,8 @@ impl ChangeResult {
                 }
                 None => ChangeOutcome::Confirmed,
             },
-            // `Returned` is stuck in provisioning mode after we called it back; `Lost` did not come up.
+            // A `Returned` server is stuck in provisioning mode after a reprovision request. A `Lost` one did not
+            // come back.
             RecordPhase::Returned | RecordPhase::Lost => {
                 ChangeOutcome::Lost(record.failure.clone().unwrap_or_default())
             }
@@ -90,8 +94,8 @@ impl ChangeResult {
         Some(Self { change, outcome, at: record.since, is_reply_blameless })
     }
 
-    /// The result of a server as a new machine, which is what limits the provisioning of other new ones. It
-    /// still counts after a renewal, so the record then keeps it in `admitted`.
+    /// The result of a server's first provisioning, which counts for the canary limit. It still counts after a
+    /// renewal, so the record then keeps it in `admitted`.
     pub fn of_admission(record: &ServerRecord) -> Option<Self> {
         if let Some(latest) = Self::of(record)
             && !latest.change.is_renewal
@@ -159,7 +163,8 @@ impl ChangeResults {
         Some(old)
     }
 
-    /// Returns false if the change is too old to count.
+    /// Sets a server's result, and evicts the oldest finished one if the window is full. Returns false if the change
+    /// is too old to count.
     pub fn insert(&mut self, host: &Identity, result: ChangeResult) -> bool {
         self.remove(host);
 
@@ -187,7 +192,7 @@ impl ChangeResults {
         true
     }
 
-    /// Disregards the changes that began before this time. Returns false if it did already.
+    /// Disregards the changes that began before this time. Returns false if they were disregarded already.
     pub fn start_over(&mut self, from: UnixMillis) -> bool {
         if from <= self.from {
             return false;
@@ -200,9 +205,11 @@ impl ChangeResults {
         true
     }
 
-    /// Finds the latest `count` confirmed changes in a row that all satisfy `counts`, and returns the start
-    /// of the first. Open changes don't interrupt a row. After such a row, callers disregard the earlier
-    /// losses, which can end a pause.
+    /// Finds the latest `count` confirmed changes in a row that all satisfy `counts`, and returns the start of the
+    /// first.
+    ///
+    /// Open changes don't interrupt a row. After such a row, callers disregard the earlier losses, which can end a
+    /// pause.
     pub fn latest_streak(&self, count: usize, counts: impl Fn(&ChangeResult) -> bool) -> Option<UnixMillis> {
         let mut streak = 0;
         for result in self.values().rev().filter(|result| !result.is_under_way()) {

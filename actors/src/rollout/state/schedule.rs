@@ -1,7 +1,12 @@
-//! When each server is renewed, and the dates of our signer and the CA.
+//! Computes when each server is renewed, and keeps the queue from which the renewal loop takes due servers (through
+//! `renewal.rs`). It also knows when our signing key and the CA expire.
 //!
-//! Each server has its own moment within `renewal.between` of its credential's life. It is planned until
-//! then, and due afterwards. Both sets may have outdated entries, so the record is checked when one is taken.
+//! Each server has its own moment within `renewal.between` of its credential's lifetime. A hash of its name selects
+//! that moment, so all instances agree on it. The server is *planned* until then, and *due* afterwards. Both sets may
+//! have outdated entries, so the server's record is checked whenever an entry is taken.
+//!
+//! Shortly before the expiry, *emergency renewal* begins. If many servers expire together, it begins earlier, by the
+//! *lead time* that is needed to reprovision all of them at `renewal.rate`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -17,7 +22,7 @@ use crate::rollout::time::{DAY, UnixSeconds};
 
 /// The shortest time between two attempts to renew a server.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// How long the lead times are reused, because working them out visits every record.
+/// How long the lead times are reused, because computing them visits every record.
 const LEAD_TIMES_KEPT: Duration = Duration::from_secs(30);
 
 /// A CA that the helper has returned. The order is that of `seen`, and then that of `expires`.
@@ -36,14 +41,14 @@ struct OwnCa {
     expires: UnixSeconds,
 }
 
-/// When to look at a due server again.
+/// When to evaluate a due server again.
 #[derive(Debug, Clone, Copy)]
 pub struct NextLook {
     /// The longest delay.
     pub longest: Duration,
     /// A time at which the decision changes.
     pub until: Option<UnixSeconds>,
-    /// It also changes when the present hold ends.
+    /// The decision also changes when the present fleet-wide stop or backoff ends.
     pub is_held: bool,
 }
 
@@ -52,15 +57,16 @@ pub struct RenewalSchedule {
     settings: RenewalSettings,
     /// When to consider each server. May contain outdated entries.
     planned: BTreeSet<(UnixSeconds, Identity)>,
-    /// Like `planned`, for due servers that a hold keeps back. They return at once when the hold ends.
+    /// Like `planned`, for due servers that wait while renewal is stopped or backing off. They become due at once
+    /// when that ends.
     held: BTreeSet<(UnixSeconds, Identity)>,
-    /// Servers whose time has come, by expiry.
+    /// The due servers, ordered by expiry.
     due: BTreeSet<(UnixSeconds, Identity)>,
     /// The time of the last [`Self::pop_due`], by which a clock that was set back is noticed.
     last_checked: UnixSeconds,
-    /// For each expiry, how long before it the calls must begin so that all servers get their turn.
+    /// For each expiry, how long before it reprovisioning must begin so that all servers get their turn.
     lead_times: BTreeMap<UnixSeconds, Duration>,
-    /// When `lead_times` was worked out.
+    /// When `lead_times` was computed.
     lead_times_at: UnixSeconds,
     /// The CA that the helper has returned last.
     pub ca: Option<KnownCa>,
@@ -69,7 +75,7 @@ pub struct RenewalSchedule {
     pub signer_expires: Option<UnixSeconds>,
     /// `server_jwt_validity`; `None` if no tokens are issued.
     pub token_validity: Option<Duration>,
-    /// The time that a server has to come up after a call.
+    /// The time that a server has to come back after a reprovision request.
     pub confirm_within: Duration,
 }
 
@@ -118,7 +124,7 @@ impl RenewalSchedule {
         }
     }
 
-    /// Lets some time pass after a call that has failed.
+    /// Delays the next renewal of a server whose reprovision request has failed.
     pub fn postpone(&mut self, host: &Identity, credential: &ServerCredential, now: UnixSeconds) {
         let Some(at) = self.renews(host, credential) else { return };
         let Some(expires) = credential.expires else { return };
@@ -144,8 +150,8 @@ impl RenewalSchedule {
         Some(earliest + Duration::from_secs(offset.unsigned_abs()))
     }
 
-    /// The window that is open at this time or opens next. `None` without one, and if it opens too late for
-    /// this credential or its provisioning.jwt.
+    /// The maintenance window that is open at this time or opens next. `None` if none is configured, or if it opens
+    /// too late for this credential or the server's provisioning.jwt.
     fn window_for(&self, credential: &ServerCredential, time: UnixSeconds) -> Option<Range<UnixSeconds>> {
         let open = self.settings.window.as_ref()?.next(time)?;
         let could_return =
@@ -154,7 +160,7 @@ impl RenewalSchedule {
         (could_return && !self.is_about_to_expire(credential, open.start)).then_some(open)
     }
 
-    /// Until when `renewal.window` holds a server that is due at this time. `None` if it doesn't.
+    /// Until when a server that is due at `due` waits for `renewal.window`. `None` if it doesn't wait.
     pub fn wait_for_window(
         &self,
         credential: &ServerCredential,
@@ -185,7 +191,7 @@ impl RenewalSchedule {
         credential.at(Percent(end.0.midpoint(100)))
     }
 
-    /// When emergency renewal begins: in the last 2 % of a credential's life. That period is extended to the time
+    /// When emergency renewal begins: in the last 2 % of a credential's lifetime. That period is extended to the time
     /// that a few renewals take, or to the lead time, but not beyond 10 %.
     pub fn emergency_from(&self, credential: &ServerCredential) -> Option<UnixSeconds> {
         let (expires, life) = credential.expires.zip(credential.life())?;
@@ -197,8 +203,10 @@ impl RenewalSchedule {
         self.emergency_from(credential).is_some_and(|from| from <= now)
     }
 
-    /// Whether an emergency renewal can no longer wait for slow start, in which each lost server holds up all others
-    /// for `confirm_within`. That is so in the second half of its period, and within the lead time.
+    /// Whether an emergency renewal can no longer wait for slow start, in which each lost server delays all others
+    /// for `confirm_within`.
+    ///
+    /// That is the case in the second half of the emergency period, and within the lead time.
     pub fn is_too_late_for_slow_start(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
         let Some((from, expires)) = self.emergency_from(credential).zip(credential.expires) else {
             return false;
@@ -206,7 +214,8 @@ impl RenewalSchedule {
         expires.since(now) <= expires.since(from) / 2 || self.is_short_of_time(credential, now)
     }
 
-    /// Whether so many servers expire with this one or soon after it that their calls have to begin.
+    /// Whether the lead time has begun: so many servers expire with this one or soon after it that reprovisioning has
+    /// to start.
     pub fn is_short_of_time(&self, credential: &ServerCredential, now: UnixSeconds) -> bool {
         credential.expires.is_some_and(|expires| expires.since(now) <= self.lead_time(expires))
     }
@@ -215,16 +224,17 @@ impl RenewalSchedule {
         self.lead_times.get(&expires).copied().unwrap_or_default()
     }
 
-    /// The time to allow for this many calls. It is twice what `renewal.rate` needs, because checks take time
-    /// too, and a server that was passed over is only looked at now and then.
-    fn time_for(&self, calls: usize) -> Duration {
-        let calls = u32::try_from(calls).unwrap_or(u32::MAX);
-        Duration::from_mins(2).saturating_mul(calls) / self.settings.rate.max(1)
+    /// The time to allow for reprovisioning this many servers. It is twice what `renewal.rate` needs, because checks
+    /// take time too, and a skipped server is only evaluated now and then.
+    fn time_for(&self, servers: usize) -> Duration {
+        let servers = u32::try_from(servers).unwrap_or(u32::MAX);
+        Duration::from_mins(2).saturating_mul(servers) / self.settings.rate.max(1)
     }
 
     /// Plans backwards from the last expiry, so that only servers that expire close together add up.
     fn update_lead_times(&mut self, servers: &BTreeMap<Identity, Box<ServerRecord>>, now: UnixSeconds) {
-        // Servers that wait after their last call still count, so that they remain about to expire.
+        // Servers that wait in provisioning mode after an emergency renewal still count, so that their emergency
+        // doesn't end.
         let counted = servers.values().filter(|record| is_running(record) || record.is_called());
         let mut counts = BTreeMap::<UnixSeconds, usize>::new();
         for expires in counted.filter_map(|record| record.credential.expires) {
@@ -241,15 +251,18 @@ impl RenewalSchedule {
         }
     }
 
-    /// Whether it may be unable to return once its credential has expired. With an expired certificate, a
+    /// Whether the server may be unable to return once its credential has expired. With an expired certificate, a
     /// server can't connect. What it does with an expired token depends on its version.
     pub fn may_lock_out(&self, credential: &ServerCredential) -> bool {
         self.settings.enabled && (self.token_validity.is_none() || credential.returns_by_itself != Some(true))
     }
 
-    /// Only a renewal shows the whole chain. One is tried when our own CA is unused and lasts longer, and
-    /// whenever a quarter of the time is over that the old CA had left when it was last seen. That renewal
-    /// updates `seen`, which holds the other servers back again if it has gained nothing.
+    /// Whether to try a renewal to find out if an expiring CA has been replaced. Only a renewal shows the whole
+    /// chain.
+    ///
+    /// One is tried when our own CA is unused and lasts longer, and whenever a quarter of the time is over that the
+    /// old CA had left when it was last seen. That renewal updates `seen`, which blocks the other servers again if it
+    /// has gained nothing.
     pub fn may_have_new_ca(&self, now: UnixSeconds) -> bool {
         let Some(KnownCa { seen, expires }) = self.ca else { return false };
 
@@ -261,7 +274,7 @@ impl RenewalSchedule {
         has_better_signer || (can_return && has_waited)
     }
 
-    /// The number of servers that [`Self::pop_due`] still holds back.
+    /// The number of due servers that [`Self::pop_due`] has not returned yet.
     pub fn backlog(&self) -> usize {
         self.due.len()
     }
@@ -275,7 +288,8 @@ impl RenewalSchedule {
         }
     }
 
-    /// Takes out the due server that expires first, with its expiry. [`Self::look_again`] puts it back in.
+    /// Removes and returns the due server that expires first, with its expiry. [`Self::look_again`] schedules it
+    /// again.
     pub fn pop_due(
         &mut self,
         servers: &BTreeMap<Identity, Box<ServerRecord>>,
@@ -312,7 +326,7 @@ impl RenewalSchedule {
                 continue;
             }
 
-            // Lead times don't matter while there is time to call the whole fleet.
+            // Lead times don't matter while there is time to reprovision the whole fleet.
             let is_near = (now..=now + self.time_for(servers.len())).contains(&expires);
             let is_recent = (self.lead_times_at..self.lead_times_at + LEAD_TIMES_KEPT).contains(&now);
             if is_near && !is_recent {
@@ -322,7 +336,7 @@ impl RenewalSchedule {
         }
     }
 
-    /// Plans the next look at a due server.
+    /// Schedules the next evaluation of a due server.
     pub fn look_again(
         &mut self,
         host: &Identity,
@@ -339,7 +353,7 @@ impl RenewalSchedule {
         !self.held.is_empty()
     }
 
-    /// Makes the servers due again that a hold has kept back.
+    /// Makes the servers due again that have waited while renewal was stopped or backing off.
     pub fn release_held(&mut self) {
         let held = std::mem::take(&mut self.held);
         self.planned.extend(held.into_iter().map(|(_, host)| (UnixSeconds::default(), host)));

@@ -1,5 +1,8 @@
-//! The servers that have stopped answering, and since when. The journal keeps that, so that a restart of the
-//! instance doesn't start their time anew.
+//! Remembers which servers have stopped responding, and since when.
+//!
+//! The fleet scan and the renewal loop add servers, and one that stays in this set for long is marked as absent.
+//! Every change is also written to the journal (this instance's local database), so that a restart doesn't reset the
+//! times.
 
 use std::collections::HashMap;
 
@@ -8,13 +11,13 @@ use quartermaster_proto::choria::Identity;
 use crate::journal::JournalHandle;
 use crate::rollout::time::UnixMillis;
 
-/// The key in the journal. A server's name follows.
+/// The prefix of the keys in the journal. The server's name follows.
 pub const SILENT: &str = "silent.";
 
 #[derive(Default)]
 pub struct SilentServers {
     since: HashMap<Identity, UnixMillis>,
-    /// `None` until it has been read.
+    /// `None` until the stored times have been restored.
     journal: Option<JournalHandle>,
 }
 
@@ -35,7 +38,7 @@ impl SilentServers {
         self.since.get(host).copied()
     }
 
-    /// Notes that a server has not answered at this time. Returns since when it hasn't.
+    /// Notes that a server has not answered at this time. Returns since when it has not been responding.
     pub fn note(&mut self, host: &Identity, at: UnixMillis) -> UnixMillis {
         *self.since.entry(host.clone()).or_insert_with(|| {
             if let Some(journal) = &self.journal {
@@ -45,7 +48,7 @@ impl SilentServers {
         })
     }
 
-    /// Returns whether it was silent.
+    /// Removes a server. Returns whether it was in the set.
     pub fn remove(&mut self, host: &Identity) -> bool {
         let was_silent = self.since.remove(host).is_some();
         if was_silent && let Some(journal) = &self.journal {

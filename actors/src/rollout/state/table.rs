@@ -1,8 +1,9 @@
-//! The records of all servers in memory, and everything derived from them.
+//! The in-memory table of all servers' records, and everything that is derived from them. The rollout's loops read it
+//! as `RolloutState::records`.
 //!
-//! `servers` is the truth. [`RecordTable::set`] keeps the derived parts up to date: the indexes, the schedule
-//! of renewals, and the results by which `brakes` limits new machines and `pace` limits renewals. Nothing is
-//! stored from here.
+//! Only the map `servers` is authoritative. [`RecordTable::set`] keeps the derived parts consistent with it: the
+//! indexes, the schedules of renewals and authorization checks, and the results that feed the canary limits and slow
+//! start. This module does no I/O; the rollout's `records/` stores the records.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -22,12 +23,12 @@ use crate::rollout::time::{UnixMillis, UnixSeconds};
 
 const MAX_SERVERS: usize = 500_000;
 
-/// A server that is expected to answer, and when to ask it.
+/// The timers of a server that the confirmation loop is waiting for.
 #[derive(Debug, Clone, Copy)]
 pub struct Awaited {
-    /// Since when this process has been able to see it in this phase.
+    /// Since when this process could have seen the server in its present phase.
     pub since: Instant,
-    /// `None` until its first check is planned.
+    /// When to ping the server next. `None` until the first ping is planned.
     pub next_check: Option<Instant>,
 }
 
@@ -35,34 +36,35 @@ pub struct Awaited {
 pub struct RecordTable {
     /// Records are large, and the nodes of the map are often half empty, so they are boxed.
     servers: BTreeMap<Identity, Box<ServerRecord>>,
-    /// The names of servers that serve under another, by that name.
+    /// For servers that the helper has renamed: the name in the record, by the name under which the server runs.
     renamed: HashMap<Identity, Identity>,
-    /// Servers with a change under way, or out of service after one (stranded).
+    /// Servers with a change in progress, or out of service after one. The confirmation loop pings them.
     pub(super) awaited: HashMap<Identity, Awaited>,
-    /// The number of the slot that each new server holds until it is seen serving. Slots are limited.
+    /// The number of the canary rollout's slot that each new server holds until it is confirmed.
     slots: HashMap<Identity, u64>,
-    /// We have no login for running servers, so a change counts as good unless its server comes back in
-    /// provisioning mode.
+    /// This instance has no fleet connection, so a change counts as good unless its server comes back in provisioning
+    /// mode.
     is_blind: bool,
     pub(super) brakes: Brakes,
     pub(super) pace: RenewalPace,
     pub(super) schedule: RenewalSchedule,
-    /// What a call of each server would lead to. It is predicted from the snapshot in its record.
+    /// The latest preflight check of each server, which predicts what reprovisioning would lead to.
     pub rehearsals: Rehearsals,
+    /// When each server gets its next authorization check.
     pub questions: QuestionSchedule,
-    /// Servers that an operator wants called back, and that have not been called yet.
+    /// Servers with an operator's reprovision request that has not been sent yet.
     pub(super) requested: BTreeSet<Identity>,
-    /// Servers that were called back, and have not been configured since.
+    /// Servers that were sent a reprovision request, and have not been configured since.
     called: BTreeSet<Identity>,
     /// Servers whose renewal is in progress or has failed.
     open_renewals: BTreeSet<Identity>,
-    /// Servers in service that owe a step with `once`.
+    /// Servers in service with an outstanding `once` step.
     owing: BTreeSet<Identity>,
     /// The number of records that name each network.
     servers_by_network: BTreeMap<NetworkName, usize>,
     /// Servers whose record has changed here, and is not yet in the NATS bucket that instances share.
     pub(super) unwritten: BTreeSet<Identity>,
-    /// Counts the changes, so that readers know when to count again.
+    /// Increases with each change, so that cached summaries can be invalidated.
     pub(super) generation: u64,
 }
 
@@ -83,7 +85,7 @@ impl RecordTable {
         &self.requested
     }
 
-    pub const fn called(&self) -> &BTreeSet<Identity> {
+    pub(crate) const fn called(&self) -> &BTreeSet<Identity> {
         &self.called
     }
 
@@ -119,7 +121,7 @@ impl RecordTable {
         self.servers.len() >= MAX_SERVERS
     }
 
-    /// The name in the record of the server that runs under this one.
+    /// Maps the name under which a server runs to the name in its record.
     pub fn recorded_name<'a>(&'a self, running: &'a Identity) -> &'a Identity {
         self.renamed.get(running).unwrap_or(running)
     }
@@ -142,8 +144,8 @@ impl RecordTable {
         self.awaited.get(host).map(|awaited| awaited.since)
     }
 
-    /// Lets the task that pings the awaited servers plan the checks that are due or not planned yet. Returns the
-    /// time of the first of the others.
+    /// Calls `plan` for each awaited server whose ping is due or not planned yet. Returns the time of the earliest
+    /// ping among the other servers.
     pub fn plan_checks(
         &mut self,
         now: Instant,
@@ -161,7 +163,7 @@ impl RecordTable {
         first_planned
     }
 
-    /// Sets when the time began that a server has to come up.
+    /// Sets the start of the time within which a server has to come into service.
     pub fn await_from(&mut self, host: &Identity, since: Instant) {
         if let Some(awaited) = self.awaited.get_mut(host) {
             awaited.since = since;
@@ -177,7 +179,8 @@ impl RecordTable {
         self.slots.values().copied()
     }
 
-    /// Answers to another login don't count.
+    /// Sets the digest of the client identity that sends authorization checks. Answers to another identity don't
+    /// count, so a new one reschedules all checks.
     pub fn ask_as(&mut self, login: u64) {
         if self.questions.login.replace(login) == Some(login) {
             return;
@@ -201,14 +204,14 @@ impl RecordTable {
         }
     }
 
-    /// Lets some time pass after a call that has failed.
+    /// Delays the next renewal of a server whose reprovision request has failed.
     pub(super) fn postpone(&mut self, host: &Identity, now: UnixSeconds) {
         if let Some(record) = self.servers.get(host) {
             self.schedule.postpone(host, &record.credential, now);
         }
     }
 
-    /// Notes that a serving server has answered. This is not worth a write.
+    /// Notes in memory that a server in service has answered. This is not worth a write.
     pub fn note_answer(&mut self, host: &Identity, seen: UnixMillis) {
         if let Some(record) = self.serving_mut(host) {
             record.seen = seen;
@@ -216,7 +219,7 @@ impl RecordTable {
         }
     }
 
-    /// Notes why a serving server could not be called back. This is not worth a write either.
+    /// Notes in memory why a server in service could not be reprovisioned. This is not worth a write either.
     pub fn note_failed_call(&mut self, host: &Identity, reason: &str) {
         if let Some(record) = self.serving_mut(host) {
             record.failure = Some(reason.to_owned());
@@ -251,8 +254,8 @@ impl RecordTable {
         self.servers.get_mut(host).map(Box::as_mut).filter(|record| record.phase() == RecordPhase::Serving)
     }
 
-    /// Passes on a record that another instance wrote just before our attempt to provision the server. If
-    /// that attempt changes nothing, the server goes back to it. See [`ServerRecord::follows`].
+    /// Takes in a record that another instance wrote just before our attempt to provision the server. If that attempt
+    /// changes nothing, that record is restored. See [`ServerRecord::note_predecessor`].
     pub fn follows(&mut self, host: &Identity, other: ServerRecord) {
         if let Some(record) = self.servers.get_mut(host) {
             record.follows(other);
@@ -284,7 +287,7 @@ impl RecordTable {
 
         let Some(new) = new else { return old };
         if let Some(name) = &new.serves_as {
-            // It may have been found running under its new name before this record arrived, and would then be
+            // The server may have been found running under its new name before this record arrived, and would then be
             // listed twice.
             if self.get(name).is_some_and(ServerRecord::is_only_sighted) {
                 self.discard(name);
@@ -308,15 +311,15 @@ impl RecordTable {
         old
     }
 
-    /// Gives the brakes the server's result as a new machine.
+    /// Passes the result of the server's first provisioning to the canary limits.
     fn update_brakes(&mut self, host: &Identity, new: Option<&ServerRecord>) {
         let result = new.and_then(ChangeResult::of_admission);
         let result = match new.map(ServerRecord::phase) {
             Some(RecordPhase::Restarting) if self.is_blind => {
                 result.map(|result| ChangeResult { outcome: ChangeOutcome::Confirmed, ..result })
             }
-            // A blind instance makes no calls, so the server is updating itself. That says nothing about its
-            // configuration.
+            // Without the fleet connection, no server is reprovisioned, so this one is upgrading Choria. That says
+            // nothing about its configuration.
             Some(RecordPhase::Expected) if self.is_blind => None,
             _ => result,
         };
@@ -324,8 +327,8 @@ impl RecordTable {
         self.brakes.set(host, result);
     }
 
-    /// Gives `pace` the result of the server's renewal. The brakes learn of it too, because it may show that
-    /// a revision works.
+    /// Passes the result of the server's renewal to slow start. The canary limits get it too, because it may show
+    /// that a revision works.
     fn update_pace(&mut self, host: &Identity, new: Option<&ServerRecord>) {
         if let Some(at) = new.filter(|new| !new.is_foreseen()).and_then(ServerRecord::failed_at) {
             self.pace.note_failure(at);
@@ -358,7 +361,7 @@ impl RecordTable {
             (_, None) => self.rehearsals.remove(host),
             (_, Some(new)) if new.is_unmonitored() => self.rehearsals.remove(host),
             (Some(old), Some(new)) if old.snapshot == new.snapshot => {
-                // An answer can refute what was expected of its policy.
+                // An authorization check can refute what the preflight check concluded from the action policy.
                 let is_in_doubt = self
                     .rehearsals
                     .get(host)
@@ -367,7 +370,8 @@ impl RecordTable {
                     self.rehearsals.doubt(host);
                 }
             }
-            // Its facts move into the record for a reprovision request, which needs the result.
+            // A reprovision request moves the facts into the record, which changes the snapshot. The result is kept,
+            // because the request needs it.
             (Some(old), Some(new))
                 if (old.is_called() || new.is_called()) && old.credential.issued == new.credential.issued =>
             {
@@ -406,7 +410,7 @@ impl RecordTable {
         }
     }
 
-    /// Removes a record without telling `brakes` and `pace`, so that its result still counts there.
+    /// Removes a record, but lets its result keep counting for the canary limits and for slow start.
     pub(super) fn discard(&mut self, host: &Identity) {
         self.generation += 1;
         self.index_calls(host, None);

@@ -1,4 +1,4 @@
-//! What bound names change for the records, and which decisions get a slot.
+//! Tests how host key bindings affect the servers' records, and which attempts get a slot of the canary rollout.
 
 use quartermaster_proto::choria::evidence::MachineKey;
 
@@ -54,7 +54,7 @@ fn only_the_machine_itself_can_say_that_its_restart_failed() {
     });
 }
 
-/// A fleet on this day of its credentials' life, whose first called server is pending.
+/// A fleet on this day of its credentials' lifetime, whose first reprovisioned server is pending admission.
 async fn with_a_pending_server(day: i64) -> (SimulatedRollout, Identity) {
     let site = SimulatedRollout::renewing(20);
     let machine = PendingMachine { reason: "it shows no evidence".to_owned(), key: None, is_known: true };
@@ -107,7 +107,7 @@ fn a_decision_of_a_replaced_helper_gets_no_slot() {
     });
 }
 
-/// Its name may not be bound yet, so only the call shows that it is ours.
+/// The server's name may not be bound yet, so only our reprovision request shows that it is ours.
 #[test]
 fn a_server_counts_as_called_back_until_it_serves_again() {
     simulate(async {

@@ -1,4 +1,4 @@
-//! How much harm a bad revision can do, and when servers are renewed.
+//! Tests how many servers a bad revision can harm under the canary limit, and that servers are renewed in time.
 
 use super::*;
 use crate::journal::HistoryLimits;

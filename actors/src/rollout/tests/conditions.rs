@@ -1,4 +1,4 @@
-//! The conditions for a server's renewal, as a table.
+//! Tests the six conditions for a server's renewal, case by case.
 
 use quartermaster_proto::internal::CallAnswer;
 
@@ -17,11 +17,11 @@ const OUR_LOGIN: u64 = 1;
 const OTHER_LOGIN: u64 = 2;
 const REHEARSED: [Kind; 5] = [Kind::Obeys, Kind::Returns, Kind::Decided, Kind::Signed, Kind::Steps];
 
-/// A server with evidence for everything.
+/// A server for which all conditions are true.
 struct Case {
     record: ServerRecord,
     schedule: RenewalSchedule,
-    /// `None` if it has not been rehearsed.
+    /// `None` if the server has had no preflight check.
     checks: Option<RehearsalChecks>,
     changes: Vec<PartChange>,
     is_superseded: bool,
@@ -77,7 +77,7 @@ impl Case {
                 rests_until: None,
                 network_obstacle: None,
             },
-            rehearsed: Some(at(NOW)),
+            checked_at: Some(at(NOW)),
             is_superseded: self.is_superseded,
             is_change_stopped: false,
             asks_as: self.asks_as,
@@ -120,7 +120,7 @@ fn each_condition_needs_its_own_evidence() {
 fn every_finding_removes_the_promise() {
     for reason in RehearsalReason::EVERY.iter().copied() {
         // Only the record has these.
-        if matches!(reason, RehearsalReason::PutBack | RehearsalReason::CallRefused) {
+        if matches!(reason, ROLLED_BACK | RehearsalReason::CallRefused) {
             continue;
         }
 

@@ -1,4 +1,4 @@
-//! Whether a server may be called, as a table.
+//! Tests `decide`, which says whether a server may be reprovisioned, case by case.
 
 use super::*;
 use crate::model::{PartChange, Rehearsal};
@@ -164,7 +164,7 @@ fn server_is_only_called_if_it_can_return_with_better_credentials() {
     ] {
         let mut case = Case { record: record(credential), ..Case::plain() };
         case.schedule.signer_expires = signer.map(at);
-        // Another server has just got the same CA, so nobody is called to look for a new one.
+        // Another server has just got the same CA, so none is reprovisioned to look for a new one.
         case.schedule.add(&host(2), &record(ServerCredential { issued: at(DUE), ..credential }));
 
         assert_eq!(obstacle(&case.on(DUE)), automatic, "{credential:?}");

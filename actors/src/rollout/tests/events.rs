@@ -1,4 +1,5 @@
-//! What startup events and the ends of cycles do to a record, and what the fleet is told.
+//! Tests how startup events and the outcomes of provisioning attempts change a record, and what the fleet actor is
+//! told.
 
 use super::*;
 use crate::discovery::{SeenHost, SeenPort};
@@ -14,7 +15,7 @@ impl SeenPort for Confirmations {
     }
 }
 
-/// An instance without the login `fleet`, whose cycle is about to configure one server.
+/// An instance without the fleet connection, which is about to configure one server.
 async fn configuring() -> SimulatedRollout {
     let site = SimulatedRollout::start(|settings| settings.servers = None);
     let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);

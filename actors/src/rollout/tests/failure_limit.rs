@@ -1,4 +1,4 @@
-//! The failure limit, slow start and emergency renewal.
+//! Tests the failure limit of renewal, slow start and emergency renewal.
 
 use quartermaster_proto::internal::CallAnswer;
 

@@ -1,4 +1,4 @@
-//! How rehearsals treat an inventory that limits requests, or is down.
+//! Tests how preflight checks cope with an external inventory that is rate-limited or down.
 
 use super::*;
 use crate::model::Rehearsal;
@@ -10,17 +10,17 @@ const PERIOD: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
 pub(super) struct Inventory {
-    /// Number of look-ups in each `PERIOD`.
+    /// Number of lookups in each `PERIOD`.
     quota: Option<usize>,
     is_down: bool,
-    /// It fails for these servers alone.
+    /// The inventory fails for these servers alone.
     broken: BTreeSet<Identity>,
     answered: Vec<(Instant, Identity)>,
     refused: usize,
 }
 
 impl Inventory {
-    /// The result of a rehearsal whose look-up gets no answer.
+    /// The result of a preflight check whose lookup gets no answer.
     pub(super) fn refusal(&mut self, host: &Identity) -> Option<Rehearsal> {
         let outage = if self.is_down || self.broken.contains(host) {
             InventoryOutage::Down

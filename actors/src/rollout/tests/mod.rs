@@ -1,4 +1,5 @@
-//! Staging and renewal with simulated servers and time.
+//! The harness for the rollout's tests, `SimulatedRollout`, which runs the real loops against simulated servers and
+//! time.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
@@ -41,6 +42,7 @@ const DAY: i64 = 86_400;
 const YEAR: i64 = 365 * DAY;
 const START: i64 = 1_800_000_000;
 const MINUTE: Duration = Duration::from_mins(1);
+const ROLLED_BACK: RehearsalReason = RehearsalReason::PutBack;
 
 fn host(number: usize) -> Identity {
     Identity::parse(&format!("web{number}.example.net")).unwrap()
@@ -65,32 +67,32 @@ struct World {
     serving: HashMap<Identity, String>,
     configured: Vec<Instant>,
     calls: Vec<(Instant, Identity)>,
-    /// Positions in `configured` of servers that stay away.
+    /// Positions in `configured` of servers that don't come into service.
     bad: BTreeSet<usize>,
-    /// So do those whose name begins with this.
+    /// Servers whose name begins with this don't come into service either.
     broken: Option<&'static str>,
     /// The expiry of the helper's CA.
     ca_expires: Option<UnixSeconds>,
     /// The latest end that the helper gives to a certificate.
     latest_end: Option<UnixSeconds>,
-    /// Machines in a cycle.
+    /// Machines with a provisioning attempt in progress.
     waiting: BTreeSet<Identity>,
     never_return: bool,
-    /// The replies have the setting that the script for rescues needs.
+    /// The configurations have the setting that the rescue script needs.
     has_rescue: bool,
-    /// Servers that refuse their call.
+    /// Servers that refuse reprovision requests.
     refusing: BTreeSet<Identity>,
-    /// Servers that don't hear it.
+    /// Servers that don't receive reprovision requests.
     deaf: BTreeSet<Identity>,
-    /// How cycles end instead of a decision.
+    /// How attempts end instead of producing a configuration.
     helper: Option<CycleOutcome>,
     is_disconnected: bool,
     clock_jump: i64,
     revision: String,
     /// Stands for data that rules read, which is no part of the revision.
     table: String,
-    /// What rehearsals find. The cycles of these servers are deferred if that is a failure, except for
-    /// `CallerDenied`, which only concerns the call.
+    /// What preflight checks find. If that is a failure, the server's attempts are deferred, except for
+    /// `CallerDenied`, which only concerns the reprovision request.
     findings: HashMap<Identity, RehearsalReason>,
     changes: Vec<crate::model::PartChange>,
     rehearsals: usize,
@@ -192,7 +194,7 @@ impl SimulatedRollout {
         self.rollout().settings.control.state().is_paused_automatically()
     }
 
-    /// Starts cycles, and returns how many servers are configured within this time.
+    /// Starts provisioning attempts, and returns how many servers are configured within this time.
     async fn provision(&self, hosts: std::ops::Range<usize>, time: Duration) -> usize {
         let before = self.world().configured.len();
         for number in hosts {
@@ -271,7 +273,7 @@ impl SimulatedRollout {
         if !is_broken && !self.world().bad.contains(&position) {
             self.world().serving.insert(host.clone(), token);
         }
-        // Where a ping can tell, the event is forged for servers that stay away.
+        // Where a ping can tell, the event is forged for servers that don't come into service.
         if rollout.records.sees_servers() || self.world().serving.contains_key(&host) {
             rollout.census.announced(&host, false);
         }

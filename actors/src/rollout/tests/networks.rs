@@ -1,5 +1,5 @@
-//! Several broker networks: `default`, `east`, and `customer`, which is not monitored. The only broker of each is
-//! `NAME:4222`.
+//! Tests the rollout with several broker networks: `default`, `east`, and `customer`, which is not monitored. The
+//! only broker of each is `NAME:4222`.
 
 use quartermaster_proto::helper::HelperReply;
 

@@ -1,12 +1,12 @@
-//! Ordinary events, after which everything has to go on without an operator.
+//! Tests that provisioning and renewal recover from ordinary failures without an operator.
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 
-/// Provisions this many servers, of which a random share stays away. Returns the number of harmed servers,
-/// the time until the last one was configured, and whether there was a pause.
+/// Provisions this many servers, of which a random share doesn't come into service. Returns the number of harmed
+/// servers, the time until the last one was configured, and whether there was a pause.
 fn batch(servers: usize, broken: f64, seed: u64) -> (usize, Duration, bool) {
     let mut result = (0, Duration::ZERO, false);
     simulate(async {

@@ -1,4 +1,4 @@
-//! What renewal does with the results of rehearsals, with requests, and with silent servers.
+//! Tests how renewal handles preflight results, operators' requests, and servers that are not responding.
 
 use quartermaster_proto::choria::token::ProvisioningClaims;
 
@@ -45,7 +45,7 @@ impl SimulatedRollout {
         site
     }
 
-    /// Servers with the same finding, which all expire `life` seconds after the start.
+    /// Servers with the same preflight problem, which all expire `life` seconds after the start.
     fn expiring_together(servers: usize, life: i64, reason: RehearsalReason) -> Self {
         let site = Self::rehearsing(0);
         site.finds(reason, 0..servers);
@@ -116,7 +116,7 @@ fn last_call_needs_a_way_back() {
 #[test]
 fn last_calls_begin_in_time_for_all() {
     simulate(async {
-        // The calls take ten minutes, and 2 % of the life are six.
+        // The reprovision requests take ten minutes, and 2 % of the lifetime are six.
         let site = SimulatedRollout::expiring_together(600, 300 * 60, RehearsalReason::WouldDefer);
         site.world().clock_jump = 275 * 60;
         sleep(4 * MINUTE).await;

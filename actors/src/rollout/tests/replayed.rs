@@ -1,4 +1,5 @@
-//! A new watch delivers low sequence numbers: from a broker that is behind, or from a new bucket.
+//! Tests shared records when a new watch of the bucket delivers low sequence numbers, because its broker lags or the
+//! bucket was recreated.
 
 use super::*;
 use crate::mirror::BucketCopy as _;

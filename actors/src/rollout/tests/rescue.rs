@@ -1,4 +1,4 @@
-//! Servers that are locked out and return by themselves.
+//! Tests servers that are locked out, and that the rescue script returns to provisioning mode.
 
 use super::*;
 

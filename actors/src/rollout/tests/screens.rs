@@ -1,4 +1,4 @@
-//! Every obstacle on every screen, from real records and preflight results.
+//! Tests that all commands agree about each obstacle to renewal, using real records and preflight results.
 
 use quartermaster_proto::internal::CallAnswer;
 
@@ -171,7 +171,7 @@ fn obstacles_of_the_last_attempt() {
     check(&blocked("failed", None, "planned", false), |site, name| {
         site.rollout().records.change().records.note_failed_call(name, "a removed machine has its name");
     });
-    check(&blocked("put_back", Some(RehearsalReason::PutBack), "planned", true), |site, name| {
+    check(&blocked("put_back", Some(ROLLED_BACK), "planned", true), |site, name| {
         let put_back = PutBack { times: 1, ..PutBack::default() };
         let planned =
             PlannedChange { put_back: Some(put_back), credential: credential(START), ..Default::default() };

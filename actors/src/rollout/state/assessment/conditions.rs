@@ -1,6 +1,8 @@
-//! The six conditions for the renewal of a server, which `host` lists.
+//! Evaluates the six conditions for the renewal of a server, which `quartermaster host` lists.
 //!
-//! A condition is unknown until there is evidence for it, or an obstacle, however far away that is.
+//! `RolloutState::assess` gathers the [`Observations`], and the pure function [`conditions`] evaluates them. As in
+//! Kubernetes, a condition is true, false or unknown. It is only true if an observation supports it. An obstacle
+//! makes it false, even if the obstacle will only arise on the day of the renewal.
 
 use std::time::Duration;
 
@@ -16,7 +18,7 @@ use crate::rollout::state::record::{RecordPhase, ServerRecord};
 use crate::rollout::state::schedule::RenewalSchedule;
 use crate::rollout::time::UnixSeconds;
 
-/// An older answer is no evidence.
+/// How long an answer to an authorization check supports a condition.
 const ANSWER_LASTS: Duration = Duration::from_hours(3 * 24);
 
 #[derive(Debug, Clone, Copy)]
@@ -33,41 +35,49 @@ pub enum ConditionState<'a> {
     Blocked(Obstacle<'a>),
 }
 
+/// The observation that shows a condition to be true.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Evidence {
     /// The server has accepted an authorization check.
     Answered,
+    /// The action policy that the server was sent allows reprovision requests.
     SentPolicy,
     Preflight,
+    /// The server was seen in service after its last provisioning.
     Confirmed,
 }
 
+/// Why a condition is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MissingEvidence<'a> {
     /// The preflight check has no result, for this reason.
     Preflight(RehearsalReason, &'a str),
+    /// The server has had no recent authorization check.
     NotAsked,
+    /// The latest authorization check got no clear answer.
     NoAnswer,
-    /// Authorization checks are off, and its last answer was a refusal or unclear.
+    /// Authorization checks are off, and the server's last answer was a refusal or unclear.
     DidNotAgree,
     NotObserved,
 }
 
-/// All that the conditions of one server follow from.
+/// The inputs from which the conditions of one server are evaluated.
 pub struct Observations<'a> {
     pub server: CallSubject<'a>,
-    /// The time of its preflight check.
-    pub rehearsed: Option<UnixSeconds>,
-    /// The deployment's files have changed since.
+    /// The time of the server's preflight check.
+    pub checked_at: Option<UnixSeconds>,
+    /// The deployment's files have changed since that check.
     pub is_superseded: bool,
     /// Renewal is stopped, and the server's change is known bad.
     pub is_change_stopped: bool,
     /// A digest of our client identity, unless authorization checks are off.
     pub asks_as: Option<u64>,
+    /// This instance's own tokens and certificates.
     pub logins: &'a [OwnCredential],
     pub schedule: &'a RenewalSchedule,
 }
 
+/// Evaluates the conditions, in the order in which they are displayed.
 pub fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Condition<'a>; 6] {
     let Observations { server, schedule, .. } = known;
     let record = server.record;
@@ -82,24 +92,24 @@ pub fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Condition<
     let ending_jwt = due
         .filter(|due| !can_return(record, schedule, *due))
         .map(|_| Obstacle::ProvisioningJwtEnds { is_now: !can_return(record, schedule, now) });
-    // A shorter validity only delays a renewal, so this is judged at the last moment.
+    // A shorter validity only delays a renewal, so the gain is evaluated as of the expiry.
     let last_moment = due.and(record.credential.expires);
     let no_gain = last_moment.and_then(|at| why_no_time_is_gained(record, schedule, false, at.max(now)));
 
     [
         known
             .accepts_requests(now)
-            .unless(server.network_obstacle, now)
-            .unless(server.is_ambiguous.then_some(Obstacle::Cloned), now),
-        known.preflight(Kind::Returns).unless(ending_jwt, now),
+            .blocked_by(server.network_obstacle, now)
+            .blocked_by(server.is_ambiguous.then_some(Obstacle::Cloned), now),
+        known.preflight(Kind::Returns).blocked_by(ending_jwt, now),
         known
             .preflight(Kind::Decided)
-            .unless(server.would_shut_down().then_some(Obstacle::WouldShutDown), now)
-            .unless(known.is_change_stopped.then_some(Obstacle::ChangeIsKnownBad), now),
+            .blocked_by(server.would_shut_down().then_some(Obstacle::WouldShutDown), now)
+            .blocked_by(known.is_change_stopped.then_some(Obstacle::ChangeIsKnownBad), now),
         known
             .preflight(Kind::Signed)
-            .unless(no_gain, now)
-            .unless(ending_login.map(|login| Obstacle::LoginEnds(&login.key)), now),
+            .blocked_by(no_gain, now)
+            .blocked_by(ending_login.map(|login| Obstacle::LoginEnds(&login.key)), now),
         known.preflight(Kind::Steps),
         last_attempt(record),
     ]
@@ -116,10 +126,10 @@ impl<'a> Observations<'a> {
             return Condition { kind, state: not_yet, observed: None };
         };
 
-        let findings = found.checks.findings.iter().map(|(reason, detail)| (*reason, detail));
-        let findings = findings.chain(found.reason.map(|reason| (reason, &found.detail)));
-        let mut findings = findings.map(|(reason, detail)| (found.checks.for_promise(reason), detail));
-        let state = match findings.find(|(reason, _)| Kind::of(*reason) == kind) {
+        let reasons = found.checks.findings.iter().map(|(reason, detail)| (*reason, detail));
+        let reasons = reasons.chain(found.reason.map(|reason| (reason, &found.detail)));
+        let mut reasons = reasons.map(|(reason, detail)| (found.checks.for_promise(reason), detail));
+        let state = match reasons.find(|(reason, _)| Kind::of(*reason) == kind) {
             Some((reason, detail)) if reason.is_failure() => {
                 ConditionState::Blocked(Obstacle::Preflight(reason, detail))
             }
@@ -128,10 +138,11 @@ impl<'a> Observations<'a> {
             None if found.checks.observed.contains(&kind) => ConditionState::Met(Evidence::Preflight),
             None => ConditionState::Unknown(MissingEvidence::NotObserved),
         };
-        Condition { kind, state, observed: self.rehearsed }
+        Condition { kind, state, observed: self.checked_at }
     }
 
-    /// The authorization check says nothing about the provisioning token, which the preflight check covers.
+    /// Whether the server accepts reprovision requests. The authorization check says nothing about the provisioning
+    /// token, which the preflight check covers.
     fn accepts_requests(&self, now: UnixSeconds) -> Condition<'a> {
         use ConditionState::{Met, Unknown};
 
@@ -139,14 +150,14 @@ impl<'a> Observations<'a> {
         let last = self.server.record.answer;
         let answer = last.filter(|answer| Some(answer.login) == self.asks_as);
         if let Some(refusal) = answer.filter(|answer| answer.says == CallAnswer::Refuses) {
-            return preflight.unless(Some(Obstacle::WouldRefuse), refusal.at);
+            return preflight.blocked_by(Some(Obstacle::WouldRefuse), refusal.at);
         }
         let Some(found) = self.server.rehearsal.filter(|_| matches!(preflight.state, Met(_))) else {
             return preflight;
         };
 
         let is_recent = |answer: &ServerAnswer| now.since(answer.at) < ANSWER_LASTS;
-        // Only the instance that renews asks, and it may have another identity.
+        // Only the instance that renews sends checks, and it may have another client identity than we do.
         let agrees_with_other =
             answer.is_none() && last.filter(is_recent).is_some_and(|last| last.says == CallAnswer::Allows);
         // Such an answer shows that the server may no longer have what it was sent.
@@ -190,7 +201,7 @@ impl<'a> Condition<'a> {
     }
 
     /// Adds an obstacle, unless the condition has one already.
-    fn unless(self, obstacle: Option<Obstacle<'a>>, observed: UnixSeconds) -> Self {
+    fn blocked_by(self, obstacle: Option<Obstacle<'a>>, observed: UnixSeconds) -> Self {
         match obstacle.filter(|_| self.obstacle().is_none()) {
             Some(obstacle) => {
                 Self { state: ConditionState::Blocked(obstacle), observed: Some(observed), ..self }

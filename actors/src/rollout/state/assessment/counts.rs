@@ -1,5 +1,8 @@
-//! Folds the assessments of all servers into the figures of the health summary. Each server is counted for at most
-//! one problem.
+//! Adds up the assessments of all servers into the renewal forecast, [`FleetOutlook`], for the health summary and the
+//! metrics.
+//!
+//! `outlook/summary.rs` passes each record to [`OutlookCounts::add`], and then calls [`OutlookCounts::finish`]. Each
+//! server is counted for at most one problem.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,6 +21,7 @@ const NAMED: usize = 5;
 /// See [`FleetOutlook::blocked`].
 const BLOCKED_WITHIN: Duration = Duration::from_hours(30 * 24);
 
+/// A renewal forecast that is being added up.
 #[derive(Default)]
 pub struct OutlookCounts {
     summary: FleetOutlook,
@@ -41,7 +45,7 @@ impl OutlookCounts {
         let is_blocked = is_serving && self.count_blocked(&assessment, now);
 
         let Some(found) = assessment.server.rehearsal else { return };
-        // Opening every snapshot for each summary would be too slow, so the preflight check notes this.
+        // Decrypting every snapshot for each summary would be too slow, so the preflight check notes this.
         if is_serving && found.checks.has_limited_rollback && state.records.schedule().puts_back() {
             self.summary.limited_rollback += 1;
             self.summary.limited_rollback_example.get_or_insert_with(|| host.to_string());
@@ -74,7 +78,8 @@ impl OutlookCounts {
         }
     }
 
-    /// Counts a server that is due soon and would gain no time. Returns whether this is one.
+    /// Counts the server if it is due soon, and new credentials would not last longer. Returns whether it was
+    /// counted.
     fn count_blocked(&mut self, assessment: &Assessment<'_>, now: UnixMillis) -> bool {
         let mut obstacles = assessment.conditions.iter().filter_map(Condition::obstacle);
         let is_due_soon = assessment.server.is_due(now.seconds() + BLOCKED_WITHIN);
@@ -102,6 +107,7 @@ impl OutlookCounts {
         self.gaps.entry((weakest.kind, weakest.reason())).or_insert_with(first).hosts += 1;
     }
 
+    /// Counts the result of the server's preflight check, grouped by its reason.
     fn count_result(&mut self, host: &Identity, found: &Rehearsal, is_superseded: bool) {
         match found.result {
             RehearsalResult::Same => {
@@ -110,7 +116,7 @@ impl OutlookCounts {
             }
             RehearsalResult::WouldFail => self.summary.would_fail += 1,
             RehearsalResult::Unknown => self.summary.unknown += 1,
-            // `outdated` has counted it.
+            // `add` has counted this server in `outdated`.
             RehearsalResult::Differs => {}
         }
 

@@ -21,13 +21,13 @@ use super::decision::{CallDecision, CallSubject, FleetState, decide};
 use super::record::{CallRequest, ServerRecord};
 use crate::rollout::time::UnixMillis;
 
-/// All that operators are told about the renewal of one server.
+/// Everything that operators are told about the renewal of one server.
 pub struct Assessment<'a> {
     pub server: CallSubject<'a>,
     pub conditions: [Condition<'a>; 6],
     /// Set if the server is not running with what we last sent it.
     pub out_of_service: Option<Obstacle<'a>>,
-    /// Its provisioning.jwt is unknown, so only an operator's request renews it.
+    /// The expiry of the server's provisioning.jwt is unknown, so only an operator's request renews it.
     pub needs_request: bool,
 }
 
@@ -57,7 +57,7 @@ impl RolloutState {
 
         let known = Observations {
             server,
-            rehearsed: rehearsals.found_at(host).map(UnixMillis::seconds),
+            checked_at: rehearsals.found_at(host).map(UnixMillis::seconds),
             is_superseded: rehearsals.predates_change(host),
             is_change_stopped: tally.stop.is_some() && server.has_known_bad_change(&tally),
             asks_as: self.records.questions.asks_as(),

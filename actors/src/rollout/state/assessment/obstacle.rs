@@ -1,4 +1,8 @@
-//! The obstacles to the renewal of a server, with the name, the sentence and the fix that every screen shows for each.
+//! The obstacles to the renewal of a server, each with its name in JSON, its message and its fix.
+//!
+//! `decision.rs`, `conditions.rs` and `networks.rs` detect obstacles. All commands and the web UI take their wording
+//! from here, so an obstacle reads the same everywhere. The names are part of the JSON interface, and must not
+//! change.
 
 use std::fmt;
 
@@ -9,33 +13,39 @@ use crate::model::{RENEW_LOGIN, RehearsalReason, expiry_remedy};
 /// Something that must change before a server can be renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle<'a> {
-    /// Its preflight check fails, with this message.
+    /// The server's preflight check fails, with this message.
     Preflight(RehearsalReason, &'a str),
-    /// Its provisioning.jwt expires before its renewal.
+    /// The server's provisioning.jwt expires before its renewal. With `is_now`, it is already too late to reprovision
+    /// the server.
     ProvisioningJwtEnds {
         is_now: bool,
     },
     ProvisioningJwtUnknown,
+    /// A new token would not last longer than the present one.
     SignerEndsFirst,
+    /// A new certificate would not last longer than the present one, because the CA expires.
     CaEndsFirst,
+    /// The last renewal did not extend the server's credentials.
     NotExtended,
-    /// With the configuration key of our credentials that expire.
+    /// Our own credentials with this configuration key expire before the renewal is due.
     LoginEnds(&'a str),
     WouldShutDown,
     /// Renewal is stopped, and a failed server received the change that this one would get.
     ChangeIsKnownBad,
+    /// Several running machines answer to the server's name.
     Cloned,
-    /// With the name of its network.
+    /// The server's network, which has this name, is not monitored.
     NotMonitored(&'a str),
     NetworkUnreachable(&'a str),
-    /// With the name of the network to which its renewal would move it.
+    /// The renewal would move the server to this network, which is unreachable.
     DestinationUnreachable(&'a str),
+    /// The server has refused its authorization check.
     WouldRefuse,
-    /// It refused its last reprovision request, with this message.
+    /// The server refused its last reprovision request, with this message.
     Refused(&'a str),
-    /// Its last renewal was rolled back, for this cause.
+    /// The server's last renewal was rolled back, for this cause.
     RolledBack(&'a str),
-    /// Its last attempt ended in another way, for example with a shutdown.
+    /// The server's last attempt ended in another way, for example with a shutdown.
     Failed(&'a str),
     OutOfService(&'a str),
     LockedOut {
@@ -62,7 +72,7 @@ impl Obstacle<'_> {
         }
     }
 
-    /// The reason under which `diff` and the metrics list it. `None` if they have none for it.
+    /// The reason under which `diff` and the metrics list this obstacle. `None` if they have none for it.
     pub const fn as_preflight_reason(self) -> Option<RehearsalReason> {
         match self {
             Self::Preflight(reason, _) => Some(reason),
@@ -92,6 +102,7 @@ impl Obstacle<'_> {
         matches!(self, Self::SignerEndsFirst | Self::CaEndsFirst | Self::NotExtended)
     }
 
+    /// The fix that operators are shown.
     pub fn remedy(self, host: &Identity) -> String {
         if let Some(reason) = self.as_preflight_reason() {
             return reason.remedy(host.as_str());

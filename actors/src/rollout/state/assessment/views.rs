@@ -1,4 +1,9 @@
-//! Turns an [`Assessment`] into what each command shows. All functions here are pure.
+//! Turns the [`Assessment`] of a server's renewal into what each command shows: `hosts`, `host`, `diff`,
+//! `reprovision` and `rotate`.
+//!
+//! Each command has its own method, but all read the same assessment, so their outputs can't contradict each other.
+//! All functions here are pure. The wording of true and unknown conditions is here, and that of obstacles in
+//! `obstacle.rs`.
 
 use std::borrow::Cow;
 
@@ -43,7 +48,7 @@ impl<'a> Assessment<'a> {
         self.obstacle().or_else(|| self.needs_request.then_some(Obstacle::ProvisioningJwtUnknown))
     }
 
-    /// For `host`.
+    /// For `host`: all conditions, each with the age of the server's data on which it is based.
     pub fn condition_views(&self, host: &Identity) -> Vec<RenewalCondition> {
         let view = |condition: &Condition<'_>| {
             let mut view = condition.view(host);
@@ -55,7 +60,8 @@ impl<'a> Assessment<'a> {
         self.conditions.iter().map(view).collect()
     }
 
-    /// The server's own data on which a condition rests, and its time. It may be much older than the check.
+    /// The name and the time of the server's data on which a condition is based. That data may be much older than the
+    /// check.
     fn checked_data(&self, condition: &Condition<'_>) -> Option<(&'static str, UnixSeconds)> {
         let checks = &self.server.rehearsal?.checks;
         let stored_at = UnixSeconds(checks.stored_at?);
@@ -71,12 +77,13 @@ impl<'a> Assessment<'a> {
         })
     }
 
-    /// For `diff`: the result of the preflight check, or else an obstacle that it can't see.
+    /// For `diff`: the result of the preflight check, or else an obstacle that the check can't detect.
     pub fn preflight(&self) -> Cow<'a, Rehearsal> {
         self.server.rehearsal.map_or_else(|| Cow::Owned(Rehearsal::not_yet()), |found| self.complete(found))
     }
 
-    /// Adds an obstacle to a result that has no failure. That of the last attempt says most.
+    /// Adds an obstacle to a preflight result that has no failure. An obstacle from the last attempt is preferred,
+    /// because it is the most informative.
     pub(super) fn complete<'r>(&self, found: &'r Rehearsal) -> Cow<'r, Rehearsal> {
         let mut obstacles = self.conditions.iter().rev().filter_map(Condition::obstacle);
         let failure = obstacles.find_map(|obstacle| Some((obstacle.as_preflight_reason()?, obstacle)));
@@ -95,7 +102,7 @@ impl<'a> Assessment<'a> {
             || self.preflight().reason.is_some_and(|reason| reason.name() == name)
     }
 
-    /// For `reprovision`.
+    /// For `reprovision`: what happens to this request.
     pub fn request_outcome(
         &self,
         request: CallRequest,
@@ -123,7 +130,7 @@ impl<'a> Assessment<'a> {
             CallDecision::Blocked { because: because @ (Obstacle::ChangeIsKnownBad | Obstacle::Cloned) } => {
                 RequestOutcome::Held(because.to_string())
             }
-            // A request renews the retries after a rollback, so that obstacle ends.
+            // A new request resets the retries after a rollback, so that obstacle ends.
             CallDecision::Blocked { because: Obstacle::RolledBack(_) }
             | CallDecision::Wait { because: WaitReason::Hold(_), .. }
                 if is_stopped =>
@@ -148,7 +155,7 @@ impl<'a> Assessment<'a> {
     pub fn why_not_reprovisioned(&self, fleet: &FleetState<'_>, now: UnixMillis) -> Option<String> {
         let server = &self.server;
         let record = server.record;
-        // A request since its last rollback has renewed its retries.
+        // `times` is 0 if a request since the last rollback has reset the retries.
         let rollback = record.put_back.as_ref().filter(|rollback| rollback.times > 0 && !record.is_called());
 
         match (self.if_requested(server.request.unwrap_or_default(), fleet, now), rollback) {
@@ -270,7 +277,7 @@ impl<'a> MissingEvidence<'a> {
     }
 }
 
-/// Which evidence is missing, and how to get it.
+/// The message and the fix for a condition about which nothing was observed.
 const fn not_observed(kind: Kind) -> (&'static str, &'static str) {
     match kind {
         Kind::Obeys => (

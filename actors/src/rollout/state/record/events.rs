@@ -1,4 +1,9 @@
-//! The state machine that changes a record: [`ServerRecord::after`].
+//! The state machine of a server's record: [`ServerRecord::after`] returns the record that follows from a
+//! [`RecordEvent`].
+//!
+//! `Records::apply` calls it for provisioning attempts and for the rollout's loops, and stores the result. The
+//! function is pure, and every event raises the record's version. It also decides when a server begins and ceases to
+//! count against the failure limit of renewal.
 
 use quartermaster_proto::internal::CallAnswer;
 
@@ -23,62 +28,64 @@ pub enum RecordEvent {
     Withheld(ReplyDiff),
     /// `configure` is about to be sent.
     Configuring(ServerChange, Box<PlannedChange>, Option<StagingSlot>),
-    /// The call or the cycle has changed nothing.
+    /// The reprovision request or the provisioning attempt has changed nothing.
     Unchanged,
-    /// It was told to update itself instead of being configured.
+    /// The server was told to upgrade Choria instead of being configured.
     Updating,
-    /// It was configured, or may have been.
+    /// The server was configured, or may have been.
     Configured,
-    /// The same, but it has not answered `configure`, and so is not told to restart.
+    /// The server may have been configured, but has not answered `configure`, and so is not told to restart.
     ConfigureUnanswered,
-    /// Its time is over, and there is no way to ask it.
+    /// The server was not seen in time, and this instance can't ping it.
     Unseen,
-    /// It waits in provisioning mode after a call, for this reason.
+    /// The server is stuck in provisioning mode after a reprovision request, for this reason.
     Returned(RecordFailure),
-    /// It has answered as a server.
+    /// The server has answered as a running server.
     Answered,
-    /// It has shown a token that it got elsewhere.
+    /// The server has presented a token that it got elsewhere.
     Discovered(ServerCredential),
-    /// It is out of service after a change of ours, for this reason.
+    /// The server did not come back after a change of ours, for this reason.
     Lost(RecordFailure),
-    /// It has been silent for long.
+    /// The server has not responded for a long time.
     Silent,
-    /// Like `Silent`, but only since its credentials have expired. The broker has most likely refused it, so
+    /// Like `Silent`, but only since the server's credentials have expired. The broker has most likely refused it, so
     /// it counts as lost instead of switched off.
     Expired,
-    /// It was shut down after its call.
+    /// The rules or the helper have shut the server down after a reprovision request.
     Retired,
-    /// An operator has asked for a call.
+    /// An operator has requested that the server be reprovisioned.
     Requested(CallRequest),
-    /// The request was dropped. All instances may record this, so it must lose against any change that one of
-    /// them has begun.
+    /// The operator's request was canceled. All instances may record this, so the resulting version must lose against
+    /// any change that one of them has begun.
     Cancelled,
-    /// Its call had no effect, for this reason.
+    /// The reprovision request had no effect, for this reason.
     Refused(String),
-    /// Its snapshot is encrypted with another key, has lost its reply, or has its facts in another place.
+    /// The snapshot was rewritten: with another key, without its configuration, or with its facts in another place.
     Resealed(SealedSnapshot),
-    /// It has shown the token in its record.
+    /// The server has presented the token that its record describes.
     Verified,
-    /// It must not be put back, for example because it is about to be shut down.
+    /// The server must not be rolled back, for example because it is about to be shut down.
     WayBackClosed,
+    /// More is known about why the server did not come back.
     Explained(LossInsight),
-    /// It was asked whether it would obey a call.
+    /// An authorization check has a result.
     Asked(ServerAnswer),
-    /// The first authorization check after its renewal could not be sent, or got no answer.
+    /// The first authorization check after a renewal could not be sent, or got no answer.
     CheckTimedOut,
-    /// A step with `once` has become owed, or was done or undone.
+    /// A step with `once` has become outstanding, or was done or undone.
     Steps(Box<OnceSteps>),
-    /// A fleet scan has shown its network.
+    /// A fleet scan has shown the server's network.
     Located(Placement),
-    /// Its network has become unreachable during its change, or with `false`, reachable again.
+    /// The server's network has become unreachable during a change, or with `false`, reachable again.
     Suspended(bool),
 }
 
 impl ServerRecord {
-    /// The record after an event. `None` if nothing is left to know of the server.
+    /// The record after an event. `None` if the record is to be deleted, because nothing is left to know of the
+    /// server.
     pub fn after(&self, event: RecordEvent, now: UnixMillis) -> Option<Self> {
         let version = self.version.saturating_add(1);
-        // The base for an event that begins a phase: it lacks what belonged to the previous one.
+        // The base for an event that begins a phase: this record without what belonged to the previous phase.
         let same = Self {
             version,
             since: now,
@@ -98,7 +105,7 @@ impl ServerRecord {
                 once = Some(steps);
                 (self.phase(), Self { version, ..self.clone() })
             }
-            RecordEvent::Calling(change) => (RecordPhase::Expected, self.called(change, same, now)),
+            RecordEvent::Calling(change) => (RecordPhase::Expected, self.reprovisioning(change, same, now)),
             RecordEvent::Configuring(change, planned, slot) if planned.put_back.is_some() => {
                 (RecordPhase::Configuring, self.putting_back(change, *planned, Self { slot, ..same }, now))
             }
@@ -106,15 +113,15 @@ impl ServerRecord {
                 (RecordPhase::Configuring, self.configuring(change, *planned, Self { slot, ..same }, now))
             }
             RecordEvent::Unchanged => match self.away.before() {
-                // It had no record before this change.
+                // The server had no record before this change.
                 Some(before) if before.phase.is_none() && once.is_none() => return None,
                 Some(before) if before.phase.is_none() => {
                     (RecordPhase::Unverified, Self { version, since: now, ..Self::default() })
                 }
-                // The slot of an update ended with this attempt.
+                // The slot of an upgrade ended with this attempt.
                 Some(before) => (before.phase(), Self { version, slot: None, ..before.clone() }),
-                // `before` is not stored, so it is missing if another process made the call. The server still
-                // serves.
+                // `before` is not stored, so it is missing if another process sent the reprovision request. The
+                // server is still in service.
                 None => (RecordPhase::Serving, Self { away: Away::No, change: None, ..same }),
             },
             RecordEvent::Updating => (RecordPhase::Expected, self.updating(same)),
@@ -129,7 +136,7 @@ impl ServerRecord {
                 )
             }
             RecordEvent::Unseen => {
-                // In `Expected`, it was only told to update itself, which says nothing about the revision.
+                // In `Expected`, the server was only told to upgrade, which says nothing about the revision.
                 let change = if self.phase() == RecordPhase::Expected { None } else { self.change.clone() };
                 (RecordPhase::Unverified, Self { change, ..same })
             }
@@ -218,6 +225,7 @@ impl ServerRecord {
         }
     }
 
+    /// This record, no longer waiting for the first authorization check after its renewal.
     fn after_check(&self) -> Self {
         let mut record = self.clone();
         if self.awaits_check()
@@ -235,11 +243,12 @@ impl ServerRecord {
             return None;
         }
 
-        // Nobody is asked again until an operator has seen this.
+        // The server took an authorization check for a real request. Keeping that answer suspends all checks until an
+        // operator has seen it.
         if self.has_obeyed_question() {
             next.answer = self.answer;
         }
-        // Our own knowledge of the debts replaces what we can't read.
+        // The outstanding steps that we know of replace those that we can't decrypt.
         if next.owes_steps() {
             next.sealed_debt = None;
         }
@@ -266,8 +275,9 @@ impl ServerRecord {
         self.change.clone().map(|change| ServerChange { insight, ..change })
     }
 
-    fn called(&self, change: ServerChange, next: Self, now: UnixMillis) -> Self {
-        // Its result as a new machine is kept, because that still counts for its revision.
+    /// The record for [`RecordEvent::Reprovisioning`]. `next` is the base for a new phase.
+    fn reprovisioning(&self, change: ServerChange, next: Self, now: UnixMillis) -> Self {
+        // The result of the first provisioning is kept, because it still counts for the canary limit of its revision.
         let admitted = match &self.change {
             Some(first) if !first.is_renewal && !self.phase().is_stranded() => {
                 Some(Box::new((first.clone(), self.since)))
@@ -279,12 +289,13 @@ impl ServerRecord {
             version: next.version.max(now.0),
             change: Some(change),
             admitted,
-            away: Away::Called { before: Some(Box::new(self.before_cycle().clone())) },
+            away: Away::ReprovisionSent { before: Some(Box::new(self.before_cycle().clone())) },
             seen: now,
             ..next
         }
     }
 
+    /// The record for [`RecordEvent::Configuring`], unless that is a rollback. `next` is the base for a new phase.
     fn configuring(&self, change: ServerChange, planned: PlannedChange, next: Self, now: UnixMillis) -> Self {
         let PlannedChange { mut credential, token, serves_as, placement, snapshot, earlier_facts, .. } =
             planned;
@@ -292,13 +303,12 @@ impl ServerRecord {
 
         credential.issued = now.seconds();
 
-        // `not_extended` stops automatic renewals that gain no time. Only the same expiry shows that: an
-        // earlier one means a shorter validity, and an operator may call a server for other reasons than its
-        // expiry.
+        // `not_extended` stops automatic renewals that gain no time. Only the same expiry shows that: an earlier one
+        // means a shorter validity, and an operator may reprovision a server for other reasons than its expiry.
         let old_expiry = before.credential.expires;
         let has_same_end = before.is_called() && old_expiry.is_some() && credential.expires == old_expiry;
         let was_to_extend = before.request.is_none() || before.credential.not_extended;
-        // A certificate that ends with its CA is no fault of the helper, and a new CA cures it.
+        // A certificate that expires with its CA is no fault of the helper, and a new CA fixes that.
         let is_cut_short = credential.ca_expires.is_some_and(|ca| credential.ends_with(ca));
         credential.not_extended = has_same_end && was_to_extend && !is_cut_short;
 
@@ -323,7 +333,8 @@ impl ServerRecord {
         }
     }
 
-    /// Its credentials go on where the old ones were, and a request for it stays open.
+    /// The record for a rollback. The new credentials continue the lifetime of the old ones, and an operator's
+    /// request stays open.
     fn putting_back(
         &self,
         change: ServerChange,
@@ -367,7 +378,7 @@ impl ServerRecord {
         }
     }
 
-    /// A server that updates itself is not configured, so it keeps what it had before this cycle.
+    /// A server that upgrades Choria is not configured, so it keeps what it had before this attempt.
     fn updating(&self, next: Self) -> Self {
         let Self { credential, away, snapshot, request, put_back, placement, change: call, .. } =
             self.away.before().cloned().unwrap_or_default();
@@ -388,7 +399,7 @@ impl ServerRecord {
         }
     }
 
-    /// The server was provisioned elsewhere, so its record starts afresh. Only a later request still holds.
+    /// The server was provisioned elsewhere, so its record starts afresh. Only a request made since then is kept.
     fn discovered(&self, credential: ServerCredential, version: i64, now: UnixMillis) -> Self {
         let version = version.max(credential.issued.millis().0);
         let request = self.request.filter(|request| credential.issued <= request.at.seconds());
@@ -404,7 +415,7 @@ impl ServerRecord {
         }
     }
 
-    /// Notes in `change` which request it meets: the open one, or else the one that the last change has met.
+    /// Notes in `change` which operator's request it fulfills: the open one, or else that of the previous change.
     fn meeting_request(&self, change: ServerChange) -> ServerChange {
         let earlier = self.change.as_ref().and_then(|change| change.request);
         let was_forced = self.change.as_ref().is_some_and(|change| change.is_forced);
@@ -427,8 +438,8 @@ impl ServerRecord {
     fn without_way_back(&self) -> Self {
         let closed = |before: &Self| Box::new(before.without_way_back());
         let away = match &self.away {
-            Away::Called { before } => Away::Called { before: before.as_deref().map(closed) },
-            Away::InCycle { before, .. } => Away::InCycle { before: closed(before), keeps_call: false },
+            Away::ReprovisionSent { before } => Away::ReprovisionSent { before: before.as_deref().map(closed) },
+            Away::InCycle { before, .. } => Away::InCycle { before: closed(before), stores_before: false },
             Away::Reconfigured { .. } => Away::Reconfigured { call: None },
             other => other.clone(),
         };

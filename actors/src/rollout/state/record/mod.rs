@@ -1,12 +1,12 @@
-//! The record of a server. `events.rs` has all that changes it.
+//! The *record* of a server: everything that is stored about it from its first `configure` request on. All loops of
+//! the rollout read records, and `events.rs` has the state machine that changes them. There is no I/O here.
 //!
-//! A new machine goes from `configuring` through `restarting` to `serving`. A renewal begins with a call, and
-//! then takes the same way. The other phases say how a server has left that way; ARCHITECTURE.md draws them
-//! all. This file has no I/O and no clock.
+//! A *change* is one provisioning or renewal of a server. A new server goes from the phase `Configuring` through
+//! `Restarting` to `Serving`. A renewal begins with a reprovision request (`Expected`), and continues in the same
+//! way. The other phases describe servers that have left this path; ARCHITECTURE.md has the diagram.
 //!
-//! Of two records of a server, the one with the higher `version` counts. A change begins with the current
-//! time as its version, and each later event adds one, so an instance that was frozen can't overwrite a newer
-//! change.
+//! Of two records of a server, the one with the higher `version` wins. A change begins with the current time as its
+//! version, and each later event adds one, so an instance that was frozen can't overwrite a newer change.
 
 mod events;
 
@@ -29,31 +29,31 @@ use crate::model::network::Placement;
 use crate::rollout::time::{DAY, UnixMillis, UnixSeconds};
 use crate::snapshot::{SealedFacts, SealedSnapshot};
 
-/// How long `--force` holds. Whoever gave it knew the site as it was then.
+/// How long `--force` stays valid. The operator only accepted the risks that were known at the time.
 const FORCED_FOR: Duration = DAY;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordPhase {
-    /// Expected in provisioning mode. [`Away`] says why.
+    /// Expected to enter provisioning mode. The record's field `away` says why.
     #[serde(rename = "called")]
     Expected,
-    /// Back in provisioning mode after a call, but its cycles fail or the helper defers it.
+    /// In provisioning mode after a reprovision request, but its attempts fail or the helper defers it.
     Returned,
     /// `configure` may be sent at any moment.
     Configuring,
-    /// Configured, and expected to serve.
+    /// Configured, and expected to come into service.
     Restarting,
-    /// It has answered through `fleet`, the optional login for running servers. Without that login, its
-    /// startup event was seen.
+    /// In service: the server has answered through the fleet connection. Without that connection, its startup event
+    /// was seen.
     #[default]
     Serving,
-    /// Not seen in time by an instance without the login `fleet`, which may be unable to see it. Also the phase of
+    /// Not seen in time by an instance without the fleet connection, which may be unable to see it. Also the phase of
     /// every configured server in a network that is not monitored.
     Unverified,
-    /// Not seen in time after we configured or called it.
+    /// Did not come back: not seen in time after we configured it or sent it a reprovision request.
     Lost,
-    /// It was serving, and has been silent for long through no change of ours.
+    /// The server was in service, and has not responded for a long time. No change of ours is the cause.
     Absent,
 }
 
@@ -71,7 +71,7 @@ impl RecordPhase {
     /// The coarser state that operators see.
     pub const fn state(self) -> HostState {
         match self {
-            // The instance whose cycle is running shows more.
+            // The instance that runs the provisioning attempt shows more detail.
             Self::Expected | Self::Configuring | Self::Restarting => HostState::Restarting,
             Self::Serving => HostState::Serving,
             Self::Returned | Self::Unverified | Self::Lost => HostState::Unconfirmed,
@@ -80,49 +80,52 @@ impl RecordPhase {
     }
 }
 
-/// The permission to configure a new machine. Slots are limited, and each is held until the result is known.
+/// The canary rollout's permission to configure a new server. Slots are limited, and each is held until the result is
+/// known.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StagingSlot {
-    /// In a cluster, the sequence number of its message in the shared semaphore.
+    /// In a cluster, the sequence number of the slot's message in the governor, a shared semaphore.
     pub number: u64,
-    /// This release writes 0. It is only stored because instances of earlier releases need the member.
+    /// This release writes 0. The field is only stored because earlier releases require it.
     pub resumes: u64,
 }
 
-/// The latest change of a server: a call or a first cycle, and what follows until it serves.
+/// The latest provisioning or renewal of a server, from its first attempt or its reprovision request until it is in
+/// service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServerChange {
     pub started: UnixMillis,
-    /// Identifies the helper and the configuration with which it was made.
+    /// Identifies the helper and the configuration with which the change was made.
     pub revision: String,
-    /// The instance that made it.
+    /// The instance that made the change.
     pub by: String,
-    /// Its result counts for the pace of renewal, and not for the brake of new machines.
+    /// The result counts for the limits of renewal, and not for the canary limit of new servers.
     pub is_renewal: bool,
-    /// It tests whether a pause may end.
+    /// The change tests whether an automatic pause may end.
     pub is_probe: bool,
-    /// Its revision had already worked for enough servers when it began.
+    /// The revision had already worked for enough servers when the change began.
     pub is_proven: bool,
-    /// Its server is not expected to come back into service, so slow start ignores it.
+    /// The server is not expected to come back into service, so slow start ignores the change.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_foreseen: bool,
-    /// The operator's request that this change fulfils, identified by its `CallRequest::at`.
+    /// The operator's request that this change fulfills, identified by its `ReprovisionRequest::at`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<UnixMillis>,
     /// That request was made with `--force`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_forced: bool,
-    /// Set if the server was locked out, and has returned to provisioning mode without a call.
+    /// Set if the server was locked out, and has entered provisioning mode without a reprovision request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rescue: Option<ServerRescue>,
-    /// The name under which the reply is sealed that the server held when it was called, if it may get that again.
+    /// Set if the server may be rolled back: the name under which its previous configuration is encrypted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub way_back: Option<Identity>,
-    /// A digest of the settings in its reply that hold no secrets, without the server's own name.
+    /// A digest of the non-secret settings in the new configuration, without the server's own name.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub settings: Option<u64>,
-    /// What a renewal changes. Until its cycle has decided, it is that of the rehearsal. `None` if it is unknown.
+    /// What a renewal changes. Until the attempt has produced a configuration, this is the prediction of the
+    /// preflight check. `None` if it is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub diff: Option<ReplyDiff>,
     /// A preflight check that passed has shown the server's change before it was reprovisioned.
@@ -134,7 +137,7 @@ pub struct ServerChange {
     /// The renewal only succeeds when the server accepts an authorization check, or when that times out.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub needs_check: bool,
-    /// What is known about the cause, if its server is lost.
+    /// What is known about the cause, if the server did not come back.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub insight: Option<LossInsight>,
     /// The server's network is unreachable, so the change counts against no limit until it can have a result.
@@ -142,22 +145,24 @@ pub struct ServerChange {
     pub is_suspended: bool,
 }
 
+/// What is known about why a server did not come back. It decides how the failure counts for the canary rollout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LossInsight {
-    /// Other servers serve with the same reply, so the machine itself may be the cause.
+    /// Other servers are in service with the same configuration, so the machine itself may be the cause.
     ReplyWorks,
-    /// It did not answer `configure`, or a step after it has failed. So it was never told to restart with its reply.
+    /// The server did not answer `configure`, or a later step has failed. So it was never told to restart with its
+    /// new configuration.
     NotRestarted,
-    /// Since this time, the site is known to give other settings.
+    /// Since this time, the rules or the helper are known to produce other settings for the server.
     Corrected(UnixMillis),
 }
 
-/// An operator wants the server called back.
+/// An operator's request to reprovision the server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CallRequest {
-    /// It is the same for all servers of one command.
+    /// When the request was made. All servers of one command have the same time, which identifies the command.
     pub at: UnixMillis,
     pub is_forced: bool,
     /// The operator was shown that the rules would shut the server down.
@@ -165,32 +170,32 @@ pub struct CallRequest {
 }
 
 impl CallRequest {
-    /// Whether the call is made even if it would fail.
+    /// Whether `--force` still applies, so that the server is reprovisioned even if that is expected to fail.
     pub fn forces(self, now: UnixSeconds) -> bool {
         self.is_forced && now < self.at.seconds() + FORCED_FOR
     }
 }
 
-/// What a cycle is about to give to its server.
+/// What a provisioning attempt is about to send to its server.
 #[derive(Debug, Clone, Default)]
 pub struct PlannedChange {
     pub revision: String,
     pub credential: ServerCredential,
     /// Digest of the token with which the server will sign its replies.
     pub token: Option<String>,
-    /// The `identity` in its new configuration.
+    /// The `identity` in the new configuration.
     pub serves_as: Option<Identity>,
-    /// The network to which its new configuration sends it.
+    /// The network to which the new configuration sends the server.
     pub placement: Placement,
     pub snapshot: Option<SealedSnapshot>,
-    /// The facts that those of `snapshot` replace. They are stored again if the cycle changes nothing.
+    /// The facts that those of `snapshot` replace. They are stored again if the attempt changes nothing.
     pub earlier_facts: Option<SealedFacts>,
     pub rescue: Option<ServerRescue>,
     /// See [`ServerChange::settings`].
     pub settings: Option<u64>,
     /// See [`ServerChange::diff`].
     pub diff: Option<ReplyDiff>,
-    /// Set if the server gets its last reply again.
+    /// Set if this is a rollback to the server's previous configuration.
     pub put_back: Option<PutBack>,
     /// The server's version of Choria can be sent an authorization check.
     pub accepts_checks: bool,
@@ -205,7 +210,7 @@ impl PlannedChange {
     }
 }
 
-/// Everything that is stored of a server. Instances of earlier releases read and write a part of its members.
+/// Everything that is stored about a server. Earlier releases read and write a subset of these fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServerRecord {
@@ -217,9 +222,9 @@ pub struct ServerRecord {
     pub phase: Option<RecordPhase>,
     /// Start of the phase.
     pub since: UnixMillis,
-    /// When it last answered. An answer alone doesn't cause a write.
+    /// When the server last answered. An answer alone doesn't cause a write.
     pub seen: UnixMillis,
-    /// When it showed its token, if the record was made from that or was in doubt.
+    /// When the server presented its token, if the record was created from that token or was in doubt.
     #[serde(skip_serializing_if = "UnixSeconds::is_unset")]
     pub verified: UnixSeconds,
     #[serde(flatten)]
@@ -228,7 +233,7 @@ pub struct ServerRecord {
     pub away: Away,
     #[serde(flatten)]
     pub placement: Placement,
-    /// It was in service before its present phase.
+    /// The server was in service before its present phase.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     served_before: bool,
     /// For earlier releases: the phase is `lost`.
@@ -237,47 +242,50 @@ pub struct ServerRecord {
     pub slot: Option<StagingSlot>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub change: Option<ServerChange>,
-    /// After a renewal: its change as a new machine, and when that was confirmed. It still counts for its
-    /// revision.
+    /// After a renewal: the server's first provisioning, and when that was confirmed. It still counts for the canary
+    /// limit of its revision.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub admitted: Option<Box<(ServerChange, UnixMillis)>>,
-    /// Digest of the token that its replies must carry.
+    /// Digest of the token that the server's replies must carry to confirm the change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
-    /// The name under which it serves, if the helper gave it another.
+    /// The name under which the server runs, if the helper has renamed it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub serves_as: Option<Identity>,
-    /// Why it is stranded, or why the last call failed.
+    /// Why the server is out of service, or why the last reprovision request failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure_kind: Option<RecordFailureKind>,
-    /// When a renewal left it out of working order. It stays until the server works again; see [`Self::failed_at`].
+    /// When the server failed a renewal. The time stays until the server works again; see [`Self::failed_at`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed_at: Option<UnixMillis>,
-    /// What it reported in its last cycle, and what it was sent.
+    /// An encrypted copy of what the server reported and was sent in its last provisioning attempt.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<SealedSnapshot>,
-    /// An operator's open request for a call. It stays until the server is configured.
+    /// An operator's open reprovision request. It stays until the server is configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request: Option<CallRequest>,
-    /// What it has said since it was configured, when it was asked whether it would obey a call.
+    /// The server's latest answer to an authorization check since it was configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answer: Option<ServerAnswer>,
-    /// Why its last call had no effect.
+    /// Why the last reprovision request had no effect.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
-    /// Set if it was last configured with its previous reply.
+    /// Set if the server's last renewal was rolled back.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub put_back: Option<PutBack>,
-    /// `None` if it has had no such steps, or nothing is known of them.
+    /// The state of the provider steps with `once`. `None` if the server has had none, or nothing is known of them.
     #[serde(skip)]
     pub once: Option<Box<OnceSteps>>,
-    /// Its private part, as it is stored. In memory, this only stays if it can't be opened.
+    /// The encrypted part of the record (`private.rs`), as it is stored. In memory, it only stays if it can't be
+    /// decrypted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sealed: Option<String>,
-    /// Set if the seal has an owed step: the time of the provisioning to which it is bound. Whoever can't open
-    /// the seal reports and keeps it. Anybody could have written this, so it starts no step.
+    /// Set if `sealed` contains an outstanding step: the time of the provisioning to which `sealed` is bound.
+    ///
+    /// An instance that can't decrypt `sealed` reports the step and keeps the data. Anybody could have written this
+    /// field, so it never starts a step.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sealed_debt: Option<UnixSeconds>,
 }
@@ -297,18 +305,19 @@ impl ServerRecord {
         self.version > 0
     }
 
-    /// Whether it is out of service through a change of ours, or its credentials have expired.
+    /// Whether the server is out of service through a change of ours, or its credentials have expired.
     pub fn is_stranded(&self, now: UnixSeconds) -> bool {
         let has_expired = self.credential.has_expired(now);
         self.phase().is_stranded()
             || (has_expired && self.phase() != RecordPhase::Absent && !self.is_unmonitored())
     }
 
+    /// Whether the rules or the helper have shut the server down after a reprovision request.
     pub fn is_retired(&self) -> bool {
         self.failure_kind == Some(RecordFailureKind::Retired)
     }
 
-    /// Whether it has what we last sent it, as far as we know. It may be switched off.
+    /// Whether the server has the configuration that we last sent it, as far as we know. It may be switched off.
     pub fn is_configured(&self) -> bool {
         use RecordPhase::{Absent, Restarting, Serving, Unverified};
         matches!(self.phase(), Restarting | Serving | Unverified | Absent)
@@ -320,13 +329,13 @@ impl ServerRecord {
         self.placement.is_unmonitored
     }
 
-    /// Whether it has been sent to an unmonitored network, so that we will hear no more of it.
+    /// Whether the server has been sent to an unmonitored network, so that we will hear no more of it.
     pub fn is_out_of_sight(&self) -> bool {
         self.is_unmonitored() && self.phase() == RecordPhase::Unverified
     }
 
-    /// Once it is configured, nothing is known about a server in an unmonitored network, so it can neither succeed
-    /// nor fail.
+    /// Moves a configured server in an unmonitored network to `Unverified`. Nothing is known about such a server, so
+    /// its change can neither succeed nor fail.
     pub fn unverified_if_unmonitored(self) -> Self {
         let is_configured = !matches!(self.phase(), RecordPhase::Expected | RecordPhase::Configuring)
             && !self.is_called()
@@ -353,22 +362,23 @@ impl ServerRecord {
         self.phase().is_under_way() && self.change.as_ref().is_some_and(|change| change.is_suspended)
     }
 
+    /// See [`ServerChange::is_foreseen`].
     pub fn is_foreseen(&self) -> bool {
         self.change.as_ref().is_some_and(|change| change.is_foreseen)
     }
 
-    /// Whether it was last configured with its previous reply, and has not been called since.
+    /// Whether the server was rolled back, and has not been sent a reprovision request since.
     pub const fn is_put_back(&self) -> bool {
         self.put_back.is_some() && !self.is_called()
     }
 
-    /// What operators read about a server that was put back.
+    /// The message for operators about a server that was rolled back.
     pub fn put_back_failure(&self) -> Option<String> {
         let put_back = self.put_back.as_ref().filter(|_| !self.is_called())?;
         Some(format!("the server was rolled back instead of renewed: {}", put_back.cause))
     }
 
-    /// The record as it was before the cycle that is configuring its server, if there is one.
+    /// The record as it was before the attempt that is configuring the server. Without such an attempt, this record.
     pub fn before_cycle(&self) -> &Self {
         match &self.away {
             Away::InCycle { before, .. } | Away::Reconfigured { call: Some(before) } => before,
@@ -376,25 +386,27 @@ impl ServerRecord {
         }
     }
 
-    /// Whether it was called back, and has not been configured since.
-    pub const fn is_called(&self) -> bool {
-        matches!(self.away, Away::Called { .. })
+    /// Whether the server was sent a reprovision request, and has not been configured since.
+    pub(crate) const fn is_called(&self) -> bool {
+        matches!(self.away, Away::ReprovisionSent { .. })
     }
 
-    /// See [`ServerChange::way_back`].
+    /// The rollback target; see [`ServerChange::way_back`].
     pub fn way_back(&self) -> Option<&Identity> {
         self.change.as_ref()?.way_back.as_ref()
     }
 
-    /// The state of a successor that a cycle gives `snapshot`. It keeps this record if that has a way back, and both
-    /// snapshots fit. `facts` are those of this record.
+    /// The field `away` of the next record, when an attempt gives the server `snapshot`. `facts` are those of this
+    /// record.
+    ///
+    /// This record is stored inside the next one if it has a rollback target, and both snapshots fit.
     fn in_cycle(&self, snapshot: Option<&SealedSnapshot>, facts: Option<SealedFacts>) -> Away {
-        let has_way_back = self.is_called() && self.way_back().is_some();
+        let has_rollback_target = self.is_called() && self.way_back().is_some();
         let has_room = self.snapshot.as_ref().zip(snapshot).is_none_or(|(old, new)| old.fits_beside(new));
 
         let mut before = Box::new(self.clone());
         before.snapshot = before.snapshot.take().map(|snapshot| snapshot.with_facts(facts));
-        Away::InCycle { before, keeps_call: has_way_back && has_room }
+        Away::InCycle { before, stores_before: has_rollback_target && has_room }
     }
 
     /// Whether an emergency renewal keeps the server in provisioning mode, instead of sending its change.
@@ -430,7 +442,8 @@ impl ServerRecord {
         self.change.as_ref()?.insight
     }
 
-    /// When the site was found to give other settings than those with which this server was lost.
+    /// When the rules or the helper were found to produce other settings than those with which this server did not
+    /// come back.
     pub fn corrected_at(&self) -> Option<UnixMillis> {
         match self.insight()? {
             LossInsight::Corrected(at) if self.phase() == RecordPhase::Lost => Some(at),
@@ -438,9 +451,10 @@ impl ServerRecord {
         }
     }
 
-    /// The server's slot, if a cycle may use it for `revision`. A server that was restarted with another
-    /// revision has used its slot up, so it must pass the brake again. That slot stays taken until the
-    /// restart times out.
+    /// The server's slot, if an attempt may use it for `revision`.
+    ///
+    /// A server that was restarted with another revision has used its slot up, so it must pass the canary limit
+    /// again. That slot stays taken until the restart times out.
     pub(crate) fn slot_for(&self, revision: &str) -> Option<StagingSlot> {
         let has_other_revision = self.change.as_ref().is_some_and(|change| change.revision != revision);
         let is_used_up = self.phase() == RecordPhase::Restarting && has_other_revision;
@@ -448,16 +462,16 @@ impl ServerRecord {
         if is_used_up { None } else { self.slot }
     }
 
-    /// Whether a cycle of this process is configuring it.
+    /// Whether a provisioning attempt of this process is configuring the server.
     pub const fn is_in_cycle(&self) -> bool {
         matches!(self.away, Away::InCycle { .. })
     }
 
-    /// Whether we have taken it out of service, and it has not served since.
+    /// Whether we have reprovisioned the server, and it has not been in service since.
     pub fn is_in_renewal(&self) -> bool {
         match self.away {
             Away::No | Away::Updating => false,
-            Away::Called { .. } | Away::Reconfigured { .. } => true,
+            Away::ReprovisionSent { .. } | Away::Reconfigured { .. } => true,
             Away::InCycle { .. } => self.counts_as_renewal(),
         }
     }
@@ -466,7 +480,7 @@ impl ServerRecord {
         self.change.as_ref().is_some_and(|change| change.is_renewal)
     }
 
-    /// Sets the kinds of [`Away`] that have no member of their own.
+    /// Derives the variants of `away` that have no stored field of their own from the phase and the change.
     fn settled(mut self) -> Self {
         if self.away != Away::No {
             return self;
@@ -483,16 +497,16 @@ impl ServerRecord {
         self
     }
 
-    /// Whether a machine has ever been in service under its name.
+    /// Whether a machine has ever been in service under this record's name.
     pub fn has_served(&self) -> bool {
         let is_in_service = matches!(self.phase, Some(RecordPhase::Serving | RecordPhase::Absent));
-        // Without a change, it was only told to update itself.
+        // Without a change, the server was only told to upgrade Choria.
         let is_assumed = self.phase == Some(RecordPhase::Unverified) && self.change.is_some();
         is_in_service || is_assumed || self.served_before || self.is_in_renewal()
     }
 
-    /// Whether the server has come into service since `old`. A change that was cancelled only brings back an
-    /// earlier record.
+    /// Whether the server has come into service since `old`. A canceled change doesn't count, because it only
+    /// restores an earlier record.
     pub fn confirms(&self, old: &Self) -> bool {
         let was_open = !matches!(old.phase(), RecordPhase::Serving | RecordPhase::Absent);
         was_open
@@ -500,15 +514,16 @@ impl ServerRecord {
             && (self.change == old.change || self.since > old.since)
     }
 
-    /// Whether its only cycle has ended before `configure`, and could not undo its steps with `once`.
+    /// Whether the record only exists to remember steps with `once`: the server's only attempt ended before
+    /// `configure`, and could not undo them.
     pub fn is_only_for_steps(&self) -> bool {
         let was_never_configured =
             self.seen == UnixMillis::default() && self.credential == ServerCredential::default();
         self.phase() == RecordPhase::Unverified && self.once.is_some() && was_never_configured
     }
 
-    /// Learns of a record that another instance wrote just before this cycle's own. If the cycle changes
-    /// nothing, that one counts.
+    /// Takes in a record that another instance wrote just before this process began its change. If the change has no
+    /// effect, that record is restored.
     pub fn follows(&mut self, other: Self) {
         if let Some((own, theirs)) = self.once.as_mut().zip(other.once.as_ref())
             && own.version < theirs.version
@@ -529,18 +544,19 @@ impl ServerRecord {
             let has_same_facts = self.before_cycle().snapshot == other.snapshot;
             other.in_cycle(self.snapshot.as_ref(), facts.filter(|_| has_same_facts))
         } else {
-            Away::Called { before: Some(Box::new(other)) }
+            Away::ReprovisionSent { before: Some(Box::new(other)) }
         };
     }
 
-    /// A running server of which nothing else is known. It is not stored.
+    /// The record of a running server of which nothing else is known. Such a record is not stored.
     pub fn sighted(now: UnixMillis) -> Self {
         Self { phase: Some(RecordPhase::Serving), since: now, seen: now, ..Self::default() }
     }
 
-    /// Completes the record of an earlier release. These keep their slot after they are confirmed, so it only
-    /// counts if the change began after `recent`. `unchanged` is the phase of a server that is neither called
-    /// nor lost.
+    /// Completes a record that an earlier release has written.
+    ///
+    /// Such records keep their slot after they are confirmed, so the slot only counts if the change began after
+    /// `recent`. `unchanged` is the phase of a server that is neither being reprovisioned nor `lost`.
     pub fn upgraded(mut self, recent: UnixMillis, unchanged: RecordPhase) -> Self {
         if self.failure_kind.is_none() {
             self.failure_kind = self.failure.as_deref().map(RecordFailureKind::of_old_text);
