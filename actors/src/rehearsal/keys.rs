@@ -1,7 +1,8 @@
-//! Reports fingerprints of the keys that this instance uses and that a server has, for rotations of keys.
+//! Reports fingerprints of the keys that this instance uses, and of those that each server has. `rollout/keys.rs`
+//! compares them, so that `quartermaster rotate` can tell who still has an old key.
 //!
-//! Our signer is found by signing a trial token or certificate, which also shows that it works. A server's
-//! keys come from its snapshot.
+//! Our signing key is identified by signing a trial token or certificate, which also shows that it works. A server's
+//! keys come from its snapshot, the stored copy of what it was sent. No secret leaves this file.
 
 use quartermaster_proto::choria::token::parse_provisioning;
 use quartermaster_runtime::text::chain;
@@ -13,6 +14,7 @@ use crate::snapshot::{ServerSnapshot, Signer, root_fingerprints, signer_fingerpr
 use crate::vault::VaultError;
 
 impl RehearsalSite {
+    /// The keys that provisioning would use now. A key that can't be read is listed in `problems`.
     pub(super) async fn own_keys(&self) -> InstanceKeys {
         let mut own = InstanceKeys::default();
         own.keys.token = Some(token_fingerprint(self.cycle.token.expose_secret()));
@@ -34,7 +36,8 @@ impl RehearsalSite {
         own
     }
 
-    /// `None` if the site's own program or an external Vault signs. (`self.vault` is our actor for keys.)
+    /// The key that signs the credentials of servers. `None` if the helper or HashiCorp Vault signs them.
+    /// (`self.vault` is our own actor for keys.)
     async fn signer(&self) -> Result<Option<Signer>, VaultError> {
         if self.cycle.features.ed25519 {
             let token = self.vault.trial_token().await?;
@@ -47,6 +50,8 @@ impl RehearsalSite {
         }
     }
 
+    /// The keys that a server has according to its snapshot. A provisioning token that we don't know is reported as
+    /// `other`.
     pub(super) fn keys_in(&self, snapshot: &ServerSnapshot) -> KeySet {
         // `cht` is the provisioning token, the shared secret that the server expects in our requests.
         let token = match parse_provisioning(&snapshot.provisioning_jwt) {

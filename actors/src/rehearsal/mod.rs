@@ -1,8 +1,12 @@
-//! Works out what would happen to a running server if it were called back into provisioning mode now.
+//! Preflight checks: predict what would happen to a running server if it were reprovisioned now.
 //!
-//! A rehearsal repeats the decisions of a cycle from the server's snapshot. It sends nothing to the server,
-//! and runs no step. `batch` has the sequence, `programs.rs` asks the site's helper if that is allowed,
-//! and `route.rs` checks whether the server's provisioning.jwt still leads to our brokers. See docs/diff.md.
+//! A check repeats the decisions of a provisioning attempt on the server's *snapshot*, the encrypted copy of what it
+//! reported and was sent last time. It sends nothing to the server, and runs no provider step. `rollout/outlook` runs
+//! the checks for renewal, and `quartermaster diff` for operators (docs/diff.md). In released names, such as
+//! [`Rehearser`], "rehearsal" means a preflight check.
+//!
+//! `batch` has the sequence of checks. `programs.rs` tests the helper and the providers, and `route.rs` checks
+//! whether the server's provisioning.jwt still leads to our brokers.
 
 mod batch;
 mod keys;
@@ -30,16 +34,16 @@ use crate::rollout::{Decider, RehearsalCase, RehearsalPort};
 use crate::rules::is_in_inventory;
 use crate::snapshot::{RouteNote, ServerSnapshot, SnapshotKeys};
 
-/// Maximum number of servers that are rehearsed at once, and so of look-ups over HTTP.
+/// Maximum number of servers that are checked at once, and so of concurrent HTTP lookups.
 const AT_ONCE: usize = 8;
 
-/// Why a call would fail or what is unknown, and the same in words.
+/// Why reprovisioning would fail, or why its result is unknown: a reason code, and a message for operators.
 type Finding = (RehearsalReason, String);
 
-/// Returns which machine may have a server's name.
+/// Looks up the host key to which a server's name is bound.
 pub type BindingLookup = Box<dyn Fn(&Identity) -> NameBinding + Send + Sync>;
 
-/// Runs rehearsals for other parts, which know it as a `RehearsalPort`.
+/// Runs preflight checks. The rollout uses it through the trait `RehearsalPort`.
 pub struct Rehearser {
     site: site::RehearsalSite,
     programs: SitePrograms,
@@ -63,6 +67,7 @@ impl Rehearser {
             || batch::steps::read_facts(&self.programs.steps)
     }
 
+    /// Checks the servers concurrently with one version of the rules, and returns the results in the same order.
     async fn rehearse_batch(&self, cases: &[RehearsalCase], is_before_call: bool) -> Vec<Rehearsal> {
         let batch = RehearsalBatch::begin(self, is_before_call).await;
         let rehearsals: Vec<_> = cases.iter().map(|case| batch.rehearse(case)).collect();
@@ -70,7 +75,8 @@ impl Rehearser {
     }
 }
 
-/// A helper may read anything, but is only run if it allows dry runs.
+/// Whether the rules or the helper may read this server's facts in a check. A helper may read anything, but is only
+/// run if it allows dry runs.
 fn decision_reads_facts(site: &site::RehearsalSite, programs: &SitePrograms, name: &Identity) -> bool {
     match &site.rules {
         Some(rules) => rules.references(name).iter().any(is_in_inventory),
@@ -83,7 +89,7 @@ impl RehearsalPort for Rehearser {
         &self.site.keys
     }
 
-    /// The signer, the root CAs and the provisioning tokens that a cycle would use now.
+    /// Fingerprints of the signing key, the root CAs and the provisioning tokens that provisioning would use now.
     fn own_keys(&self) -> BoxFuture<'_, InstanceKeys> {
         Box::pin(self.site.own_keys())
     }
@@ -118,8 +124,8 @@ impl RehearsalPort for Rehearser {
         Box::pin(self.routes.have_changed())
     }
 
-    /// A text that changes with the rules, their table, our caller ID or the network's CA or issuer. Earlier
-    /// rehearsals are then out of date.
+    /// A string that changes with the rules, their lookup table, our caller ID, or a network's CA or issuer. Earlier
+    /// preflight results are then stale.
     fn edition(&self) -> BoxFuture<'_, String> {
         Box::pin(async {
             let readings = match &self.site.rules {

@@ -1,5 +1,8 @@
-//! What a rehearsal asks of the site's own programs: a dry run of the helper, and whether the providers of steps
-//! can be started. No step is run.
+//! The preflight checks that involve the deployment's executables: a dry run of the helper, and whether the helper
+//! and the providers can be started.
+//!
+//! `batch` calls these checks, and `src/app` supplies the handles. No provider step is run. The helper only gets
+//! throwaway keys, so nobody can use what it signs in a dry run.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
@@ -19,17 +22,19 @@ use crate::model::RehearsalReason as Reason;
 use crate::rehearsal::site::RehearsalSite;
 use crate::vault::throwaway::throwaway_request;
 
+/// The helper, the providers and the provider steps on which a renewal depends.
 #[derive(Default)]
 pub struct SitePrograms {
-    /// `None` unless the site allows dry runs of it.
+    /// `None` unless `helper_dry_run` allows preflight checks to run the helper.
     pub(super) helper: Option<HelperHandle>,
+    /// The providers without which no renewal succeeds.
     providers: Vec<ProviderHandle>,
-    /// With the helper, if that is a provider, and those of steps that a renewal can do without.
+    /// All providers, including the helper if it is one, and those that a renewal can do without.
     pub(super) all_providers: Vec<ProviderHandle>,
     pub(super) steps: Vec<KnownStep>,
-    /// The program that is started for each server.
+    /// The helper executable that is started for each server.
     helper_file: Option<PathBuf>,
-    /// The programs of `providers`.
+    /// The executables of `providers`.
     provider_files: Vec<PathBuf>,
     /// One of the providers did not start when it was last tried.
     has_failed: AtomicBool,
@@ -41,7 +46,7 @@ impl SitePrograms {
         Self { helper, providers, steps, ..Self::default() }
     }
 
-    /// Adds the paths of the programs, so that a missing one shows without being run.
+    /// Adds the paths of the executables, so that a missing one is noticed without running it.
     #[must_use]
     pub fn with_files(self, helper_file: Option<PathBuf>, provider_files: Vec<PathBuf>) -> Self {
         Self { helper_file, provider_files, ..self }
@@ -53,12 +58,14 @@ impl SitePrograms {
         Self { all_providers, ..self }
     }
 
+    /// Reports a helper that is missing or not executable.
     pub(super) fn check_helper(&self) -> Option<Finding> {
         let file = self.helper_file.as_ref().filter(|file| is_unusable(file))?;
         Some((Reason::HelperFails, format!("the helper {} is missing or not executable", file.display())))
     }
 
-    /// A provider that is idle may have stopped on purpose, so it is only started before a call or after a failure.
+    /// Reports a provider that can't be started. An idle provider may have exited on purpose, so providers are only
+    /// started just before a server is reprovisioned, or if there is a sign of a failure.
     pub(super) async fn check_providers(&self, is_before_call: bool) -> Option<Finding> {
         let is_disabled = |provider: &ProviderHandle| provider.snapshot().failure.is_some();
         let is_in_doubt = self.has_failed.load(Ordering::Relaxed)
@@ -83,7 +90,8 @@ impl SitePrograms {
     }
 }
 
-/// Whether no user could run it. The helper's may see files that we can't.
+/// Whether the file is certainly missing or not executable. Other errors don't count, because the helper's user may
+/// see files that we can't.
 fn is_unusable(program: &Path) -> bool {
     const EXECUTABLE: u32 = 0o111;
 
@@ -95,7 +103,8 @@ fn is_unusable(program: &Path) -> bool {
 }
 
 impl RehearsalSite {
-    /// Gives `input` throwaway keys, so that nobody can use what the helper signs, and runs it.
+    /// Replaces the keys in `input` with throwaway ones, so that nobody can use what the helper signs, and runs the
+    /// helper in a dry run.
     pub(super) async fn dry_run(
         &self,
         helper: &HelperHandle,
@@ -105,7 +114,7 @@ impl RehearsalSite {
         let failed = |why: String| (Reason::HelperFails, why);
 
         if let Some(stored) = &mut input.csr {
-            // A request that today's settings refuse has a finding of its own.
+            // If the current settings refuse the stored CSR, `check_name` reports that.
             let checked = self.cycle.check_csr(name, &stored.csr);
             let names = checked.map_or_else(|_| vec![name.to_string()], |checked| checked.names);
             let request = throwaway_request(names, stored.ssldir.clone()).await;

@@ -1,8 +1,11 @@
-//! Whether a provisioning.jwt leads to a broker where we listen. If it doesn't, a server that we send back
-//! into provisioning mode never arrives. A *probe* finds out where the brokers that it names lead from here.
+//! The preflight check of connectivity: does a server's provisioning.jwt still lead to a broker on which we listen?
 //!
-//! Servers may have other name servers and other routes than we have, so our failure to reach an address
-//! proves nothing by itself. But a route that we could once observe has to be observed again before a call.
+//! If it doesn't, a reprovisioned server never arrives. A *route* is the path from the broker addresses in that token
+//! to a broker, and a *probe* resolves and connects to those addresses from this instance. Provisioning stores the
+//! probe's result in the server's snapshot (`note`), and preflight checks compare it with a new one (`check`).
+//!
+//! Servers may use other DNS servers and networks than we do, so a failed probe means nothing by itself. But a route
+//! that we could verify once has to be verified again before the server is reprovisioned.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -22,30 +25,31 @@ use crate::snapshot::{RouteNote, short_digest};
 
 /// The SRV records in which servers look for provisioning brokers.
 const SERVICE: &str = "_choria-provisioner._tcp";
-/// How long a probe is reused while servers are provisioned. It may take seconds, and its result is only
-/// noted.
+/// How long provisioning reuses a probe. A probe may take seconds, and provisioning only stores its result.
 const KEPT_FOR_CYCLES: Duration = Duration::from_mins(10);
-/// The same if the probe may have failed for a passing reason.
+/// How long a probe is reused if it may have failed for a temporary reason.
 const KEPT_IF_DOUBTFUL: Duration = Duration::from_secs(30);
-/// The same for rehearsals, which decide whether a server is sent back. They need a fresh result.
+/// How long preflight checks reuse a probe. They decide whether a server is reprovisioned, so they need a fresh
+/// result.
 const KEPT_FOR_REHEARSALS: Duration = Duration::from_secs(1);
-/// Maximum number of remembered probes. Sites have one provisioning.jwt for each kind of server.
+/// Maximum number of remembered probes. Deployments have one provisioning.jwt for each kind of server.
 const MAX_PROBES: usize = 256;
 
 /// A probe that several callers can await. It gives its result and the time at which it ended.
 type RouteProbe = Shared<BoxFuture<'static, (Destination, Instant)>>;
 
+/// Probes broker addresses, and caches the results. The maps are keyed by the text from `describe`.
 pub(super) struct Routes {
     own_brokers: Servers,
     /// The digest of `own_brokers`, which shows whether they have changed since a server arrived.
     digest: u64,
     resolver: Arc<dyn SrvResolver>,
-    /// A command has none.
+    /// Our own connection to the provisioning broker. `None` in a CLI command.
     connection: Option<Arc<OwnConnection>>,
     probes: Mutex<HashMap<String, RouteProbe>>,
-    /// The brokers that rehearsals have asked about, and where they led then.
+    /// The addresses that preflight checks have probed, and where they led then.
     watched: Mutex<HashMap<String, (Servers, Destination)>>,
-    /// The brokers that this process has seen to be ours. A server's own note may be from a bad moment.
+    /// The addresses that this process has verified as ours. A server's own note may date from a temporary failure.
     observed: Mutex<HashSet<String>>,
 }
 
@@ -63,7 +67,8 @@ impl Routes {
         }
     }
 
-    /// Notes how the route looks from here while it is known to work: a server has just arrived by it.
+    /// Probes the route of a server that has just arrived by it, to record whether we can verify a route that is
+    /// known to work.
     pub async fn note(&self, claims: &ProvisioningClaims) -> RouteNote {
         let destination = self.probe(brokers_of(claims), KEPT_FOR_CYCLES).await;
         RouteNote { brokers: self.digest, was_visible: destination == Destination::Ours }
@@ -109,7 +114,8 @@ impl Routes {
         }
     }
 
-    /// Whether any brokers lead elsewhere than when they were checked. The next checks then begin a new list.
+    /// Whether any watched address leads elsewhere than when it was checked. If so, the list is cleared, and the next
+    /// checks fill it again.
     pub async fn have_changed(&self) -> bool {
         let watched = || self.watched.lock();
         let known: Vec<_> = watched().values().cloned().collect();
@@ -127,6 +133,7 @@ impl Routes {
         false
     }
 
+    /// Where these addresses lead. Reuses a result that is younger than `kept_for`.
     async fn probe(&self, brokers: Servers, kept_for: Duration) -> Destination {
         let names = describe(&brokers);
         let (found, _) = self.shared_probe(brokers, kept_for).await;
@@ -162,7 +169,7 @@ impl Routes {
         probes.entry(name).or_insert_with(|| self.start_probe(brokers)).clone()
     }
 
-    /// The probe runs in a task, so that it ends in time even if its caller is cancelled.
+    /// Starts a probe in its own task, so that it finishes even if its caller is canceled.
     fn start_probe(&self, brokers: Servers) -> RouteProbe {
         let own_brokers = self.own_brokers.clone();
         let resolver = Arc::clone(&self.resolver);
@@ -192,11 +199,13 @@ pub(super) fn brokers_of(claims: &ProvisioningClaims) -> Servers {
     Servers::List(claims.chu.split(',').filter_map(address_without_login).collect())
 }
 
+/// Parses a broker URL, and drops any user name and password in it.
 fn address_without_login(url: &str) -> Option<ServerAddress> {
     let (scheme, rest) = url.split_once("://").unwrap_or(("nats", url));
     ServerAddress::parse(&format!("{scheme}://{}", rest.rsplit('@').next()?.trim())).ok()
 }
 
+/// The addresses as text, sorted, for messages and as a cache key.
 fn describe(servers: &Servers) -> String {
     match servers {
         Servers::Srv { domain, .. } => format!("the SRV domain {domain}"),

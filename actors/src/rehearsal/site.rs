@@ -1,4 +1,7 @@
-//! What a rehearsal knows of the site.
+//! The inputs of preflight checks that are the same for all servers: the deployment's settings, rules and keys.
+//!
+//! `src/app` builds this value, and `batch` reads it. Real provisioning uses the same settings, rules and signing
+//! keys, so that a check predicts what provisioning would do.
 
 use std::sync::Arc;
 
@@ -9,18 +12,21 @@ use crate::rules::Rules;
 use crate::snapshot::SnapshotKeys;
 use crate::vault::{KnownNetwork, VaultHandle};
 
-/// The settings, rules and keys with which real cycles decide. Rehearsals use the same.
+/// The settings, rules and keys that preflight checks share with real provisioning attempts.
 pub struct RehearsalSite {
+    /// The settings of provisioning attempts.
     pub cycle: Arc<CycleSettings>,
-    /// They decide what a server gets. `None` if the site's helper program does.
+    /// The rules that produce each server's configuration. `None` if a helper does that.
     pub rules: Option<Arc<Rules>>,
-    /// What decides whether a machine gets the name that it claims. `None` if the site doesn't check that.
+    /// The admission settings, and a lookup of the host key to which a name is bound. `None` without admission.
     pub admission: Option<(AdmissionSettings, BindingLookup)>,
+    /// What is known of each broker network: our client identity there, and its CA or issuer.
     pub network: Arc<KnownNetwork>,
     /// Signs the tokens and certificates of servers.
     pub vault: VaultHandle,
-    /// They encrypt the snapshots.
+    /// The keys that encrypt snapshots.
     pub keys: SnapshotKeys,
-    /// It has a login for running servers. Otherwise no server is called, and only the decision is rehearsed.
+    /// Whether this instance has a fleet connection, and so can reprovision servers. If not, the checks of whether a
+    /// server would accept the request and return are skipped.
     pub calls_back: bool,
 }

@@ -1,13 +1,16 @@
-//! Rehearses servers: predicts what would happen if we called them back into provisioning mode now.
+//! The sequence of preflight checks for one server, which predicts what would happen if it were reprovisioned now.
 //!
-//! [`RehearsalBatch::rehearse`] takes the decisions of that call and of `Cycle::provision` from the server's
-//! snapshot, without contacting the server. Each check may give a [`Finding`]: a reason why the call would
-//! fail, or why its result is unknown.
+//! `Rehearser` creates a `PreflightBatch` for each group of servers. `PreflightBatch::rehearse` then mirrors the
+//! reprovision request and `Cycle::provision`, using the server's snapshot (the stored copy of its last provisioning)
+//! instead of contacting it. Each check may return a `Problem`: why reprovisioning would fail, or why its result is
+//! unknown. A check that passes with all of its inputs known adds its condition to `checks.observed`, so that
+//! "unknown" is never shown as "passed".
 //!
-//! A whole batch uses one version of the site's rules. A helper program is only run if the site allows that.
+//! A whole batch uses one version of the rules. The helper is only run if it allows dry runs. A *reply* is the
+//! configuration that the rules or the helper produce.
 //!
-//! `features` are the optional parts of a cycle: `jwt` checks the server's provisioning.jwt, `pki` gives it a
-//! certificate, and `ed25519` a token. A trial token or certificate only shows whether we could sign one.
+//! `features` are the optional parts of provisioning: `jwt` verifies the server's provisioning.jwt, `pki` issues a
+//! certificate, and `ed25519` a token. A *trial* token or certificate only shows whether we could sign one.
 
 pub(super) mod steps;
 
@@ -43,14 +46,16 @@ use crate::vault::{TrialCertificate, VaultError};
 /// Maximum length of a version, in characters.
 const MAX_VERSION: usize = 400;
 
-/// What the rehearsals of several servers have in common is worked out once.
+/// What the preflight checks of several servers have in common, so that it is only computed once.
 pub(super) struct RehearsalBatch<'a> {
     site: &'a RehearsalSite,
     programs: &'a SitePrograms,
     routes: &'a Routes,
+    /// The servers are about to be reprovisioned, so costly checks run too.
     is_before_call: bool,
     /// Why the steps of every renewal would fail.
     provider_failure: Option<Finding>,
+    /// Set if the helper is missing or not executable.
     helper_failure: Option<Finding>,
     /// One version of the rules for the whole batch. `None` with a helper.
     rules: Option<PinnedRules<'a>>,
@@ -60,22 +65,23 @@ pub(super) struct RehearsalBatch<'a> {
     certificate: OnceCell<Result<TrialCertificate, Finding>>,
 }
 
-/// One server, as far as it is known.
+/// One server, and what its checks have found so far.
 struct RehearsedServer<'a> {
     name: &'a Identity,
     snapshot: Option<ServerSnapshot>,
     /// The explanation to give if the decision needs facts that are not known.
     why_unknown: &'static str,
     claims: Option<Arc<ProvisioningClaims>>,
-    /// What it would get now that differs from its last cycle. With any, the server is out of date.
+    /// How its new configuration would differ from the last one. With any change, the server is outdated.
     changes: Vec<PartChange>,
     checks: RehearsalChecks,
-    /// What the site has decided to configure it with.
+    /// The configuration that the rules or the helper have produced.
     reply: Option<HelperReply>,
     machine: Option<VerifiedMachine>,
 }
 
 impl RehearsedServer<'_> {
+    /// The problem to report if a check needs data that the snapshot doesn't have.
     fn unknown(&self) -> Finding {
         let why = match &self.snapshot {
             Some(snapshot) if !snapshot.has_facts() => snapshot.why_no_facts(),
@@ -84,6 +90,7 @@ impl RehearsedServer<'_> {
         (Reason::FactsUnknown, format!("facts unknown: {why}"))
     }
 
+    /// Converts a failure of the rules to a problem, and remembers whether an inventory outage caused it.
     fn note_rules_failure(&mut self, RulesFailure { error, outage }: RulesFailure) -> Finding {
         self.checks.outage = outage;
         match error {
@@ -92,6 +99,7 @@ impl RehearsedServer<'_> {
         }
     }
 
+    /// Warnings about the action policies in the new configuration, and about unknown ones that it would replace.
     fn policy_warnings(&self) -> Vec<String> {
         let mut warnings = self.reply.as_ref().map(policy_findings).unwrap_or_default();
 
@@ -116,6 +124,7 @@ impl RehearsedServer<'_> {
 }
 
 impl<'a> RehearsalBatch<'a> {
+    /// Pins the current version of the rules, and runs the checks that are the same for all servers.
     pub async fn begin(Rehearser { site, programs, routes }: &'a Rehearser, is_before_call: bool) -> Self {
         let rules = match &site.rules {
             Some(rules) => Some(rules.pin().await),
@@ -135,8 +144,8 @@ impl<'a> RehearsalBatch<'a> {
         }
     }
 
-    /// Each check runs even if another has failed, so that a server that can't be called still shows as out
-    /// of date.
+    /// Runs all checks for one server. Each runs even if another has failed, so that a server that can't be
+    /// reprovisioned still shows as outdated.
     pub async fn rehearse(&self, case: &RehearsalCase) -> Rehearsal {
         let mut server = self.load_server(case);
 
@@ -188,7 +197,7 @@ impl<'a> RehearsalBatch<'a> {
         }
     }
 
-    /// The error tells operators why the server's facts are unknown.
+    /// Decrypts the server's snapshot. The error tells operators why it is missing or can't be used.
     fn open_snapshot(&self, case: &RehearsalCase) -> Result<ServerSnapshot, &'static str> {
         let sealed = case.snapshot.as_ref().ok_or("none were stored when the server was provisioned")?;
         let Some(snapshot) = self.site.keys.open(&case.host, sealed) else {
@@ -210,7 +219,7 @@ impl<'a> RehearsalBatch<'a> {
     /// Verifies the server's provisioning.jwt, and keeps its claims for the later checks.
     async fn verify_jwt(&self, server: &mut RehearsedServer<'_>) -> Result<(), Finding> {
         let Some(snapshot) = &server.snapshot else {
-            // The server needs that file to log in after a call. If we make no calls, it doesn't matter.
+            // The server needs that file to connect in provisioning mode. That only matters if we can reprovision it.
             return if self.site.calls_back { Err(server.unknown()) } else { Ok(()) };
         };
         let jwt = &snapshot.provisioning_jwt;
@@ -227,15 +236,17 @@ impl<'a> RehearsalBatch<'a> {
         known.insert(digest, verified.clone());
 
         let claims = server.claims.insert(verified?);
-        // Without this claim, it may not start after its call.
+        // Without the claim `chpd` (provision by default), Choria may not start after a reprovision request.
         if claims.chpd && self.site.calls_back {
             server.checks.observed.push(ConditionKind::Returns);
         }
         Ok(())
     }
 
-    /// Whether the server would find our brokers in provisioning mode. We may not be able to see that, as
-    /// behind a load balancer, so the snapshot's `route` says how it looked when the server last came.
+    /// Checks that the server would find our brokers in provisioning mode.
+    ///
+    /// We may be unable to verify that, for example behind a load balancer. So the snapshot's `route` records what we
+    /// could see when the server last arrived.
     async fn check_route(&self, server: &RehearsedServer<'_>) -> Option<Finding> {
         if !self.site.calls_back {
             return None;
@@ -267,6 +278,7 @@ impl<'a> RehearsalBatch<'a> {
         None
     }
 
+    /// Checks that the authorization policy that the server was last sent allows our reprovision request.
     fn check_policy(&self, server: &mut RehearsedServer<'_>) -> Option<Finding> {
         let snapshot = server.snapshot.as_ref().filter(|_| self.site.calls_back)?;
         let authority = snapshot.authority();
@@ -281,12 +293,14 @@ impl<'a> RehearsalBatch<'a> {
         Some((Reason::CallerDenied, format!("would refuse reprovision requests: {refusal}")))
     }
 
+    /// Checks that the current settings would accept the names in the server's last CSR.
     fn check_name(&self, server: &RehearsedServer<'_>) -> Option<Finding> {
         let refusal = self.site.cycle.check_csr(server.name, server.csr()?).err()?;
         Some(failure(&refusal))
     }
 
-    /// The steps of a cycle from the check of the machine's right to its name up to signing.
+    /// Mirrors provisioning from admission up to signing: asks the rules or the helper, and checks their
+    /// configuration.
     async fn decide(&self, server: &mut RehearsedServer<'_>) -> Result<(), Finding> {
         let machine = self.admit(server, None)?;
         server.machine.clone_from(&machine);
@@ -318,6 +332,7 @@ impl<'a> RehearsalBatch<'a> {
         judged
     }
 
+    /// Works out how the new configuration differs from the last one, and checks that it can be signed and is usable.
     async fn judge_reply(
         &self,
         server: &mut RehearsedServer<'_>,
@@ -340,7 +355,7 @@ impl<'a> RehearsalBatch<'a> {
 
         if let Some(upgrade) = self.upgrade(snapshot, reply)? {
             server.changes.push(upgrade);
-            // With its new version, it may get another reply.
+            // After the upgrade, the server may report other facts, and get another configuration.
             if self.rules.as_ref().is_none_or(|rules| rules.reads_facts) {
                 signed?;
                 return Err((
@@ -350,8 +365,8 @@ impl<'a> RehearsalBatch<'a> {
             }
         }
 
-        // Like a cycle, refuse a reply with which the server would certainly not come into service, or
-        // not be renewed again.
+        // As in provisioning, reject a configuration with which the server would certainly not come into service, or
+        // could not be renewed again.
         let recipient = ReplyRecipient {
             identity: server.name,
             key: input.ed25519_pubkey.as_ref(),
@@ -366,13 +381,15 @@ impl<'a> RehearsalBatch<'a> {
 
         // Check again, because only the reply tells whether the server gets another name.
         self.admit(server, reply.serves_as().as_ref())?;
-        // Only the server can tell whether the repository has that version.
+        // With an upgrade, the result stays unverified: only the server can tell whether the repository has that
+        // version.
         if server.changes.iter().all(PartChange::is_of_reply) {
             server.checks.observed.push(ConditionKind::Decided);
         }
         signed
     }
 
+    /// Evaluates the rules for the server, and returns their input and the configuration.
     async fn ask_rules(
         &self,
         server: &mut RehearsedServer<'_>,
@@ -391,7 +408,7 @@ impl<'a> RehearsalBatch<'a> {
         Ok((input, reply))
     }
 
-    /// The helper may read anything, so it is only asked if all of its input is known.
+    /// Runs the helper in a dry run. It may read anything, so it is only run if all of its input is known.
     async fn ask_helper(
         &self,
         server: &RehearsedServer<'_>,
@@ -412,7 +429,8 @@ impl<'a> RehearsalBatch<'a> {
         Ok((input, run))
     }
 
-    /// Whether the helper, which has signed the server's last certificate, has only left that out in its dry run.
+    /// Whether the helper would sign a certificate in a real run: it signed the last one, and has only left it out of
+    /// this dry run.
     fn helper_would_sign(&self, server: &RehearsedServer<'_>, reply: &HelperReply) -> bool {
         let has_signed = |snapshot: &ServerSnapshot| {
             let has_certificate = !self.site.cycle.features.ed25519 && snapshot.sent.signer().is_some();
@@ -424,8 +442,10 @@ impl<'a> RehearsalBatch<'a> {
             && server.snapshot.as_ref().is_some_and(has_signed)
     }
 
-    /// Checks that the machine may have its name, and `serves_as` if the reply renames it. Returns what rules
-    /// would see as `machine`, or `None` if it has never been asked to prove its host key.
+    /// Checks that admission would give the machine its name, and `serves_as` if the configuration renames it.
+    ///
+    /// Returns what the rules would see as `machine`, or `None` if the machine has never been asked to attest its
+    /// host key.
     fn admit(
         &self,
         server: &RehearsedServer<'_>,
@@ -435,8 +455,8 @@ impl<'a> RehearsalBatch<'a> {
         let Some((settings, binding_of)) = &self.site.admission else { return Ok(shown) };
         let binding = binding_of(server.name);
 
-        // The binding has the host key that owns the name. Without a snapshot, it is the best record of what
-        // the machine has shown.
+        // The binding has the host key that owns the name. Without a snapshot, it is the best record of what the
+        // machine has attested.
         let is_known = shown.is_some() || binding.key.is_some();
         let key = match shown {
             Some(machine) => machine.key,
@@ -455,7 +475,8 @@ impl<'a> RehearsalBatch<'a> {
         Ok(is_known.then(|| VerifiedMachine::new(key, labels)))
     }
 
-    /// Labels are kept with the binding of a name. Without that, the rules would decide as if there were none.
+    /// Whether the server's admission labels may have been lost. They are stored with the name's host key binding,
+    /// and without that, the rules would run as if there were none.
     fn has_lost_labels(&self, server: &RehearsedServer<'_>) -> bool {
         let Some((_, binding_of)) = &self.site.admission else { return false };
         let binding = binding_of(server.name);
@@ -489,6 +510,7 @@ impl<'a> RehearsalBatch<'a> {
         Some(HelperInput { identity: server.name.to_string(), machine, ..input })
     }
 
+    /// The Choria upgrade that the configuration would trigger, if any. Fails if a required upgrade is impossible.
     fn upgrade(&self, snapshot: &ServerSnapshot, reply: &HelperReply) -> Result<Option<PartChange>, Finding> {
         let cycle = &self.site.cycle;
         if !cycle.features.upgrades {
@@ -509,8 +531,8 @@ impl<'a> RehearsalBatch<'a> {
         }
     }
 
-    /// Adds the signer and the root certificates that the cycle would add, so that a replaced key or CA shows
-    /// as a change.
+    /// Adds to `sent` the signing key and the root certificates that provisioning would use, so that a replaced key
+    /// or CA shows as a change.
     async fn sign(
         &self,
         server: &RehearsedServer<'_>,
@@ -534,7 +556,8 @@ impl<'a> RehearsalBatch<'a> {
         Ok(())
     }
 
-    /// Checks what Quartermaster would add to the helper's last reply. The rest is unknown, for the reason `why`.
+    /// For a helper that can't be run, only checks the credentials that Quartermaster itself signs. Always fails,
+    /// with `why` as the reason that the rest is unknown.
     async fn sign_for_helper(&self, server: &mut RehearsedServer<'_>, why: &str) -> Result<(), Finding> {
         if let Some(snapshot) = &server.snapshot {
             let mut sent = snapshot.sent.clone();
@@ -557,7 +580,7 @@ impl<'a> RehearsalBatch<'a> {
         Err((Reason::HelperDecides, why.to_owned()))
     }
 
-    /// Whether we can sign, even if the decision is unknown.
+    /// Checks that we can sign the server's credentials, even if its configuration is unknown.
     async fn check_signer(&self, server: &RehearsedServer<'_>) -> Result<(), Finding> {
         let may_be_ours = server.snapshot.as_ref().is_none_or(|snapshot| snapshot.is_certified);
         if may_be_ours && self.site.cycle.may_certify(server.name) == Ok(true) {
@@ -566,6 +589,7 @@ impl<'a> RehearsalBatch<'a> {
         self.token_signer().await.map(drop)
     }
 
+    /// The key that signs server tokens, from one trial token for each batch. `None` if no tokens are issued.
     async fn token_signer(&self) -> Result<Option<Signer>, Finding> {
         if !self.site.cycle.features.ed25519 {
             return Ok(None);
@@ -578,7 +602,8 @@ impl<'a> RehearsalBatch<'a> {
         self.token_signer.get_or_init(sign).await.clone()
     }
 
-    /// Fails unless the broker would accept a certificate for this name.
+    /// Signs one trial certificate for each batch. Fails unless a certificate for this name can be issued, and the
+    /// broker would accept it.
     async fn trial_certificate(&self, name: &Identity) -> Result<&TrialCertificate, Finding> {
         let sign = || async {
             let trial = self.site.vault.trial_certificate().await.map_err(|error| cannot_sign(&error))?;
@@ -615,6 +640,7 @@ fn cannot_sign(error: &VaultError) -> Finding {
     (Reason::CannotSign, format!("credentials cannot be signed: {}", chain(error)))
 }
 
+/// The problem that predicts this error of a provisioning attempt.
 fn failure(error: &CycleError) -> Finding {
     match error {
         CycleError::Csr(why) => (Reason::NameRefused, format!("would be refused a certificate: {why}")),

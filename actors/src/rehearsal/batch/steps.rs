@@ -1,4 +1,9 @@
-//! Fills in the steps of a renewal with all that is known of the server. None is run.
+//! The preflight check of provider steps: evaluates the templates of the steps that a renewal would run, without
+//! running any.
+//!
+//! Templates read values below *roots* such as `server`, `helper` and `row`. A check knows some of them from the
+//! snapshot and the predicted configuration. Others, such as the outputs of earlier steps, stay unknown. A failure is
+//! only reported if it is certain whatever the unknown values are. Steps with `once` are skipped, as in a renewal.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +18,12 @@ use crate::model::conditions::ConditionKind;
 use crate::model::{PartChange, RehearsalReason as Reason};
 use crate::rules::is_in_inventory;
 
+/// The values that templates can read, by the first segment of their path. Each may be partly unknown.
 type Roots = BTreeMap<String, PartialValue>;
 
 impl RehearsalBatch<'_> {
+    /// Fails if a step would certainly fail. Marks the steps as verified if all that they read is known, and none
+    /// might fail.
     pub(super) async fn check_steps(&self, server: &mut RehearsedServer<'_>) -> Result<(), Finding> {
         let steps = &self.programs.steps;
         if server.changes == [PartChange::shutdown()] || steps.iter().all(|step| step.once) {
@@ -36,7 +44,7 @@ impl RehearsalBatch<'_> {
         let failing = failing_at_renewal(steps, roots);
         let certain = failing.iter().find(|step| step.is_certain);
 
-        // Of a failure, only the step that fails tells whether facts are involved.
+        // If a step fails, only that step decides whether the result depends on facts.
         let deciding = steps.iter().filter(|step| certain.is_none_or(|failed| failed.name == step.spec.name));
         if has_facts && read_facts(deciding) {
             server.checks.reads_facts.push(ConditionKind::Steps);
@@ -51,6 +59,7 @@ impl RehearsalBatch<'_> {
         Ok(())
     }
 
+    /// The roots whose values are known for this server. Looks its `row` up only if a step reads that.
     async fn known_roots(&self, server: &mut RehearsedServer<'_>) -> Result<Roots, Finding> {
         let mut roots = Roots::new();
         roots.extend(server.reply.as_ref().map(|reply| ("helper".to_owned(), unsigned_reply(reply))));
@@ -85,7 +94,7 @@ impl RehearsalBatch<'_> {
     }
 }
 
-/// Those of the steps that a renewal runs.
+/// The template references of the steps that a renewal runs.
 fn references<'a>(steps: impl IntoIterator<Item = &'a KnownStep>) -> impl Iterator<Item = &'a StepReference> {
     let specs = steps.into_iter().filter(|step| !step.once).map(|step| &step.spec);
     specs.flat_map(|spec| spec.when.iter().chain([&spec.attrs])).flat_map(StepTemplate::references)
@@ -96,7 +105,7 @@ pub(in crate::rehearsal) fn read_facts<'a>(steps: impl IntoIterator<Item = &'a K
     references(steps).any(is_in_inventory)
 }
 
-/// A dry run may leave out the key and the certificate.
+/// The root `helper`. Its key and certificate are unknown, because a dry run may leave them out.
 fn unsigned_reply(reply: &HelperReply) -> PartialValue {
     let Value::Object(members) = helper_root(reply) else { return PartialValue::Unknown(Type::Any) };
     let mut members: Roots =

@@ -1,22 +1,23 @@
-//! Follows each server that any instance has configured or called back, until it is seen serving. The phase
-//! in the server's record says how far that change has come.
+//! Confirms that a server is back in service after any instance has configured or reprovisioned it.
 //!
-//! Such a server is *awaited*. [`CensusTaker::confirm_servers`] pings it, and confirms it when it answers. If
-//! its record names a token, as in issuer networks, the answer must be signed with that one, because another
-//! token doesn't show that this change has worked. A server that doesn't answer in time is lost, and is
-//! pinged less and less often. The result of a ping is dropped if the record has changed since it was sent,
-//! and the next ping doesn't wait for it.
+//! The phase in the server's record tracks such a *change*. It goes from `Expected` (only after a reprovision request
+//! or a Choria upgrade) through `Configuring` and `Restarting` to `Serving`. The first three phases are *under way*.
+//! This file has two halves:
 //!
-//! The instance that has configured a server pings it alone at first: for an eighth of `confirm_within`, but
-//! for 5 to 15 s. Otherwise all would confirm it and write its record. If that instance is gone, any other
-//! confirms the server.
+//! - The methods up to `mark_lost` take news from provisioning attempts (`host/`) and from the fleet actor.
+//! - The loop `FleetScanner::confirm_servers` pings each *awaited* server, which is one whose change is unconfirmed.
+//!   A server that answers is confirmed. One that doesn't answer in time becomes `Lost`, and is pinged less and less
+//!   often.
 //!
-//! A change goes from `Expected` (only after a call or an update) through `Configuring` and `Restarting` to
-//! `Serving`; the first three are under way. Pings need the optional login `fleet` (`sees_servers`). Without
-//! it, a startup event stands for the answer, and a server that isn't seen in time becomes `Unverified` (by
-//! the event `Unseen`) instead of `Lost`.
+//! If the record names a token, as in issuer networks, the reply must be signed with it, because another token
+//! doesn't show that this change has worked. The result of a ping is dropped if the record has changed since it was
+//! sent, and the next ping doesn't wait for it.
 //!
-//! The other public methods take news from the fleet actor.
+//! At first, only the instance that configured a server pings it, so that the instances don't all write its record.
+//! This head start is an eighth of `confirm_within`, limited to 5 to 15 s. After that, any instance may confirm it.
+//!
+//! Pings need the optional fleet connection (`sees_servers`). Without it, a startup event counts as the reply, and a
+//! server that isn't seen in time becomes `Unverified` instead of `Lost`.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -39,15 +40,14 @@ use crate::rollout::state::record::{LossInsight, RecordEvent, RecordPhase, Serve
 
 /// Shortest time between two searches for servers that need a ping.
 const TICK: Duration = Duration::from_millis(50);
-/// Time between pings of a restarting server, in case its startup event is lost. Other instances leave it
-/// this much longer to the one that has changed it.
+/// Time between pings of a restarting server, in case its startup event is lost. Also the extra time that other
+/// instances wait before they declare the server lost.
 const PING_EVERY: Duration = Duration::from_secs(5);
-/// The longest time for which only that instance pings it. Otherwise, all would confirm it and write its
-/// record.
+/// The longest time for which only the instance that configured a server pings it.
 const HEAD_START: Duration = Duration::from_secs(15);
-/// Time between pings of a server that was called back.
+/// Time between pings of a server that is expected in provisioning mode.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// The longest time between pings of a server that is stuck in provisioning mode after its call.
+/// The longest time between pings of a reprovisioned server that is stuck in provisioning mode.
 const MAX_RETURNED_INTERVAL: Duration = Duration::from_secs(30);
 /// The longest time between pings of a lost server.
 const MAX_LOST_INTERVAL: Duration = Duration::from_mins(10);
@@ -55,28 +55,29 @@ const MAX_LOST_INTERVAL: Duration = Duration::from_mins(10);
 const MAX_IDLE: Duration = Duration::from_hours(1);
 /// Maximum number of open pings.
 const MAX_PINGS: usize = 2048;
-/// A server whose cycle never reports its end counts as lost after this time.
+/// A server whose provisioning attempt never reports its end counts as lost after this time.
 const MAX_CYCLE: Duration = Duration::from_hours(1);
 
 /// What the pings of a server have shown.
 enum Whereabouts {
-    /// It waits in provisioning mode, under this name.
+    /// The server is in provisioning mode, under this name.
     Waiting(Identity),
+    /// The server was not found in provisioning mode. This is the result of the ping on the fleet connection.
     Running(PingResult),
 }
 
 /// A server that is to be pinged now, with what its record says before the ping.
 struct DuePing {
     host: Identity,
-    /// The name under which it serves.
+    /// The name under which the server answers once it is in service.
     running: Identity,
     version: i64,
     phase: RecordPhase,
 }
 
 impl CensusTaker {
-    /// Begins to look for a server that may come up at any moment. Its cycle may still wait for a reply that
-    /// was lost.
+    /// Starts pinging a server that may come up at any moment, even if its provisioning attempt is still waiting for
+    /// a lost RPC reply.
     pub fn may_serve_soon(&self, host: &Identity) {
         let state = &mut *self.records.change();
         let awaits_restart = |record: &ServerRecord| {
@@ -90,8 +91,11 @@ impl CensusTaker {
         }
     }
 
-    /// The same for a machine that was not told to restart after its `configure`. That time counts, so that dead machines
-    /// don't hold their slots for twice as long, and their loss is not blamed on the reply.
+    /// Like `Self::expect_restart`, for a machine that was never told to restart, because `configure` got no reply
+    /// or a step after it failed.
+    ///
+    /// The time already spent counts toward the deadline, so that dead machines don't hold their canary slots for
+    /// twice as long. Their loss is not blamed on the configuration.
     pub fn configure_unanswered(&self, host: &Identity) {
         let state = &mut *self.records.change();
         if !self.records.sees_servers() || !state.records.get(host).is_some_and(ServerRecord::is_in_cycle) {
@@ -106,7 +110,8 @@ impl CensusTaker {
         }
     }
 
-    /// Handles the end of a server's cycle. `may_be_configured`: the next cycle would only finish this one.
+    /// Updates a server's record when its provisioning attempt ends. `may_be_configured` means that `configure` may
+    /// have been sent, so the next attempt would only finish this one.
     pub fn cycle_ended(&self, host: &Identity, outcome: &CycleOutcome, may_be_configured: bool) {
         let state = &mut *self.records.change();
         if let CycleOutcome::Pending(machine) = outcome {
@@ -129,7 +134,7 @@ impl CensusTaker {
         self.end_call(state, host, outcome);
     }
 
-    /// Records what has become of the change that a cycle was making, if it was making one.
+    /// Records the result of the change that a provisioning attempt was making, if it got far enough to start one.
     fn end_change(
         &self,
         state: &mut RolloutState,
@@ -141,10 +146,9 @@ impl CensusTaker {
         let is_configured = *outcome == CycleOutcome::Provisioned || may_be_configured;
         let is_refused_restart = outcome.error().is_some_and(CycleError::is_refused_restart);
 
-        // A record in `Configuring` that no cycle of this process has written counts if this cycle has
-        // finished what an earlier process began. `Restarting` is set before the reply to the restart, so a
-        // refusal must correct it. And another instance may have given up on a slow cycle that has now
-        // succeeded.
+        // - `Configuring` may have been written by an earlier process, whose work this attempt has finished.
+        // - `Restarting` is set before the server replies to `restart`, so a refusal has to correct it.
+        // - Another instance may have given up on a slow attempt that has now succeeded.
         let is_changing = match record.phase() {
             RecordPhase::Configuring => record.is_in_cycle() || is_configured,
             RecordPhase::Restarting => is_refused_restart,
@@ -170,21 +174,22 @@ impl CensusTaker {
         self.records.apply(state, host, event);
     }
 
-    /// Tells renewal of a failed cycle if the next server that it calls back may fail in the same way. A
-    /// *foreseen* failure says nothing about others: it was already expected when this server was called. Nor
-    /// does a change that an emergency renewal has withheld.
+    /// Makes renewal back off after a failed attempt, if the next reprovisioned server may fail in the same way.
+    ///
+    /// A *foreseen* failure, which was expected when the server was reprovisioned, says nothing about other servers.
+    /// Nor does a configuration that an emergency renewal has withheld.
     fn slow_down_renewal(&self, state: &mut RolloutState, host: &Identity, error: &CycleError) {
         let called = state.records.get(host).filter(|record| record.is_called());
         let is_foreseen = called.is_some_and(|record| record.is_foreseen() || record.is_withheld());
         let has_returned_with_bad_token = called.is_some() && matches!(error, CycleError::Token(_));
 
-        // `is_ours`: the site's helper or our own keys are the cause.
+        // `is_ours`: the cause is the deployment's helper or our own keys.
         if !is_foreseen && (error.is_ours() || has_returned_with_bad_token) {
             state.note_failed_cycle(host, error.message(), self.records.now_ms());
         }
     }
 
-    /// Records that a server that was called back has been shut down, or is stuck in provisioning mode.
+    /// Records that a reprovisioned server has been shut down, or is stuck in provisioning mode.
     fn end_call(&self, state: &mut RolloutState, host: &Identity, outcome: &CycleOutcome) {
         let Some(record) = state.records.get(host).filter(|record| record.is_called()) else { return };
         let is_deferred = matches!(outcome, CycleOutcome::Deferred { .. });
@@ -199,7 +204,7 @@ impl CensusTaker {
                 self.settings.recorder.host_retired(host.as_str());
                 self.records.apply(state, host, RecordEvent::Retired);
             }
-            // It only waits for its network, which is no failure.
+            // The server is only deferred until its network is reachable again, which is not a failure.
             RecordPhase::Expected
                 if is_deferred && record.placement.network.is_some() && self.records.is_cut_off(record) => {}
             // `Returned` is the phase of a server that has arrived in provisioning mode, and stays there.
@@ -215,15 +220,16 @@ impl CensusTaker {
     pub fn came_back(&self, host: &Identity) {
         let state = &mut *self.records.change();
         if self.records.is_bound(host) {
-            // The name belongs to one host key, but anybody can answer under it. So this only counts once the
-            // machine has proven that key, in `machine_admitted`.
+            // The name is bound to one host key, but any machine can answer under it. So this only counts once the
+            // machine has attested that key, in `machine_admitted`.
             state.census.doubted.insert(host.clone());
         } else {
             self.lose_unapplied(state, host);
         }
     }
 
-    /// Handles a machine in provisioning mode that has shown its right to the name.
+    /// Handles a machine in provisioning mode that has passed admission. Completes what [`Self::came_back`]
+    /// postponed.
     pub fn machine_admitted(&self, host: &Identity) {
         let state = &mut *self.records.change();
         let was_doubted = state.census.doubted.remove(host);
@@ -242,20 +248,21 @@ impl CensusTaker {
     /// Handles a server in provisioning mode that has entered the queue.
     pub fn queued(&self, host: &Identity) {
         let state = &mut *self.records.change();
-        // Without pings, this is the only sign that it is back from its update.
+        // Without pings, this is the only sign that the server is back from its Choria upgrade.
         if !self.records.sees_servers() && state.records.phase(host) == Some(RecordPhase::Expected) {
             self.records.apply(state, host, RecordEvent::Unseen);
         }
     }
 
-    /// Handles an event that says that a server is running. Events can be forged, so one is only believed if
-    /// no ping can tell, and if the server was expected: by its record, or because a running or failed cycle
-    /// may have configured it (`may_have_left`).
+    /// Handles a lifecycle event that says that a server is running.
+    ///
+    /// Events can be forged, so an event is only believed if no ping can verify it, and if the server was expected to
+    /// start. Either its record says so, or a running or failed attempt may have configured it (`may_have_left`).
     pub fn announced(&self, host: &Identity, may_have_left: bool) {
         let state = &mut *self.records.change();
 
-        // `silent` lists the servers that didn't answer when all were last asked. An event may be forged, so
-        // the server stays on that list. But renewal ends its wait (`resting`), and tries to call it again.
+        // `silent` lists the servers that missed the last fleet scan. The event may be forged, so the server stays on
+        // that list. But its renewal backoff ends, so that renewal pings it again.
         let recorded = state.records.recorded_name(host).clone();
         if state.census.silent.contains(&recorded) {
             let was_resting = state.end_rest(&recorded);
@@ -279,20 +286,21 @@ impl CensusTaker {
         if is_expected {
             state.census.has_seen_restart = true;
             self.believe_serving(state, host);
-            // Such a server has no open change whose end would tell the fleet.
+            // No change of this server is in progress, so nothing else would notify the fleet actor.
             if matches!(phase, None | Some(RecordPhase::Serving)) {
                 self.records.tell_fleet(SeenHost::Confirmed(host.clone()));
             }
         }
     }
 
-    /// Records a server as serving although no ping has shown that.
+    /// Records a server as in service although no ping has shown that.
     fn believe_serving(&self, state: &mut RolloutState, host: &Identity) {
         match state.records.phase(host) {
             Some(RecordPhase::Serving) => {}
-            // A vacant name was taken from its machine, which may still run but must get no record.
+            // A vacant name was taken from its machine by an operator. That machine may still run, but must not get a
+            // record.
             None if state.records.is_full() || self.records.is_vacant(host) => {}
-            // The next census, which asks all running servers, finds out whether it is true.
+            // The next fleet scan verifies this.
             None if self.records.sees_servers() => {
                 self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms())));
             }
@@ -300,7 +308,8 @@ impl CensusTaker {
         }
     }
 
-    /// Plans a ping if the server is awaited and can be pinged. Returns whether it is.
+    /// Schedules a ping if the server is awaited and we have a fleet connection. Returns whether some instance will
+    /// ping it.
     fn check_soon(&self, state: &mut RolloutState, running: &Identity) -> bool {
         if !self.records.sees_servers() {
             return false;
@@ -310,7 +319,7 @@ impl CensusTaker {
         let Some(record) = state.records.get(&host) else { return false };
         let is_own = self.records.is_own(record);
         let phase = record.phase();
-        // An absent server has been silent for long through no change of ours, so it is not awaited yet.
+        // An absent server went silent without a change of ours, so it is not awaited yet.
         if phase == RecordPhase::Absent {
             state.await_absent(&host);
         }
@@ -325,14 +334,15 @@ impl CensusTaker {
         true
     }
 
+    /// Records that a server did not come back after a change.
     fn lose(&self, state: &mut RolloutState, host: &Identity, why: RecordFailure) {
         if state.records.get(host).is_some_and(ServerRecord::is_in_renewal) {
             self.settings.recorder.renewal_ended(host.as_str(), RenewalResult::Lost, &why.text);
         }
 
         self.records.apply(state, host, RecordEvent::Lost(why));
-        // If it was called back with an unknown provisioning.jwt, that may have been invalid. The requests to
-        // call other such servers are then dropped.
+        // If we reprovisioned the server without knowing its provisioning.jwt, that token may have been invalid. So
+        // the requests for other such servers are canceled.
         self.records.cancel_if_unknown(state, host);
     }
 
@@ -370,8 +380,8 @@ impl CensusTaker {
         }
     }
 
-    /// Returns the pings to send now, and the time of the next one. Adds them to `pinged`, which has the server
-    /// and the version of its record for each open ping.
+    /// Returns the pings to send now, and when the next one is due. Adds them to `pinged`, which holds the server's
+    /// name and record version for each ping in flight.
     fn take_due_pings(&self, pinged: &mut HashSet<(Identity, i64)>) -> (Vec<DuePing>, Instant) {
         let now = Instant::now();
         let mut next = now + MAX_IDLE;
@@ -405,7 +415,7 @@ impl CensusTaker {
         let confirm_within = self.settings.staging.confirm_within;
         let timeout = match record.phase() {
             RecordPhase::Configuring if record.is_in_cycle() => MAX_CYCLE,
-            // Another instance is configuring it, and its steps on other systems, such as DNS, may take long.
+            // Another instance is configuring the server, and its provider steps, such as for DNS, may be slow.
             RecordPhase::Configuring if !self.records.is_own(record) => 2 * confirm_within,
             _ if self.records.is_own(record) => confirm_within,
             _ => confirm_within + PING_EVERY,
@@ -436,7 +446,7 @@ impl CensusTaker {
         if is_concluded { now + every } else { deadline.min(now + every) }
     }
 
-    /// Pings a server, and draws the conclusion.
+    /// Pings a server, and updates its record with the result.
     async fn look_for(&self, ping: DuePing) -> DuePing {
         let sent = Instant::now();
         let found = match &self.settings.servers {
@@ -450,8 +460,8 @@ impl CensusTaker {
         ping
     }
 
-    /// Updates a server's record with the result of a ping, unless the record has changed since it was
-    /// `sent`.
+    /// Updates a server's record with the result of a ping that started at `sent`, unless the record has changed
+    /// since.
     fn conclude(&self, ping: &DuePing, sent: Instant, found: Whereabouts) {
         let host = &ping.host;
         let phase = ping.phase;
@@ -481,16 +491,18 @@ impl CensusTaker {
                 }
                 self.records.tell_fleet(SeenHost::Returned(name));
             }
-            // We could not have seen it, so its time starts again. After an outage, it has to reconnect too.
+            // The ping itself failed, so the deadline restarts. After an outage, the server needs time to reconnect
+            // too.
             (Whereabouts::Running(PingResult::Unknown), _) if phase.is_under_way() => {
                 state.records.await_from(host, Instant::now());
             }
             (Whereabouts::Running(PingResult::Unknown), _) => {}
-            // It keeps running for some seconds after a call, and a cycle may still be configuring it.
+            // A server keeps running for a few seconds after a reprovision request, so a reply means nothing yet. The
+            // same holds while an attempt is still configuring it.
             (_, RecordPhase::Expected) if !is_late => {}
             (_, RecordPhase::Configuring) if !is_late && record.is_in_cycle() => {}
             (_, RecordPhase::Expected) if is_serving && record.is_called() => {
-                self.records.call_refused(
+                self.records.reprovision_refused(
                     state,
                     host,
                     RenewalResult::Unreachable,
@@ -499,7 +511,7 @@ impl CensusTaker {
                 );
             }
             _ if is_serving => self.confirm(state, host),
-            // The news of its return was wrong, so one ping is enough.
+            // The event that announced the absent server was wrong, so it is not pinged again.
             (_, RecordPhase::Absent) => state.records.stop_awaiting(host),
             _ if !is_late => {}
             (_, RecordPhase::Configuring | RecordPhase::Restarting) => {
@@ -519,7 +531,8 @@ impl CensusTaker {
             return;
         };
 
-        // Another instance may still reach the network. If it is running, it has had a result by this time.
+        // Leave the record to the instance that made the change, which may still reach the network. If that instance
+        // were running, it would have recorded a result by this time.
         let is_abandoned =
             self.records.now_ms().since(record.since) > 2 * self.settings.staging.confirm_within;
         let may_change =
@@ -545,7 +558,7 @@ impl CensusTaker {
         }
     }
 
-    /// Handles a server that has answered.
+    /// Records that a server has answered and is in service, and reports a renewal that this completes.
     pub fn confirm(&self, state: &mut RolloutState, host: &Identity) {
         let is_renewed =
             |record: &ServerRecord| record.is_in_renewal() && !record.is_called() && !record.is_put_back();
@@ -556,8 +569,8 @@ impl CensusTaker {
     }
 }
 
-/// A server that is expected in provisioning mode is asked for there, because discovery doesn't run during a
-/// pause.
+/// Pings a server. If it is expected in provisioning mode, it is pinged there first, because discovery doesn't run
+/// during a pause.
 async fn locate(records: &Records, servers: &dyn RunningServers, ping: &DuePing) -> Whereabouts {
     let DuePing { host, running, version, phase } = ping;
 
@@ -572,7 +585,7 @@ async fn locate(records: &Records, servers: &dyn RunningServers, ping: &DuePing)
         }
     }
 
-    // It has usually come back while the first ping waited for its timeout.
+    // Usually the server was provisioned while the first ping waited for its timeout.
     let has_changed = records.read().records.get(host).is_none_or(|record| record.version != *version);
     if has_changed {
         return Whereabouts::Running(PingResult::Unknown);

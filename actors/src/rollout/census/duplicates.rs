@@ -1,14 +1,15 @@
-//! Detects duplicates, and shuts them down.
+//! Detects two machines with one name, and shuts down the one that is in provisioning mode.
 //!
-//! A *duplicate* is a machine in provisioning mode whose name also answers as a running server, the
-//! *original*. Most often it is a clone. Each cycle starts a [`DuplicateCheck`] and then follows the site's
-//! [`DuplicatePolicy`]. Renewal removes a duplicate before it calls the original back.
+//! A *duplicate* is a machine in provisioning mode whose name also answers as a running server, the *original*. Most
+//! often it is a cloned VM. Each provisioning attempt starts a [`DuplicateCheck`] and then follows the configured
+//! [`DuplicatePolicy`]. Renewal removes a duplicate before it reprovisions the original, and so does the command
+//! `reject`. `reject` only shuts a machine down while the original answers, so it can't hit the only one.
 //!
-//! Whatever runs under a vacant name is the former machine, and no original.
+//! A name is *vacant* from when an operator takes it from a machine until the next machine is admitted. Whatever runs
+//! under a vacant name is its former owner, and does not count as an original.
 //!
-//! A server's configuration may have given it another name than that of its record, so `running_name` and
-//! `recorded_name` translate between the two. `ping_waiting` asks the machines in provisioning mode, and
-//! other pings ask running servers.
+//! A server's configuration can rename it, so `running_name` and `recorded_name` translate between its two names.
+//! `ping_waiting` pings machines in provisioning mode, and all other pings go to running servers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,29 +26,28 @@ use crate::rollout::DuplicatePolicy;
 use crate::rollout::servers::{PingResult, RunningServers};
 use crate::rollout::state::record::ServerRecord;
 
-/// A server stops up to 11 s after `shutdown`.
+/// With `STOP_CHECK_EVERY`, this covers the 11 s that a server may take to stop after `shutdown`.
 const STOP_TRIES: u32 = 8;
 const STOP_CHECK_EVERY: Duration = Duration::from_secs(2);
 const CENSUS_CHECK_EVERY: Duration = Duration::from_millis(100);
 
-/// What a cycle does with its server.
+/// What a provisioning attempt does with its machine, after the check for duplicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DuplicateAction {
     Provision,
-    /// It is a duplicate, and is left unconfigured in provisioning mode.
+    /// The machine is a duplicate, and is left unconfigured in provisioning mode.
     Wait,
     ShutDown,
     /// The name may be that of a server, and we can't reach running servers to find out.
     Unknown,
 }
 
-/// A ping that runs beside the first steps of a cycle.
+/// A ping for the original, which runs concurrently with the first steps of a provisioning attempt.
 pub struct DuplicateCheck {
     ping: Option<JoinHandle<PingResult>>,
     /// Whether we have a record of a server with this name, so that an answer is worth waiting for.
     is_known: bool,
-    /// The check began before the first census, a broadcast to all running servers that may still make the
-    /// name known.
+    /// The check started before the first fleet scan ended. That scan may still find a running server with this name.
     is_early: bool,
     census: Arc<CensusTaker>,
     host: Identity,
@@ -55,7 +55,7 @@ pub struct DuplicateCheck {
 }
 
 impl DuplicateCheck {
-    /// Decides what the cycle does. It only waits for the ping if the name may be that of a running server.
+    /// Decides what the attempt does. Only waits for the ping if the name may be that of a running server.
     pub async fn action(mut self) -> DuplicateAction {
         let action = match self.policy {
             DuplicatePolicy::Allow => return DuplicateAction::Provision,
@@ -69,8 +69,8 @@ impl DuplicateCheck {
             return DuplicateAction::Provision;
         }
 
-        // Before the first census, a missing record proves nothing. So wait for the census or the ping, and
-        // count the name as known if the ping ends first.
+        // Before the first fleet scan, a missing record means nothing. So wait for the scan or the ping, and treat
+        // the name as known if the ping ends first.
         if self.is_early
             && let Some(ping) = &self.ping
         {
@@ -113,7 +113,7 @@ pub enum RejectError {
     Refused(String),
 }
 
-/// Why a duplicate still keeps its original from being renewed.
+/// Why a duplicate still blocks the renewal of its original.
 #[derive(Debug, thiserror::Error)]
 pub enum DuplicateRemains {
     #[error(
@@ -128,14 +128,14 @@ pub enum DuplicateRemains {
 }
 
 impl CensusTaker {
-    /// Pings for a machine in provisioning mode that would keep this server from being renewed. One that
-    /// `remove_duplicate` has decided to tolerate counts as silent.
+    /// Pings for a duplicate that would block this server's renewal. A duplicate that `remove_duplicate` has decided
+    /// to tolerate counts as silent.
     pub async fn ping_duplicate(&self, servers: &dyn RunningServers, host: &Identity) -> PingResult {
         let is_tolerated = self.records.read().census.contested.contains(host);
         if is_tolerated { PingResult::Silent } else { servers.ping_waiting(host).await }
     }
 
-    /// Begins to find out whether a server in provisioning mode is a duplicate.
+    /// Starts checking whether a machine in provisioning mode is a duplicate.
     pub fn check_duplicate(self: &Arc<Self>, host: &Identity) -> DuplicateCheck {
         let policy = self.settings.duplicates;
         let is_early = !self.records.read().census.was_taken();
@@ -161,8 +161,10 @@ impl CensusTaker {
         DuplicateCheck { ping, is_known, is_early, census: Arc::clone(self), host: host.clone(), policy }
     }
 
-    /// Whether a server that was called back is still running, so that another machine waits under its name.
-    /// [`Self::check_duplicate`] skips called servers, because they keep running for some seconds.
+    /// Whether a reprovisioned server is still running, which means that the machine in provisioning mode is another
+    /// one.
+    ///
+    /// [`Self::check_duplicate`] skips reprovisioned servers, because they keep running for a few seconds.
     pub async fn original_still_runs(&self, host: &Identity) -> bool {
         let running = self.records.read().records.running_name(host);
 
@@ -189,29 +191,32 @@ impl CensusTaker {
         original
     }
 
-    /// Pings the machine that has the name. An answer that may come from a former one counts as silence, or
-    /// the rightful machine would be taken for its duplicate.
+    /// Pings the current owner of a name. A reply that may come from a former owner counts as silence, or the
+    /// rightful machine would be mistaken for a duplicate.
     pub async fn ping_owner(&self, running: &Identity) -> PingResult {
         if self.records.is_vacant(running) {
             return PingResult::Silent;
         }
 
         match self.records.ping(running).await {
-            // Only its mark, or the age of the token that signs the reply, tells the two apart.
+            // Without a mark, only the age of the token that signs the reply could tell the two apart.
             PingResult::Answered { token: None, .. } if self.lacks_mark(running) => PingResult::Silent,
             result => result,
         }
     }
 
-    /// Whether the name has had earlier machines, and they too answer the pings for its server. A ping can
-    /// only exclude them by the server's mark.
+    /// Whether former owners of this name may also answer its pings.
+    ///
+    /// A ping can only exclude them by the server's *mark*: a part of its host key attestation on which a request can
+    /// filter.
     fn lacks_mark(&self, running: &Identity) -> bool {
         self.records.addressee(running).is_some_and(|addressee| addressee.mark.is_none())
     }
 
-    /// Handles a name that has answered as a server: reports the duplicate if a machine also answers in
-    /// provisioning mode. `version` is that of its record before the ping. If it has changed, a slow broker
-    /// may have delivered the ping after we provisioned the machine, and the answer shows no original.
+    /// Reports a duplicate if a name that has answered as a running server also answers in provisioning mode.
+    ///
+    /// `version` is that of the record before the ping. If it has changed, a slow broker may have delivered the ping
+    /// after we provisioned the machine, so the reply doesn't show that there is an original.
     async fn found_original(
         self: Arc<Self>,
         servers: Arc<dyn RunningServers>,
@@ -230,7 +235,7 @@ impl CensusTaker {
                     self.records.note_clones(state, clones);
                 }
             }
-            // Nobody waits under this name after all, so it is taken out of the queue.
+            // No machine with this name is in provisioning mode after all, so take it out of the queue.
             PingResult::Silent if state.records.get(&host).map(|record| record.version) == version => {
                 self.records.tell_fleet(SeenHost::Elsewhere(host));
             }
@@ -260,7 +265,7 @@ impl CensusTaker {
         }
     }
 
-    /// Returns false if the duplicate has not fallen silent in the time that a shutdown takes.
+    /// Waits until the duplicate stops answering. Returns false if that takes longer than a shutdown does.
     pub async fn wait_until_duplicate_is_gone(&self, host: &Identity) -> bool {
         let Some(servers) = &self.settings.servers else { return false };
 
@@ -273,9 +278,10 @@ impl CensusTaker {
         false
     }
 
-    /// Makes way for a renewal, during which both machines would answer every request.
+    /// Shuts down a duplicate before its original is renewed, because both machines would answer every request in
+    /// provisioning mode. Tolerates it if admission can tell them apart.
     pub async fn remove_duplicate(&self, host: &Identity) -> Result<(), DuplicateRemains> {
-        // The machine that answers as running may be a former one, and the one that waits the rightful one.
+        // The running machine may be a former owner of the name, and the one in provisioning mode the rightful owner.
         let is_ambiguous = self.records.is_bound(host) && self.lacks_mark(host);
         if !is_ambiguous {
             let result = self.shut_down_duplicate(host).await;
@@ -285,7 +291,7 @@ impl CensusTaker {
             }
         }
 
-        // Tolerate the duplicate: the cycle finds the machine with the bound key among those that answer.
+        // Tolerate the duplicate: the provisioning attempt picks the machine with the bound host key.
         self.records.change().census.contested.insert(host.clone());
         Ok(())
     }

@@ -1,7 +1,11 @@
-//! Frees the names of ephemeral machines that stay away, and later forgets them.
+//! Frees the names of ephemeral machines that have stopped responding, and later forgets those machines.
 //!
-//! Running servers may be able to forge the records that instances share. So every instance pings these
-//! machines itself, and only its own pings show that one is away.
+//! Admission binds each name to a host key. An *ephemeral* machine, such as an autoscaled VM, only keeps its name
+//! while it answers. `FleetScanner::run` runs the loop that pings these machines, and `host/admission.rs` pings one
+//! once more before its name goes to another machine.
+//!
+//! Running servers may be able to forge the records that instances share. So every instance pings these machines
+//! itself, and only its own pings can free a name.
 
 use std::collections::HashMap;
 
@@ -18,14 +22,14 @@ use crate::rollout::servers::PingResult;
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 
-/// A name is free after one interval of silence, in which its machine is pinged this often. The interval is
-/// that of the census, the regular count of all running servers.
+/// How often a machine is pinged in one fleet scan interval. Its name is freed after one such interval of silence.
 const PINGS_PER_INTERVAL: u32 = 5;
 /// The machine is forgotten after this many intervals.
 const FORGET_AFTER: u32 = 6;
 
 impl CensusTaker {
-    /// Pings all ephemeral machines, round after round. It needs admission and a login for running servers.
+    /// Pings all ephemeral machines, round after round. Returns at once without admission or without a fleet
+    /// connection.
     pub async fn follow_ephemeral(&self) {
         let Some(admissions) = self.records.admissions().filter(|_| self.records.sees_servers()) else {
             return;
@@ -49,6 +53,8 @@ impl CensusTaker {
         }
     }
 
+    /// Pings one machine. Frees its name after one interval of silence, and forgets it after `FORGET_AFTER`
+    /// intervals.
     async fn check_ephemeral(&self, admissions: &Admissions, name: &Identity, key: &MachineKey) {
         if !self.stays_silent(name).await {
             return;
@@ -68,8 +74,8 @@ impl CensusTaker {
             if state.records.phase(name) == Some(RecordPhase::Serving) {
                 self.records.apply(state, name, RecordEvent::Silent);
             }
-            // Drop any machine that was refused this name from the queue, so that the next discovery finds it
-            // and it is judged afresh.
+            // Drop any machine that was refused this name from the queue, so that the next discovery finds it and
+            // admission checks it again.
             self.records.tell_fleet(SeenHost::Elsewhere(name.clone()));
         }
 
@@ -85,9 +91,9 @@ impl CensusTaker {
         }
     }
 
-    /// Pings the machine. Unless it is certainly silent, its time starts again.
+    /// Pings the machine, and returns whether it is certainly silent. Any other result resets its period of silence.
     async fn stays_silent(&self, name: &Identity) -> bool {
-        // Its configuration may have given the server another name than the one that its record has.
+        // The server's configuration may have renamed it.
         let running = self.records.read().records.running_name(name);
         let result = self.records.ping(&running).await;
 
@@ -105,7 +111,7 @@ impl CensusTaker {
         is_silent
     }
 
-    /// Pings a machine that is away once more, because another one is about to take its name.
+    /// Pings a silent machine one last time, because another machine is about to take its name.
     pub async fn look_for_ephemeral(&self, name: &Identity) {
         let owner = self.records.admissions().and_then(|admissions| admissions.away_as(name));
         if let Some(owner) = owner.filter(|_| self.records.sees_servers()) {
@@ -113,7 +119,7 @@ impl CensusTaker {
         }
     }
 
-    /// Ends a machine's time away, so that it keeps its name.
+    /// Resets a machine's period of silence, so that it keeps its name.
     pub fn ephemeral_seen(&self, state: &mut RolloutState, name: &Identity) {
         let was_away = state.census.away_since.remove(name).is_some();
         if was_away && let Some(admissions) = self.records.admissions() {
@@ -124,8 +130,8 @@ impl CensusTaker {
     /// Handles a name that no longer has the same ephemeral machine. Another instance may have forgotten it.
     fn ephemeral_ended(&self, admissions: &Admissions, name: &Identity) {
         self.ephemeral_seen(&mut self.records.change(), name);
-        // Only the record of a binding that has ended by itself is erased. A vacant name was taken away by
-        // an operator instead.
+        // Only erase the record if the host key binding has expired. A vacant name was taken from its machine by an
+        // operator instead.
         if admissions.binding(name).key.is_none() && !admissions.is_vacant(name) {
             self.records.erase(name);
         }

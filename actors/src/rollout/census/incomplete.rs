@@ -1,8 +1,9 @@
-//! Handles a fleet scan that has lost replies.
+//! Detects and reports a fleet scan that has lost replies, for example under load. The scan loop in `mod.rs` uses
+//! this to scan again, and `rollout/report.rs` to warn operators.
 //!
-//! Such a scan shows which servers are running, but says nothing about the others. So `networks.rs` leaves its
-//! network out of the scan's coverage, and no server there is marked as silent or absent. The scan is not shared
-//! with other instances, and is repeated soon.
+//! An incomplete scan shows which servers are running, but says nothing about the others. It therefore never marks a
+//! server as silent or absent: `networks.rs` leaves its network out of the scan's coverage. Nor is it shared with
+//! other instances.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use tokio::time::sleep;
 
 use super::CensusTaker;
 
-/// The time until an incomplete scan is repeated. Its cause is often load, to which a scan adds.
+/// The delay before an incomplete scan is repeated. The cause is often overload, which an immediate scan would
+/// worsen.
 pub(super) const RESCAN_AFTER: Duration = Duration::from_secs(30);
 
 impl CensusTaker {
@@ -29,7 +31,7 @@ impl CensusTaker {
         }
     }
 
-    /// One for each network whose latest scan is incomplete. A broken connection is reported by itself.
+    /// One warning for each network whose latest scan is incomplete. Broken connections are reported elsewhere.
     pub fn incomplete_scan_warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         for (network, servers) in self.records.connections() {

@@ -1,17 +1,25 @@
-//! Compares the records with the servers that are running.
+//! Runs the fleet scan: a broadcast ping to all running servers, whose replies are compared with the records (the
+//! state that we store for each server).
 //!
-//! A census runs at the start, after a reconnect, and at an interval of five times `confirm_within`, but at
-//! most an hour. A server that doesn't answer is silent. If it stays so for an interval and then misses a
-//! ping too, it is absent. After a start or a reconnect, a census comes sooner if that time is over for a
-//! server that was silent before.
+//! The scan finds servers that somebody else has provisioned, and servers that have stopped responding.
+//! `Rollout::child` runs the loops of this module. Renewal and operators can also start a scan.
 //!
-//! In a cluster, a census waits until the bucket has been read, or its servers would seem unknown. A server
-//! may run under another name than that of its record, if its configuration gave it one.
+//! A scan runs at startup, after a reconnect, and every five times `confirm_within`, but at least hourly. A server
+//! that misses a scan is *silent*. It only becomes *absent* if it stays silent for a whole interval and then misses a
+//! direct ping too. After startup or a reconnect, the next scan is brought forward to the time when that interval
+//! ends for a server that was already silent.
 //!
-//! `confirm.rs` follows single servers after a change, and `duplicates.rs` handles two machines with one
-//! name. `removed.rs` and `ephemeral.rs` drop the records of machines that have lost their names. `shared.rs`
-//! lets one instance of a cluster take the census for all, and `networks.rs` joins the scans of several networks.
-//! `incomplete.rs` handles a scan that has lost replies.
+//! A server's configuration can rename it. In this module, `host` is the name in its record, and `running` is the
+//! name under which it answers.
+//!
+//! The submodules add methods to `FleetScanner`:
+//!
+//! - `confirm` pings single servers after a change, until they are in service.
+//! - `duplicates` handles two machines with one name.
+//! - `removed` and `ephemeral` drop the records of machines that have lost their names.
+//! - `shared` lets one instance of a cluster scan for all.
+//! - `networks` merges the scans of several broker networks, and `restored` corrects a network after a restore.
+//! - `incomplete` handles a scan that has lost replies.
 
 mod confirm;
 pub(super) mod duplicates;
@@ -45,39 +53,43 @@ use crate::rollout::wiring::RolloutSettings;
 
 const NOBODY_ANSWERS: &str = "no server answered the fleet scan";
 const RETRY_EVERY: Duration = Duration::from_secs(10);
-/// After a broker was away, servers need this long to connect again. A second census follows then.
+/// The time that servers need to reconnect after a broker outage. A second scan follows after this time.
 const RECONNECT_TIME: Duration = Duration::from_secs(30);
-/// How long an absent server is kept after its expiry; at most as long as its credential lived.
+/// How long an absent server's record is kept after its credentials expire, unless their lifetime was shorter.
 const KEEP_ABSENT: Duration = Duration::from_hours(30 * 24);
-/// An answer may predate a change that another instance has dated up to this long before the request.
+/// Allows for clock skew: a change that another instance has dated up to this long before our request may really have
+/// happened after the reply.
 const CLOCK_TOLERANCE: Duration = Duration::from_mins(1);
 /// Maximum number of open pings.
 const MAX_PINGS: usize = 256;
-/// How often to look whether the first census can begin.
+/// How often to check whether the first scan can start.
 const CONNECTION_POLL: Duration = Duration::from_millis(100);
 const BUCKET_POLL: Duration = Duration::from_millis(200);
 
 /// A server that has been silent long enough to be absent.
 pub struct MissingServer {
     host: Identity,
-    /// The name under which it serves.
+    /// The name under which the server answers, which differs from `host` if its configuration has renamed it.
     running: Identity,
 }
 
+/// What is left to follow up after the replies to a scan have been applied to the records.
 pub struct CensusCount {
     missing: Vec<MissingServer>,
+    /// The networks that were scanned without losing replies.
     coverage: ScanCoverage,
     /// The scanned networks in which no machine has answered.
     quiet: Vec<NetworkName>,
 }
 
-/// Finds out which servers are running.
+/// Finds out which servers are running, by fleet scans and by pings of single servers.
 pub struct CensusTaker {
     pub settings: Arc<RolloutSettings>,
     pub records: Arc<Records>,
 }
 
 impl CensusTaker {
+    /// Runs all loops of this module. Never returns.
     pub async fn run(&self) {
         tokio::join!(
             self.confirm_servers(),
@@ -88,7 +100,8 @@ impl CensusTaker {
         );
     }
 
-    /// Takes a census whenever one is due, unless another instance reports its own first.
+    /// Scans the fleet whenever a scan is due, unless another instance reports its own scan first. Returns at once
+    /// without a fleet connection.
     pub async fn take_censuses(&self) {
         if !self.records.sees_servers() {
             return;
@@ -111,7 +124,7 @@ impl CensusTaker {
         let mut report = None;
         let mut reconnected = self.reconnected();
         loop {
-            // Otherwise, servers whose records are in the bucket would seem unknown.
+            // In a cluster, wait for the shared records, or the servers that they describe would seem unknown.
             while self.settings.shared.is_some() && !self.records.read().bucket.is_read() {
                 sleep(BUCKET_POLL).await;
             }
@@ -140,7 +153,7 @@ impl CensusTaker {
             let due = async {
                 is_new_connection =
                     timeout(wait.min(self.records.census_interval()), &mut reconnected).await.is_ok();
-                // Only its own census shows that this instance can hear the servers again.
+                // After a failure or a reconnect, only our own scan shows that we can hear the servers again.
                 if !has_failed && !is_new_connection {
                     self.leave_time_for_report().await;
                 }
@@ -153,8 +166,10 @@ impl CensusTaker {
         }
     }
 
-    /// A whole interval, unless servers were silent before the connection was made at `connected_at`. Then the
-    /// next census comes when their time is over.
+    /// The time until the next scan, normally a whole interval.
+    ///
+    /// If servers were already silent before we connected at `connected_at`, the scan is due as soon as the first of
+    /// them has been silent for an interval.
     fn time_until_census(&self, connected_at: UnixMillis) -> Duration {
         let interval = self.records.census_interval();
         let census = &self.records.read().census;
@@ -167,6 +182,7 @@ impl CensusTaker {
         }
     }
 
+    /// Runs one regular scan, records its error, and publishes a complete result to the other instances.
     async fn take_census(&self) {
         let began = self.records.now_ms();
         let counted = self.find_absent(ScanScope::AllNetworks, began).await;
@@ -189,7 +205,8 @@ impl CensusTaker {
         }
     }
 
-    /// Counts the running servers, and pings those that have been silent for long.
+    /// Scans the fleet, pings the servers that have been silent for a whole interval, and marks those that still
+    /// don't answer as absent.
     async fn find_absent(&self, scope: ScanScope, began: UnixMillis) -> Result<ScanCoverage, String> {
         let CensusCount { missing, coverage, mut quiet } = self.count_running(scope).await?;
 
@@ -210,7 +227,8 @@ impl CensusTaker {
             }
         }
 
-        // They may all be gone, or we may be unable to hear them. Both have to be said.
+        // A network without any reply is reported as an error: either all of its servers are down, or we can't hear
+        // them.
         quiet.retain(|network| self.expects_answers(network, began));
         let is_all_in_doubt = quiet.len() == coverage.networks.len();
         let errors = quiet.into_iter().map(|network| (network, NOBODY_ANSWERS.to_owned()));
@@ -219,7 +237,7 @@ impl CensusTaker {
         if is_all_in_doubt { Err(NOBODY_ANSWERS.to_owned()) } else { Ok(coverage) }
     }
 
-    /// Asks all servers at once, and notes who answers.
+    /// Broadcasts a ping, updates the records of the servers that reply, and notes the others as silent.
     pub async fn count_running(&self, scope: ScanScope) -> Result<CensusCount, String> {
         let began = self.records.now_ms();
         let JoinedScan { found, coverage, incomplete, quiet, newly_located } =
@@ -260,11 +278,11 @@ impl CensusTaker {
         }
     }
 
-    /// Whether any server in this network should have answered a census that began at this time.
+    /// Whether any server in this network should have answered a scan that started at `began`.
     fn expects_answers(&self, network: &NetworkName, began: UnixMillis) -> bool {
         let is_expected = |record: &ServerRecord| match record.phase() {
             RecordPhase::Serving => record.since < began,
-            // They are only known to be silent, which they would also be if we could not hear them.
+            // These servers may be running: they would also seem silent if we could not hear them.
             RecordPhase::Absent => !record.is_retired(),
             RecordPhase::Lost => record.change.is_none(),
             _ => false,
@@ -283,7 +301,8 @@ impl CensusTaker {
             .any(|(host, record)| is_expected(record) && is_there(record) && !may_be_gone(host))
     }
 
-    /// Handles an answer to a request that was sent at `asked`. `credential` is the token that has signed it.
+    /// Updates a server's record after it has replied to a ping that was sent at `asked`. `credential` is the token
+    /// that signed the reply.
     pub fn found_running(
         &self,
         state: &mut RolloutState,
@@ -293,13 +312,13 @@ impl CensusTaker {
     ) {
         let was_silent = state.census.silent.remove(host);
         if was_silent {
-            // The renewal of credentials has passed it over while it was silent, so it is scheduled again.
+            // Renewal skipped the server while it was silent, so schedule it again.
             state.end_rest(host);
             state.plan_again(host);
         }
 
         let known = state.records.get(host);
-        // The answer may be from before a change that is under way, or that came after the request.
+        // The reply may predate a change that is in progress, or that started after the ping.
         let may_be_outdated = known.is_some_and(|known| known.phase().is_under_way() || known.since > asked);
         let lacks_room = known.is_none() && state.records.is_full();
         if may_be_outdated || lacks_room || self.records.is_removed(host) {
@@ -319,21 +338,21 @@ impl CensusTaker {
         }
         match (other, phase) {
             (Some(credential), _) => self.records.apply(state, host, RecordEvent::Discovered(credential)),
-            // A *sighted* record only says that the server runs, and is not stored.
+            // A *sighted* record only says that the server is running. It is kept in memory and never stored.
             (None, None) => {
                 self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms())));
             }
-            // `Unverified`: the instance that configured it had no login to see it running.
+            // `Unverified`: the instance that configured the server had no fleet connection to confirm it.
             (None, Some(RecordPhase::Absent | RecordPhase::Unverified)) => self.confirm(state, host),
-            // It has been out of service since we changed it. Only a ping shows whether it has the token of
-            // that change.
+            // The server has been out of service since we changed it. Only a direct ping shows whether it has the
+            // token that we issued in that change.
             (None, Some(RecordPhase::Lost | RecordPhase::Returned)) => state.ping_soon(host),
             (None, Some(_)) => state.records.note_answer(host, self.records.now_ms()),
         }
     }
 
-    /// Notes which servers are silent, and drops those that have been absent for long. Returns those that
-    /// have been silent long enough to be absent.
+    /// Notes the servers that did not reply as silent, and drops records that have been absent for long. Returns the
+    /// servers that have been silent for a whole interval.
     fn note_silence(
         &self,
         running: &HashSet<Identity>,
@@ -345,7 +364,7 @@ impl CensusTaker {
         let mut missing = Vec::new();
         let mut gone = Vec::new();
 
-        // What the journal has kept may be older than a change that another instance has made.
+        // A silence that was loaded from the journal may predate a change that another instance has made since.
         let records = &state.records;
         state
             .census
@@ -368,7 +387,7 @@ impl CensusTaker {
                         });
                     }
                 }
-                // A bound name still belongs to its machine, so it stays listed.
+                // A name that is bound to a host key still belongs to its machine, so its record is kept.
                 RecordPhase::Absent if !self.records.is_bound(host) && kept_until(record) < now => {
                     gone.push(host.clone());
                 }
@@ -401,7 +420,7 @@ impl CensusTaker {
             self.settings.recorder.host_absent(host.as_str());
             self.records.apply(state, host, RecordEvent::Silent);
         } else {
-            // All that was known of it is that it ran, so the record is dropped.
+            // The record only said that the server was running, so it is dropped.
             self.records.adopt(state, host, None);
         }
     }
@@ -414,10 +433,11 @@ fn has_other_token(
     is_cloned: bool,
     asked: UnixMillis,
 ) -> bool {
-    // Somebody else has provisioned it. A token that we issue is signed a moment before its record is made.
+    // A newer token means that somebody else has provisioned the server. Our own tokens are signed just before their
+    // record is written.
     let is_newer = known.is_only_sighted() || known.credential.issued < shown.issued;
 
-    // It has gone back to an earlier state, as with a snapshot of its disk.
+    // Any other token means that the machine has reverted to an earlier state, for example to a disk snapshot.
     let is_settled = known.is_configured() && known.since + CLOCK_TOLERANCE < asked && !is_cloned;
     is_newer || (is_settled && known.credential.token_id.is_some() && !known.credential.is_same_as(shown))
 }

@@ -1,7 +1,8 @@
-//! Scans the broker networks side by side, and joins their answers into one fleet scan.
+//! Scans all broker networks concurrently, and merges their replies into one fleet scan for `mod.rs`.
 //!
-//! An answer only counts in the network that the server's record names. A network that can't be scanned is left out,
-//! so it neither delays the others nor makes its servers look absent.
+//! A deployment can have several separate broker networks, and each server's record names the one that it belongs to.
+//! A reply only counts in that network. A network that can't be scanned is left out, so it neither delays the others
+//! nor makes its servers look absent.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -16,30 +17,34 @@ use crate::rollout::servers::Census;
 use crate::rollout::state::networks::ScanCoverage;
 use crate::rollout::time::UnixMillis;
 
-/// Maximum number of foreign names that are remembered for one network.
+/// Maximum number of foreign names that are remembered for one network. A name is *foreign* if it has replied there,
+/// although its record names another network.
 const MAX_FOREIGN_NAMES: usize = 10;
 
+/// Which networks a scan covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ScanScope {
     AllNetworks,
-    /// Those whose last scan failed.
+    /// The networks whose last scan failed.
     FailedNetworks,
 }
 
+/// The merged scans of all networks.
 pub(super) struct JoinedScan {
-    /// The answers that count.
+    /// The replies, without those that came from the wrong network.
     pub found: Census,
+    /// The networks that were scanned without losing replies.
     pub coverage: ScanCoverage,
     /// The networks whose scan has lost replies. Their answers count, but they are not in `coverage`.
     pub incomplete: Vec<NetworkName>,
     /// The scanned networks in which no machine has answered.
     pub quiet: Vec<NetworkName>,
-    /// Where each name has answered whose network was not known.
+    /// For each server whose network was unknown, the network in which it has replied.
     pub newly_located: HashMap<Identity, NetworkName>,
 }
 
 impl CensusTaker {
-    /// Fails if no network could be scanned.
+    /// Scans the networks in `scope`, and records each network's error. Fails only if no network could be scanned.
     pub(super) async fn scan_networks(
         &self,
         scope: ScanScope,
@@ -86,7 +91,7 @@ impl CensusTaker {
         }
     }
 
-    /// A new name that answers in several networks belongs to the first of them.
+    /// Merges the scans. A new name that replies in several networks is assigned to the first of them.
     fn join_scans(&self, scans: Vec<(&NetworkName, Census)>, began: UnixMillis) -> JoinedScan {
         let complete = scans.iter().filter(|(_, found)| found.loss.is_none());
         let mut joined = JoinedScan {
@@ -113,6 +118,8 @@ impl CensusTaker {
         joined
     }
 
+    /// Removes the replies of servers that belong to another network from `found`, and remembers some of their names
+    /// for operators.
     fn drop_foreign_answers(
         &self,
         network: &NetworkName,

@@ -1,7 +1,9 @@
-//! Keeps machines that an operator has removed or replaced out of the records.
+//! Keeps machines that an operator has removed or replaced out of the records. The fleet scan filters its replies
+//! here, and a loop deletes records that were left behind.
 //!
-//! Choria can't disconnect such an *ousted* machine, so it still answers a census under the name that it has
-//! lost. If that name has a new owner, the age of a reply's token tells the two apart.
+//! Choria can't disconnect such an *ousted* machine, so it still answers fleet scans under the name that it has lost.
+//! Its replies must never count for that name's record. If the name has a new owner, the issue time of the token that
+//! signs a reply tells the two machines apart.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,8 +23,10 @@ use crate::rollout::state::networks::ScanCoverage;
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
 impl CensusTaker {
-    /// Drops the records of removed names. They come from a crash during `remove`, from another instance, or
-    /// from a provisioning cycle that had to finish. Such a cycle keeps its record until it has ended.
+    /// Keeps deleting the records of removed names. Returns at once without admission.
+    ///
+    /// Such records are left by a crash during `remove`, by another instance, or by a provisioning attempt that had
+    /// to finish. A running attempt keeps its record until it ends.
     pub(super) async fn follow_removals(&self) {
         let Some(admissions) = self.records.admissions() else { return };
 
@@ -44,7 +48,7 @@ impl CensusTaker {
         }
     }
 
-    /// Takes the answers of machines that have lost their names out of a census, and notes these names.
+    /// Removes the replies of ousted machines from a scan, and notes their names.
     pub(super) async fn without_ousted(&self, mut found: Census, coverage: &ScanCoverage) -> Census {
         let mut ousted = BTreeSet::new();
         let mut doubtful = Vec::new();
@@ -53,14 +57,14 @@ impl CensusTaker {
                 ousted.insert(name);
                 continue;
             }
-            // An addressee tells a name's owner from earlier machines. A name only has one if it has passed
-            // from one machine to another.
+            // An addressee distinguishes a name's owner from former owners. A name only has one if it has passed from
+            // one machine to another.
             let Some(addressee) = self.records.addressee(&name) else {
                 found.running.push((name, credential));
                 continue;
             };
 
-            // A second answer is put down to the earlier machine, so the name isn't reported as a duplicate.
+            // A second reply is attributed to the former owner, so the name isn't reported as a duplicate.
             if found.twice.contains(&name) {
                 ousted.insert(name.clone());
             }
@@ -76,8 +80,8 @@ impl CensusTaker {
             }
         }
 
-        // A census only has the first answer for each name, so the new owner may be running too. These pings
-        // ignore the answers of earlier machines.
+        // A scan only keeps the first reply for each name, so the new owner may be running too. These pings ignore
+        // replies from former owners.
         let ping = async |name: Identity| (self.records.ping(&name).await, name);
         let mut pings = futures::stream::iter(doubtful).map(ping).buffer_unordered(MAX_PINGS);
         while let Some((result, name)) = pings.next().await {
@@ -97,8 +101,8 @@ impl CensusTaker {
         found
     }
 
-    /// Whether only an ousted machine can answer, because the name is vacant: its next owner has not come
-    /// yet. A server that was replaced but not removed keeps its record until then.
+    /// Whether only an ousted machine can answer, because the name is vacant: its next owner has not been admitted
+    /// yet. A replaced server, unlike a removed one, keeps its record until then.
     fn is_ousted(&self, name: &Identity) -> bool {
         if !self.records.is_vacant(name) {
             return false;
@@ -108,9 +112,10 @@ impl CensusTaker {
         self.records.is_removed(name) || records.get(records.recorded_name(name)).is_none()
     }
 
-    /// Shuts down a removed machine that waits in provisioning mode under a name that is now bound to a
-    /// running server's host key, unless the site allows duplicates. Otherwise, operators would see that
-    /// server as waiting for their approval.
+    /// Shuts down a removed machine that is in provisioning mode under the name of its running replacement, unless
+    /// duplicates are allowed.
+    ///
+    /// Otherwise, operators would see the replacement as waiting for their approval.
     pub fn dismiss_removed(self: &Arc<Self>, host: &Identity) {
         if self.settings.duplicates == DuplicatePolicy::Allow || !self.records.is_bound(host) {
             return;

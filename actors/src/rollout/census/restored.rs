@@ -1,7 +1,9 @@
-//! Finds the servers that have moved to another network since the backup from which their records were restored.
+//! Finds the servers that moved to another broker network after the backup from which their records were restored.
+//! `networks.rs` runs this on the replies of each fleet scan.
 //!
-//! Such a record names the old network, so the server's answers would never count, and it would not be renewed. This
-//! is the only case in which an answer changes a recorded network.
+//! Such a record names the old network, so the server's replies would be ignored, and it would never be renewed. This
+//! is the only case in which a reply changes a recorded network, and only if the server doesn't answer in the old
+//! one.
 
 use futures::StreamExt as _;
 use quartermaster_proto::choria::Identity;
@@ -43,8 +45,10 @@ impl CensusTaker {
     }
 }
 
-/// Whether an answer in `network` may come from the server itself, although its record names another network. `shown`
-/// is the token that has signed the answer. A move would have given the server a newer one.
+/// Whether a reply in `network` may come from the server itself, although its record names another network.
+///
+/// `shown` is the token that signed the reply. A move would have given the server a newer token than the recorded
+/// one.
 fn may_have_moved(
     state: &RolloutState,
     name: &Identity,

@@ -1,18 +1,19 @@
-//! Lets one instance of a cluster take the census for all.
+//! Lets one instance of a cluster scan the fleet for all, so that servers don't have to answer every instance. The
+//! scan loop in `mod.rs` publishes or adopts the result through this file.
 //!
-//! The responsible instance, which is the one that renews servers, writes a report to the key `census`. It
-//! has what the records don't say: the servers that are silent, have no record, answer twice, or answer
-//! although they were removed. It only makes sense with the records that the census has changed, so those are
-//! written first.
+//! The *responsible* instance, which is the one that renews servers, writes a report to the key `census` of the
+//! cluster's JetStream bucket. The report lists what the records don't say: the servers that are silent, have no
+//! record, answer twice, or answer although they were removed. It only makes sense together with the records that the
+//! scan has changed, so those are written first.
 //!
-//! Another instance asks the servers itself in these cases:
+//! Another instance scans the fleet itself in these cases:
 //!
-//! - It has just started or reconnected, or its last census has failed. Only its own census shows that it can
-//!   hear the servers.
-//! - It has become responsible. Running servers may be able to forge a report, so no renewal may rely on one.
-//! - A census is due, and no report follows within half an interval (5 to 60 s). Instances of earlier
-//!   releases write none. Neither is there one if it would exceed `MAX_REPORT_BYTES`, which is about 2,500
-//!   names, and it is ignored if the clocks differ by a minute.
+//! - It has just started or reconnected, or its last scan failed. Only its own scan shows that it can hear the
+//!   servers.
+//! - It has become responsible. Running servers may be able to forge a report, so renewal never relies on one.
+//! - A scan is due, and no report follows within half an interval (5 to 60 s). Earlier releases write no report. Nor
+//!   is one written if it would exceed `MAX_REPORT_BYTES` (about 2,500 names), and it is ignored if the clocks differ
+//!   by a minute.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
@@ -29,22 +30,23 @@ use crate::rollout::state::record::{RecordPhase, ServerRecord};
 use crate::rollout::time::UnixMillis;
 use crate::stored::encode;
 
-/// The manual has administrators create the bucket for values of 64 KiB, which includes their headers.
+/// The manual tells administrators to create the bucket for values of 64 KiB, including their headers.
 const MAX_REPORT_BYTES: usize = 60 * 1024;
-/// A new watch delivers the last report again, however old it is.
+/// Older reports are ignored, because a new watch on the bucket delivers the last report however old it is.
 const MAX_REPORT_AGE: Duration = Duration::from_mins(1);
-/// The shortest and the longest wait for a report after a census has become due.
+/// The shortest and the longest wait for a report after a scan has become due.
 const MIN_GRACE: Duration = Duration::from_secs(5);
 const MAX_GRACE: Duration = Duration::from_mins(1);
 const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 impl CensusTaker {
-    /// Whether another instance is expected to take the census.
+    /// Whether another instance is expected to scan the fleet for this one.
     fn expects_reports(&self) -> bool {
         self.records.is_shared() && !self.records.is_responsible()
     }
 
-    /// Tells the other instances of the census that has just ended.
+    /// Publishes the report of the scan that has just ended. Does nothing unless this is a cluster's responsible
+    /// instance.
     pub(super) async fn share_census(
         &self,
         began: UnixMillis,
@@ -60,7 +62,7 @@ impl CensusTaker {
             return Err("too many servers did not answer or have no record".to_owned());
         }
 
-        // The report only makes sense with the records that this census has changed.
+        // The report only makes sense together with the records that this scan has changed.
         self.records.write_records().await?;
         shared.update::<serde::de::IgnoredAny>(CENSUS, None, |_| Some(report.clone())).await?;
         Ok(())
@@ -104,7 +106,7 @@ impl CensusTaker {
         }
     }
 
-    /// Gives the responsible instance time for a census that is due.
+    /// Gives the responsible instance time to run and report a scan that is due.
     pub(super) async fn leave_time_for_report(&self) {
         let end = Instant::now() + (self.records.census_interval() / 2).clamp(MIN_GRACE, MAX_GRACE);
 
@@ -113,9 +115,10 @@ impl CensusTaker {
         }
     }
 
-    /// Waits for the report of a census that began after ours. Returns `None` if this instance has become
-    /// responsible since its last own census. It then needs a new one, because running servers may be able to
-    /// forge a report in the bucket, so no renewal may rely on it.
+    /// Waits for the report of a scan that started after our last one.
+    ///
+    /// Returns `None` if this instance has become responsible while it relies on a report. It then has to scan the
+    /// fleet itself, because running servers may be able to forge a report in the bucket.
     pub(super) async fn next_report(&self) -> Option<CensusReport> {
         if !self.records.is_shared() {
             return std::future::pending().await;
@@ -139,11 +142,11 @@ impl CensusTaker {
         }
     }
 
-    /// Takes another instance's census in place of our own.
+    /// Applies another instance's report as if it were the result of our own scan.
     pub(super) fn adopt_report(&self, report: CensusReport) {
         let CensusReport { began, silent, unrecorded, cloned, mut ousted, mut networks, .. } = report;
 
-        // The other instance may have been given further networks before this one.
+        // The other instance may already be configured with networks that this one doesn't know.
         let is_about_default = networks.is_empty();
         networks.retain(|network| self.records.connections().any(|(name, _)| *name == network.name));
         let scanned = networks
@@ -152,7 +155,7 @@ impl CensusTaker {
             .chain(is_about_default.then(NetworkName::of_default));
         let coverage = self.records.coverage(scanned.cloned().collect());
 
-        // The other instance may have lacked the record that has a renamed server's name.
+        // The other instance may not have had the record that maps a renamed server to its recorded name.
         let recorded = |name| self.records.read().records.recorded_name(&name).clone();
         let mut running: HashSet<_> = unrecorded.iter().cloned().map(recorded).collect();
         {
@@ -165,8 +168,8 @@ impl CensusTaker {
             }
         }
 
-        // An answer would change a record in any other phase, such as that of an absent server. Changes of
-        // stored records are left to the instance that has heard the servers.
+        // A reply would change a record in any other phase, such as `Absent`. Stored records are only changed by the
+        // instance that has heard the servers itself.
         for host in &running {
             let state = &mut *self.records.change();
             if matches!(state.records.phase(host), None | Some(RecordPhase::Serving)) {
@@ -178,7 +181,7 @@ impl CensusTaker {
         let missing = self.note_silence(&running, began, &coverage);
 
         let state = &mut *self.records.change();
-        // No removal of an unstored record arrives through the bucket, so it is dropped when the report no
+        // A record that only exists in memory is never removed through the bucket, so drop it when the report no
         // longer mentions its server.
         for MissingServer { host, .. } in missing {
             let is_unstored = state.records.get(&host).is_some_and(ServerRecord::is_only_sighted);
@@ -194,7 +197,8 @@ impl CensusTaker {
         state.note_census(true);
     }
 
-    /// Takes the foreign names from a report, and the networks of the servers that have no stored record.
+    /// Adopts from a report the networks of servers without a stored record, and the names that replied in the wrong
+    /// network.
     fn adopt_networks(&self, networks: Vec<NetworkReport>, unrecorded: &BTreeSet<Identity>) {
         if !self.records.has_several_networks() {
             return;

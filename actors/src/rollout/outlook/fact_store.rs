@@ -1,8 +1,8 @@
-//! Remembers what running servers have answered when they were asked for their facts. `facts.rs` fills it, and
-//! reads it for every preflight check, so that a later check doesn't go back to older, stored facts.
+//! Caches the current facts that running servers have reported. `facts.rs` fills the cache, and reads it for every
+//! preflight check, so that a later check doesn't fall back to the older, stored facts.
 //!
-//! It has at most one entry for each record, and is never written to disk. The facts in it are encrypted, and
-//! their total size is limited.
+//! The cache has at most one entry for each server, and is never written to disk. Its facts are encrypted, and the
+//! oldest are evicted when their total size exceeds `MAX_BYTES`.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const MAX_BYTES: usize = 64 << 20;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CurrentFacts {
     pub version: FactsVersion,
-    /// Those that differ from the stored facts, encrypted. `None` if none does.
+    /// The facts that differ from the stored ones, encrypted. `None` if none differ.
     pub changed: Option<Arc<str>>,
 }
 
@@ -32,6 +32,7 @@ pub(super) enum FetchResult {
     NoAnswer,
 }
 
+/// What is known from asking one server for its facts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct FactEntry {
     /// The time of the stored snapshot to which the entry applies, in Unix seconds.
@@ -39,7 +40,7 @@ pub(super) struct FactEntry {
     pub asked_at: UnixMillis,
     pub last_fetch: LastFetch,
     pub facts: Option<CurrentFacts>,
-    /// Its facts were dropped to make room, so the next check has to fetch them again.
+    /// The facts were evicted to make room, so the next check has to fetch them again.
     pub is_evicted: bool,
 }
 
@@ -53,7 +54,7 @@ pub(super) enum LastFetch {
 }
 
 impl FactEntry {
-    /// When its changed facts were fetched, and their size in bytes. `None` if it has none.
+    /// When the changed facts were fetched, in Unix milliseconds, and their size in bytes. `None` if there are none.
     fn usage(&self) -> Option<(i64, usize)> {
         let facts = self.facts.as_ref()?;
         Some((facts.version.fetched_ms, facts.changed.as_ref()?.len()))
@@ -73,7 +74,8 @@ impl FactStore {
         self.entries.get(host)
     }
 
-    /// A lost reply says nothing new, so the server's earlier facts stay.
+    /// Stores the result of a request, and evicts old facts if necessary. If the server didn't answer, its earlier
+    /// facts stay.
     pub fn record(&mut self, host: &Identity, stored_at: i64, result: FetchResult, now: UnixMillis) {
         let earlier = self.remove(host).filter(|earlier| earlier.stored_at == stored_at).unwrap_or_default();
         let (last_fetch, facts, is_evicted) = match result {

@@ -1,8 +1,14 @@
-//! Runs preflight checks on the current facts of running servers, if the rules, the helper or a step read facts.
+//! Fetches the current facts of running servers, and runs their preflight checks with them. `mod.rs` passes every
+//! batch through `check_cases`.
 //!
-//! Current facts may be forged, so they only affect the result of their own server. They are laid over a copy of
-//! its snapshot that lasts for one check, and never reach its record, from which rollback and admission decide.
-//! A failure that the stored facts don't cause gets the reason `facts_changed`, which allows emergency renewal.
+//! Facts can change after provisioning, so the stored ones may predict the wrong result. A server is only asked if
+//! the rules, the helper or a step read facts. `fact_store.rs` caches the answers.
+//!
+//! Current facts may be forged, so they only affect the result of their own server. They are merged into a temporary
+//! copy of its snapshot, and never reach its record, on which rollback and admission rely. A failure that doesn't
+//! occur with the stored facts gets the reason `facts_changed`, which still allows emergency renewal.
+//!
+//! In this file, an `inventory` value is the reply to Choria's `rpcutil#inventory`, which contains the facts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -37,10 +43,10 @@ const REFETCH_AFTER: Duration = Duration::from_mins(1);
 /// When a server that has refused is asked again, unless `diff` does so. Choria logs each refusal.
 const REFUSAL_LASTS: Duration = Duration::from_mins(10);
 
-/// The members of a JSON object. Their values stay as text, so that numbers keep their digits.
+/// The fields of a JSON object. Their values stay as text, so that numbers keep their digits.
 type RawMembers = BTreeMap<String, Box<RawValue>>;
 
-/// Whether the result keeps the server from being renewed, and other facts might not.
+/// Whether the result blocks the server's renewal, and other facts might change that.
 pub(super) fn is_blocked_by_facts(found: &Rehearsal) -> bool {
     let has_changed_facts = found.checks.facts_digest() != 0;
     let mut reasons = found.checks.findings.iter().map(|(reason, _)| *reason);
@@ -50,7 +56,7 @@ pub(super) fn is_blocked_by_facts(found: &Rehearsal) -> bool {
         || (found.would_fail() && has_changed_facts)
 }
 
-/// Why the rules or the helper give the server no usable configuration, as far as facts have a say in that.
+/// Why the rules or the helper produce no usable configuration for the server, if that reason can depend on facts.
 fn decision_failure(found: &Rehearsal) -> Option<RehearsalReason> {
     let mut reasons = found.checks.findings.iter().map(|(reason, _)| *reason);
     reasons
@@ -59,13 +65,14 @@ fn decision_failure(found: &Rehearsal) -> Option<RehearsalReason> {
 
 /// Whether only a second check, on the stored facts, can tell if the current facts are the cause.
 fn needs_comparison(found: &Rehearsal) -> bool {
-    // A quota of the inventory has nothing to do with the server.
+    // A rate limit of the inventory service has nothing to do with the server.
     let is_limited = found.checks.outage == Some(InventoryOutage::Limited);
     let is_blocked = found.shuts_down() || decision_failure(found).is_some();
     found.checks.facts_digest() != 0 && is_blocked && !is_limited
 }
 
-/// Names the current facts as the cause of whatever doesn't happen with the stored ones.
+/// Changes the reason to `facts_changed` for a failure or shutdown that occurs with the current facts, but not with
+/// the stored ones.
 fn attribute_to_facts(host: &Identity, mut current: Rehearsal, stored: &Rehearsal) -> Rehearsal {
     let changed =
         |detail: &str| (RehearsalReason::FactsChanged, format!("the server's facts have changed: {detail}"));
@@ -84,6 +91,7 @@ fn attribute_to_facts(host: &Identity, mut current: Rehearsal, stored: &Rehearsa
     Rehearsal::of_checks(current.checks, current.changes, host.as_str())
 }
 
+/// The facts in an `inventory` reply. `None` if the reply is invalid.
 fn facts_in(inventory: &str) -> Option<RawMembers> {
     let outputs: BTreeMap<String, &RawValue> = serde_json::from_str(inventory).ok()?;
     let facts: Option<RawMembers> = serde_json::from_str(outputs.get("facts")?.get()).ok()?;
@@ -92,7 +100,7 @@ fn facts_in(inventory: &str) -> Option<RawMembers> {
 
 /// The facts that are new, or have another value than in the stored inventory.
 fn changed_facts(stored: &str, mut current: Box<RawValue>) -> Option<RawMembers> {
-    // As in a cycle, only admission may see the evidence and the invitation.
+    // As during provisioning, only admission may see the host key attestation and the invitation.
     AdmissionFacts::take_from(&mut current);
 
     let stored = facts_in(stored).unwrap_or_default();
@@ -101,8 +109,8 @@ fn changed_facts(stored: &str, mut current: Box<RawValue>) -> Option<RawMembers>
     Some(facts)
 }
 
-/// The stored inventory with these facts. Other facts stay, because a running server may read other fact files
-/// than one in provisioning mode.
+/// Merges the changed facts into the stored `inventory` reply. Other facts stay, because a running server may read
+/// different fact files than one in provisioning mode.
 fn overlay(stored: &str, changed: RawMembers) -> Option<String> {
     let mut facts = facts_in(stored).unwrap_or_default();
     facts.extend(changed);
@@ -112,6 +120,7 @@ fn overlay(stored: &str, changed: RawMembers) -> Option<String> {
     serde_json::to_string(&outputs).ok()
 }
 
+/// The label that ties encrypted facts to their server.
 fn label(host: &Identity) -> String {
     format!("current facts of {host}")
 }
@@ -151,7 +160,8 @@ impl Outlook {
         self.fetch_where(hosts, |_, entry| !entry.is_some_and(has_refused)).await;
     }
 
-    /// Checks each server with the latest facts that we have, or can get. Returns the results in the same order.
+    /// Runs the preflight check of each server with the latest facts that we have or can fetch. Returns the results
+    /// in the same order.
     pub(super) async fn check_cases(
         &self,
         rehearser: &dyn RehearsalPort,
@@ -163,13 +173,14 @@ impl Outlook {
             let was_blocked =
                 self.records.read().records.rehearsals.get(host).is_some_and(is_blocked_by_facts);
             let is_needed =
-                was_blocked || occasion == Occasion::Call || entry.is_some_and(|entry| entry.is_evicted);
+                was_blocked || occasion == Occasion::BeforeReprovision || entry.is_some_and(|entry| entry.is_evicted);
             is_needed && self.may_refetch(host, entry, occasion)
         };
         self.fetch_where(&hosts, is_wanted).await;
         let mut results = self.check_with_known_facts(rehearser, occasion, cases).await;
 
-        // Outdated facts must not block a server, so those that have only just failed are asked too.
+        // Outdated facts must not block a server, so fetch the facts of those that have only just failed, and check
+        // them again if the facts differ.
         let blocked = cases.iter().zip(&results).filter(|(_, found)| is_blocked_by_facts(found));
         let blocked: Vec<_> = blocked.map(|(case, _)| case.host.clone()).collect();
         let asked = self.fetch_where(&blocked, |host, entry| self.may_refetch(host, entry, occasion)).await;
@@ -193,6 +204,8 @@ impl Outlook {
         results
     }
 
+    /// Checks the servers with their cached facts, without fetching any. A server that may be blocked by changed
+    /// facts is checked again with the stored ones, to find the cause.
     async fn check_with_known_facts(
         &self,
         rehearser: &dyn RehearsalPort,
@@ -209,8 +222,8 @@ impl Outlook {
         };
         let (cases, versions): (Vec<_>, Vec<_>) = stored.iter().map(overlaid).unzip();
         let mut results = match occasion {
-            Occasion::Call => rehearser.rehearse_calls(&cases).await,
-            Occasion::Background | Occasion::Question => rehearser.rehearse(&cases).await,
+            Occasion::BeforeReprovision => rehearser.rehearse_calls(&cases).await,
+            Occasion::Background | Occasion::OnDemand => rehearser.rehearse(&cases).await,
         };
 
         let mut in_doubt = Vec::new();
@@ -233,7 +246,8 @@ impl Outlook {
         results
     }
 
-    /// `None` if only the stored facts are known.
+    /// The case with the server's cached facts merged in, and their version. `None` if only the stored facts are
+    /// known.
     fn case_with_current_facts(
         &self,
         keys: &SnapshotKeys,
@@ -255,6 +269,7 @@ impl Outlook {
         Some((RehearsalCase { host: case.host.clone(), snapshot }, version))
     }
 
+    /// Whether the server was last asked for its facts at least `age` ago.
     fn is_older(&self, entry: &FactEntry, age: Duration) -> bool {
         let now = self.records.now_ms();
         // The clock may have been set back.
@@ -265,7 +280,7 @@ impl Outlook {
     fn may_refetch(&self, host: &Identity, entry: Option<&FactEntry>, occasion: Occasion) -> bool {
         let is_due = entry.is_none_or(|entry| match entry.last_fetch {
             LastFetch::Answered if entry.is_evicted => true,
-            LastFetch::Answered if occasion == Occasion::Question => {
+            LastFetch::Answered if occasion == Occasion::OnDemand => {
                 self.is_older(entry, URGENT_REFETCH_AFTER)
             }
             LastFetch::Answered | LastFetch::NoAnswer => self.is_older(entry, REFETCH_AFTER),
@@ -274,7 +289,8 @@ impl Outlook {
         is_due && !self.records.read().is_silent(host)
     }
 
-    /// Asks those of these servers that are selected, in service, and whose facts are read. Returns them.
+    /// Fetches the facts of the selected servers, if they are in service and their check reads facts. Returns the
+    /// servers that were asked.
     async fn fetch_where(
         &self,
         hosts: &[Identity],
@@ -295,13 +311,14 @@ impl Outlook {
         asked
     }
 
+    /// Fetches one server's facts, and caches those that differ from the stored ones.
     async fn fetch(&self, host: &Identity, batch_end: Instant) {
         let Some(keys) = self.settings.rehearser.as_ref().map(|rehearser| rehearser.keys()) else { return };
         let Ok(Some(sealed)) = self.snapshot_with_facts(host).await else { return };
         let Some(stored) = keys.open(host, &sealed) else { return };
 
         let answer = if !stored.has_facts() {
-            // Alone, the current facts might lack those that only exist in provisioning mode.
+            // Without stored facts to merge into, those that only exist in provisioning mode might be missing.
             InventoryAnswer::Refused
         } else if Instant::now() < batch_end {
             let end = batch_end.min(Instant::now() + ANSWER_WITHIN);
@@ -320,7 +337,7 @@ impl Outlook {
 
             let digest = short_digest(&json::to_secret_bytes(&changed)).max(1);
             let sealed = keys.seal_part(&label(host), &changed)?;
-            // What can't be opened again is too large.
+            // Facts that can't be decrypted again exceed the size limit.
             keys.open_part::<RawMembers>(&label(host), &sealed)?;
             Some(CurrentFacts {
                 version: FactsVersion { fetched_ms: now.0, digest },

@@ -1,4 +1,9 @@
-//! The host keys that servers have proven. They are in their snapshots, where they can't be forged.
+//! Looks up and stores the verified SSH host key of each server.
+//!
+//! `host/admission.rs` uses the key to recognize a machine that returns, and `host/late_attestation.rs` adds one that
+//! is attested after provisioning. Operators see whether it protects the server's rollback. The key is kept in the
+//! server's snapshot, the encrypted copy of its last provisioning, because running servers may be able to forge the
+//! rest of a shared record.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::MachineKey;
@@ -9,7 +14,7 @@ use crate::rollout::state::record::RecordEvent;
 use crate::snapshot::{SealedSnapshot, ServerSnapshot};
 
 impl Outlook {
-    /// The snapshot of the last decision about a server, apart from that of a cycle in progress.
+    /// The decrypted snapshot of the server's last provisioning. An attempt that is still in progress is ignored.
     fn decided_snapshot(&self, host: &Identity) -> Option<ServerSnapshot> {
         let (sealed, called_as) = {
             let state = self.records.read();
@@ -22,10 +27,12 @@ impl Outlook {
         keys.open(host, &sealed).or_else(|| keys.open(&called_as?, &sealed))
     }
 
+    /// The host key that the server has attested, if any.
     pub(crate) fn proven_key(&self, host: &Identity) -> Option<MachineKey> {
         self.decided_snapshot(host)?.input.machine.take()?.key
     }
 
+    /// The snapshot in the server's record, still encrypted.
     pub(crate) fn sealed_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
         self.records.read().records.get(host)?.snapshot.clone()
     }
@@ -44,7 +51,8 @@ impl Outlook {
         }
     }
 
-    /// Notes it if a machine with a new name has proven the key of a called server. That only informs operators.
+    /// Warns if a machine with a new name has attested the host key of a reprovisioned server that is missing. This
+    /// only informs operators.
     pub(crate) fn look_for_renamed(&self, name: &Identity, host_keys: &[MachineKey]) {
         if host_keys.is_empty() || self.records.has_served(name) {
             return;
@@ -62,8 +70,8 @@ impl Outlook {
         }
     }
 
-    /// What a put-back can do for this server, in a sentence. `None` without `renewal.put_back`, or if nothing is
-    /// stored of the server.
+    /// A sentence for operators that says in which cases this server can be rolled back. `None` without
+    /// `renewal.put_back`, or if the server has no snapshot.
     pub(crate) fn protection(&self, host: &Identity) -> Option<String> {
         if !self.records.puts_back() {
             return None;

@@ -1,6 +1,9 @@
-//! Finds out from snapshots whether the configuration of a new machine that did not come up is still to blame, so
-//! that a pause of the canary rollout ends with its cause. What is found goes into the server's record, where all
-//! instances see it. Failed renewals are never explained away.
+//! Works out whether the configuration is still to blame for a *lost* new machine (configured, but never came up),
+//! so that an automatic pause of the canary rollout can end without an operator.
+//!
+//! The background loop in `mod.rs` looks for two explanations in the servers' snapshots: the machine would now get
+//! different settings, or another server is in service with the same configuration. The explanation goes into the
+//! machine's record, where all instances see it. Failed renewals are never cleared in this way.
 
 use quartermaster_proto::choria::Identity;
 
@@ -11,7 +14,7 @@ use crate::rollout::state::RolloutState;
 use crate::rollout::state::record::{LossInsight, RecordEvent, RecordPhase, ServerRecord};
 use crate::snapshot::SealedSnapshot;
 
-/// Maximum number of lost servers, and of serving ones, whose snapshots are opened in one round.
+/// Maximum number of lost servers, and of servers in service, whose snapshots are decrypted in one round.
 const MAX_OPENED: usize = 256;
 
 /// Whether a new machine was configured and has not come up, and still counts against its revision.
@@ -23,8 +26,8 @@ fn is_lost_with_reply(record: &ServerRecord) -> bool {
 }
 
 impl Outlook {
-    /// Ends the losses of the servers that would now get other values for Choria's own settings, such as their brokers.
-    /// Other settings don't count, because a helper may put the time into one.
+    /// Marks lost machines as corrected if they would now get other values for Choria's own settings, such as their
+    /// brokers. Other settings don't count, because a helper may put a timestamp into one.
     pub(super) fn explain_corrected(&self) {
         if !self.records.is_responsible() {
             return;
@@ -43,7 +46,8 @@ impl Outlook {
 
             let is_correction =
                 |part: &PartChange| is_open_setting(&part.name, part.to.as_deref().unwrap_or_default());
-            // New machines count for their revision, and do so again if the site goes back to it.
+            // Only losses of the current revision are corrected. The others must count again if operators revert to
+            // theirs.
             change.revision.starts_with(&digest) && found.changes.iter().any(is_correction)
         };
 
@@ -55,7 +59,7 @@ impl Outlook {
         }
     }
 
-    /// Notes which lost servers got a reply with which another one serves.
+    /// Marks the lost machines whose configuration, apart from name and credentials, works on another server.
     pub(super) fn explain_blameless(&self) {
         let Some(rehearser) = self.settings.rehearser.as_ref().filter(|_| self.records.is_responsible())
         else {
@@ -63,7 +67,7 @@ impl Outlook {
         };
         let (lost, serving) = snapshots_to_compare(&self.records.read());
 
-        // They are opened without the lock.
+        // The snapshots are decrypted without holding the lock.
         let shape = |host: &Identity, sealed: &SealedSnapshot| {
             Some(rehearser.keys().open(host, sealed)?.sent.shape(host))
         };
@@ -85,8 +89,10 @@ impl Outlook {
 
 type Snapshots = Vec<(Identity, SealedSnapshot)>;
 
-/// Those of the unexplained losses that count for a brake, and of serving servers. Servers with similar names tend
-/// to get the same reply, so the neighbours of a lost one are preferred.
+/// Returns the snapshots of the unexplained losses that count against a canary limit, and those of servers in service
+/// to compare them with.
+///
+/// Servers with similar names tend to get the same configuration, so the neighbors of the first lost name are chosen.
 fn snapshots_to_compare(state: &RolloutState) -> (Snapshots, Snapshots) {
     let with_snapshot =
         |(host, record): (&Identity, &ServerRecord)| Some((host.clone(), record.snapshot.clone()?));

@@ -1,7 +1,13 @@
-//! Keeps the latest rehearsal of every server.
+//! The renewal forecast: keeps the latest preflight check of every server up to date.
 //!
-//! The *edition* stands for the site's rules, their table, our keys, the last restore, and whether this
-//! instance makes the calls. When it changes, all results are stale.
+//! A preflight check predicts what would happen if a server were reprovisioned now. The module `preflight` computes
+//! it from the server's *snapshot*, the encrypted copy of what the server reported and was sent. This module decides
+//! when checks run: in a background loop, when an operator asks, and just before renewal reprovisions a server. It
+//! also gives provisioning attempts and commands access to the snapshots.
+//!
+//! Results are only kept in memory. A *stale* result stays readable until the background loop replaces it. All
+//! results become stale when the *edition* changes: a string that covers the rules, their lookup table, our keys, the
+//! last restore from a backup, and whether this instance renews servers.
 
 mod fact_store;
 mod facts;
@@ -42,28 +48,29 @@ use crate::snapshot::{SealedSnapshot, ServerSnapshot};
 
 /// The pause between two batches in the background.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The pause if nothing is stale, if another program is asked, and while servers are provisioned.
+/// The pause if nothing is stale, if checks use an HTTP service or the helper, and while servers are being
+/// provisioned.
 const LONG_PAUSE: Duration = Duration::from_secs(1);
 /// Number of servers in one batch.
 const BATCH: usize = 128;
-/// The size of a batch if another program is asked, and during a rush.
+/// The size of a batch if checks use an HTTP service or the helper, and while provisioning is busy.
 const SMALL_BATCH: usize = 8;
-/// So many changes of records between two batches are a rush, in which provisioning needs the processors.
+/// With more record changes than this between two batches, provisioning is busy and needs the CPU.
 const RUSH: u64 = 300;
 /// The most threads that share a batch for which an operator waits.
 const MAX_THREADS: usize = 4;
-/// How often all servers are rehearsed although no change is known.
+/// How often all servers are checked although no change is known.
 const ALL_EVERY: Duration = Duration::from_hours(24);
-/// The longest time between two samples. They notice what no file shows, such as a change in DNS or an
-/// expiry.
+/// The longest time between two samples. A sample rechecks a few servers to notice what no file shows, such as a
+/// change in DNS or an expiry.
 const SAMPLE_EVERY: Duration = Duration::from_secs(30);
 
-/// Whether the result may change without a change of our files, and then allow a renewal.
+/// Whether the result blocks a renewal, and might stop doing so without a change of our files.
 fn is_blocked(found: &Rehearsal) -> bool {
     found.would_fail() || is_blocked_by_facts(found)
 }
 
-/// What would happen to the servers if they were called back.
+/// The renewal forecast: what would happen to each server if it were reprovisioned now.
 pub struct Outlook {
     pub(super) settings: Arc<RolloutSettings>,
     pub(super) records: Arc<Records>,
@@ -76,7 +83,8 @@ impl Outlook {
         Self { settings, records, summary: Mutex::new(None), facts: Mutex::default() }
     }
 
-    /// Rehearses in the background: after a change, daily, and in between the failing servers and one other.
+    /// Runs preflight checks in the background: for stale results, for all servers daily, and in between for a sample
+    /// of the blocked servers and one other.
     pub(super) async fn run(&self) {
         let Some(rehearser) = &self.settings.rehearser else { return };
         let sample_every = SAMPLE_EVERY.min(self.settings.staging.confirm_within / 4);
@@ -120,8 +128,9 @@ impl Outlook {
             }
 
             if is_time_to_sample {
-                // A route is where a server's provisioning.jwt leads. A sample would take long to meet the
-                // few servers of an older image that names other brokers.
+                // A route is the broker to which a server's provisioning.jwt leads. Routes are checked separately,
+                // because samples would take long to reach the few servers of an older image that names other
+                // brokers.
                 if rehearser.have_routes_changed().await {
                     self.records.change().records.rehearsals.doubt_all();
                 }
@@ -136,22 +145,22 @@ impl Outlook {
                 doubted_at = Instant::now();
             }
 
-            // Each new machine holds a slot until it is seen serving.
+            // Each new machine holds a canary slot until it is confirmed in service.
             let is_provisioning = self.records.read().records.slots().len() > 0;
             let may_hurry = !stale.is_empty() && !is_provisioning && !self.asks_another_program();
             sleep(if may_hurry { PAUSE } else { LONG_PAUSE }).await;
         }
     }
 
-    /// Up to `allowed` stale servers, from `position` on. `generation` is that of the records at the last batch,
-    /// and is updated.
+    /// Up to `allowed` servers with stale results, from `position` on. `generation` is the records' change counter at
+    /// the last batch, and is updated.
     fn next_stale_batch(
         &self,
         generation: &mut u64,
         position: Option<&Identity>,
         allowed: usize,
     ) -> Vec<Identity> {
-        // An instance that calls no server back is in no hurry while others are provisioned.
+        // An instance that doesn't renew needs its results less urgently, so it yields to provisioning sooner.
         let rush = if self.records.is_responsible() { RUSH } else { RUSH / 10 };
 
         let records = &self.records.read().records;
@@ -162,7 +171,7 @@ impl Outlook {
         records.rehearsals.stale_from(position, count)
     }
 
-    /// Where the sweep continues: at the first server of this batch that is still stale, or else at its end.
+    /// Where the next batch starts: at the first server of this batch that is still stale, or else at its end.
     fn position_after(&self, batch: &[Identity]) -> Option<Identity> {
         let rehearsals = &self.records.read().records.rehearsals;
         batch.iter().find(|host| rehearsals.stale().contains(*host)).or_else(|| batch.last()).cloned()
@@ -172,12 +181,13 @@ impl Outlook {
         self.settings.rehearser.as_ref().map(|rehearser| rehearser.decider())
     }
 
-    /// Whether each rehearsal asks an HTTP service or runs the helper. Their answers can change at any time.
+    /// Whether each preflight check queries an HTTP service or runs the helper. Their answers can change at any time.
     /// To limit their load, batches are then small.
     pub(crate) fn asks_another_program(&self) -> bool {
         matches!(self.decider(), Some(Decider::RulesOverHttp | Decider::HelperWithDryRuns(_)))
     }
 
+    /// The number of servers in a full batch.
     fn batch(&self) -> usize {
         match self.decider() {
             Some(Decider::HelperWithDryRuns(at_once)) => (2 * at_once).min(SMALL_BATCH),
@@ -202,8 +212,7 @@ impl Outlook {
         state.records.rehearsals.set_edition(edition, self.records.now_ms());
     }
 
-    /// Marks the results of servers as stale whose names have got another machine, here or on another
-    /// instance.
+    /// Marks a server's result as stale if its name was bound to another machine, here or on another instance.
     fn follow_bindings(&self) {
         let Some(admissions) = self.records.admissions() else { return };
         let names = admissions.take_rebound();
@@ -215,20 +224,22 @@ impl Outlook {
         }
     }
 
-    /// Rehearses these servers now, and keeps the results.
+    /// Runs the preflight checks of these servers now, and keeps the results.
     pub(super) async fn rehearse(&self, hosts: &[Identity]) {
-        self.rehearse_for(Occasion::Question, hosts).await;
+        self.rehearse_for(Occasion::OnDemand, hosts).await;
     }
 
-    /// The same for a server that is about to be called. Returns whether the inventory's quota was in the way, or
-    /// `None` if the stored facts could not be read.
+    /// Runs the final preflight check before a server is reprovisioned. Returns whether it hit the inventory's rate
+    /// limit, or `None` if the stored facts could not be read.
     pub(super) async fn rehearse_call(&self, host: &Identity) -> Option<bool> {
-        let tally = self.rehearse_for(Occasion::Call, std::slice::from_ref(host)).await;
+        let tally = self.rehearse_for(Occasion::BeforeReprovision, std::slice::from_ref(host)).await;
         (!tally.has_unreadable_facts).then_some(tally.is_limited)
     }
 
-    /// The same for those of the next servers to be called that have no current result. Each is rehearsed again
-    /// before its call, so a helper or an inventory is only asked about those without any.
+    /// Checks the candidates for renewal that have no current result.
+    ///
+    /// Each is checked again just before it is reprovisioned. So if checks use the helper or an HTTP service, a stale
+    /// result is good enough here.
     pub(super) async fn rehearse_candidates(&self, mut hosts: Vec<Identity>) {
         let is_costly = self.asks_another_program();
         hosts.retain(|host| {
@@ -240,6 +251,7 @@ impl Outlook {
         self.rehearse(&hosts).await;
     }
 
+    /// Loads the snapshots and facts of these servers, checks them as one batch, and keeps the results.
     async fn rehearse_for(&self, occasion: Occasion, hosts: &[Identity]) -> BatchTally {
         let Some(rehearser) = self.settings.rehearser.as_ref().filter(|_| !hosts.is_empty()) else {
             return BatchTally::default();
@@ -265,14 +277,14 @@ impl Outlook {
         tally
     }
 
+    /// The input for a server's check. `None` if it has no record, or its network is not monitored.
     fn case(&self, host: &Identity) -> Option<RehearsalCase> {
         let snapshot =
             self.records.read().records.get(host).filter(|record| !record.is_unmonitored())?.snapshot.clone();
         Some(RehearsalCase { host: host.clone(), snapshot })
     }
 
-    /// Encrypts snapshots again that have an earlier key, such as that of an instance before it joined a
-    /// cluster.
+    /// Re-encrypts snapshots that use an earlier key, such as that of an instance before it joined a cluster.
     fn rekey(&self, hosts: &[Identity]) {
         let Some(rehearser) = &self.settings.rehearser else { return };
         let is_responsible = self.records.is_responsible();
@@ -282,8 +294,8 @@ impl Outlook {
             let Some(record) = state.records.get(host) else { continue };
             let Some(old) = &record.snapshot else { continue };
 
-            // The instance that makes the calls may not have a new key yet. So the others only convert
-            // snapshots that nobody else can read anyway.
+            // The instance that renews may not have the new key yet. So other instances only convert snapshots that
+            // nobody else can read anyway.
             let may_rekey = is_responsible || rehearser.keys().is_only_ours(host, old);
             if may_rekey
                 && let Some(rekeyed) = rehearser.keys().rekeyed(host, old)
@@ -294,8 +306,8 @@ impl Outlook {
         }
     }
 
-    /// Rehearses these servers in their order until the time is over, and returns how many are done. A batch
-    /// that is under way then still ends in the background.
+    /// Runs the preflight checks of these servers in order until `time` is up, and returns how many are done. A batch
+    /// that is still running then finishes in the background.
     pub async fn refresh(self: &Arc<Self>, hosts: &[Identity], time: Duration) -> usize {
         let end = Instant::now() + time;
         if timeout_at(end, self.follow_edition()).await.is_err() {
@@ -325,7 +337,7 @@ impl Outlook {
         cores().min(MAX_THREADS)
     }
 
-    /// Rehearses the first batch on this thread, and each further one on another.
+    /// Checks the first batch on this thread, and each further batch on a thread of its own.
     async fn rehearse_on_threads(self: Arc<Self>, hosts: Vec<Identity>) {
         let mut batches = hosts.chunks(self.batch());
         let first = batches.next().unwrap_or_default();
@@ -335,7 +347,8 @@ impl Outlook {
         join_all(others).await;
     }
 
-    /// Dropping the handle ends the work, so the thread doesn't outlive this runtime.
+    /// Checks a batch on another thread. Dropping the handle cancels the work, so the thread doesn't outlive this
+    /// runtime.
     fn start_thread(self: &Arc<Self>, hosts: Vec<Identity>) -> RemoteHandle<()> {
         let outlook = Arc::clone(self);
         let (work, handle) = async move { outlook.rehearse(&hosts).await }.remote_handle();
@@ -344,8 +357,8 @@ impl Outlook {
         handle
     }
 
-    /// Like [`Self::refresh`], beginning with those that have not been rehearsed since the last change.
-    /// Returns how many of these are left.
+    /// Like [`Self::refresh`], but starts with the servers whose results are stale. Returns how many of those are
+    /// left.
     pub async fn catch_up(self: &Arc<Self>, hosts: &BTreeSet<Identity>, time: Duration) -> usize {
         let began = Instant::now();
         let now = self.records.now_ms();
@@ -362,8 +375,8 @@ impl Outlook {
         hosts.iter().filter(is_behind).count()
     }
 
-    /// Rehearses those of these servers whose result is stale or older than `since`, the oldest first. Returns how
-    /// many are left when the time is over.
+    /// Checks those of these servers whose result is stale or older than `since`, the oldest first. Returns how many
+    /// are left when `time` is up.
     pub(crate) async fn refresh_older(
         self: &Arc<Self>,
         hosts: &BTreeSet<Identity>,
@@ -390,14 +403,14 @@ impl Outlook {
         self.settings.rehearser.as_deref()
     }
 
-    /// `None` if no rehearsal could make use of a snapshot: we can't call servers back, and the site has a
-    /// helper without dry runs.
+    /// The preflight checker, if snapshots are worth storing in records. They aren't if there is no fleet connection,
+    /// and the helper allows no dry runs.
     pub(crate) fn rehearser_for_records(&self) -> Option<&dyn RehearsalPort> {
         let rehearser = self.settings.rehearser.as_deref()?;
         (self.records.sees_servers() || rehearser.decider() != Decider::Helper).then_some(rehearser)
     }
 
-    /// Keeps the snapshot of a server's latest cycle in memory, for [`Self::latest_snapshot`].
+    /// Keeps the snapshot of a server's latest provisioning attempt in memory, for [`Self::latest_snapshot`].
     pub(crate) fn keep_recent(&self, host: &Identity, mut snapshot: ServerSnapshot) {
         let Some(rehearser) = &self.settings.rehearser else { return };
         if let Some(sealed) = rehearser.keys().seal(host, &mut snapshot) {
@@ -405,13 +418,13 @@ impl Outlook {
         }
     }
 
-    /// The policy for calls that a server was last sent.
+    /// Who may reprovision a server, according to the configuration that it was last sent.
     pub(crate) fn last_policy(&self, host: &Identity) -> Option<CallAuthority> {
         let sealed = self.records.read().records.get(host)?.before_cycle().snapshot.clone()?;
         Some(self.settings.rehearser.as_ref()?.keys().open(host, &sealed)?.authority())
     }
 
-    /// Takes the reply out of a server's snapshot, so that it can't be put back with it.
+    /// Deletes the stored configuration from a server's snapshot, so that the server can't be rolled back to it.
     pub(crate) fn discard_reply(&self, name: &Identity) {
         self.records.close_way_back(name);
 
@@ -425,20 +438,21 @@ impl Outlook {
         }
     }
 
-    /// The snapshot in a server's record, encrypted again for a command, which has the site's configuration
-    /// but not this instance's own key. It has the facts if the journal has them.
+    /// The snapshot in a server's record, re-encrypted for a CLI command, which has the deployment's configuration
+    /// but not this instance's own key. Includes the facts if the journal has them.
     pub fn snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
         let rehearser = self.settings.rehearser.as_ref()?;
         let sealed = self.sealed_snapshot(host)?.with_facts(self.settings.journal.facts(host).ok().flatten());
         rehearser.keys().for_command(host, &sealed)
     }
 
-    /// Like [`Self::snapshot`], but for the server's latest cycle, even if that has failed.
+    /// Like [`Self::snapshot`], but for the server's latest provisioning attempt, even if that has failed.
     pub fn latest_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
         self.recent_snapshot(host).or_else(|| self.snapshot(host))
     }
 
-    /// The snapshot of the server's latest cycle for a command, unless its record has that.
+    /// The in-memory snapshot of the server's latest attempt, re-encrypted for a command. `None` once the record has
+    /// it.
     pub(crate) fn recent_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
         let recent = self.records.read().records.rehearsals.recent.get(host).cloned()?;
         self.rehearser()?.keys().for_command(host, &recent)

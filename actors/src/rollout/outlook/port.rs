@@ -1,7 +1,9 @@
-//! What the rollout needs of the part that rehearses.
+//! The interface through which the rollout runs preflight checks, which predict what reprovisioning a server would
+//! do.
 //!
-//! A rehearsal needs the cycle's code, which itself depends on the rollout, so the rollout only knows it by
-//! this trait.
+//! The module `preflight` implements it, and tests use fakes. Preflight checks reuse the code of provisioning
+//! attempts, which itself depends on the rollout, so this trait avoids a circular dependency. These are released
+//! names, in which "rehearsal" means a preflight check, and "call" a reprovision request.
 
 use futures::future::BoxFuture;
 use quartermaster_proto::choria::Identity;
@@ -10,32 +12,33 @@ use quartermaster_proto::choria::token::ProvisioningClaims;
 use crate::model::{InstanceKeys, KeySet, Rehearsal};
 use crate::snapshot::{RouteNote, SealedSnapshot, ServerSnapshot, SnapshotKeys};
 
-/// What decides about the servers of a site.
+/// What produces the configurations of servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Decider {
-    /// The site's own program. Rehearsals don't run it.
+    /// The deployment's helper, which preflight checks don't run.
     Helper,
     /// Rules that Quartermaster evaluates itself.
     Rules,
-    /// Each decision is a request to somebody else's service.
+    /// Rules that look each server up in an HTTP service.
     RulesOverHttp,
-    /// The site's own program, which allows dry runs. The number is how many may run at once.
+    /// The deployment's helper, which allows dry runs. The number is how many may run at once.
     HelperWithDryRuns(usize),
 }
 
-/// A server to rehearse, with the snapshot from its record.
+/// The input of one preflight check: a server's name, and the encrypted snapshot of its last provisioning.
 #[derive(Debug, Clone)]
 pub struct RehearsalCase {
     pub host: Identity,
     pub snapshot: Option<SealedSnapshot>,
 }
 
+/// Runs preflight checks, and gives access to the keys and rules that they use.
 pub trait RehearsalPort: Send + Sync {
     /// The keys that encrypt snapshots.
     fn keys(&self) -> &SnapshotKeys;
 
-    /// The signer, the roots and the provisioning tokens that a cycle would use now.
+    /// Fingerprints of the signing key, the root CAs and the provisioning tokens that provisioning would use now.
     fn own_keys(&self) -> BoxFuture<'_, InstanceKeys> {
         Box::pin(async { InstanceKeys::default() })
     }
@@ -51,12 +54,13 @@ pub trait RehearsalPort: Send + Sync {
     /// that has just arrived.
     fn route<'a>(&'a self, claims: &'a ProvisioningClaims) -> BoxFuture<'a, RouteNote>;
 
-    /// Whether the provisioning.jwt of any server leads elsewhere than at its rehearsal.
+    /// Whether any server's provisioning.jwt leads to a different broker than at its last preflight check.
     fn have_routes_changed(&self) -> BoxFuture<'_, bool> {
         Box::pin(async { false })
     }
 
-    /// A text that changes with the rules, their table and our login. Earlier rehearsals are then repeated.
+    /// A string that changes with the rules, their lookup table and our client identity. All preflight checks are
+    /// then repeated.
     fn edition(&self) -> BoxFuture<'_, String>;
 
     /// Why the rules in use are not those in the files.
@@ -64,7 +68,7 @@ pub trait RehearsalPort: Send + Sync {
         Box::pin(async { None })
     }
 
-    /// Gives all later calls of providers new processes.
+    /// Makes all later provider calls use new processes.
     fn reload_providers(&self) {}
 
     /// Whether a check may read facts. If not, they are not loaded for it.
@@ -72,11 +76,11 @@ pub trait RehearsalPort: Send + Sync {
         Box::pin(async { true })
     }
 
-    /// Returns one result for each case, in the same order.
+    /// Runs the preflight checks. Returns one result for each case, in the same order.
     fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>>;
 
-    /// The same just before the servers are called. It may add checks that are too costly for a whole
-    /// fleet, such as a trial certificate for each name.
+    /// Runs the final preflight checks just before the servers are reprovisioned. These may include checks that are
+    /// too costly for a whole fleet, such as a trial certificate for each name.
     fn rehearse_calls<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
         self.rehearse(cases)
     }

@@ -1,7 +1,10 @@
-//! Decides which results of a batch are kept, and what they say about the other servers.
+//! Stores the results of a batch of preflight checks for `mod.rs`, and decides whether they make the results of other
+//! servers stale.
 //!
-//! If the inventory could not be asked, nothing new is known. The background then tries again, and only gives up
-//! the earlier result when that has lasted. An operator or a call needs the present state, and gets the failure.
+//! A result is dropped if the server's snapshot has changed during the check. If the inventory service in which the
+//! rules look servers up was unavailable, the check has shown nothing new. A background check then keeps the earlier
+//! result and retries, unless the outage lasts. An operator, or a renewal that is about to start, needs the present
+//! state, and gets the failure at once.
 
 use std::time::Duration;
 
@@ -17,30 +20,31 @@ use crate::rollout::records::facts::FactsUnreadable;
 use crate::rollout::state::RolloutState;
 use crate::rollout::time::UnixMillis;
 
-/// How long the background keeps a server's earlier result while the inventory is down, and while it is limited.
+/// How long background checks keep a server's earlier result while the inventory is down, and while it is
+/// rate-limited.
 const DOWN_PATIENCE: Duration = Duration::from_secs(30);
 const LIMITED_PATIENCE: Duration = Duration::from_mins(10);
-/// A quota that allows no look-up of a server for this long counts as a failure of the inventory.
+/// A rate limit that allows no lookup of a server for this long counts as an outage of the inventory.
 const LONGEST_QUOTA: Duration = Duration::from_hours(2);
 
-/// Who wants a rehearsal.
+/// Why a preflight check runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Occasion {
     Background,
-    /// An operator, or the choice of candidates.
-    Question,
-    /// The server is about to be called.
-    Call,
+    /// An operator has asked, or renewal is choosing its candidates.
+    OnDemand,
+    /// The server is about to be reprovisioned.
+    BeforeReprovision,
 }
 
-/// A batch that has been rehearsed.
+/// A batch whose preflight checks have finished.
 pub(super) struct FinishedBatch {
     pub occasion: Occasion,
-    /// The edition and the time at its beginning.
+    /// The edition, which identifies the rules and keys in use, and the time when the batch started.
     pub edition: String,
     pub began: UnixMillis,
     pub results: Vec<(RehearsalCase, Rehearsal)>,
-    /// The servers that were not checked.
+    /// The servers that were not checked, because their stored facts could not be read.
     pub unreadable: Vec<(RehearsalCase, FactsUnreadable)>,
 }
 
@@ -48,7 +52,7 @@ pub(super) struct FinishedBatch {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum News {
     None,
-    /// The inventory or the helper works again, and may do so for the others for which it has failed.
+    /// The inventory or the helper works again, so the other servers for which it failed are checked again.
     Recovery,
     /// Something has changed that no file shows, and it may concern any server.
     Change,
@@ -73,12 +77,13 @@ impl News {
     }
 }
 
-/// Whether `other` is from facts that were fetched while the check of `found` was running.
+/// Whether `other` uses newer facts than `found`, which were fetched after the check of `found` started at `began`.
 fn has_overtaken(other: &Rehearsal, found: &Rehearsal, began: UnixMillis) -> bool {
     let fetched = |result: &Rehearsal| result.checks.current_facts.map(|facts| UnixMillis(facts.fetched_ms));
     fetched(other) > fetched(found) && fetched(other) >= Some(began)
 }
 
+/// How long background checks keep an earlier result during this kind of outage.
 const fn patience(outage: InventoryOutage) -> Duration {
     match outage {
         InventoryOutage::Limited => LIMITED_PATIENCE,
@@ -87,6 +92,7 @@ const fn patience(outage: InventoryOutage) -> Duration {
 }
 
 impl Outlook {
+    /// Stores the results of a batch, and returns how its inventory lookups went.
     pub(super) fn keep_batch(&self, batch: FinishedBatch) -> BatchTally {
         let now = self.records.now_ms();
         let state = &mut *self.records.change();
@@ -132,7 +138,7 @@ impl Outlook {
             tally.has_unreadable_facts = true;
             let is_current = state.records.get(&host).is_some_and(|record| record.snapshot == snapshot);
             // An operator must not take the earlier result for a new one.
-            if is_current && batch.occasion == Occasion::Question {
+            if is_current && batch.occasion == Occasion::OnDemand {
                 let unknown =
                     Rehearsal::new(Some((RehearsalReason::NotRehearsed, error.to_string())), Vec::new());
                 state.keep_rehearsal(&host, unknown, batch.began);
@@ -140,7 +146,7 @@ impl Outlook {
             state.records.rehearsals.doubt(&host);
         }
 
-        // While results are stale, a change is expected.
+        // While other results are stale, a changed result is expected, and doesn't trigger another pass.
         let rehearsals = &mut state.records.rehearsals;
         match news {
             News::Change if was_complete => rehearsals.doubt_all(),
@@ -155,6 +161,7 @@ impl Outlook {
         tally
     }
 
+    /// Stores one result, after correcting it with what the record knows. Reports a new failure.
     fn keep(&self, state: &mut RolloutState, host: &Identity, mut found: Rehearsal, at: UnixMillis) -> News {
         let Some(record) = state.records.get(host) else { return News::None };
         if state.may_be_outdated(record) && !found.shuts_down() {
@@ -168,7 +175,7 @@ impl Outlook {
         let old = state.keep_rehearsal(host, found.clone(), at);
         let has_other_reason = old.as_ref().is_none_or(|old| old.reason != found.reason);
 
-        // Without the login for running servers, we call none back, so no call can fail.
+        // Without a fleet connection, no server is reprovisioned, so there is no failure to warn of.
         if has_other_reason && found.would_fail() && self.records.sees_servers() {
             self.settings.recorder.call_would_fail(host.as_str(), &found.detail);
         }
@@ -176,7 +183,8 @@ impl Outlook {
     }
 }
 
-/// The result for a server that may have something else than its snapshot says. Only a failure still holds.
+/// The result for a server whose record was restored from a backup, so that its snapshot may be outdated. Only a
+/// predicted failure is still valid.
 fn without_comparison(mut found: Rehearsal) -> Rehearsal {
     if found.would_fail() {
         found.changes.clear();

@@ -1,7 +1,10 @@
-//! Reads the stored facts for preflight checks and commands, and moves facts into and out of records.
+//! Loads the facts that were stored when a server was provisioned, for preflight checks and commands. Also moves
+//! facts into and out of records.
 //!
-//! A record contains its facts while its server is being reprovisioned and may be rolled back. The rollback then
-//! depends on no other value, and instances of earlier releases can carry it out.
+//! Facts are large, so they are normally stored apart from the server's record (`records/facts.rs`). But while a
+//! server is being reprovisioned and may be rolled back, its record contains them. The rollback then depends on no
+//! other stored value, and instances of earlier releases can carry it out. The background loop in `mod.rs` separates
+//! the facts again afterwards.
 
 use std::ops::Bound;
 
@@ -15,7 +18,7 @@ use crate::rollout::state::RolloutState;
 use crate::rollout::state::record::RecordEvent;
 use crate::snapshot::SealedSnapshot;
 
-/// One pass over all records, in the order of their names.
+/// The position of one pass over all records, in name order, that moves facts out of them.
 #[derive(Default)]
 pub(super) struct ConversionPass {
     last: Option<Identity>,
@@ -38,7 +41,7 @@ impl ConversionPass {
 }
 
 impl Outlook {
-    /// Attaches the stored facts to each case. Returns those separately whose facts can't be read.
+    /// Attaches the stored facts to each case. The second list has the cases whose facts can't be read.
     pub(super) async fn load_facts(
         &self,
         cases: Vec<RehearsalCase>,
@@ -99,9 +102,10 @@ impl Outlook {
         }
     }
 
-    /// Separates the facts from records, where an earlier release or a reprovision request has left them: from
-    /// those of the `changed` servers, and from the next part of the `pass`. In a cluster, only the instance that
-    /// renews does so, because that has to be able to find them.
+    /// Moves facts out of the records of the `changed` servers, and of the next batch of `pass`. An earlier release
+    /// or a renewal may have left them there.
+    ///
+    /// In a cluster, only the instance that renews does this, because it has to be able to find the facts afterwards.
     pub(super) fn move_facts_out_of_records(&self, changed: &[Identity], pass: &mut ConversionPass) {
         let Some(rehearser) = &self.settings.rehearser else { return };
         let may_convert = self.records.is_responsible() || !self.records.is_shared();

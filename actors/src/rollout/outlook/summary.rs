@@ -1,4 +1,7 @@
-//! What operators see of the rehearsals: for one server, in groups, and as counts for the whole fleet.
+//! Presents the latest preflight results to operators: for one server, in groups, and as counts for the whole fleet.
+//!
+//! Commands such as `status`, `host` and `diff` read them here. Nothing in this file runs a check or changes a
+//! record. Whether a server will be renewed always comes from `state/assessment`, so that all screens agree.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,7 +24,7 @@ const SUMMARY_KEPT: Duration = Duration::from_secs(1);
 
 /// The last summary, which is reused because making one visits every record.
 pub(super) struct CachedOutlook {
-    /// The counts of changes of records and results when it was made.
+    /// The change counters of the records and of the results when the summary was made.
     generation: [u64; 2],
     made_at: Instant,
     summary: FleetOutlook,
@@ -35,14 +38,14 @@ impl CachedOutlook {
 }
 
 impl Outlook {
-    /// The servers that have what we last sent them, as far as we know. They may be switched off.
+    /// The servers that have the configuration that we last sent them, as far as we know. They may be switched off.
     pub fn servers(&self) -> BTreeSet<Identity> {
         let state = self.records.read();
         let configured = state.records.all().iter().filter(|(_, record)| record.is_configured());
         configured.map(|(host, _)| host.clone()).collect()
     }
 
-    /// Those of [`Self::servers`] that would get something else now.
+    /// Those of [`Self::servers`] that would get a different configuration now (configuration drift).
     pub fn outdated(&self) -> BTreeSet<Identity> {
         let mut hosts = self.servers();
         let state = self.records.read();
@@ -50,8 +53,8 @@ impl Outlook {
         hosts
     }
 
-    /// The serving servers that may be out of date, because their rehearsal fails before it shows what they
-    /// would get.
+    /// The servers in service that may be outdated, because their preflight check fails before it produces a
+    /// configuration to compare.
     pub fn uncompared(&self) -> BTreeSet<Identity> {
         use RehearsalReason::{FactsChanged, NotAdmitted, RulesFail, WouldDefer};
         let has_no_reply = |found: &Rehearsal| {
@@ -64,7 +67,7 @@ impl Outlook {
         hosts.filter(|host| records.phase(host) == Some(RecordPhase::Serving)).cloned().collect()
     }
 
-    /// The servers whose rehearsal has this reason.
+    /// The servers whose preflight result has this reason.
     pub(crate) fn with_reason(&self, reason: RehearsalReason) -> Vec<Identity> {
         let records = &self.records.read().records;
         let matching = records.rehearsals.iter().filter(|(_, found)| found.reason == Some(reason));
@@ -72,14 +75,14 @@ impl Outlook {
         hosts.filter(|host| records.get(host).is_some_and(ServerRecord::is_configured)).cloned().collect()
     }
 
-    /// Shows the assessment of one of [`Self::servers`].
+    /// Passes the assessment of a server to `show`. `None` unless it is one of [`Self::servers`].
     fn view<T>(&self, host: &Identity, show: impl FnOnce(&Assessment<'_>) -> T) -> Option<T> {
         let state = self.records.read();
         let record = state.records.get(host).filter(|record| record.is_configured())?;
         Some(show(&state.assess(host, record, self.records.now_ms())))
     }
 
-    /// The servers for which `host` shows this reason.
+    /// The servers for which `quartermaster host` shows this reason.
     pub(crate) fn with_condition(&self, reason: &str) -> BTreeSet<Identity> {
         let mut hosts = self.servers();
         hosts.retain(|host| self.view(host, |assessment| assessment.has_reason(reason)) == Some(true));
@@ -97,12 +100,13 @@ impl Outlook {
         hosts
     }
 
-    /// The latest rehearsal of one of [`Self::servers`].
+    /// The latest preflight result of one of [`Self::servers`].
     pub fn of(&self, host: &Identity) -> Option<Rehearsal> {
         self.view(host, |assessment| assessment.preflight().into_owned())
     }
 
-    /// Empty unless it is one of [`Self::servers`], and we can call servers back.
+    /// The conditions for a server's renewal. Empty unless it is one of [`Self::servers`], and we have a fleet
+    /// connection.
     pub(crate) fn conditions(&self, host: &Identity) -> Vec<RenewalCondition> {
         let conditions = self.view(host, |assessment| assessment.condition_views(host));
         conditions.filter(|_| self.records.sees_servers()).unwrap_or_default()
@@ -113,7 +117,7 @@ impl Outlook {
         policy_warnings(hosts.into_iter().filter_map(|host| Some((host.as_str(), rehearsals.get(host)?))))
     }
 
-    /// The latest rehearsals of these servers, with at most `named` names in each group.
+    /// Groups the latest preflight results of these servers, with at most `named` names in each group.
     pub fn groups<'a>(
         &self,
         hosts: impl IntoIterator<Item = &'a Identity>,

@@ -1,54 +1,59 @@
-//! The pace of rehearsals in the background, which share the site's inventory with cycles and other users.
+//! Paces the background preflight checks (the *sweep*), so that they don't exhaust the inventory service in which the
+//! rules look servers up. Provisioning and other users need that service too.
 //!
-//! The *sweep* rests while the inventory can't be asked. When it has met a quota, it goes on at half of the rate
-//! that the quota has allowed.
+//! The loop in `mod.rs` asks [`SweepPace`] how many servers it may check, and reports each batch back. While the
+//! inventory fails, the sweep uses exponential backoff. After it has hit a rate limit (a *quota*), it continues at
+//! half of the rate that the quota allowed. The caller passes in the time, and there is no I/O here.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The first rest. Each further one is twice as long.
+/// The first backoff. Each further one is twice as long.
 const FIRST_REST: Duration = Duration::from_secs(1);
-/// The longest time that is allowed for one server.
+/// The slowest pace: one server in this time.
 const MAX_GAP: Duration = Duration::from_mins(1);
-/// With fewer answers before a refusal, others have used the quota, and its size is unknown.
+/// The smallest quota that is assumed. With fewer answers before a refusal, other clients have used up the quota, and
+/// its size is unknown.
 const MIN_ANSWERS: u32 = 8;
 /// The rate doubles after this time, because the quota may have grown.
 const SPEED_UP_AFTER: Duration = Duration::from_hours(6);
 
-/// How the inventory has treated one batch.
+/// How the inventory lookups of one batch went.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct BatchTally {
-    /// Number of servers that it has answered for, or that don't need it.
+    /// Number of servers whose lookup was answered, or that need none.
     pub answered: u32,
-    /// Number of the others.
+    /// Number of servers whose lookup failed, because the inventory is down or rate-limited.
     pub unasked: u32,
-    /// Some of these have no new result, and are tried again.
+    /// Some of those servers keep their earlier result, and are tried again.
     pub has_postponed: bool,
-    /// Its quota is used up.
+    /// The inventory's quota is used up.
     pub is_limited: bool,
     /// Some servers were not checked, because their stored facts could not be read.
     pub has_unreadable_facts: bool,
 }
 
 impl BatchTally {
-    /// Servers for which it is known to fail don't hold up the others.
+    /// Whether to back off. Servers whose lookup is known to keep failing don't slow down the others.
     const fn needs_rest(self) -> bool {
         self.has_postponed || self.is_limited || self.answered == 0
     }
 }
 
+/// The backoff and the rate limit of the background checks.
 pub(super) struct SweepPace {
     next_batch: Instant,
-    /// The last rest. Zero after a good batch.
+    /// The latest backoff. Zero after a good batch.
     rest: Duration,
     longest_rest: Duration,
-    /// The time for each server, and when it was set. Zero until a quota has shown.
+    /// The minimum time per server, and when it was set. Zero until a quota has been hit.
     gap: Duration,
     gap_set: Instant,
-    /// The number of answers since the sweep was idle or has waited for the quota, and that time.
+    /// The number of answers since the sweep was last idle or waiting for the quota, and when that was.
     answers: u32,
     counted_since: Instant,
+    /// The quota is used up, so single servers test whether it has been reset.
     waits_for_quota: bool,
 }
 
@@ -66,7 +71,7 @@ impl SweepPace {
         }
     }
 
-    /// How many servers of a full batch may be rehearsed now, if there is one batch in a second.
+    /// How many servers may be checked now, up to `batch`. Assumes one batch per second.
     pub fn allowance(&self, batch: usize, now: Instant) -> usize {
         if now < self.next_batch {
             return 0;
@@ -79,7 +84,7 @@ impl SweepPace {
         per_second.and_then(|count| usize::try_from(count).ok()).unwrap_or(batch).max(1).min(batch)
     }
 
-    /// Notes that no server is stale.
+    /// Notes that no result is stale.
     pub const fn note_idle(&mut self, now: Instant) {
         if !self.waits_for_quota {
             self.answers = 0;
@@ -87,6 +92,7 @@ impl SweepPace {
         }
     }
 
+    /// Adjusts the backoff and the rate after a batch, and sets the time of the next one.
     pub fn note_batch(&mut self, tally: BatchTally, now: Instant) {
         if tally.answered == 0 && tally.unasked == 0 {
             return;
@@ -108,7 +114,8 @@ impl SweepPace {
         self.next_batch = paid_at.max(now + self.rest);
     }
 
-    /// The inventory answers again. So its quota is about `answers` in the time since the count began.
+    /// Sets the rate once the inventory answers again. Its quota is estimated as `answers` in the time since
+    /// `counted_since`.
     fn follow_quota(&mut self, now: Instant) {
         let period = now.duration_since(self.counted_since);
         self.gap = (period * 2 / self.answers.max(MIN_ANSWERS)).min(MAX_GAP);

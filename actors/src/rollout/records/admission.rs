@@ -1,7 +1,8 @@
-//! What admission means for the servers' records, and for renewal.
+//! Connects the servers' records with admission, for the fleet scan, renewal and `host/admission.rs`.
 //!
-//! With a section `admission`, a name is bound to the key of one machine, until an operator removes it or
-//! gives it to another key. Without that section, no name is bound or removed.
+//! With the section `admission`, each name is *bound* to the SSH host key of one machine, until an operator removes
+//! the machine or gives the name to another key. Any machine can claim a name, so one that is not admitted never
+//! changes the record of a server in service. Without that section, no name is bound or removed.
 
 use std::collections::BTreeSet;
 
@@ -21,18 +22,20 @@ impl Records {
         self.settings.admissions.as_deref()
     }
 
-    /// Whether we have called this server back, and it has not come into service since.
+    /// Whether we have reprovisioned this server, and it is either still unconfigured or did not come back.
     pub fn is_called_back(&self, host: &Identity) -> bool {
-        // It was configured after its call, but has not come up.
+        // The server was configured after its reprovision request, but has not come up.
         let has_failed = |record: &ServerRecord| record.is_in_renewal() && record.phase().is_stranded();
         self.expects(host) || self.read().records.get(host).is_some_and(has_failed)
     }
 
+    /// Whether the name is bound to a host key.
     pub fn is_bound(&self, host: &Identity) -> bool {
         self.admissions().is_some_and(|admissions| admissions.binding(host).key.is_some())
     }
 
-    /// Notes the names to which several machines answer. Admission tells apart those of a bound name.
+    /// Replaces the set of names to which several machines answer. Those that no host key binding can tell apart are
+    /// *ambiguous*, and are scheduled for renewal again once that ends.
     pub fn note_clones(&self, state: &mut RolloutState, names: BTreeSet<Identity>) {
         let ambiguous: BTreeSet<_> = names.iter().filter(|name| !self.is_bound(name)).cloned().collect();
         state.census.cloned = names;
@@ -45,7 +48,7 @@ impl Records {
         }
     }
 
-    /// The same after a fleet scan, which says nothing about the clones in networks that it has not covered.
+    /// Like [`Self::note_clones`] after a fleet scan, but keeps the clones in networks that the scan has not covered.
     pub fn note_scanned_clones(
         &self,
         state: &mut RolloutState,
@@ -56,16 +59,18 @@ impl Records {
         self.note_clones(state, names);
     }
 
+    /// Whether an operator has removed the machine of this name.
     pub fn is_removed(&self, name: &Identity) -> bool {
         self.admissions().is_some_and(|admissions| admissions.is_removed(name))
     }
 
-    /// Whether only a machine that has lost this name can be running under it.
+    /// Whether the name was taken from its machine and has no new owner yet. Only a former owner can be running under
+    /// it.
     pub fn is_vacant(&self, name: &Identity) -> bool {
         self.admissions().is_some_and(|admissions| admissions.is_vacant(name))
     }
 
-    /// What tells the owner of this name from machines that had it before.
+    /// How requests distinguish the owner of this name from former owners. `None` if it has had none.
     pub fn addressee(&self, name: &Identity) -> Option<Addressee> {
         self.admissions()?.addressee(name)
     }
@@ -77,19 +82,19 @@ impl Records {
         self.settings.journal.forget(host);
     }
 
-    /// Handles a machine that was not admitted. If the server of this name was called back, its record notes
-    /// that it has returned and is pending. Otherwise the record stays, since any machine can claim a name.
+    /// Handles a machine that was not admitted. Any machine can claim a name, so the record only changes, to
+    /// `Returned`, if we have reprovisioned the server of this name.
     pub fn machine_pending(&self, state: &mut RolloutState, host: &Identity, machine: &PendingMachine) {
-        // `doubted` has the names that answered in provisioning mode after their restart, until the machine
-        // shows its key. One that was turned away is no sign that the server has stayed in that mode.
+        // `doubted` has the names that answered in provisioning mode after their restart, until the machine attests
+        // its key. A machine that was refused doesn't show that the real server is still in provisioning mode.
         state.census.doubted.remove(host);
 
         let is_barred = match (self.admissions(), &machine.key) {
             (Some(admissions), Some(key)) => admissions.is_barred(key),
             _ => false,
         };
-        // It may not be the machine that we have called: its key was removed, or a second machine is known to
-        // wait under this name.
+        // This may not be the machine that we reprovisioned: its key was removed, or a second machine is known to be
+        // in provisioning mode under this name.
         if is_barred || state.census.contested.contains(host) {
             return;
         }
@@ -99,7 +104,7 @@ impl Records {
         }
     }
 
-    /// Why the server must not be called, because a removed machine could come in its place.
+    /// Why the server must not be reprovisioned, if a removed machine could return in its place.
     pub fn removal_obstacle(&self, running: &Identity) -> Option<String> {
         // `ousted` has the names under which a removed or replaced machine was found still running.
         let both_answer = self.read().census.ousted.contains(running);
@@ -114,9 +119,10 @@ impl Records {
         ))
     }
 
-    /// Stores that a server is about to be called back, so that it is admitted when it returns. `running` is
-    /// the name under which it serves, which differs from `host` if its configuration has renamed it. It may
-    /// return under either.
+    /// Tells admission that a server is about to be reprovisioned, so that it is admitted when it returns.
+    ///
+    /// `running` is the name under which it answers, which differs from `host` if its configuration has renamed it.
+    /// It may return under either name.
     pub async fn note_call(&self, host: &Identity, running: &Identity) -> Result<(), String> {
         let Some(admissions) = self.admissions() else { return Ok(()) };
 

@@ -1,21 +1,23 @@
-//! What the instances of a cluster share in JetStream.
+//! Replicates the servers' records between the instances of a cluster, through a JetStream key-value bucket.
+//! `Records::run` runs the loops, and [`SharedStore`] wraps the requests to the broker.
 //!
-//! A bucket holds the records and the operators' orders to pause or resume, with secrets only under seal. A governor has a
-//! slot for each new server that is unconfirmed, and keeps two instances from taking the last one.
+//! The bucket holds the records, with their secrets encrypted, and the operators' *orders* to pause or resume.
+//! [`SharedStore`] also gives the canary rollout access to its governor, the semaphore that keeps two instances from
+//! taking the last slot.
 //!
-//! Every instance has a copy of the bucket, and one watch on it for both records and bindings. After each
-//! interruption it compares the two, and writes back what the bucket has lost, whichever instance wrote it.
-//! The bucket gives each write a sequence number, which compare-and-swap uses. Which of two records counts
-//! depends on their own versions. An empty value stands for a removed record, and is purged later if the
-//! login is allowed to do so.
+//! Every instance has all records in memory, and follows the bucket with one watch, which also delivers the host key
+//! bindings. A record is *unwritten* while our change of it has not reached the bucket. After each interruption of
+//! the watch, the instance writes back whatever the bucket has lost, whichever instance first wrote it.
 //!
-//! A watch can come from a broker that is behind, for example after it has lost its disk. So an instance asks
-//! the stream's leader before it writes a record back, and before a value with an old sequence number adds or
-//! removes one. An instance that has just started knows no sequence numbers yet. If it reads from such a
-//! broker, it can list a forgotten server again, and the operator has to repeat `forget`.
+//! Two numbers are involved. A record's own *version* decides which of two records wins. The bucket's *sequence
+//! number* of each write is used for compare-and-swap. An empty value stands for a removed record, and is purged
+//! later if our broker permissions allow that.
 //!
-//! A record is *unwritten* while our change of it has not reached the bucket. Earlier releases kept their
-//! automatic pause under the key `OLD_STAGES`.
+//! A watch can be served by a broker that is behind, for example after it has lost its disk. So an instance reads
+//! from the stream's leader before it writes a record back, and before a value with an old sequence number adds or
+//! removes a record. Until then, the record is *doubted*. An instance that has just started knows no sequence numbers
+//! yet. If it reads from such a broker, it can list a forgotten server again, and the operator has to repeat
+//! `forget`.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -56,7 +58,8 @@ impl SharedStore {
         MirroredBucket { link: &self.link, spec: &self.bucket, request_timeout: TIMEOUT }
     }
 
-    /// Creates what is missing. The error names the command for an administrator.
+    /// Checks that the governor and the bucket are usable, and creates them if they are missing. The error names the
+    /// command that an administrator has to run.
     pub async fn check(&self) -> Result<(), String> {
         self.usage().await?;
         self.update::<OperatorOrders>(ORDERS, None, |_| None).await?;
@@ -67,7 +70,8 @@ impl SharedStore {
         self.link.governor_usage(&self.governor, TIMEOUT).await
     }
 
-    /// Returns the slot's number. `None` if the governor is full, or `previous` is not its latest slot.
+    /// Takes a governor slot, and returns its number. `None` if the governor is full, or `previous` is not its latest
+    /// slot.
     pub(in crate::rollout) async fn take_slot(
         &self,
         holder: &str,
@@ -80,7 +84,8 @@ impl SharedStore {
         in_batches(slots, |slot| self.link.governor_leave(&self.governor, *slot, TIMEOUT)).await
     }
 
-    /// Like [`MirroredBucket::update`]. Another version's value that isn't a `T` is an error.
+    /// Like [`MirroredBucket::update`], but fails instead of overwriting a value from another release that can't be
+    /// read as a `T`.
     pub(in crate::rollout) async fn update<T: DeserializeOwned>(
         &self,
         key: &str,
@@ -138,14 +143,14 @@ impl BucketCopy for Records {
         state.note_bucket_read();
         self.drop_unrecorded_snapshots(state);
         self.compare_facts(state, keys);
-        // Earlier releases kept the requests to call servers back beside the records, and not in them.
+        // Earlier releases stored reprovision requests under separate keys, and not in the records.
         self.convert_requests(state);
     }
 }
 
 impl Records {
-    /// Writes changed records to the bucket, and follows the changes of other instances. The same watch
-    /// serves `bindings`, the copy of which machine has which name.
+    /// Writes changed records to the bucket, and applies the changes of other instances. The same watch also updates
+    /// `bindings`, our copy of which name is bound to which host key.
     pub async fn share_records(&self, bindings: Option<&dyn BucketCopy>) {
         let Some(shared) = &self.settings.shared else { return };
         // Not being connected yet is no reason for a warning.
@@ -190,7 +195,7 @@ impl Records {
         );
     }
 
-    /// Reads the doubted records from the stream's leader, which is never behind.
+    /// Rereads the records for which the watch may be behind from the stream's leader, which is always current.
     async fn read_doubted(&self, shared: &SharedStore) -> Result<(), String> {
         let doubted: Vec<_> = self.read().bucket.doubted().clone().into_iter().collect();
 
@@ -203,7 +208,8 @@ impl Records {
         .await
     }
 
-    /// Takes the leader's value instead of the one with the sequence number `delivered`.
+    /// Applies the stream leader's `value` instead of the doubted one, which had the sequence number `delivered`.
+    /// Schedules a write if our record is newer.
     pub(in crate::rollout) fn settle_doubt(
         &self,
         host: &Identity,
@@ -221,7 +227,8 @@ impl Records {
             let had_record = state.records.get(host).is_some();
             self.changed_elsewhere(state, &key, sequence, value);
 
-            // News with an old sequence number comes from a new bucket, which counts from the beginning.
+            // A real change with an old sequence number means that the bucket was recreated, and counts from zero
+            // again.
             let was_news = had_record != state.records.get(host).is_some();
             if was_news && sequence == delivered {
                 state.bucket.highest_seen = sequence;
@@ -234,8 +241,8 @@ impl Records {
         }
     }
 
-    /// A removed record leaves an empty value, from which other instances learn of it. That is purged after a
-    /// while.
+    /// Purges the empty values of removed records, after other instances have had one fleet scan interval to see
+    /// them.
     async fn purge_removed(&self, shared: &SharedStore) {
         loop {
             let removed = self.read().bucket.empty_values();
@@ -260,7 +267,7 @@ impl Records {
         }
     }
 
-    /// Changes why JetStream can't be used, and logs that.
+    /// Sets or clears the error of the bucket or the governor, and logs a change.
     pub fn note_error(&self, part: SharedPart, error: Option<String>) {
         let state = &mut *self.change();
         let has_changed = state.note_error(part, error);
@@ -287,13 +294,14 @@ impl Records {
         self.change().bucket.take_forgotten()
     }
 
+    /// Writes all unwritten records to the bucket.
     pub async fn write_records(&self) -> Result<(), String> {
         let hosts: Vec<_> = self.read().records.unwritten().iter().cloned().collect();
         in_batches(&hosts, |host| self.write_record(host)).await
     }
 
-    /// Writes a server's record to the bucket, unless that has a newer one. In the journal, the next flush
-    /// writes it.
+    /// Writes a server's record to the bucket, or adopts the bucket's record if that is newer. Does nothing on a
+    /// single instance, whose journal writes the record at its next flush.
     pub async fn write_record(&self, host: &Identity) -> Result<(), String> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
         let _turn = self.write_turns.take(host).await;
@@ -322,7 +330,7 @@ impl Records {
                 if state.bucket.prevails(host, &found, own.as_ref()) {
                     newer = Some(stored.to_vec());
                 }
-                // If our change comes to nothing, the record falls back to this one.
+                // If our change is abandoned, the record falls back to this one.
                 state.records.follows(host, self.upgraded(host, found));
             }
 
@@ -353,7 +361,7 @@ impl Records {
         if is_still_current {
             state.mark_written(host);
             self.shared_facts.note_record_written(host);
-            // It may have come from the journal of a single instance.
+            // The journal may still have a copy from when this instance ran alone.
             self.delete_from_journal(host);
         }
 
@@ -363,7 +371,8 @@ impl Records {
         Ok(())
     }
 
-    /// Merges our orders with those in the bucket. After `resume`, also ends the pause of earlier releases.
+    /// Merges our pause and resume orders with those in the bucket. After `resume`, also clears the automatic pause
+    /// that earlier releases stored.
     pub async fn write_orders(&self) -> Result<(), String> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
 
@@ -383,8 +392,8 @@ impl Records {
         Ok(())
     }
 
-    /// Follows a new order to pause or resume all instances. An instance that was paused or resumed alone
-    /// since stays so.
+    /// Applies a new order to pause or resume all instances. An instance that an operator has paused or resumed
+    /// individually since then stays that way.
     async fn follow_pause_order(&self) {
         let OperatorOrders { pause, pause_changed, .. } = self.read().orders().clone();
         if self.read().bucket.followed_pause() >= pause_changed {
@@ -405,7 +414,7 @@ impl Records {
         self.change().note_followed_pause(pause_changed);
     }
 
-    /// Takes over a value from the bucket.
+    /// Applies a value from the bucket to our state, according to its key.
     fn changed_elsewhere(&self, state: &mut RolloutState, key: &str, sequence: u64, value: &[u8]) {
         match key {
             ORDERS => state.change_orders(|orders| orders.merge(decode(value).unwrap_or_default())),
@@ -431,12 +440,13 @@ impl Records {
         }
     }
 
+    /// Drops our copy of a record that the bucket shows as removed, unless we have an unwritten change of it.
     fn record_removed_elsewhere(&self, state: &mut RolloutState, host: &Identity, sequence: u64) {
         let previous = state.bucket.stored.insert(host.clone(), RecordStamp { sequence, version: 0 });
         let own = state.records.get(host);
 
-        // Tell an operator's `forget` from other removals, because only that takes a server out of our queue.
-        // A cycle that ends without a change removes its record too, but that server still waits.
+        // Distinguish an operator's `forget` from other removals, because only `forget` takes a server out of our
+        // queue. An attempt that ends without a change removes its record too, but that server is still waiting.
         let may_be_forgotten = match own {
             Some(own) => own.phase() != RecordPhase::Configuring,
             None => previous.is_none() && !state.bucket.removed.contains_key(host),
@@ -451,6 +461,7 @@ impl Records {
         }
     }
 
+    /// Adopts a record from the bucket if it is newer than ours, but keeps the newer state of its `once` steps.
     fn record_written_elsewhere(
         &self,
         state: &mut RolloutState,
@@ -464,7 +475,7 @@ impl Records {
         let has_phase = record.phase.is_some();
         let mut record = self.upgraded(host, record);
         let is_newer = match state.records.get(host) {
-            // If two instances have drawn different conclusions from one record, the bucket's counts.
+            // If two instances have derived different records from the same version, the one in the bucket wins.
             // Records of earlier releases have no phase to compare.
             Some(own) if own.version == version => {
                 has_phase && (own.phase != record.phase || steps_version(own) < steps_version(&record))
@@ -477,7 +488,7 @@ impl Records {
         if is_newer {
             self.adopt(state, host, Some(record));
         } else {
-            // If our own change comes to nothing, the record falls back to this one.
+            // If our own change is abandoned, the record falls back to this one.
             state.records.follows(host, record);
         }
         if let Some(steps) = missed_steps {
@@ -486,7 +497,7 @@ impl Records {
     }
 }
 
-/// The value of [`OLD_STAGES`] that ends the pause of earlier releases. `None` if `stored` has no pause.
+/// The value of `LEGACY_PAUSE_KEY` that ends the pause of earlier releases. `None` if `stored` has no pause.
 fn resumed_old_stages(stored: &[u8]) -> Option<Vec<u8>> {
     let Ok(OldStages { paused: Some(_), resumes }) = decode::<OldStages>(stored) else { return None };
 

@@ -1,9 +1,11 @@
-//! What the servers' records say about calls and about the operators' requests for them.
+//! Reads and writes the parts of the records that concern reprovisioning: operators' requests, servers that are
+//! expected in provisioning mode, and requests that have failed.
 //!
-//! A request, which `quartermaster reprovision` makes, stays in the server's record until the server is
-//! configured or the request is cancelled. `renewal` decides when each call is made.
+//! `renewal` decides when each server is reprovisioned, and provisioning attempts ask here whether a server is
+//! expected. A request from `quartermaster reprovision` stays in the server's record until the server is configured
+//! or the request is canceled, so it survives a restart or a failover.
 //!
-//! A server needs a valid provisioning.jwt to return after a call. That token counts as unknown if the record
+//! A server needs a valid provisioning.jwt to connect in provisioning mode. That token is *unknown* if the record
 //! doesn't have its expiry.
 
 use quartermaster_proto::choria::Identity;
@@ -17,19 +19,19 @@ use crate::rollout::state::record::{CallRequest, RecordEvent, RecordPhase, Serve
 use crate::rollout::time::UnixSeconds;
 
 impl Records {
-    /// Whether the server of this name was called back, and has not been configured since.
+    /// Whether the server of this name was sent a reprovision request, and has not been configured since.
     pub fn expects(&self, host: &Identity) -> bool {
         let records = &self.read().records;
         let is_expected = |record: &ServerRecord| {
-            // A cycle of another process may have ended before it has configured anything.
+            // Another process may have started an attempt, and exited before it configured anything.
             let record = if record.is_in_cycle() { record } else { record.before_cycle() };
             record.is_called() && record.phase() != RecordPhase::Serving
         };
         [records.recorded_name(host), host].into_iter().filter_map(|name| records.get(name)).any(is_expected)
     }
 
-    /// Handles a machine in provisioning mode, and returns whether it is expected. A server whose configuration
-    /// gave it another name returns under that one, so its record moves.
+    /// Handles a machine in provisioning mode, and returns whether we have reprovisioned it. A server that its
+    /// configuration has renamed returns under the new name, so its record moves there.
     pub fn note_arrival(&self, host: &Identity) -> bool {
         {
             let state = &mut *self.change();
@@ -39,15 +41,14 @@ impl Records {
         self.expects(host)
     }
 
-    /// Continues the record of a server that was called back under another name than the one with which it
-    /// has returned.
+    /// Moves the record of a reprovisioned server to another of its names. Does nothing for other servers.
     pub fn move_record(&self, state: &mut RolloutState, from: &Identity, to: &Identity) {
         let Some(record) = state.records.get(from) else { return };
         if !record.is_called() || from == to {
             return;
         }
 
-        // It has to win against a record that the new name already has.
+        // The moved record needs a higher version than any record that the new name already has.
         let min_version = state.records.get(to).map_or(0, |old| old.version + 1);
         let mut record = record.clone();
         record.serves_as = None;
@@ -59,8 +60,8 @@ impl Records {
         self.tell_fleet(SeenHost::Elsewhere(from.clone()));
     }
 
-    /// Handles a server that was not changed by the attempt to call it back. It *rests*: the next attempt
-    /// waits for as long as there is between two counts of the running servers.
+    /// Reports that a server could not be reprovisioned and is unchanged. The next try waits for one fleet scan
+    /// interval.
     pub fn call_failed(
         &self,
         state: &mut RolloutState,
@@ -73,8 +74,8 @@ impl Records {
         state.rest(host, self.now(), self.census_interval());
     }
 
-    /// Handles a server that has refused or ignored its call.
-    pub fn call_refused(
+    /// Handles a server that has refused or ignored its reprovision request, and reverts its record.
+    pub fn reprovision_refused(
         &self,
         state: &mut RolloutState,
         host: &Identity,
@@ -86,17 +87,18 @@ impl Records {
         }
 
         self.apply(state, host, RecordEvent::Unchanged);
-        // Only a refusal is stored, because a call that had no effect may have been lost on its way.
+        // Only a refusal is stored, because a request that had no effect may have been lost in transit.
         if result == RenewalResult::Refused {
             self.apply(state, host, RecordEvent::Refused(reason.to_owned()));
         }
 
-        // Besides the rest below, the scheduled renewal of its credentials moves to a later time.
+        // Besides the backoff that the next line starts, the scheduled renewal moves to a later time.
         state.postpone(host, self.now());
         self.call_failed(state, host, result, reason);
     }
 
-    /// Whether the server was called back although that was expected to fail, and no operator has forced it.
+    /// Whether the server was reprovisioned although its provisioning was expected to fail, and no operator has
+    /// forced that.
     pub fn is_failure_foreseen(&self, host: &Identity) -> bool {
         let is_forced =
             |record: &ServerRecord| record.request.is_some_and(|request| request.forces(self.now()));
@@ -108,7 +110,7 @@ impl Records {
 
     /// Whether we have taken the server out of service, and no operator has forced that.
     pub fn is_in_unforced_renewal(&self, host: &Identity) -> bool {
-        // The request stays in the record until the server is configured. After that, its change knows.
+        // The request stays in the record until the server is configured. After that, `change` has the flag.
         let is_forced = |record: &ServerRecord| match (record.request, &record.change) {
             (Some(request), Some(call)) => request.forces(call.started.seconds()),
             (None, Some(change)) => change.is_forced,
@@ -117,7 +119,7 @@ impl Records {
         self.read().records.get(host).is_some_and(|record| record.is_in_renewal() && !is_forced(record))
     }
 
-    /// Stores a request in a server's record, which is created if necessary.
+    /// Stores an operator's reprovision request in a server's record, which is created if necessary.
     pub fn request(&self, state: &mut RolloutState, host: &Identity, request: CallRequest) {
         if self.is_removed(host) {
             return;
@@ -129,8 +131,8 @@ impl Records {
         self.apply(state, host, RecordEvent::Requested(request));
     }
 
-    /// Moves the requests that earlier releases kept beside the records into them. The records must have been
-    /// read.
+    /// Migrates the requests that earlier releases stored under separate keys into the records. The records must have
+    /// been loaded.
     pub fn convert_requests(&self, state: &mut RolloutState) {
         for (host, since) in self.by_host::<UnixSeconds>(REQUESTED) {
             // A request is met if the server has got credentials since, or is being changed right now.
@@ -144,13 +146,13 @@ impl Records {
         }
     }
 
-    /// Drops all requests. Returns false if no server was still waiting for its call.
+    /// Cancels all reprovision requests of operators. Returns false if none was still waiting to be sent.
     pub fn cancel_requests(&self) -> bool {
         let is_responsible = self.is_responsible();
         let state = &mut *self.change();
 
-        // These servers were already called. If that has no effect, it must not be repeated. Only the
-        // responsible instance makes calls, so these records are left to it.
+        // These servers have already been sent their request. If it has no effect, it must not be repeated. Only the
+        // responsible instance sends requests, so only that instance changes these records.
         if is_responsible {
             let called: Vec<_> = state
                 .records
@@ -167,8 +169,10 @@ impl Records {
         dropped > 0
     }
 
-    /// Drops the requests for all servers with an unknown provisioning.jwt if one of them was lost after its
-    /// call. It may have had no valid one, and then the others probably have none either.
+    /// If the `lost` server was reprovisioned with an unknown provisioning.jwt, cancels the requests for all other
+    /// such servers.
+    ///
+    /// The lost server may have had no valid token, and then the others probably have none either.
     pub fn cancel_if_unknown(&self, state: &mut RolloutState, lost: &Identity) {
         if state.has_unknown_token(lost) && state.records.get(lost).is_some_and(ServerRecord::is_called) {
             let others = self.drop_requests(state, RolloutState::has_unknown_token);
@@ -176,7 +180,7 @@ impl Records {
         }
     }
 
-    /// Drops the requests of the selected servers that have not been called yet, and returns their number.
+    /// Cancels the unsent requests of the selected servers, and returns their number.
     fn drop_requests(
         &self,
         state: &mut RolloutState,

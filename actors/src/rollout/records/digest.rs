@@ -1,7 +1,10 @@
-//! Names the current revision. One that an earlier release has begun keeps its name, and so its brakes.
+//! Returns the digest that identifies the current revision: the version of the helper and configuration for which the
+//! canary rollout and renewal count results.
 //!
-//! Earlier digests also cover keys that don't affect servers. So the journal notes which of them today's digest
-//! continues, and a later change of such a key ends no pause.
+//! Upgrading Quartermaster must not start a new revision, because that would end an automatic pause. But earlier
+//! releases computed the digest differently, and included keys that don't affect servers. So if the records use an
+//! old-style digest of today's files, that digest stays in use. The journal stores this mapping, so that a later
+//! change of such a key doesn't end a pause either.
 
 use std::collections::HashMap;
 
@@ -10,9 +13,11 @@ use parking_lot::Mutex;
 use super::Records;
 use crate::journal::JournalHandle;
 
-/// The key of an earlier digest in the journal. Today's digest of the same files follows.
+/// The prefix of a journal key. The rest of the key is a new-style digest, and the value is the old-style digest of
+/// the same files.
 const CONTINUED: &str = "continued.";
 
+/// Maps new-style digests to the old-style digests that stay in use for them.
 pub(super) struct EarlierRevisions {
     continued: Mutex<HashMap<String, String>>,
 }
@@ -24,17 +29,19 @@ impl EarlierRevisions {
 }
 
 impl Records {
-    /// The current digest of helper and configuration. The caller must not hold the state.
+    /// The current digest of helper and configuration. The caller must not hold the lock on the state.
     pub fn digest(&self) -> String {
         let own = self.settings.instance.digest();
         let Some(earlier) = self.continued_digest(&own) else { return own };
 
-        // In a cluster, an older instance may have begun its revision after we have lost servers with ours.
+        // In a cluster, an instance of an earlier release may have started using the old digest after we lost servers
+        // under the new one. Those losses must still count.
         let has_losses =
             self.read().records.brakes().of_digest(&own).any(|brake| brake.lost().next().is_some());
         if has_losses { own } else { earlier }
     }
 
+    /// The old-style digest that stands for `own`, if a known revision uses it. The first match is stored.
     fn continued_digest(&self, own: &str) -> Option<String> {
         let continued = || self.earlier.continued.lock();
         if let Some(known) = continued().get(own) {

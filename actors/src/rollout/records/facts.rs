@@ -1,8 +1,10 @@
-//! Stores the facts of servers separately from their records, and reads them when they are needed.
+//! Stores the facts of servers separately from their records, so that they need not all be in memory. Preflight
+//! checks and rollbacks load them from here.
 //!
-//! A cycle attaches the facts to its snapshot, and they go to the journal when its record is stored. In a cluster,
-//! `shared_facts.rs` then copies them to the bucket. A store has one value for each server, so new facts replace
-//! the old ones. Only opening them with a snapshot shows whether they belong to it.
+//! A provisioning attempt attaches the facts to its snapshot, the encrypted copy of what the server reported and was
+//! sent. They go to the journal when the record is stored. In a cluster, `shared_facts.rs` then copies them to the
+//! bucket. Each store has one value for each server, so new facts replace the old ones. Facts are only used if the
+//! snapshot's key decrypts them, which shows that they belong to it.
 
 use std::time::Duration;
 
@@ -15,7 +17,7 @@ use crate::rollout::state::RolloutState;
 use crate::rollout::state::record::ServerRecord;
 use crate::snapshot::{SealedFacts, SealedSnapshot, ServerSnapshot};
 
-/// How long a failed read is reported. Checks repeat theirs sooner.
+/// How long a failed read is shown as a warning. Preflight checks retry sooner, so a lasting failure stays visible.
 const ERROR_LASTS: Duration = Duration::from_mins(1);
 
 /// The store of the facts could not be read, so it is unknown whether it has them.
@@ -44,7 +46,8 @@ impl Records {
         }
     }
 
-    /// The snapshot with its facts attached. It stays as it is if it contains them, or if they are missing.
+    /// The snapshot with its stored facts attached. It is returned unchanged if it already contains them, or if they
+    /// are missing. A read error is remembered for operators.
     pub async fn with_facts(
         &self,
         host: &Identity,
@@ -55,6 +58,7 @@ impl Records {
         loaded
     }
 
+    /// Looks for the snapshot's facts in the journal, and then in the cluster's bucket.
     async fn attach_facts(
         &self,
         host: &Identity,
@@ -75,14 +79,14 @@ impl Records {
         Ok(sealed.with_facts(found.map_err(FactsUnreadable)?.filter(|facts| snapshot.owns(facts))))
     }
 
-    /// The facts of the record that the server had before its present cycle. `None` unless they are stored
+    /// The facts that the server had before its current provisioning attempt. `None` unless they are stored
     /// separately and can be read.
     pub async fn earlier_facts(&self, host: &Identity) -> Option<SealedFacts> {
         let sealed = self.read().records.get(host).map(ServerRecord::before_cycle)?.snapshot.clone()?;
         self.attach_facts(host, sealed).await.ok()?.take_facts()
     }
 
-    /// What operators need to know about the store of the facts.
+    /// Warnings for operators about facts that can't be read or written.
     pub fn facts_warnings(&self) -> Vec<String> {
         let recent = self.facts_read_error.lock().clone().filter(|(_, at)| at.elapsed() < ERROR_LASTS);
         let unreadable = recent.map(|(error, _)| {

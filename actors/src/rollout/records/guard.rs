@@ -1,4 +1,9 @@
-//! The only two ways to the state: one to read it, and one to change it, which wakes whom the change concerns.
+//! The lock around the rollout's state, and the notifications that wake its loops.
+//!
+//! All code reaches the state through [`Records::read`] or [`Records::change`]. While the state is changed, it notes
+//! which loops are affected, and the guard that `change` returns wakes them when it is dropped. So no caller can
+//! forget to notify a loop. Both guards hold the same mutex, which is not reentrant and must not be held across an
+//! `await`.
 
 use std::ops::{Deref, DerefMut};
 
@@ -8,6 +13,7 @@ use tokio::sync::{Notify, watch};
 use super::Records;
 use crate::rollout::state::{RolloutState, Waiter};
 
+/// The state, and one notification for each [`Waiter`].
 pub(super) struct SharedState {
     state: Mutex<RolloutState>,
     staging: Notify,
@@ -42,6 +48,7 @@ impl SharedState {
     }
 }
 
+/// Read access to the locked state.
 pub struct StateReader<'a>(MutexGuard<'a, RolloutState>);
 
 impl Deref for StateReader<'_> {
@@ -52,6 +59,7 @@ impl Deref for StateReader<'_> {
     }
 }
 
+/// Write access to the locked state. Dropping it wakes the loops that the changes affect.
 pub struct StateWriter<'a> {
     state: MutexGuard<'a, RolloutState>,
     shared: &'a SharedState,
@@ -95,24 +103,28 @@ impl Records {
         StateWriter { state: self.shared.lock(), shared: &self.shared }
     }
 
-    /// Each of these four has one waiter, and returns at once after a change since its last call.
+    /// Wakes the loop that grants canary slots. Like the next three methods, this supports one waiter, and returns at
+    /// once if there was a change since it last returned.
     pub async fn slots_changed(&self) {
         self.shared.staging.notified().await;
     }
 
+    /// Wakes the loop that pings unconfirmed servers.
     pub async fn awaited_changed(&self) {
         self.shared.confirmation.notified().await;
     }
 
+    /// Wakes the renewal loop.
     pub async fn schedule_changed(&self) {
         self.shared.renewal.notified().await;
     }
 
+    /// Wakes the loop that sends authorization checks.
     pub async fn authorization_check_due(&self) {
         self.shared.authorization.notified().await;
     }
 
-    /// Tells of changes of any record after this call.
+    /// Subscribes to all later changes of records. Any number of tasks may do so.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.shared.readers.subscribe()
     }

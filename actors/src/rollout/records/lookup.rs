@@ -1,10 +1,11 @@
-//! Read-only questions about the records.
+//! Read-only queries on the records, the state that we store for each server. Nothing in this file changes one.
 //!
-//! The fleet actor asks them, because it only knows servers in provisioning mode. It shows operators each
-//! server's state, a note that explains it, and the dates of its credentials.
+//! The main user is the fleet actor, which itself only knows servers in provisioning mode. From here it gets what
+//! operators see of each server: its state, a note that explains the state, and the dates of its credentials.
+//! Provisioning attempts also ask about a server's history here.
 //!
-//! A server is `Lost` if it wasn't seen in time after a change, and `Returned` if it has followed a call but
-//! its provisioning fails or is deferred.
+//! A server is `Lost` if it wasn't seen in time after a change. It is `Returned` if a reprovision request has brought
+//! it into provisioning mode, but its provisioning fails or is deferred.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +27,7 @@ pub struct RecordView {
     pub since: i64,
     pub seen: i64,
     pub note: Option<String>,
-    /// A step with `once` that it owes although it is in service.
+    /// A `once` step that is still outstanding, although the server is in service.
     pub owed_step: Option<String>,
     pub credential: Option<CredentialView>,
 }
@@ -54,7 +55,7 @@ impl Records {
         self.settings.servers.is_some() || self.settings.shared.is_some()
     }
 
-    /// Whether this instance has the login `fleet`, with which it reaches running servers.
+    /// Whether this instance has a fleet connection, with which it reaches running servers.
     pub fn sees_servers(&self) -> bool {
         self.settings.servers.is_some()
     }
@@ -69,25 +70,26 @@ impl Records {
         self.is_shared() || self.settings.is_partial
     }
 
-    /// If another instance has configured the server: when it was last seen, in Unix milliseconds. The caller
-    /// compares that with its own last sighting, to tell whether the server still waits to be provisioned.
+    /// When the server was last seen, in Unix milliseconds, if another instance has configured it.
+    ///
+    /// The caller compares that with its own last sighting, to tell whether the server still waits to be provisioned.
     pub fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
         let state = self.read();
         let record = state.records.get(host).filter(|record| !self.is_own(record) && !record.is_called())?;
-        // Until it restarts, it still answers in provisioning mode, so it doesn't count as gone yet.
+        // Until the server restarts, it still answers in provisioning mode, so it doesn't count as gone yet.
         (record.phase() != RecordPhase::Configuring).then_some(record.seen.0)
     }
 
-    /// Whether neither the shared records nor the census, which asks all running servers, know this server.
-    /// If it was configured, it has been forgotten since.
+    /// Whether neither the shared records nor the fleet scan know this server. If it was ever configured, an operator
+    /// has forgotten it since.
     pub fn is_forgotten(&self, host: &Identity) -> bool {
         let state = self.read();
         let knows_all = state.bucket.is_read() && state.census.was_taken() && !state.records.is_full();
         knows_all && state.records.get(host).is_none()
     }
 
-    /// Whether servers can be seen after their restart: through the login `fleet`, or because an event has
-    /// confirmed one.
+    /// Whether servers can be seen after their restart: through the fleet connection, or because a startup event has
+    /// confirmed one before.
     pub fn sees_restarts(&self) -> bool {
         self.sees_servers() || self.read().census.has_seen_restart
     }
@@ -112,12 +114,13 @@ impl Records {
         Some(self.now_ms().since(record.since))
     }
 
-    /// Whether we have taken the server out of service, and it has not served since.
+    /// Whether we have reprovisioned the server, and it has not been in service since.
     pub fn is_in_renewal(&self, host: &Identity) -> bool {
         self.read().records.get(host).is_some_and(ServerRecord::is_in_renewal)
     }
 
-    /// The time since the call of such a server, unless it was lost after its restart.
+    /// The time since a server in renewal was sent its reprovision request. `None` for other servers, and if it was
+    /// lost after its restart.
     pub fn called_for(&self, host: &Identity) -> Option<Duration> {
         let state = self.read();
         let record = state.records.get(host).filter(|record| record.is_in_renewal())?;
@@ -140,7 +143,7 @@ impl Records {
             .any(ServerRecord::has_served)
     }
 
-    /// No record changes while `read` runs.
+    /// Gives `read` the states of all servers. The lock is held meanwhile, so `read` must not use `Records`.
     pub fn read_states(&self, read: impl FnOnce(RecordedStates<'_>)) {
         read(RecordedStates(self.read().records.all()));
     }
@@ -153,7 +156,7 @@ impl Records {
             && record.phase() == RecordPhase::Serving
     }
 
-    /// Whether it is out of service through a change of ours, or is known to have expired.
+    /// Whether the server is out of service after a change of ours, or its credentials are known to have expired.
     pub fn is_stranded(state: &RolloutState, record: &ServerRecord, now: UnixSeconds) -> bool {
         record.is_stranded(now) && !state.may_be_outdated(record)
     }
@@ -191,7 +194,7 @@ impl Records {
         })
     }
 
-    /// The selected names among those of the records, and those under which renamed servers run.
+    /// The names that `select` accepts, among the recorded names and those under which renamed servers run.
     pub(crate) fn names(&self, select: impl Fn(&Identity) -> bool) -> Vec<Identity> {
         let state = self.read();
         let records = state.records.all().iter();
@@ -199,7 +202,8 @@ impl Records {
         names.filter(|name| select(name)).cloned().collect()
     }
 
-    /// Adds to the note about a machine which missing server it is, if it is one.
+    /// Extends a machine's note if it has the host key of a reprovisioned server that did not come back under its own
+    /// name.
     pub fn with_missing_server(&self, host: &Identity, note: Option<String>) -> Option<String> {
         let missing = self.read().note_on_new_name(host);
         match (note, missing) {
@@ -268,7 +272,7 @@ impl Records {
             _ if self.has_unknown_expiry(state, record) => {
                 Some("the server is running, but the expiry of its credentials is unknown")
             }
-            // A rescued server was locked out, and has returned to provisioning mode without a call.
+            // A rescued server was locked out, and its rescue script has returned it to provisioning mode.
             _ => record.rescue().map(|rescue| rescue.cause.note()),
         };
 

@@ -1,7 +1,15 @@
-//! Owns the rollout's state behind one lock, and keeps its records in the journal or in a cluster's bucket.
+//! Owns the rollout's state behind one lock, and persists its records.
 //!
-//! A change passes three layers. [`Records::apply`] works out the next record from an event, `replace` stores
-//! it, and `adopt` puts it into the state. A record from another instance is only adopted.
+//! A *record* is what we store about one server from its `configure` on: its phase, its credentials and its latest
+//! change. A single instance keeps records in its journal (its database on disk), and a cluster in a JetStream
+//! bucket. All loops of `rollout`, the provisioning attempts and the fleet actor share one [`Records`], to which each
+//! submodule adds the methods for one topic.
+//!
+//! A change passes three layers, so that it is stored and its slot is freed in one place:
+//!
+//! 1. [`Records::apply`] computes the next record from an event.
+//! 2. [`Records::replace`] persists that record, and releases what the old one held.
+//! 3. [`Records::adopt`] puts it into memory. A record from another instance only passes this layer.
 
 mod admission;
 pub(super) mod bucket;
@@ -41,24 +49,25 @@ use crate::rollout::state::table::RecordTable;
 use crate::rollout::time::{UnixMillis, UnixSeconds};
 use crate::rollout::wiring::RolloutSettings;
 
-/// The time between two censuses, which count the running servers, is this multiple of the time that a server
-/// has to come up, up to a maximum.
+/// The interval between fleet scans is this multiple of `confirm_within`, up to `MAX_SCAN_INTERVAL`.
 const CENSUS_INTERVAL_FACTOR: u32 = 5;
 const MAX_CENSUS_INTERVAL: Duration = Duration::from_hours(1);
 
+/// The records of all servers and the rest of the rollout's state, with the means to persist them.
 pub struct Records {
     settings: Arc<RolloutSettings>,
+    /// The state behind its lock. This is shared between tasks, whereas `settings.shared` is a cluster's storage.
     shared: SharedState,
     write_turns: WriteTurns,
     earlier: EarlierRevisions,
     opened_at: Instant,
     shared_facts: SharedFacts,
-    /// Why and when the last attempt to read facts has failed, if it has.
+    /// Why and when the last read of stored facts failed, if it did.
     facts_read_error: Mutex<Option<(FactsUnreadable, Instant)>>,
 }
 
 impl Records {
-    /// Continues with the records in the journal.
+    /// Loads the records from the journal.
     pub fn open(settings: Arc<RolloutSettings>) -> Self {
         let RolloutSettings { staging, token_validity, .. } = *settings;
         let schedule = RenewalSchedule::new(settings.renewal.clone(), token_validity, staging.confirm_within);
@@ -85,7 +94,7 @@ impl Records {
         records
     }
 
-    /// Keeps the records, and the bindings of names to host keys, equal to those of other instances.
+    /// Keeps the records, and the bindings of names to host keys, in sync with other instances.
     pub async fn run(&self) {
         // If the bindings are in the bucket of the records, one watch serves both.
         let bindings = match (self.admissions(), &self.settings.shared) {
@@ -105,22 +114,22 @@ impl Records {
         UnixMillis((self.settings.clock)().nanos() / 1_000_000)
     }
 
-    /// Changes a server's record, and stores it.
+    /// Applies an event to a server's record, and stores the result.
     pub fn apply(&self, state: &mut RolloutState, host: &Identity, event: RecordEvent) {
         let mut record =
             state.records.get(host).unwrap_or(&ServerRecord::default()).after(event, self.now_ms());
 
-        // A new failure comes after the last `resume`, even if our clock is behind.
+        // Date a new failure after the last `resume`, even if our clock is behind, or it would count as cleared.
         let known_failure = state.records.get(host).and_then(ServerRecord::failed_at);
         if let Some(record) = record.as_mut().filter(|record| record.failed_at != known_failure) {
             record.failed_at = record.failed_at.map(|at| at.max(state.orders().resumed));
         }
 
-        // A single instance has those steps in its journal.
+        // A single instance needs no record just to remember `once` steps, because its journal has them.
         record = record.filter(|record| self.is_shared() || !record.is_only_for_steps());
 
-        // Without the login `fleet`, which reaches running servers, no server may ever be confirmed. So it
-        // only holds its slot while it is being configured.
+        // Without a fleet connection, a server may never be confirmed. So it only holds its canary slot while it is
+        // being configured.
         if !self.sees_servers()
             && let Some(record) = &mut record
             && record.phase() != RecordPhase::Configuring
@@ -140,8 +149,8 @@ impl Records {
             .is_none_or(|record| record.phase() == RecordPhase::Serving || record.is_out_of_sight());
         let old = self.adopt(state, host, record);
 
-        // While a server is expected, a machine may get its name without proving a host key. That exception
-        // ends when the server serves or is forgotten.
+        // While a reprovisioned server is expected, admission may give a machine its name without host key
+        // attestation. That exception ends when the server is in service or is forgotten.
         let was_expected = old.as_ref().is_some_and(|old| {
             old.is_called()
                 || old.phase() == RecordPhase::Restarting
@@ -169,7 +178,8 @@ impl Records {
         }
     }
 
-    /// Takes over a record, from wherever it comes. Returns the previous one.
+    /// Puts a record into memory without storing it, and tells the fleet actor if it confirms the server. Returns the
+    /// previous record.
     pub fn adopt(
         &self,
         state: &mut RolloutState,
@@ -199,9 +209,11 @@ impl Records {
         }
     }
 
-    /// Handles a server that was dropped from the list of those in or just out of provisioning mode. Without
-    /// the login `fleet` or shared records, we hear no more of it. Its record is then only kept if its
-    /// credential expires, and no longer claims that it serves.
+    /// Handles a server that the fleet actor has dropped from its list of servers in or just out of provisioning
+    /// mode.
+    ///
+    /// Without a fleet connection or shared records, we will hear no more of that server. Its record is then only
+    /// kept if its credentials have an expiry, and no longer says that it is in service.
     pub fn release(&self, host: &Identity) {
         if self.knows_fleet() {
             return;
@@ -241,16 +253,17 @@ impl Records {
         is_known || is_unreadable
     }
 
-    /// Whether this is the one instance that calls servers back into provisioning mode.
+    /// Whether this is the *responsible* instance: the only one that reprovisions servers.
     pub fn is_responsible(&self) -> bool {
         self.settings.control.state().leading && self.settings.instance.renews()
     }
 
+    /// The time between two regular fleet scans. Several other timeouts are derived from it.
     pub fn census_interval(&self) -> Duration {
         (self.settings.staging.confirm_within * CENSUS_INTERVAL_FACTOR).min(MAX_CENSUS_INTERVAL)
     }
 
-    /// Whether this instance has begun the server's latest change.
+    /// Whether this instance started the server's latest change.
     pub fn is_own(&self, record: &ServerRecord) -> bool {
         record.change.as_ref().is_some_and(|change| change.by == self.settings.identity)
     }

@@ -1,7 +1,10 @@
-//! Keeps the broker networks apart: each server is only pinged in the network that its record names.
+//! Routes each ping to the broker network that the server's record names, and tracks which networks are reachable.
+//! The fleet scan, renewal and preflight checks all ping through [`Records::ping`].
 //!
-//! All other requests follow the route of a ping, so the provisioning token only goes to that network too. A server
-//! whose network is not known yet is pinged in all of them, and its first answer decides.
+//! A deployment can have several separate broker networks. Every other request uses the connection on which a ping
+//! was answered, so the provisioning token is only sent to the server's own network. A server whose network is not
+//! known yet is pinged in all of them, and its first reply decides. An *unmonitored* network is one to which servers
+//! are sent, but to which we have no connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,9 +25,9 @@ use crate::rollout::state::networks::ScanCoverage;
 use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 
 const WATCH_EVERY: Duration = Duration::from_millis(500);
-/// After the start of the instance, cycles wait this long for a network that is not connected yet.
+/// After the instance starts, provisioning attempts wait this long for a network that is not connected yet.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// Maximum number of findings about undeclared brokers.
+/// Maximum number of problems that are reported about brokers that belong to no declared network.
 const MAX_UNDECLARED: usize = 5;
 
 impl Records {
@@ -52,7 +55,7 @@ impl Records {
         self.settings.directory.has_several()
     }
 
-    /// Why no network at all can be reached.
+    /// The first connection error if no network at all is reachable, and otherwise `None`.
     pub fn fleet_problem(&self) -> Option<String> {
         let problems: Option<Vec<_>> = self.connections().map(|(_, servers)| servers.problem()).collect();
         problems?.into_iter().next()
@@ -63,7 +66,7 @@ impl Records {
         self.connection(network).filter(|_| self.has_several_networks())?.problem()
     }
 
-    /// Whether the server can't be seen, although servers in other networks may be.
+    /// Whether the server's network is unreachable or no longer declared, while other networks may work.
     pub fn is_cut_off(&self, record: &ServerRecord) -> bool {
         match &record.placement.network {
             Some(network) => {
@@ -73,7 +76,7 @@ impl Records {
         }
     }
 
-    /// Why no server may be sent to this network now.
+    /// Why no server may be configured for this network now. Just after startup, this waits for the connection.
     pub async fn refusal_of(&self, network: &NetworkName) -> Option<String> {
         while self.network_problem(network).is_some() && self.opened_at.elapsed() < CONNECT_WITHIN {
             sleep(WATCH_EVERY).await;
@@ -81,6 +84,7 @@ impl Records {
         self.network_problem(network).map(|_| format!("the server's network `{network}` is unreachable"))
     }
 
+    /// The coverage of a fleet scan of these networks, which says whether they are all that we monitor.
     pub fn coverage(&self, networks: BTreeSet<NetworkName>) -> ScanCoverage {
         let is_whole = self.connections().all(|(network, _)| networks.contains(network));
         ScanCoverage { networks, is_whole }
@@ -99,8 +103,10 @@ impl Records {
         if has_any { records.all().values().filter(|record| record.is_out_of_sight()).count() } else { 0 }
     }
 
-    /// Applies this instance's declarations to a record from anywhere. Releases up to 0.5.0 drop the network when
-    /// they write a record, but keep its snapshot, which has the brokers.
+    /// Updates a record's network according to this instance's `fleet.networks`.
+    ///
+    /// Releases up to 0.5.0 drop the network when they write a record, but keep its snapshot, whose broker addresses
+    /// restore it.
     pub(super) fn placed(&self, host: &Identity, mut record: ServerRecord) -> ServerRecord {
         let directory = &self.settings.directory;
         let sent = || {
@@ -128,8 +134,8 @@ impl Records {
         }
     }
 
-    /// Pings a running server in its network. Machines that had its name before don't count, as far as they can be
-    /// told from it.
+    /// Pings a running server in its network. Replies from former owners of its name are ignored, as far as they can
+    /// be recognized.
     pub async fn ping(&self, name: &Identity) -> PingResult {
         if self.is_removed(name) {
             return PingResult::Silent;
@@ -139,7 +145,7 @@ impl Records {
         let placement = {
             let records = &self.read().records;
             let record = records.get(records.recorded_name(name));
-            // Until a cycle has configured it, a server that is being moved can only answer in its old network.
+            // Until it is configured, a server that is being moved can only answer in its old network.
             let record =
                 record.map(|record| if record.is_in_cycle() { record.before_cycle() } else { record });
             record.map(|record| record.placement.clone()).unwrap_or_default()
@@ -159,6 +165,8 @@ impl Records {
         }
     }
 
+    /// Pings a server whose network is unknown in all networks, and returns the first reply that is accepted as its
+    /// own.
     async fn ping_everywhere(&self, name: &Identity, addressee: Addressee) -> PingResult {
         let mut pings = FuturesUnordered::new();
         for (network, _) in self.connections() {
@@ -179,8 +187,8 @@ impl Records {
         result
     }
 
-    /// Whether this answer is the server's. If it is the first, the record gets its network, which is stored with
-    /// its next change.
+    /// Whether this reply comes from the recorded server. The first such reply sets the record's network, which is
+    /// stored with the record's next change.
     fn accept_answer(&self, name: &Identity, network: &NetworkName, token: Option<&str>) -> bool {
         let state = &mut *self.change();
         let host = state.records.recorded_name(name).clone();
@@ -196,7 +204,8 @@ impl Records {
         has_its_token
     }
 
-    /// Tells renewal which networks are unreachable. A network counts as reachable again once it has been scanned.
+    /// Keeps the set of unreachable networks current, for renewal. A network counts as reachable again once it has
+    /// been scanned. Returns at once with a single network.
     pub async fn watch_networks(&self) {
         while self.has_several_networks() {
             sleep(WATCH_EVERY).await;
@@ -218,36 +227,38 @@ impl Records {
         }
     }
 
+    /// The problems with networks, for the health summary.
     pub fn network_findings(&self) -> Vec<NetworkFinding> {
         let directory = &self.settings.directory;
         let state = self.read();
-        let mut findings = Vec::new();
+        let mut problems = Vec::new();
 
         for (network, _) in self.connections().filter(|_| directory.has_several()) {
             let network = network.clone();
             if let Some(error) = self.network_problem(&network) {
-                findings.push(NetworkFinding::Unreachable { network, error });
+                problems.push(NetworkFinding::Unreachable { network, error });
             } else if let Some(error) = state.networks.scan_errors.get(&network).cloned() {
-                findings.push(NetworkFinding::ScanFailed { network, error });
+                problems.push(NetworkFinding::ScanFailed { network, error });
             }
         }
 
         for (network, &servers) in state.records.servers_by_network() {
             let network = network.clone();
             if !directory.is_declared(&network) {
-                findings.push(NetworkFinding::Removed { network, servers });
+                problems.push(NetworkFinding::Removed { network, servers });
             } else if directory.is_unmonitored(&network) {
-                findings.push(NetworkFinding::Unmonitored { network, servers });
+                problems.push(NetworkFinding::Unmonitored { network, servers });
             }
         }
 
-        findings.extend(foreign_names(&state));
-        findings.extend(undeclared(&state));
-        findings
+        problems.extend(foreign_names(&state));
+        problems.extend(undeclared(&state));
+        problems
     }
 }
 
-/// One name for each network. The record may have been forgotten or moved since the scan.
+/// For each network, one name that replied there although its record names another network. This is checked again,
+/// because the record may have been forgotten or moved since the scan.
 fn foreign_names(state: &RolloutState) -> impl Iterator<Item = NetworkFinding> {
     state.networks.foreign_names.iter().filter_map(|(found_in, names)| {
         names.iter().find_map(|name| {
@@ -258,7 +269,8 @@ fn foreign_names(state: &RolloutState) -> impl Iterator<Item = NetworkFinding> {
     })
 }
 
-/// An undeclared address is only a problem if its servers are lost, because it may be an alias.
+/// The broker addresses that belong to no declared network, and whose servers are lost. Without losses, such an
+/// address may just be an alias.
 fn undeclared(state: &RolloutState) -> Vec<NetworkFinding> {
     let mut by_brokers = BTreeMap::new();
     for (host, record) in state.records.awaited_records() {
@@ -273,10 +285,10 @@ fn undeclared(state: &RolloutState) -> Vec<NetworkFinding> {
         }
     }
 
-    let finding = |(brokers, (servers, example)): (&String, (usize, &Identity))| NetworkFinding::Undeclared {
+    let to_problem = |(brokers, (servers, example)): (&String, (usize, &Identity))| NetworkFinding::Undeclared {
         brokers: brokers.clone(),
         servers,
         example: example.clone(),
     };
-    by_brokers.into_iter().take(MAX_UNDECLARED).map(finding).collect()
+    by_brokers.into_iter().take(MAX_UNDECLARED).map(to_problem).collect()
 }

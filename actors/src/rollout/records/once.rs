@@ -1,4 +1,8 @@
-//! Keeps the steps with `once` in a server's record, so that any instance can skip, finish or report them.
+//! Tracks in a server's record which provider steps with `once: true` are done, and which are outstanding.
+//!
+//! Such a step must succeed once for each server, and is skipped at renewal. Because the record has this state, any
+//! instance can skip, finish or report the step. `host/once.rs` reads and changes it. The state has its own version,
+//! so that `bucket.rs` can keep the newer one when two instances write the same record.
 
 use quartermaster_proto::choria::Identity;
 
@@ -9,7 +13,7 @@ use crate::rollout::state::record::{RecordEvent, ServerRecord};
 use crate::rollout::time::UnixMillis;
 
 impl Records {
-    /// Whether the site has such a step with `once: true`.
+    /// Whether the configuration has a step of this name with `once: true`.
     pub fn runs_once(&self, step: &str) -> bool {
         self.settings.once_steps.contains(step)
     }
@@ -22,11 +26,12 @@ impl Records {
         self.read().records.get(host)?.once.as_deref().cloned()
     }
 
+    /// The names of all configured steps with `once: true`.
     pub fn once_names(&self) -> impl Iterator<Item = &str> {
         self.settings.once_steps.iter().map(String::as_str)
     }
 
-    /// Since when the server has owed its steps or, if that is unknown, when its previous change began.
+    /// Since when the server's steps have been outstanding or, if that is unknown, when its previous change started.
     pub fn once_steps_since(&self, host: &Identity) -> Option<UnixMillis> {
         let state = self.read();
         let record = state.records.get(host)?;
@@ -36,7 +41,8 @@ impl Records {
         }
     }
 
-    /// Does nothing for a server without a record.
+    /// Changes the state of a server's `once` steps, and stores it with a higher version. Does nothing for a server
+    /// without a record.
     pub fn change_once_steps(&self, host: &Identity, change: impl FnOnce(&mut OnceSteps)) {
         let state = &mut *self.change();
         let Some(record) = state.records.get(host) else { return };
@@ -54,13 +60,14 @@ impl Records {
         self.apply(state, host, RecordEvent::Steps(new));
     }
 
-    /// The first of today's steps that this server owes although it is in service.
+    /// The first step that is outstanding for this server although it is in service. Steps that are no longer
+    /// configured don't count.
     pub(super) fn owed_step<'a>(&self, state: &'a RolloutState, host: &Identity) -> Option<&'a String> {
         let record = state.records.get(state.records.owing().get(host)?)?;
         record.once.as_ref()?.owed().iter().find(|step| self.runs_once(step))
     }
 
-    /// The servers that have such a step, in order.
+    /// The servers in service that have an outstanding step, sorted by name.
     pub fn owing(&self) -> Vec<Identity> {
         let state = self.read();
         state.records.owing().iter().filter(|host| self.owed_step(&state, host).is_some()).cloned().collect()
@@ -71,8 +78,11 @@ pub(super) fn steps_version(record: &ServerRecord) -> Option<UnixMillis> {
     record.once.as_ref().map(|once| once.version)
 }
 
-/// Gives our steps to another instance's record if they are newer. That instance has written at the same time as
-/// we, or is of an earlier release, which drops them. Returns them if they should be stored again now.
+/// Copies the state of our `once` steps into another instance's record if ours is newer. Returns that state if it
+/// should be stored again now.
+///
+/// This happens if the other instance wrote at the same time as we did, or runs an earlier release, which drops the
+/// steps.
 pub(super) fn keep_later_steps(own: &ServerRecord, other: &mut ServerRecord) -> Option<Box<OnceSteps>> {
     // A new server whose record has no steps may have been forgotten, and must then run them all again.
     let is_same_server = other.once.is_some() || (own.has_served() && other.has_served());
@@ -85,7 +95,8 @@ pub(super) fn keep_later_steps(own: &ServerRecord, other: &mut ServerRecord) -> 
     let has_wrong_debts = debts(other) != debts(own);
     other.once.clone_from(&own.once);
 
-    // A write would take the record from a running cycle, or from an instance with another key.
+    // A write must not interfere with a running attempt, or replace a private part that is encrypted with another
+    // key.
     let is_at_rest = !other.phase().is_under_way() && other.sealed.is_none();
     own.once.clone().filter(|_| has_wrong_debts && is_at_rest)
 }

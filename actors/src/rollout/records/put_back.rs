@@ -1,4 +1,10 @@
-//! Whether a called server may be put back, as far as its record can tell. `host/put_back.rs` checks the rest.
+//! Decides from a server's record whether a failed renewal may be rolled back, and finds the snapshot to roll back
+//! to.
+//!
+//! A *rollback* sends a reprovisioned server its previous configuration (its *reply*) again, when no usable new one
+//! can be produced. `host/rollback.rs` asks here, checks the remaining conditions, and carries it out. A stored
+//! configuration contains credentials, so it is only offered for a server that we have reprovisioned ourselves, and
+//! is not stored for a name that several machines share.
 
 use quartermaster_proto::choria::Identity;
 
@@ -10,17 +16,17 @@ use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::rollout::time::UnixSeconds;
 use crate::snapshot::SealedSnapshot;
 
-/// The snapshot of the cycle whose reply a server held when it was called.
+/// What a rollback restores: the snapshot of the configuration that a server had when it was reprovisioned.
 pub struct WayBack {
-    /// The name under which it is sealed. A renamed server may return under its other one.
+    /// The server name for which the snapshot was encrypted. A renamed server may return under its other name.
     pub name: Identity,
     pub snapshot: SealedSnapshot,
-    /// A reply from before this time has been through a restore.
+    /// When the records were last restored from a backup. A snapshot from before that may be outdated.
     pub restored: UnixSeconds,
 }
 
 impl RolloutState {
-    /// Whether a server that has just answered with this token is known to have what its record says.
+    /// Whether a server that has just answered with this token is known to run the configuration in its record.
     pub fn holds_its_reply(&self, host: &Identity, record: &ServerRecord, token: Option<&str>) -> bool {
         let has_its_token = record.credential.token_id.is_none_or(|id| token.map(token_id) == Some(id));
         let is_settled =
@@ -36,25 +42,27 @@ impl RolloutState {
 }
 
 impl Records {
-    /// `renewal.put_back`.
+    /// Whether rollback is enabled (`renewal.put_back`).
     pub fn puts_back(&self) -> bool {
         self.read().records.schedule().puts_back()
     }
 
-    /// Whether this server's new reply is to be stored. That of a clone is not, or its original could get it.
+    /// Whether to store this server's new configuration for a rollback. A clone's is not stored, because the original
+    /// could receive it.
     pub fn keeps_reply(&self, host: &Identity) -> bool {
         let state = self.read();
         state.records.schedule().puts_back() && !state.is_cloned(host)
     }
 
-    /// `None` unless we have called the server, and it has not been given anything else since.
+    /// The rollback target of a server. `None` unless we have reprovisioned the server, it has not been given another
+    /// configuration since, and its old credentials are not about to expire.
     pub fn way_back(&self, host: &Identity) -> Option<WayBack> {
         let now = self.now();
         let state = self.read();
         let schedule = state.records.schedule();
         let record = state.records.get(host)?.before_cycle();
 
-        // The second holds if an instance has ended while it was putting the server back.
+        // The second case occurs if an instance exited in the middle of a rollback.
         let is_away = record.is_called() || (record.is_put_back() && record.phase().is_under_way());
         if !schedule.puts_back() || !is_away || schedule.is_about_to_expire(&record.credential, now) {
             return None;
@@ -67,7 +75,7 @@ impl Records {
         })
     }
 
-    /// Keeps a server from being put back after its present call.
+    /// Prevents a rollback of the server's current renewal.
     pub fn close_way_back(&self, host: &Identity) {
         let state = &mut *self.change();
         let host = state.records.recorded_name(host).clone();
@@ -76,7 +84,7 @@ impl Records {
         }
     }
 
-    /// What the record of this server is to say once it is put back.
+    /// The entry for this server's record after a rollback: its cause, and how many rollbacks it has had in a row.
     pub fn next_put_back(&self, host: &Identity, cause: String) -> PutBack {
         let digest = self.digest();
         let state = self.read();

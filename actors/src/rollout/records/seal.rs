@@ -1,4 +1,9 @@
-//! Seals the private part of a record on its way to the journal or the bucket, and opens it on its way back.
+//! Encrypts (*seals*) the private part of a record before `store.rs` or `bucket.rs` writes it, and decrypts it after
+//! it is read.
+//!
+//! Running servers may be able to read and write a cluster's bucket. So error texts from helpers, providers and
+//! servers, and the state of `once` steps, only reach the bucket encrypted (`state/private.rs`). The ciphertext is
+//! tied to one server and one provisioning, so it can't be copied into another record.
 
 use quartermaster_proto::choria::Identity;
 
@@ -6,24 +11,27 @@ use super::Records;
 use crate::rollout::state::record::ServerRecord;
 use crate::snapshot::SnapshotKeys;
 
-/// Binds the seal to the server's name, and to the provisioning that has given it its credentials.
+/// The label that ties the ciphertext to the server's name, and to the provisioning that issued its credentials.
 fn label(host: &Identity, record: &ServerRecord) -> String {
     let provisioned = record.sealed_debt.unwrap_or(record.credential.issued);
     format!("record of {host}, provisioned at {}", provisioned.0)
 }
 
 impl Records {
+    /// The keys that encrypt snapshots and private parts. `None` if this instance runs no preflight checks.
     pub(super) fn keys(&self) -> Option<&SnapshotKeys> {
         Some(self.settings.rehearser.as_ref()?.keys())
     }
 
+    /// The record as it is stored, with its private part encrypted. In a cluster without a key, that part is dropped.
     pub(super) fn sealed(&self, host: &Identity, mut record: ServerRecord) -> ServerRecord {
-        // Without a key, the journal can still have the texts.
+        // Servers can't read a single instance's journal, so without a key, the texts are stored there in clear.
         if self.keys().is_none() && !self.is_shared() {
             return record;
         }
 
-        // A seal that we couldn't open may have steps, which matter more than a message.
+        // Keep a ciphertext that we couldn't decrypt. It may hold `once` steps, which matter more than our error
+        // text.
         let keeps_other_seal =
             record.has_unreadable_debt() || (record.sealed.is_some() && record.once.is_none());
         let debt = record.owes_steps().then_some(record.credential.issued);
@@ -36,6 +44,7 @@ impl Records {
         record
     }
 
+    /// The record with its private part decrypted. If we lack the key, the ciphertext stays in the record.
     pub(super) fn opened(&self, host: &Identity, mut record: ServerRecord) -> ServerRecord {
         if let Some((keys, sealed)) = self.keys().zip(record.sealed.as_ref())
             && let Some(part) = keys.open_part(&label(host, &record), sealed)

@@ -1,11 +1,14 @@
-//! Keeps the facts of a cluster's servers in the bucket of their records, under the keys `facts.NAME`.
+//! Copies the facts of a cluster's servers to the JetStream bucket, so that any instance can run their preflight
+//! checks.
 //!
-//! Released broker permissions allow no other bucket. Its watch therefore delivers facts too, of which an instance
-//! keeps only a digest. The instance that has configured a server has a copy in its journal, from which it writes
-//! the bucket, also after that has lost its data.
+//! Facts share the bucket of the records, under the keys `facts.NAME`, because the broker permissions of earlier
+//! releases allow no other bucket. The watch on the records therefore delivers facts too, but an instance only keeps
+//! their digest in memory. The instance that configured a server has a copy in its journal, from which it writes the
+//! bucket, and restores the bucket after data loss.
 //!
-//! Any change only queues the server's name, and [`Records::sync_facts`] works out what to write or delete. No
-//! cycle waits for that. Facts are written after their record, and leave room for records in a limited bucket.
+//! A change only queues the server's name. The loop that `bucket.rs` starts then works out in [`Records::sync_facts`]
+//! what to write or delete, so no provisioning attempt waits for it. Facts are written after their record, and never
+//! beyond three quarters of a bucket's size limit, which leaves room for records.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::Bound;
@@ -29,7 +32,7 @@ use crate::rollout::state::record::ServerRecord;
 use crate::snapshot::{SealedFacts, SealedSnapshot};
 use crate::stored::decode;
 
-/// The key of a server's facts. Its name follows.
+/// The key prefix of a server's facts. The server's name follows.
 pub(super) const FACTS: &str = "facts.";
 /// Maximum number of servers whose facts are in memory for writing.
 const BATCH: usize = 128;
@@ -38,7 +41,7 @@ const GATHER: Duration = Duration::from_millis(5);
 /// Maximum number of keys that are remembered. Servers may be able to write any number of them.
 const MAX_KEYS: usize = 600_000;
 
-/// What the bucket has for one server.
+/// Identifies the facts that the bucket has for one server: their sequence number and digest.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct FactsStamp {
     sequence: u64,
@@ -55,6 +58,7 @@ impl FactsStamp {
 #[derive(Default)]
 struct SyncState {
     stored: HashMap<Identity, FactsStamp>,
+    /// The servers whose facts may have to be written or deleted.
     queued: BTreeSet<Identity>,
     /// The servers whose last write has failed, and the latest error.
     failed: BTreeSet<Identity>,
@@ -64,10 +68,11 @@ struct SyncState {
     /// How many bytes facts may still take if the bucket has a limit, and when that was measured.
     room: Option<u64>,
     measured_at: Option<Instant>,
+    /// The instance that renews servers runs an earlier release, which only finds facts inside records.
     has_earlier_renewer: bool,
 }
 
-/// Its lock is taken after that of the records.
+/// The state of the copying. To avoid a deadlock, take its lock after that of the records, never before.
 #[derive(Default)]
 pub(super) struct SharedFacts {
     state: Mutex<SyncState>,
@@ -114,6 +119,7 @@ impl SharedFacts {
         self.state.lock().stored.get(host).copied().unwrap_or_default()
     }
 
+    /// Deducts a write from the room that facts may use, or fails if it doesn't fit.
     fn reserve_room(&self, bytes: usize) -> Result<(), String> {
         if let Some(room) = &mut self.state.lock().room {
             let left = room.checked_sub(bytes as u64);
@@ -137,16 +143,18 @@ impl Records {
         self.shared_facts.stamp(host).digest
     }
 
-    /// Whether the latest writes of facts have succeeded.
+    /// Whether more facts can be moved out of records: the watch is current, and no write has failed.
     pub fn accepts_more_facts(&self) -> bool {
         let facts = self.shared_facts.state.lock();
         !self.is_shared() || (facts.is_current && facts.failed.is_empty())
     }
 
+    /// Handles facts from the watch. If they have changed, marks the server's preflight result as stale, and queues
+    /// the server if our journal or the bucket may need an update.
     pub(super) fn facts_delivered(&self, state: &mut RolloutState, name: &str, sequence: u64, value: &[u8]) {
         let known = state.records.all().get_key_value(name);
         let has_snapshot = known.is_some_and(|(_, record)| record.snapshot.is_some());
-        // The name of the record saves an allocation.
+        // Cloning the record's name instead of parsing the key saves an allocation.
         let Some(host) = known.map(|(host, _)| host.clone()).or_else(|| Identity::parse(name).ok()) else {
             return;
         };
@@ -219,6 +227,7 @@ impl Records {
         }
     }
 
+    /// Takes a batch of queued servers whose records are written. Empty while the watch is catching up.
     fn next_queued(&self) -> Vec<Identity> {
         let state = self.read();
         let facts = &mut *self.shared_facts.state.lock();
@@ -230,7 +239,8 @@ impl Records {
         facts.queued.extract_if(.., is_ready).take(BATCH).collect()
     }
 
-    /// The failed servers take turns, so that one value that is always refused holds up no others.
+    /// The next batch of failed servers to retry, round-robin, so that one value that is always refused blocks no
+    /// others.
     fn next_failed(&self, after: Option<Identity>) -> Vec<Identity> {
         let facts = self.shared_facts.state.lock();
         let later = facts.failed.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
@@ -238,7 +248,7 @@ impl Records {
         if batch.is_empty() { facts.failed.iter().take(BATCH).cloned().collect() } else { batch }
     }
 
-    /// Returns whether all have succeeded.
+    /// Syncs the facts of these servers, and remembers the failures. Returns whether all have succeeded.
     async fn sync_batch(&self, shared: &SharedStore, hosts: &[Identity]) -> bool {
         self.measure_room(shared).await;
         let results = join_all(hosts.iter().map(|host| self.sync_facts(shared, host))).await;
@@ -259,8 +269,8 @@ impl Records {
         has_succeeded
     }
 
-    /// Records fill the bucket too, so one with a limit is measured for every batch. If the broker doesn't answer,
-    /// the last measurement stays.
+    /// Measures how much room the bucket has for facts. Records fill it too, so a bucket with a limit is measured for
+    /// every batch. If the broker doesn't answer, the last measurement stays.
     async fn measure_room(&self, shared: &SharedStore) {
         let is_unlimited = {
             let facts = self.shared_facts.state.lock();
@@ -290,13 +300,13 @@ impl Records {
         };
         let later = self.exchange_facts(shared, host, stamp, &sealed).await?;
 
-        // The lock keeps a cycle from storing newer facts in between.
+        // The lock keeps a provisioning attempt from storing newer facts in between.
         let state = self.read();
         if state.records.get(host).is_none_or(|record| record.snapshot.as_ref() != Some(&sealed)) {
             return Ok(());
         }
         if !journal.has_snapshot(host) {
-            // Without a state directory, the journal would keep them in memory.
+            // Without a state directory, the journal would keep these facts in memory.
             journal.delete_facts(host);
         } else if let Some(later) = later {
             journal.put_facts(host, later);
@@ -304,8 +314,10 @@ impl Records {
         Ok(())
     }
 
-    /// Writes our facts to the bucket if they belong to the snapshot, and deletes superseded ones. Returns those of
-    /// the bucket if the journal needs them, because another instance has provisioned the server since.
+    /// Writes our facts to the bucket if they belong to the snapshot, and deletes superseded ones.
+    ///
+    /// Returns the bucket's facts if the journal needs them, because another instance has provisioned the server
+    /// since.
     async fn exchange_facts(
         &self,
         shared: &SharedStore,
@@ -331,8 +343,8 @@ impl Records {
         Ok(None)
     }
 
-    /// Deletes the facts of a server without a snapshot. Our watch may be behind, so the stream's leader has to
-    /// confirm that.
+    /// Deletes the facts of a server without a snapshot. Our watch may be behind, so the record is first read from
+    /// the stream's leader.
     async fn delete_facts(
         &self,
         shared: &SharedStore,
@@ -352,7 +364,8 @@ impl Records {
         Ok(())
     }
 
-    /// Replaces the value with this `stamp`, unless the server's record no longer has this `snapshot`.
+    /// Replaces the facts that `stamp` identifies with `value`, unless the server's record no longer has this
+    /// `snapshot`. An empty value deletes them.
     async fn put_facts(
         &self,
         shared: &SharedStore,

@@ -1,8 +1,10 @@
-//! Loads and stores the servers' records, and the operators' orders to pause or resume.
+//! Loads the servers' records at startup and persists each change, along with the operators' *orders* to pause or
+//! resume. `Records::open` and `Records::replace` call this.
 //!
-//! A single instance keeps them in its journal on disk. In a cluster, records are only marked as unwritten
-//! here, and `bucket.rs` writes them to JetStream. The journal then only shares the snapshots of the servers
-//! that this instance has configured, for their facts. What earlier releases have stored is converted when read.
+//! A single instance keeps everything in its journal, its database on disk. In a cluster, records are only marked as
+//! unwritten here, and `bucket.rs` writes them to JetStream. The journal then only keeps the snapshots of the servers
+//! that this instance has configured, which it needs to decrypt their facts. Data from earlier releases is converted
+//! when it is read.
 
 use std::time::Duration;
 
@@ -21,18 +23,18 @@ use crate::rollout::state::silence::{SILENT, SilentServers};
 use crate::rollout::time::UnixMillis;
 use crate::snapshot::SealedSnapshot;
 
-/// Operators' requests to provision a server again, which earlier releases kept beside the records. A
-/// server's name follows the dot.
+/// The key prefix under which earlier releases stored reprovision requests. A server's name follows.
 pub const REQUESTED: &str = "requested.";
+/// The key of the operators' orders to pause or resume.
 pub const ORDERS: &str = "orders";
-/// The latest count of running servers. Only in the bucket.
+/// The key of the latest fleet scan's report. It only exists in the bucket.
 pub const CENSUS: &str = "census";
-/// Where earlier releases kept an automatic pause, which follows when too many servers don't come up.
+/// The key under which earlier releases stored the automatic pause of the canary rollout.
 pub const OLD_STAGES: &str = "staging";
 /// The timeout for writing orders to the bucket. It is shorter than that of the command line.
 const SHARE_WITHIN: Duration = Duration::from_secs(4);
 
-/// What still matters of the value of [`OLD_STAGES`].
+/// The fields that are still needed from the value of `LEGACY_PAUSE_KEY`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct OldStages {
@@ -65,7 +67,7 @@ impl Records {
             let record = self.opened(&host, record).upgraded(UnixMillis(i64::MAX), self.settled_phase());
             let record = self.placed(&host, record);
 
-            // A server that serves after a change proves that this instance can see servers come up.
+            // A server that was confirmed after a change shows that this instance can see servers come up.
             let was_confirmed = record.phase() == RecordPhase::Serving && record.change.is_some();
             state.census.has_seen_restart |= was_confirmed;
             state.set_record(&host, Some(record));
@@ -81,18 +83,18 @@ impl Records {
         }
     }
 
-    /// When the journal was last found to be older than the servers may be. It makes no difference to an
-    /// instance that can neither ask nor call them.
+    /// When the journal was last found to be restored or outdated, so that servers may have changed since it was
+    /// written. Zero without a fleet connection, where that makes no difference.
     fn restored_at(&self) -> UnixMillis {
         let journal = &self.settings.journal;
-        // The writes that a full disk has cost a cluster's instance were no records.
+        // In a cluster, records are in the bucket, so the writes that a full disk has lost don't affect them.
         let outdated = journal.outdated_at().filter(|_| !self.is_shared());
         let latest = journal.restored_at().max(outdated).filter(|_| self.sees_servers());
         UnixMillis(latest.unwrap_or_default())
     }
 
-    /// Completes a record from the server's row in the journal, where earlier releases kept whether it
-    /// serves. That is not needed if we can ask running servers or other instances (`knows_fleet`).
+    /// Completes a record from the server's row in the journal, where earlier releases stored whether it is in
+    /// service. Not needed with a fleet connection or shared records (`knows_fleet`).
     pub fn complete(&self, host: &Identity, row: SavedState) {
         if self.knows_fleet() {
             return;
@@ -122,20 +124,22 @@ impl Records {
         values.filter_map(|(name, value)| Some((Identity::parse(&name).ok()?, value)))
     }
 
-    /// The phase of a server whose change went well. Only a login for running servers can verify that.
+    /// The phase of a server whose change had no known failure. Only a fleet connection can verify that it is in
+    /// service.
     pub fn settled_phase(&self) -> RecordPhase {
         if self.settings.servers.is_some() { RecordPhase::Serving } else { RecordPhase::Unverified }
     }
 
-    /// Opens and completes a record that an instance of an earlier release may have written just now.
+    /// Decrypts a record from the bucket, and fills in the fields that an instance of an earlier release doesn't
+    /// write.
     pub fn upgraded(&self, host: &Identity, record: ServerRecord) -> ServerRecord {
         let recent = self.now_ms() - self.settings.staging.confirm_within;
         self.opened(host, record).upgraded(recent, self.settled_phase())
     }
 
-    /// Stores a server's record or its removal soon. `old` is the one before.
+    /// Queues the write of a server's record, or of its removal. `old` is the previous record.
     pub fn store(&self, state: &mut RolloutState, host: &Identity, old: Option<&ServerRecord>) {
-        // A server of which we only know that it runs has a record in memory alone.
+        // If we only know that a server is running, its record stays in memory.
         let record = state.records.get(host).filter(|record| record.is_stored());
         let was_stored = old.is_some_and(ServerRecord::is_stored);
         if record.is_none() && !was_stored {
@@ -172,8 +176,8 @@ impl Records {
         self.settings.journal.delete(&format!("{RECORD}{host}"));
     }
 
-    /// Keeps the snapshot in the journal of a cluster's instance that of the server's record, from our first
-    /// cycle on.
+    /// In a cluster, keeps the journal's copy of a snapshot equal to that in the server's record, once this instance
+    /// has provisioned the server. Queues its facts for `shared_facts.rs`.
     pub(super) fn share_snapshot(
         &self,
         host: &Identity,
@@ -194,7 +198,7 @@ impl Records {
         }
     }
 
-    /// Deletes the snapshots of the records that a cluster has removed while this instance was away.
+    /// Deletes the snapshots of records that the cluster removed while this instance was down or disconnected.
     pub(super) fn drop_unrecorded_snapshots(&self, state: &RolloutState) {
         let journal = &self.settings.journal;
         for host in journal.snapshot_hosts() {
@@ -233,6 +237,7 @@ impl Records {
         true
     }
 
+    /// Writes the orders to the journal and, in a cluster, to the bucket.
     pub async fn store_orders(&self) -> Result<(), String> {
         let orders = self.read().orders().clone();
         self.settings.journal.put(ORDERS.to_owned(), &orders);

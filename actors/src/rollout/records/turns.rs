@@ -1,7 +1,7 @@
-//! Lets one task at a time write a server's record to the bucket that instances share.
+//! An async lock for each server, so that only one task at a time writes its record to the cluster's bucket.
 //!
-//! The server's cycle and the background writer would otherwise send the same compare-and-set, and the loser
-//! would have to read the record again.
+//! `Records::write_record` takes the lock. Without it, the server's provisioning attempt and the background writer
+//! would send the same compare-and-swap, and the loser would have to read the record again.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -10,11 +10,11 @@ use parking_lot::{Mutex, MutexGuard};
 use quartermaster_proto::choria::Identity;
 use tokio::sync::watch;
 
-/// The records that are being written. Nothing is sent on the channels; each closes at the end of its turn.
+/// The records that are being written. Nothing is sent on the channels: each closes when its lock is released.
 #[derive(Default)]
 pub struct WriteTurns(Mutex<HashMap<Identity, watch::Sender<()>>>);
 
-/// Ends when it is dropped, also by a cycle that is cancelled.
+/// Releases the lock when it is dropped, even if the task is canceled.
 pub struct WriteTurn<'a> {
     turns: &'a WriteTurns,
     host: &'a Identity,
@@ -32,7 +32,7 @@ impl WriteTurns {
                 }
             };
 
-            // This returns an error when the other turn ends and its channel closes.
+            // This returns an error when the holder releases the lock, which closes the channel.
             let _ = other.changed().await;
         }
     }

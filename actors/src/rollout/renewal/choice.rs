@@ -1,8 +1,9 @@
-//! Which server is called next.
+//! Chooses which server the renewal loop in `mod.rs` reprovisions next.
 //!
-//! The servers that are in line for a call and expire first become *candidates*: a short list that `mod.rs`
-//! checks and calls in that order. A server that a hold keeps back leaves the list, so that it can't take
-//! the place of an emergency renewal.
+//! A server is *in line* if it is due or requested, and nothing blocks it but the pace of renewal. Those whose
+//! credentials expire first become *candidates*: a short list that the loop checks and reprovisions in that order.
+//! While renewal is stopped or backing off (a *hold*), the affected servers leave the list, so that they can't crowd
+//! out an emergency renewal.
 
 use std::collections::VecDeque;
 
@@ -14,14 +15,14 @@ use crate::rollout::state::credential::ServerCredential;
 use crate::rollout::state::decision::{CallDecision, FleetState, WaitReason};
 use crate::rollout::time::UnixSeconds;
 
-/// A list of candidates lasts for ten seconds of calls at `renewal.rate`.
+/// A list has enough candidates for ten seconds at `renewal.rate`.
 const LISTS_PER_MINUTE: u32 = 6;
 /// The list has room for at least this many candidates.
 const MIN_CANDIDATES: usize = 64;
-/// At most this many silent servers are pinged along with them. They take no other server's place.
+/// Maximum number of silent servers that are added to a list to be pinged again. They take no other server's place.
 const MAX_SILENT: usize = 64;
 
-/// Those without a known expiry go last.
+/// Sorts servers by the expiry of their credentials. Those without a known expiry go last.
 fn sort_by_expiry(state: &RolloutState, hosts: &mut [Identity]) {
     hosts.sort_by_cached_key(|host| {
         let expires = state.records.get(host).and_then(|known| known.credential.expires);
@@ -30,7 +31,8 @@ fn sort_by_expiry(state: &RolloutState, hosts: &mut [Identity]) {
 }
 
 impl Renewal {
-    /// Whether a server that has had its last call would be locked out just as soon with these credentials.
+    /// Whether a server in emergency renewal should stay in provisioning mode, because the `new` credentials would
+    /// lock it out no later than its old ones.
     pub(crate) fn should_keep_waiting(&self, host: &Identity, new: &ServerCredential) -> bool {
         let now = self.records.now();
         let records = &self.records.read().records;
@@ -55,13 +57,14 @@ impl Renewal {
         state.fleet_state(digest, is_paused, candidates, self.records.now_ms())
     }
 
-    /// Keeps those of these candidates that only wait for their turn.
+    /// Returns those of these candidates that are still in line.
     pub(super) fn in_line(&self, hosts: impl IntoIterator<Item = Identity>) -> Vec<Identity> {
         let digest = self.records.digest();
         self.keep_in_line(&mut self.records.change(), &digest, hosts)
     }
 
-    /// Candidates that a hold keeps back return to the schedule, which releases them when the hold ends.
+    /// Returns the servers that are in line. Those that a hold blocks go back into the schedule, which offers them
+    /// again when the hold ends.
     fn keep_in_line(
         &self,
         state: &mut RolloutState,
@@ -85,6 +88,7 @@ impl Renewal {
         in_line
     }
 
+    /// The servers that an operator has requested, and that are in line.
     fn requested_in_line(&self, state: &RolloutState, digest: &str) -> Vec<Identity> {
         let now = self.records.now_ms();
         let fleet = self.fleet_state(state, digest, 0);
@@ -93,7 +97,7 @@ impl Renewal {
         state.records.requested().iter().filter(is_in_line).cloned().collect()
     }
 
-    /// Adds servers that are due or requested, and sorts them by expiry.
+    /// Refills the list with servers that are due or requested, and sorts it by expiry.
     pub(super) fn choose_candidates(&self, candidates: &mut VecDeque<Identity>) {
         let size = (self.settings.renewal.rate.div_ceil(LISTS_PER_MINUTE) as usize).max(MIN_CANDIDATES);
         let digest = self.records.digest();
@@ -145,7 +149,7 @@ impl Renewal {
                 Some(CallDecision::Call { urgency }) if urgency.is_emergency() => return Some(position),
                 // Only an emergency may overtake, or bulk renewal would keep all other servers waiting.
                 _ if is_another_waiting => {}
-                // It is reprovisioned, or else it leaves the list.
+                // The caller either reprovisions this server, or drops it from the list.
                 _ => return Some(position),
             }
         }

@@ -1,16 +1,19 @@
-//! Calls running servers back into provisioning mode, when their renewal is due or an operator asks for it.
+//! Reprovisions running servers when their credentials are due for renewal, or when an operator asks for it.
 //!
-//! `state/decision.rs` says who may be called, and `choice.rs` who of them is next. The loop in this file
-//! chooses a list of candidates, checks that they are running and pass a rehearsal, and then calls them one
-//! by one at `renewal.rate`. Each is provisioned like any other server when it returns. A call is stored
-//! before it is sent, so that the server is still expected after a crash or a failover.
+//! Choria only accepts new credentials in provisioning mode, so this module sends a server the `reprovision` request.
+//! The server is then provisioned like any other. `Rollout::child` runs the loop, which repeats these steps:
 //!
-//! No server is called while the connection to its network is down, and afterwards renewal begins with one server again.
-//! While `jwt_signing_token` can't be used, rehearsals fail and hold back all but last calls; without a
-//! rehearser, no server is called.
+//! 1. Choose a list of *candidates* (`choice.rs`), among the servers that `state/decision.rs` allows.
+//! 2. Check that each is running and passes a preflight check. It must also have no duplicate in provisioning mode,
+//!    because both machines would answer our requests.
+//! 3. Reprovision them one by one, at `renewal.rate`.
 //!
-//! A duplicate that waits in provisioning mode under a candidate's name holds the call up, because both
-//! machines would answer our requests.
+//! A request is stored before it is sent, so that the server is still expected after a crash or a failover. In a
+//! cluster, only one instance sends requests.
+//!
+//! No server is reprovisioned while the connection to its network is down, and afterwards renewal restarts with a
+//! single server. While `jwt_signing_token` is unusable, preflight checks fail and block everything but emergency
+//! renewals. An instance without preflight checks then reprovisions no server at all.
 
 mod choice;
 mod questions;
@@ -43,40 +46,44 @@ use crate::vault::signing_ends;
 
 /// Candidates that have waited this long are chosen and checked again.
 const RECHECK_AFTER: Duration = Duration::from_secs(20);
-/// If this many candidates have fallen silent together, a census finds the others that have, but at most this
-/// often.
+/// If `MANY_SILENT` candidates stop responding together, a fleet scan looks for others, but at most once per
+/// `MIN_SCAN_GAP`.
 const MANY_SILENT: usize = 16;
 const CENSUS_EVERY: Duration = Duration::from_secs(30);
 /// The shortest and the longest time between two pings of a silent server.
 const MIN_REST: Duration = Duration::from_secs(5);
 const MAX_REST: Duration = Duration::from_mins(10);
-/// How often to look again while no call may be made.
+/// How often to check again while no server may be reprovisioned.
 const POLL: Duration = Duration::from_secs(1);
 /// The shortest and the longest time between two searches for candidates while there are none.
 const MIN_IDLE: Duration = Duration::from_millis(100);
 const MAX_IDLE: Duration = Duration::from_mins(5);
-/// The longest wait for the answer of a duplicate after that of the running server.
+/// The longest wait for a duplicate's reply, after the running server has replied.
 const MAX_DUPLICATE_LAG: Duration = Duration::from_millis(100);
 
+/// Sends reprovision requests and authorization checks to running servers.
 pub struct Renewal {
     pub settings: Arc<RolloutSettings>,
     pub records: Arc<Records>,
     pub census: Arc<CensusTaker>,
     pub outlook: Arc<Outlook>,
-    /// When silent candidates last caused a census.
+    /// When silent candidates last triggered a fleet scan.
     pub counted_at: Mutex<Option<Instant>>,
 }
 
+/// What the attempt to reprovision one candidate means for the pace of the loop.
 enum CallAttempt {
-    /// It counts against the rate from this time, so that the wait for the disk doesn't lower the rate.
+    /// The attempt counts against the rate, even if nothing was sent. It counts from this time, so that waiting for
+    /// the disk doesn't lower the rate.
     Made(Instant),
+    /// Nothing was sent, and the next candidate may follow at once.
     Skipped,
-    /// The server was switched off since its check, as the other candidates may have been.
+    /// The server has stopped responding since its check, so the other candidates are checked again.
     Silent,
 }
 
 impl Renewal {
-    /// Calls servers back for ever. Returns at once without a login for running servers.
+    /// Runs the renewal loop forever. Returns at once without a fleet connection.
     pub async fn renew_servers(self: &Arc<Self>) {
         let Some(servers) = &self.settings.servers else { return };
 
@@ -90,8 +97,8 @@ impl Renewal {
         loop {
             sleep_until(next_call).await;
 
-            // Rehearsals notice a broken signer too, and still let a *last call* through: a server that is
-            // about to expire is better off waiting in provisioning mode.
+            // Preflight checks notice an unusable signing key too, but still allow an emergency renewal: a server
+            // that is about to expire is better off waiting in provisioning mode.
             let signer = self.read_signer().await;
             let lacks_signer = signer.is_err() && self.settings.rehearser.is_none();
             if !self.may_call() || self.records.fleet_problem().is_some() || lacks_signer {
@@ -102,8 +109,8 @@ impl Renewal {
                 continue;
             }
 
-            // `checked_at` is `None` while the list needs a check. Each round then either checks the whole
-            // list or calls one server of a checked list.
+            // `checked_at` is `None` while the list needs a check. Each round either checks the whole list, or
+            // reprovisions one server of a checked list.
             if candidates.is_empty() || checked_at.is_some_and(|at| at.elapsed() > RECHECK_AFTER) {
                 checked_at = None;
             }
@@ -119,7 +126,7 @@ impl Renewal {
                 let _ = timeout(self.idle_time(), self.records.schedule_changed()).await;
                 continue;
             }
-            // No candidate is permitted while too many servers are away or have failed.
+            // No candidate is permitted while too many servers are out of service or have failed.
             let Some(position) = self.next_permitted(&mut candidates) else {
                 let _ = timeout(POLL, self.records.schedule_changed()).await;
                 continue;
@@ -141,9 +148,10 @@ impl Renewal {
         }
     }
 
+    /// Whether this instance may reprovision any server now.
     fn may_call(&self) -> bool {
-        // In a cluster, calls need the servers' current records, and a census that this instance has taken
-        // itself, because the report of another one could be forged.
+        // In a cluster, this needs the current records, and a fleet scan that this instance has run itself, because
+        // another instance's report could be forged.
         if self.records.is_shared() {
             let state = self.records.read();
             if !state.is_current() || state.census.is_reported() {
@@ -156,13 +164,13 @@ impl Renewal {
             return false;
         }
 
-        // This instance must be neither paused nor stopping, and be the one that makes the calls for all.
+        // This instance must be neither paused nor stopping, and must be the one that renews for the cluster.
         self.settings.control.state().admits()
             && self.records.is_responsible()
             && self.settings.instance.can_provision()
     }
 
-    /// Notes when the signer of tokens expires, or why no token can be issued.
+    /// Updates the state with the expiry of `jwt_signing_token`, or with the reason why no token can be issued.
     pub async fn read_signer(&self) -> Result<(), String> {
         let expires = self.settings.instance.signer_expires().await;
 
@@ -171,7 +179,7 @@ impl Renewal {
         result
     }
 
-    /// Notes when this instance's logins expire, and the CA with which it signs.
+    /// Updates the state with the expiry of this instance's own credentials, and of the CA with which it signs.
     pub fn read_logins(&self) {
         let logins = self.settings.instance.logins();
         let own_ca = signing_ends(&logins).map(UnixSeconds);
@@ -182,13 +190,13 @@ impl Renewal {
     fn idle_time(&self) -> Duration {
         let records = &self.records.read().records;
         let until_due = records.schedule().next_due().map_or(MAX_IDLE, |at| at.since(self.records.now()));
-        // Nothing announces the end of a backoff.
+        // No notification marks the end of a backoff, so poll while any server is waiting.
         let is_anybody_waiting = !records.requested().is_empty() || records.schedule().has_held();
         let longest = if is_anybody_waiting { POLL } else { MAX_IDLE };
         until_due.clamp(POLL, longest)
     }
 
-    /// Returns the candidates that are running and have passed a rehearsal.
+    /// Returns the candidates that are running and have passed a preflight check.
     async fn check_candidates(
         self: &Arc<Self>,
         servers: &Arc<dyn RunningServers>,
@@ -220,8 +228,8 @@ impl Renewal {
         host: Identity,
     ) -> Option<Identity> {
         let running = self.records.read().records.running_name(&host);
-        // `running` differs from `host` if the server was renamed by its configuration. It isn't called if a
-        // machine that an operator has removed could return in its place.
+        // `running` differs from `host` if the server's configuration has renamed it. The server isn't reprovisioned
+        // if a machine that an operator has removed could return in its place.
         if let Some(why) = self.records.removal_obstacle(&running) {
             self.records.call_failed(&mut self.records.change(), &host, RenewalResult::Refused, &why);
             return None;
@@ -257,8 +265,8 @@ impl Renewal {
         }
     }
 
-    /// Postpones the call of a server that is switched off, because it must not count as lost. The longer it
-    /// has been silent, the longer it rests.
+    /// Postpones the renewal of a server that doesn't respond, so that it isn't counted as lost. The longer it has
+    /// been silent, the longer the backoff.
     fn found_silent(&self, host: &Identity) {
         let now = self.records.now_ms();
         let state = &mut *self.records.change();
@@ -271,14 +279,15 @@ impl Renewal {
         state.rest(host, now.seconds(), (now.since(since) / 4).clamp(MIN_REST, MAX_REST));
     }
 
-    /// Rehearses the call, records it and sends it. `candidates` is the length of its list.
+    /// Runs a final preflight check and ping, and then stores and sends the reprovision request. `candidates` is the
+    /// length of the candidate list.
     async fn call_back(
         self: &Arc<Self>,
         servers: &Arc<dyn RunningServers>,
         host: Identity,
         candidates: usize,
     ) -> CallAttempt {
-        // The table in which the rules look the server up may have changed while it waited for its turn.
+        // The table in which the rules look the server up may have changed while the server was on the list.
         let checked = self.outlook.rehearse_call(&host).await;
         let for_rollback =
             if self.records.puts_back() { self.outlook.snapshot_with_facts(&host).await } else { Ok(None) };
@@ -288,7 +297,7 @@ impl Renewal {
             return CallAttempt::Made(Instant::now());
         };
         if self.in_line([host.clone()]).is_empty() {
-            // Without a pause, all other candidates would meet the inventory's quota too.
+            // If the inventory's rate limit was hit, wait, or all other candidates would hit it too.
             return if has_met_quota { CallAttempt::Made(Instant::now()) } else { CallAttempt::Skipped };
         }
 
@@ -313,9 +322,8 @@ impl Renewal {
         }
         let recorded_at = Instant::now();
 
-        // The call is stored before it is sent, so that the server is still expected after a crash or a
-        // failover. `note_call` also stores it with the server's name, so that it is admitted under that name
-        // when it returns.
+        // The request is stored before it is sent, so that the server is still expected after a crash or a failover.
+        // Admission stores it too, so that the server is admitted under its name when it returns.
         self.settings.journal.flushed().await;
         let noted = self.records.note_call(&host, &running).await;
         let written = self.records.write_record(&host).await;
@@ -323,7 +331,7 @@ impl Renewal {
         if let Err(error) = &stored {
             self.settings.recorder.call_skipped(host.as_str(), error);
         }
-        // A pause may have begun during the writes. `Unchanged` takes the recorded call back.
+        // A pause may have started during the writes. `Unchanged` reverts the record.
         if stored.is_err() || !self.settings.control.state().admits() {
             self.records.apply(&mut self.records.change(), &host, RecordEvent::Unchanged);
             return CallAttempt::Made(Instant::now());
@@ -337,14 +345,16 @@ impl Renewal {
         spawn(async move {
             match network.reprovision(&running, route).await {
                 Ok(()) => records.tell_fleet(SeenHost::CalledBack(host)),
-                Err(why) => records.call_refused(&mut records.change(), &host, RenewalResult::Refused, &why),
+                Err(why) => records.reprovision_refused(&mut records.change(), &host, RenewalResult::Refused, &why),
             }
         });
         CallAttempt::Made(recorded_at)
     }
 
-    /// Notes the call in the record of a server that has just answered with `token`. Returns false if it is not to
-    /// be called now after all. `for_rollback` is its snapshot with the facts attached.
+    /// Records the reprovision request of a server that has just answered with `token`. Returns false if the server
+    /// may not be reprovisioned now after all.
+    ///
+    /// `for_rollback` is the server's snapshot with its facts attached.
     fn record_call(
         &self,
         host: &Identity,

@@ -1,7 +1,12 @@
-//! Sends authorization checks, which ask running servers whether they would accept a reprovision request.
+//! Sends authorization checks, which test whether a running server would accept a reprovision request, like
+//! `kubectl auth can-i`.
 //!
-//! An answer may be forged, so none blocks the renewal of its server. The first check after a renewal decides whether
-//! that renewal has succeeded, so a refusal then counts against the failure limit.
+//! They reveal a policy that would prevent renewal long before the credentials expire. `Rollout::child` runs the
+//! loop, `state/authorization.rs` schedules the checks, and `quartermaster diff` can request new ones. Each answer is
+//! stored in the server's record.
+//!
+//! An answer may be forged, so it never blocks the renewal of its server. But the first check after a renewal decides
+//! whether that renewal has succeeded, so a refusal then counts against `renewal.max_failures`.
 
 use std::time::Duration;
 
@@ -18,19 +23,22 @@ use crate::rollout::state::questions::ServerAnswer;
 use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::rollout::time::DAY;
 
-/// The time between two questions: if an operator waits, usually, and while servers are being provisioned.
+/// The time between two checks: if an operator or a renewal is waiting, normally, and while servers are being
+/// provisioned.
 const URGENT_GAP: Duration = Duration::from_millis(5);
 const GAP: Duration = Duration::from_millis(50);
 const BUSY_GAP: Duration = Duration::from_secs(1);
+/// Maximum number of checks in flight.
 const MAX_OPEN: usize = 64;
-/// When a server is tried again that was not reached.
+/// The delay before a server that was not reached is checked again.
 const RETRY_AFTER: Duration = Duration::from_mins(2);
-/// An answer that repeats a younger one is not worth a write.
+/// An answer that repeats the stored one is only written again after this time.
 const NEWS_AFTER: Duration = Duration::from_mins(1);
-/// A request for more than [`MAX_OPEN`] servers leaves out those that have agreed within this time.
+/// A request for more than [`MAX_OPEN`] servers skips those that have accepted a check within this time.
 const RECENT: Duration = Duration::from_hours(1);
 
 impl Renewal {
+    /// Sends each check when it is due, forever. Returns at once if authorization checks are disabled.
     pub async fn ask_servers(&self) {
         let Some(questioner) = &self.settings.questioner else { return };
         let mut open = FuturesUnordered::new();
@@ -61,22 +69,25 @@ impl Renewal {
         }
     }
 
+    /// Whether checks are enabled, and this is the instance that renews and can reach the servers.
     fn can_ask(&self) -> bool {
         let is_on = self.records.read().records.questions.asks_as().is_some();
         is_on && self.may_call() && self.records.sees_servers() && self.records.fleet_problem().is_none()
     }
 
+    /// Whether checks that no renewal waits for may be sent. Any pause stops those, even an automatic one.
     pub(super) fn may_ask(&self) -> bool {
         self.can_ask() && self.settings.control.state().paused.is_none()
     }
 
-    /// Renewal may continue during an automatic pause, and so do the checks that it waits for.
+    /// Whether this server may be checked now. Renewal may continue during an automatic pause, and so do the checks
+    /// that it waits for.
     fn may_ask_server(&self, host: &Identity) -> bool {
         let is_renewing = self.records.read().records.get(host).is_some_and(ServerRecord::awaits_check);
         if is_renewing { self.can_ask() } else { self.may_ask() }
     }
 
-    /// The server whose turn it is, and how long after the last question it may be asked.
+    /// The next server to check, and the minimum time since the previous check.
     fn next_question(&self) -> Option<(Identity, Duration)> {
         let (host, is_urgent) = self.records.read().records.questions.next(self.records.now())?;
         if !self.may_ask_server(&host) {
@@ -91,6 +102,7 @@ impl Renewal {
         Some((host, if is_busy { BUSY_GAP } else { GAP }))
     }
 
+    /// Checks one server, and stores its answer or schedules a retry. `login` is a digest of our client identity.
     async fn ask(&self, login: u64, host: Identity) {
         let record = self.records.read().records.get(&host).cloned().unwrap_or_default();
         let says = self.answer_of(&host, &record).await;
@@ -99,7 +111,8 @@ impl Renewal {
         let can_ask = self.can_ask();
         let state = &mut *self.records.change();
         state.records.questions.open.remove(&host);
-        // A change of the server has given it a new turn.
+        // If the server has changed meanwhile, it already has a new check scheduled. But `Obeyed`, which means that
+        // it took the check for a real reprovision request, is always recorded.
         let has_obeyed = says == Ok(CallAnswer::Obeyed);
         if !has_obeyed && !still_serves(state, &host, &record) {
             return;
@@ -107,7 +120,7 @@ impl Renewal {
 
         let says = match says {
             Ok(says) => says,
-            // The check keeps its turn. No server is reprovisioned meanwhile.
+            // The check stays due. No server is reprovisioned meanwhile.
             Err(_) if record.awaits_check() && !can_ask => return,
             Err(delay) => {
                 if record.awaits_check() {
@@ -128,9 +141,10 @@ impl Renewal {
         }
     }
 
-    /// The error is the time until the next attempt.
+    /// Pings a server, and sends it the check that suits its Choria version. The error is the delay until the next
+    /// try.
     async fn answer_of(&self, host: &Identity, record: &ServerRecord) -> Result<CallAnswer, Duration> {
-        // Unlike the record, its snapshot can't be forged.
+        // The version comes from the encrypted snapshot, because the rest of the record could be forged.
         let question = || {
             let snapshot = self.settings.rehearser.as_ref()?.keys().open(host, record.snapshot.as_ref()?)?;
             CallQuestion::for_version(&snapshot.version)
@@ -153,7 +167,8 @@ impl Renewal {
         Questioner::ask(running, route, question).await.ok_or(RETRY_AFTER)
     }
 
-    /// Has these servers asked again, and waits at most this long for the answers of a few.
+    /// Schedules new checks of these servers. If there are at most [`MAX_OPEN`], waits up to `timeout` for their
+    /// answers.
     pub async fn ask_again(&self, hosts: &[Identity], timeout: Duration) {
         if !self.may_ask() {
             return;
@@ -179,6 +194,7 @@ impl Renewal {
     }
 }
 
+/// Whether the server has stayed in service, unchanged, since its record was `asked`.
 fn still_serves(state: &RolloutState, host: &Identity, asked: &ServerRecord) -> bool {
     state
         .records

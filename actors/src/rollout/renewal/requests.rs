@@ -1,8 +1,10 @@
-//! Handles `quartermaster reprovision`, an operator's request to call servers back into provisioning mode.
+//! Handles `quartermaster reprovision`, an operator's request to reprovision servers. `src/operate` reaches this
+//! through the methods of `Rollout`.
 //!
-//! The request is stored in the record of each of its servers, and the loop in `mod.rs` makes the calls
-//! later. The operator gets a [`CallPlan`] at once, which follows from each server's latest rehearsal, and
-//! can then ask for the [`CallProgress`].
+//! This file sends no reprovision request itself. It stores the operator's request in each server's record, and the
+//! renewal loop in `mod.rs` acts on it later, within its usual limits. The operator immediately gets a [`CallPlan`],
+//! which is based on each server's latest preflight check, and can then poll the [`CallProgress`]. In these released
+//! type names, "call" means a reprovision request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,9 +29,10 @@ use crate::rollout::time::UnixMillis;
 const EXAMPLES: usize = 5;
 /// Maximum number of groups in a response.
 const MAX_GROUPS: usize = 50;
-/// Maximum number of unknown names that one request has pinged.
+/// Maximum number of names without a record that are pinged for one request.
 const MAX_PINGED: usize = 2048;
-/// The time for each of the two slow parts of a request. Both are shorter together than the timeout of the command line.
+/// The timeout for each of a request's two slow steps, pinging and storing. Together they are shorter than the
+/// timeout of the command line.
 const PART_WITHIN: Duration = Duration::from_millis(1200);
 
 /// Hosts that `reprovision` selects.
@@ -58,11 +61,12 @@ pub struct LeftOut {
     pub examples: Vec<String>,
 }
 
+/// The options of `quartermaster reprovision`.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct CallOptions {
     pub dry_run: bool,
-    /// Call servers even if that would fail.
+    /// Reprovision servers even if their preflight check fails.
     pub is_forced: bool,
 }
 
@@ -116,7 +120,7 @@ pub struct CallProgress {
     pub is_blocked: bool,
 }
 
-/// Collects servers by the reason why they are not called.
+/// Groups servers by the reason why they are not reprovisioned.
 #[derive(Default)]
 struct LeftOutGroups(BTreeMap<String, LeftOut>);
 
@@ -138,8 +142,8 @@ impl LeftOutGroups {
 }
 
 impl Renewal {
-    /// Returns false if another instance makes the calls for the cluster. The error completes "this instance
-    /// is …".
+    /// Whether this instance accepts reprovision requests. False if another instance renews for the cluster. The
+    /// error completes the sentence "this instance is …".
     pub async fn takes_requests(&self) -> Result<bool, String> {
         if self.settings.servers.is_none() {
             return Err(
@@ -165,6 +169,7 @@ impl Renewal {
         Ok(true)
     }
 
+    /// Returns what would happen to each server and, except in a dry run, stores the request.
     pub async fn request_calls(&self, hosts: &BTreeSet<Identity>, options: CallOptions) -> CallPlan {
         let mut calls = self.plan_calls(hosts, options);
         calls.plan.dry_run = options.dry_run;
@@ -179,8 +184,8 @@ impl Renewal {
         calls
     }
 
-    /// Sorts the servers into called, held and refused ones. Except in a dry run, it also records the
-    /// request.
+    /// Sorts the servers into planned, blocked and refused ones. Except in a dry run, also writes the request into
+    /// the records of the first two kinds.
     fn plan_calls(
         &self,
         hosts: &BTreeSet<Identity>,
@@ -196,7 +201,7 @@ impl Renewal {
         let state = &mut *self.records.change();
 
         // A server whose provisioning.jwt or facts are unknown may be unable to return. Such servers are
-        // called singly until one has returned, and each request demands that proof again.
+        // reprovisioned one at a time until one has returned, and each new request starts that test again.
         if !dry_run {
             state.set_unknown_returned(false);
         }
@@ -251,7 +256,8 @@ impl Renewal {
         written.unwrap_or_else(|_| Err("JetStream has not stored all changes yet".to_owned()))
     }
 
-    /// For each name, the one in the record of its server. Names without a record are pinged first.
+    /// Maps each name to the name in its server's record, which differs for a renamed server. Names without a record
+    /// are pinged first.
     pub async fn recorded_names(&self, names: &[Identity]) -> Vec<Option<Identity>> {
         let recorded = |name: &Identity| {
             let records = &self.records.read().records;
@@ -267,7 +273,8 @@ impl Renewal {
         names.iter().map(recorded).collect()
     }
 
-    /// A server that somebody else has provisioned has no record until all running servers are next counted.
+    /// Pings a name, and creates a record if it answers. A server that somebody else has provisioned would otherwise
+    /// have none until the next fleet scan.
     async fn look_for(&self, name: &Identity, asked: UnixMillis) {
         let result = self.records.ping(name).await;
         if matches!(result, PingResult::Answered { .. }) {
@@ -275,8 +282,8 @@ impl Renewal {
         }
     }
 
-    /// Counts the servers of the request with this ID. A record has it in `request` until its server is
-    /// configured, and in `change` afterwards.
+    /// Counts the servers of the request with this ID by their progress. A record has the ID in `request` until its
+    /// server is configured, and in `change` afterwards.
     pub fn progress(&self, request: i64) -> CallProgress {
         let digest = self.records.digest();
         let request = UnixMillis(request);
@@ -330,7 +337,7 @@ impl Renewal {
             }
         }
 
-        // Emergency renewals and forced requests pass a stop.
+        // Emergency renewals and forced requests continue while renewal is stopped.
         let needs_operator = fleet.pace.holds.iter().any(RenewalHold::needs_operator);
         progress.is_stopped = fleet.is_paused || (needs_operator && stopped == progress.waiting);
         progress.stuck = stuck.into_list();

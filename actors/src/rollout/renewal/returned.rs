@@ -1,7 +1,10 @@
-//! Decides whether a reprovisioned server may get the configuration that its cycle has produced.
+//! Decides whether a reprovisioned server may receive its new configuration. The provisioning attempt asks through
+//! `host/diff.rs` before it sends `configure`.
 //!
-//! Only an emergency renewal can be refused here, because it has passed the failure limit. The server then waits in
-//! provisioning mode, where a correction can reach it.
+//! Ordinary renewals are limited before the reprovision request is sent, and are never refused here. An emergency
+//! renewal bypasses those limits, because the credentials are about to expire. So it must not receive a change that
+//! has already broken another server, and an untested change goes to one server at a time (*slow start*). A refused
+//! server waits in provisioning mode, where a corrected configuration can still reach it.
 
 use quartermaster_proto::choria::Identity;
 
@@ -11,6 +14,7 @@ use crate::rollout::state::failure_limit::KnownBadChange;
 use crate::rollout::state::record::RecordEvent;
 use crate::snapshot::SentParts;
 
+/// Why an emergency renewal doesn't send its new configuration now.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeRefusal {
     /// Each new change has its own slow start, also for servers that have been waiting in provisioning mode.
@@ -21,7 +25,7 @@ pub enum ChangeRefusal {
 }
 
 impl Renewal {
-    /// What `new` changes for a server. `None` unless it is being renewed.
+    /// How the configuration `new` differs from the server's previous one. `None` unless the server is being renewed.
     pub(crate) fn diff_of(&self, host: &Identity, new: impl FnOnce() -> SentParts) -> Option<ReplyDiff> {
         let (sealed, earlier, is_called) = {
             let records = &self.records.read().records;
@@ -33,11 +37,12 @@ impl Renewal {
         // Without a snapshot, everything may be new.
         let diff = ReplyDiff::of(&old.unwrap_or_default().sent.changes_to(&new()));
 
-        // If it has not served with the reply in its snapshot, it gets the same change again.
+        // A server that never came into service with the configuration in its snapshot is getting the same change
+        // again.
         if diff.is_empty() && !is_called { earlier } else { Some(diff) }
     }
 
-    /// Fails if the server must not get this change now. Its record then says so.
+    /// Fails if the server must not get this change now, and then marks the change as withheld in its record.
     pub(crate) fn admit_change(
         &self,
         host: &Identity,

@@ -1,7 +1,10 @@
-//! Collects the replies to a fleet scan, and has their tokens verified.
+//! Collects the replies to a fleet scan (a broadcast ping) in one collective, and verifies the tokens that signed
+//! them.
 //!
-//! Tokens are verified while further replies arrive, so only a backlog of them is in memory. A server whose token
-//! cannot be verified still counts as running, but makes the scan incomplete.
+//! `rollout/servers.rs` runs this for each collective, and `rollout/fleet_scan` compares the result with the records.
+//! A verified token tells when the server's credentials expire. The vault, our actor that holds the keys, verifies
+//! tokens while further replies arrive, so only a bounded backlog is in memory. A server whose token cannot be
+//! verified still counts as running. If the cause is an overload or a failure of the vault, the scan is incomplete.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -23,14 +26,14 @@ const MAX_BACKLOG_BYTES: usize = 128 << 20;
 /// queue, and delays a signature for provisioning by at most 20 ms.
 const BATCH: usize = 128;
 
-/// How often a full vault is asked again, and at what interval.
+/// How often a request is retried while the vault's queue is full, and at what interval.
 const BUSY_RETRIES: usize = 20;
 const BUSY_DELAY: Duration = Duration::from_millis(500);
 
 /// The servers that have answered a fleet scan.
 #[derive(Default)]
 pub struct Census {
-    /// Each with its token if the organisation has signed it.
+    /// Each server's name, with its token's dates and ID if the token was verified.
     pub running: Vec<(Identity, Option<ServerCredential>)>,
     /// The names that several machines answer to.
     pub twice: BTreeSet<Identity>,
@@ -59,7 +62,7 @@ impl Backlog {
         }
     }
 
-    /// The oldest replies, which may be none. `None` if no more will come.
+    /// Takes the oldest replies. The batch is empty if none are waiting, and `None` if the scan has ended too.
     fn next_batch(&mut self) -> Option<Arc<[ShownToken]>> {
         let batch: Arc<[_]> = self.replies.drain(..self.replies.len().min(BATCH)).collect();
         self.token_bytes -=
@@ -69,7 +72,7 @@ impl Backlog {
     }
 }
 
-/// Connects the link's thread, which adds replies, with the task that verifies them.
+/// Passes replies from the thread of the broker connection to the task that verifies them.
 #[derive(Default)]
 struct ReplyQueue {
     backlog: Mutex<Backlog>,
@@ -145,6 +148,7 @@ async fn verify_replies(queue: &ReplyQueue, vault: &VaultHandle, found: &mut Cen
     loss
 }
 
+/// Verifies the tokens of one batch, and retries while the vault is busy.
 async fn verify_batch(
     vault: &VaultHandle,
     batch: &Arc<[ShownToken]>,

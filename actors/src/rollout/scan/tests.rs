@@ -1,3 +1,5 @@
+//! Tests that a fleet scan bounds its backlog, and verifies tokens and signatures through a real broker.
+
 use std::num::NonZeroUsize;
 
 use futures::StreamExt as _;

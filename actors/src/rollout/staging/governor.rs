@@ -1,12 +1,13 @@
-//! Takes slots from the governor that the instances of a cluster share, and frees them.
+//! Enforces the canary limit across a cluster, by taking slots from a shared Choria governor (a semaphore in
+//! JetStream). Each round of `manage_slots` calls `grant_shared_slots`.
 //!
-//! Each slot is one message, as for every Choria governor. The cycle of a new server waits for a slot, and
-//! stores it in the server's record. Any instance frees a slot that no record has named for a while.
+//! A slot is the permission to have one unconfirmed new server, and is one message in the governor's stream. The
+//! server's record stores its number. Any instance frees a slot that no record has named for a while.
 //!
-//! A busy instance takes a *block*: slots for the cycles that wait, and spare ones for the next second, which
-//! carry the name of the instance instead of a server's. Far below the limit, it takes them whatever other
-//! instances do meanwhile, and works out from their numbers whether it may use them. A slot is only used if
-//! fewer slots than the limit of the revision were in use when it was taken.
+//! To save round trips, a busy instance takes a *block* of slots: one for each waiting attempt, and spare ones for
+//! the next second, which carry the instance's name instead of a server's. Far below the limit, it takes them
+//! regardless of what other instances do meanwhile, and works out from their sequence numbers whether it may use
+//! them. A slot is only used if fewer slots than the revision's limit were in use when it was taken.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +21,7 @@ use crate::rollout::state::brake::Clearance;
 use crate::rollout::state::governor::{BLOCK, TakenSlot};
 use crate::rollout::state::queue::ClearedRequest;
 
-/// The limit is far away while this many blocks would fit below it.
+/// A block is taken without compare-and-swap while this many blocks would fit below the limit.
 const AMPLE_BLOCKS: usize = 4;
 
 impl Staging {
@@ -38,13 +39,14 @@ impl Staging {
         self.grant_block(shared, usage).await
     }
 
-    /// The clearance of each revision for which cycles wait. There are none while this instance may be
-    /// ignorant of a pause.
+    /// How many unconfirmed servers each revision with waiting attempts may have. Empty while this instance's copy of
+    /// the bucket is not current, because it might miss a pause.
     fn shared_clearances(&self) -> BTreeMap<String, Clearance> {
         let is_current = self.records.read().is_current();
         if is_current { self.sort_out_requests() } else { BTreeMap::new() }
     }
 
+    /// Grants the slots that are left from earlier blocks.
     fn grant_spare_slots(&self, clearances: &mut BTreeMap<String, Clearance>) {
         let state = &mut *self.records.change();
 
@@ -65,6 +67,8 @@ impl Staging {
         Ok(())
     }
 
+    /// Whether to read the governor's usage in this round: for a new block, after an error, or to find orphaned
+    /// slots.
     fn needs_count(&self, clearances: &BTreeMap<String, Clearance>) -> bool {
         let state = &mut *self.records.change();
         let held = state.records.slots().len();
@@ -93,15 +97,15 @@ impl Staging {
         self.grant_spare_slots(&mut clearances);
 
         let requests = self.take_cleared(&mut clearances, used);
-        // A trial server has no limit. It counts as 0 here, so that its block has no spare slots.
+        // A probe during a pause has no limit. It counts as 0 here, so that its block has no spare slots.
         let Some(limit) = requests.iter().map(|cleared| cleared.limit.unwrap_or(0)).min() else {
             return Ok(());
         };
         let room = limit.saturating_sub(used);
         let size = self.records.change().governor.begin_block(requests.len(), room);
 
-        // Close to the limit, each request names the number before its own, so that it fails instead of
-        // taking a slot too many.
+        // Close to the limit, each request names the expected previous sequence number, so that it fails instead of
+        // taking one slot too many.
         let is_tight = room < AMPLE_BLOCKS * size;
         let take = |(index, previous): (usize, u64)| {
             let host = requests.get(index).map(|cleared| cleared.request.host.as_str());
@@ -153,7 +157,7 @@ impl Staging {
         }
         state.governor.spare.extend(slots.flatten());
 
-        // They keep their places at the front of the queue.
+        // Requests without a usable slot keep their places at the front of the queue.
         for request in refused.into_iter().rev() {
             state.queue.push_front(request);
         }

@@ -1,14 +1,18 @@
-//! Limits how many servers a bad configuration can reach. Each cycle asks here before it sends what the
-//! helper has decided.
+//! The canary rollout: limits how many new machines a bad configuration can reach.
 //!
-//! A new machine needs a slot, which its record holds while it is unconfirmed. Its cycle queues a request in
-//! [`Staging::take_slot`], and [`Staging::manage_slots`] grants it. Each revision has a brake
-//! (`state/brake.rs`), whose *clearance* is a limit, a pause, or a single probe during a pause. Servers that
-//! we have called back are out of service already, so they go at once; `state/pace.rs` is the separate brake
-//! for their calls.
+//! Before a provisioning attempt sends `configure`, it queues for a *slot* in [`Staging::take_slot`], and the loop
+//! [`Staging::manage_slots`] grants it. The machine's record holds the slot until the machine is confirmed in service
+//! or lost. No slot is granted while the limit is reached.
 //!
-//! In a cluster, the slots come from a governor (`governor.rs`). The brakes of other instances depend on the
-//! server's record, so a cycle only goes on once that is in the bucket, unless there is no brake.
+//! Each *revision*, which is a version of the rules or the helper and of our configuration, has its own limit
+//! (`state/canary_limit.rs`). The limit grows as machines are confirmed, and provisioning pauses automatically if too
+//! many don't come back. A revision's *clearance* says what it may do now: use a number of slots, nothing, or send a
+//! single *probe* machine during a pause. This file also shows that pause to operators, and handles `resume`.
+//!
+//! Reprovisioned servers need no slot, because they are out of service already. `state/pace.rs` limits those.
+//!
+//! In a cluster, slots come from a shared Choria governor (`governor.rs`). Other instances derive their limits from
+//! the records, so an attempt only continues once its record is in the shared bucket, unless the limit is disabled.
 
 mod governor;
 mod rescue;
@@ -42,20 +46,21 @@ const POLL_IDLE: Duration = Duration::from_secs(1);
 const POLL_ALONE: Duration = Duration::from_mins(10);
 /// How long the first round waits for the connection to the governor.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The shortest time between two rounds while this many slots are in use, or no server waits for one.
+/// While `MANY_SLOTS` are in use, or no server waits for a slot, rounds are at least `ROUND_WITH_MANY` apart.
 const MANY_SLOTS: usize = 256;
 const ROUND_WITH_MANY: Duration = Duration::from_millis(20);
 /// Maximum length of the reason of a pause, in characters. Others may be able to write to the bucket.
 const MAX_REASON: usize = 1000;
 
+/// Grants the slots of the canary rollout, and pauses provisioning if too many new machines don't come back.
 pub struct Staging {
     pub settings: Arc<RolloutSettings>,
     pub records: Arc<Records>,
 }
 
 impl Staging {
-    /// Waits until the server may be changed, and stores its record. Returns false if the cycle has to start
-    /// over later. `CensusTaker::cycle_ended` must be called in any case.
+    /// Waits until the server may be configured, and stores its record. Returns false if the attempt has to start
+    /// over later. `FleetScanner::cycle_ended` must be called in any case.
     pub async fn take_slot(&self, host: &Identity, planned: PlannedChange) -> bool {
         let is_called = self.records.note_arrival(host);
         let began = Instant::now();
@@ -72,7 +77,7 @@ impl Staging {
     /// Queues a request, or grants it at once if the server needs no new slot.
     fn request_slot(&self, host: &Identity, planned: PlannedChange) -> oneshot::Receiver<()> {
         let state = &mut *self.records.change();
-        // The helper renames the server, and it may have been called back under that name.
+        // The new configuration renames the server, and it may have been reprovisioned under that name.
         if let Some(running) = &planned.serves_as {
             self.records.move_record(state, running, host);
         }
@@ -104,8 +109,10 @@ impl Staging {
         grant
     }
 
-    /// Ends the losses of new machines whose cause this decision shows to be gone: they were lost with the settings that this
-    /// machine got before, and now it gets others. That reveals a correction of the helper's data.
+    /// Marks lost machines as corrected if this machine used to get the settings with which they were lost, and now
+    /// gets other settings.
+    ///
+    /// This detects a fix in the helper's data, which doesn't start a new revision.
     fn note_correction(&self, state: &mut RolloutState, host: &Identity, planned: &PlannedChange) {
         let lost_with = |record: &ServerRecord| {
             let change = record.change.as_ref();
@@ -126,14 +133,13 @@ impl Staging {
         }
     }
 
-    /// Waits until a request is granted and its record is written. Returns false if the cycle has to start
-    /// over.
+    /// Waits until a request is granted and its record is written. Returns false if the attempt has to start over.
     async fn wait_for_grant(&self, host: &Identity, grant: oneshot::Receiver<()>, began: Instant) -> bool {
         if grant.await.is_err() {
             return false;
         }
 
-        // The brakes of other instances depend on this record. Without a brake, one attempt is enough.
+        // The canary limits of other instances depend on this record. If the limit is disabled, one try is enough.
         loop {
             let is_written = self.records.write_record(host).await.is_ok();
             if is_written || !self.settings.staging.has_brake() {
@@ -153,7 +159,7 @@ impl Staging {
         }
     }
 
-    /// Lets a cycle go on, and records that its server is being configured.
+    /// Lets a provisioning attempt continue, and moves its server's record to `Configuring`.
     fn grant(
         &self,
         state: &mut RolloutState,
@@ -164,8 +170,8 @@ impl Staging {
         let SlotRequest { host, mut planned, issued, granted, .. } = request;
         let known = state.records.get(&host);
 
-        // Another instance has configured it meanwhile. A grant would replace that instance's record with one
-        // that stays wrong if this process ends before it has sent anything.
+        // Another instance has configured the server meanwhile. A grant would replace that instance's record with one
+        // that stays wrong if this process exits before it has sent anything.
         let is_overtaken = known.is_some_and(|known| known.credential.issued > issued.unwrap_or_default());
         if is_overtaken {
             self.give_back(state, slot);
@@ -177,7 +183,7 @@ impl Staging {
             self.give_back(state, slot);
             return;
         }
-        // The table has no room for another record, so the cycle goes on without one.
+        // The table has no room for another record, so the attempt continues without one.
         if known.is_none() && state.records.is_full() {
             return;
         }
@@ -186,17 +192,18 @@ impl Staging {
             self.settings.recorder.returned_unexpectedly(host.as_str());
         }
         let is_renewal = known.is_some_and(ServerRecord::is_in_renewal);
-        // Servers of which we can't tell whether they would return are called singly until one has.
+        // Servers whose return can't be predicted are reprovisioned one at a time, until one has returned.
         let is_unknown =
             known.is_some_and(|known| state.subject(&host, known, self.records.now_ms()).is_unknown());
 
-        // A rescued server was locked out, and has returned to provisioning mode by itself. Other causes than
-        // expiry were reported when they were recorded as failures.
+        // A rescued server was locked out, and its rescue script has returned it to provisioning mode. Causes other
+        // than expiry were reported when they were recorded as failures.
         if planned.rescue.is_some_and(|rescue| rescue.cause == RescueCause::Expired) {
             self.report_rescue(&host, RescueCause::Expired);
         }
 
-        // A renewal counts from its call. After a rescue, that attempt has failed and a new one begins.
+        // A renewal starts with its reprovision request. After a rescue, that renewal has failed and a new one
+        // starts.
         let continues_call = is_renewal && planned.rescue.is_none();
         let call = if continues_call { known.and_then(|known| known.change.as_ref()) } else { None };
         let can_be_checked = planned.accepts_checks
@@ -223,7 +230,7 @@ impl Staging {
             planned.serves_as = None;
         }
 
-        // A clone and its original both answer a call, so the one that expires first decides when it is made.
+        // A reprovision request reaches both a clone and its original, so the earlier expiry decides when it is sent.
         let is_clone = !is_renewal && state.is_cloned(&host);
         if is_clone && let Some(first) = known.and_then(|known| known.credential.expires) {
             planned.credential.expires = planned.credential.expires.map(|expires| expires.min(first));
@@ -235,7 +242,7 @@ impl Staging {
         self.records.apply(state, &host, RecordEvent::Configuring(change, Box::new(planned), slot));
     }
 
-    /// Plans to free a slot in the governor that no record is going to hold.
+    /// Queues a governor slot for release, because no record is going to hold it.
     fn give_back(&self, state: &mut RolloutState, slot: Option<StagingSlot>) {
         if self.records.is_shared()
             && let Some(slot) = slot
@@ -261,7 +268,7 @@ impl Staging {
         may_serve && record.credential.expires.is_some()
     }
 
-    /// Updates the brakes and grants slots, round after round. Never returns.
+    /// Updates the canary limits and the automatic pause, and grants slots, round after round. Never returns.
     pub async fn manage_slots(&self) {
         let shared = if self.settings.staging.has_brake() { self.settings.shared.as_ref() } else { None };
         if let Some(shared) = shared {
@@ -289,6 +296,7 @@ impl Staging {
         }
     }
 
+    /// Waits for a change or the poll interval, and then a little longer if changes should be batched.
     async fn wait_for_next_round(&self, has_governor: bool) {
         let is_busy = !self.records.read().queue.is_empty();
         let poll = if is_busy {
@@ -301,13 +309,12 @@ impl Staging {
         };
         let _ = timeout(poll, self.records.slots_changed()).await;
 
-        // Without a brake, no cycle waits for the result, so many changes are judged together.
+        // If the limit is disabled, no attempt waits for this loop, so many changes can be evaluated together.
         if !self.settings.staging.has_brake() {
             sleep(POLL_BUSY).await;
         }
 
-        // Each round looks at all unconfirmed servers. If there are many, it should have many changes to
-        // judge.
+        // Each round visits all unconfirmed servers. If there are many, let changes accumulate first.
         let used = self.records.read().records.slots().len();
         let is_watching = self.records.read().queue.is_empty();
         if used >= MANY_SLOTS || is_watching {
@@ -315,7 +322,7 @@ impl Staging {
         }
     }
 
-    /// Why new machines are not provisioned.
+    /// Why the provisioning of new machines is paused automatically, if it is.
     fn pause_reason(&self) -> Option<String> {
         let digest = self.records.digest();
         let staging = &self.settings.staging;
@@ -332,8 +339,8 @@ impl Staging {
         Some(format!("{finding}. {}", brake.advice(staging)))
     }
 
-    /// Whether [`Self::resume`] would release anything: a pause, a hold, a failed renewal, or a configuration that
-    /// is withheld because it has locked its server out twice.
+    /// Whether [`Self::resume`] would clear anything: an automatic pause, stopped renewal, a failed renewal, or a
+    /// configuration that is withheld after locking its server out twice.
     pub fn is_braked(&self) -> bool {
         let digest = self.records.digest();
         let state = self.records.read();
@@ -347,7 +354,8 @@ impl Staging {
             || state.applied_brake(&digest, now).is_some()
     }
 
-    /// Releases the brakes on all instances. `ends_pause`: also ends an operator's pause of all instances.
+    /// Ends an automatic pause and clears failed renewals, on all instances. With `ends_pause`, also ends an
+    /// operator's pause of the whole cluster.
     pub async fn resume(&self, ends_pause: bool) -> Result<(), String> {
         let is_ordered = if ends_pause { self.records.order_pause(None) } else { false };
 
@@ -367,7 +375,8 @@ impl Staging {
         self.records.change().change_orders(|orders| orders.note_pause(self.records.now_ms()));
     }
 
-    /// Notes this instance's pause again if that of another one has ended, or if it has started paused.
+    /// Records this instance's pause in the shared orders again, if it started paused or another instance's `resume`
+    /// has cleared the entry.
     fn repeat_pause(&self) {
         let is_paused = self.settings.control.state().paused.is_some_and(|pause| !pause.automatic);
         if is_paused && self.records.is_shared() && !self.records.read().orders().has_pause() {
@@ -375,8 +384,11 @@ impl Staging {
         }
     }
 
-    /// Carries out a `resume`. It ends an operator's pause if there is one, and only otherwise releases the brakes.
-    /// `command` is its time of sending. Returns whether it has changed anything, and whether that is stored.
+    /// Carries out the command `resume`. It ends an operator's pause if there is one, and only otherwise calls
+    /// [`Self::resume`].
+    ///
+    /// `command` is the time at which the command was sent, and identifies it. Returns whether anything has changed,
+    /// and whether that change is stored.
     pub async fn follow_resume(&self, is_for_all: bool, command: Option<u64>) -> (bool, Result<(), String>) {
         let control = &self.settings.control;
         let is_paused = control.state().paused.is_some_and(|pause| !pause.automatic);
@@ -388,7 +400,7 @@ impl Staging {
             return (was_braked, self.resume(is_for_all).await);
         }
 
-        // Resume first, or `repeat_pause` would note the pause again.
+        // Resume first, or `republish_own_pause` would note the pause again.
         if is_paused {
             control.resume().await;
         }
@@ -406,7 +418,7 @@ impl Staging {
         (is_paused, stored)
     }
 
-    /// Shows the brake in the run state.
+    /// Starts, updates or ends the automatic pause in this instance's run state, to match the canary limits.
     fn follow_brake(&self) {
         let control = &self.settings.control;
         let reason = self.pause_reason().map(|reason| escape_bounded(&reason, MAX_REASON));
@@ -427,7 +439,7 @@ impl Staging {
         }
     }
 
-    /// Without a governor, only this instance's records count.
+    /// Grants slots on a single instance, where only its own records count against the limit.
     fn grant_own_slots(&self) {
         let held = self.records.read().records.slots().len();
         let mut clearances = self.sort_out_requests();
@@ -440,13 +452,14 @@ impl Staging {
         }
     }
 
+    /// Grants the slot with this number to a request that the canary limit has let through.
     fn grant_slot(&self, state: &mut RolloutState, cleared: ClearedRequest, number: u64) {
         let is_probe = cleared.limit.is_none();
         self.grant(state, cleared.request, Some(StagingSlot { number, resumes: 0 }), is_probe);
     }
 
-    /// Sends outdated requests back to the helper once that is of use, and returns the clearance of each
-    /// revision that waits.
+    /// Restarts the attempts whose configuration may be outdated, so that they ask the rules or the helper again.
+    /// Returns the clearance of each revision for which attempts are waiting.
     fn sort_out_requests(&self) -> BTreeMap<String, Clearance> {
         if self.records.read().queue.is_empty() {
             return BTreeMap::new();

@@ -1,8 +1,13 @@
-//! Counts a rescue against the revision that made it necessary, and keeps one reply from locking a server out
-//! again and again.
+//! Counts a rescued server as a failure of its configuration, and keeps that configuration from locking it out again
+//! and again.
 //!
-//! If too many servers are lost, the revision's brake pauses new machines, and the failure limit stops
-//! renewal, until an operator runs `resume`. A server's last reply is known from the snapshot in its record.
+//! A *rescue* is when a script on a locked-out server returns it to provisioning mode (docs/rescue.md). Each
+//! provisioning attempt checks for one here, through `host/rescue.rs`, before it sends `configure`. The rescue counts
+//! like a server that did not come back, so too many of them pause new machines or stop renewal until an operator
+//! runs `resume`.
+//!
+//! A configuration that has locked the same server out twice in a row is withheld for a day. The server's last
+//! configuration is known from its snapshot, the encrypted copy of what it was sent.
 
 use std::time::Duration;
 
@@ -15,7 +20,7 @@ use crate::rollout::state::record::{PlannedChange, RecordEvent, ServerRecord};
 use crate::rollout::state::rescue::{RescueCause, ServerRescue};
 use crate::snapshot::SealedSnapshot;
 
-/// How long a reply is withheld. The cause may lie elsewhere, and be repaired unnoticed.
+/// How long a configuration is withheld. The cause may lie elsewhere, and be repaired without our noticing.
 const WITHHELD_FOR: Duration = Duration::from_hours(24);
 
 #[derive(Debug, thiserror::Error)]
@@ -26,12 +31,14 @@ const WITHHELD_FOR: Duration = Duration::from_hours(24);
 pub struct ReplyWithheld;
 
 impl Staging {
-    /// Finds out whether a server in provisioning mode was rescued, before it is configured. `differs` says
-    /// whether the second snapshot has another reply than the first. That happens within one revision if the
+    /// Finds out whether a server in provisioning mode was rescued. Fails if the planned configuration has already
+    /// locked it out twice.
+    ///
+    /// `differs` says whether two snapshots hold different configurations. That happens within one revision if the
     /// table is corrected in which the rules look servers up.
     ///
-    /// In the result, `is_repetition` says that the server gets the same reply again. With `is_counted`, it
-    /// counts as lost until it serves, so that its return alone doesn't end a pause.
+    /// In the result, `is_repetition` says that the server gets the same configuration again. With `is_counted`, it
+    /// counts as lost until it is in service, so that its return alone doesn't end a pause.
     pub fn examine_return(
         &self,
         host: &Identity,
@@ -54,7 +61,7 @@ impl Staging {
             return Err(ReplyWithheld);
         }
 
-        // After `resume`, or after trial servers have ended the pause, earlier losses no longer count.
+        // After `resume`, or after successful probes have ended the pause, earlier losses no longer count.
         let brake = state.records.brakes().get(&planned.revision);
         let is_lost_as_new = brake.is_some_and(|brake| brake.lost().any(|(lost, _)| lost == host));
         let is_lost_in_renewal = state.uncleared_failure(&record).is_some();
@@ -64,7 +71,7 @@ impl Staging {
     /// The cause of the server's rescue, if there was one, and its record. A rescue from a configuration is
     /// recorded and reported only once, however many attempts to provision follow.
     fn note_rescue(&self, host: &Identity) -> Option<(RescueCause, ServerRecord)> {
-        // Without pings of running servers, we can't know that it didn't serve.
+        // Without a fleet connection, we can't know that the server was out of service.
         if !self.records.sees_servers() {
             return None;
         }
@@ -85,8 +92,8 @@ impl Staging {
         self.settings.recorder.host_rescued(host.as_str(), cause.name(), cause.note());
     }
 
-    /// Whether the server must not get its last reply again: that reply was already a repetition after a
-    /// rescue, and has led to another. Nothing is withheld if the settings allow no pauses (`has_brake`).
+    /// Whether the server must not get its last configuration again, because it was already resent after one rescue
+    /// and has led to another. Always false if the canary limit is disabled.
     pub(super) fn withholds_reply(&self, state: &RolloutState, record: &ServerRecord) -> bool {
         let is_back = record.failure_kind == Some(RecordFailureKind::Rescued);
         let has_failed_twice = is_back && record.rescue().is_some_and(|rescue| rescue.is_repetition);
