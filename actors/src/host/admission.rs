@@ -1,13 +1,13 @@
-//! Finds out which machine is behind a name, and whether it may have it.
+//! Verifies which machine is behind a server's name, and whether that machine may have the name.
 //!
-//! The evidence is among the server's facts: a script signs the key that the server has made in this cycle
-//! with the machine's SSH host keys. A machine without evidence costs `evidence_within` of waiting in each
-//! attempt. Its cycle counts as silent meanwhile, so that it doesn't delay others. If the key only serves
-//! `renewal.put_back`, the cycle waits just for a machine that has shown evidence before.
+//! The host key attestation is among the server's facts: a script signs the key that the server has created in this
+//! attempt with the machine's SSH host keys. A machine without an attestation costs `evidence_within` of waiting in
+//! each attempt, and other attempts may start meanwhile. If the host key is only needed for rollback, the attempt
+//! waits only for a machine that has attested a key before.
 //!
-//! A machine that may not have the name is pending. Its cycle ends before the helper runs, and takes no slot
-//! of staging. With admission, the name is bound after the helper has decided to configure the server, and
-//! before it is configured.
+//! `Cycle::provision` has two steps here. A machine that may not have the name becomes *pending* before the helper
+//! runs, and takes no canary slot. With admission, the name is bound to the host key after the helper has returned a
+//! configuration, and before `configure`.
 
 use std::time::Duration;
 
@@ -24,28 +24,30 @@ use crate::model::{CycleError, CycleOutcome, PendingMachine, Step};
 /// The first and the longest pause between two calls of `inventory`. The script takes 50 to 500 ms.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// Where the script of `init` writes the evidence.
-const EVIDENCE_FILE: &str = "/etc/choria/evidence.json";
+/// Where the script of `init` writes the attestation.
+const ATTESTATION_FILE: &str = "/etc/choria/evidence.json";
 
 impl Cycle {
-    /// Whether anything depends on the machine's key: admission, the site's steps, or the helper.
-    fn needs_evidence(&self) -> bool {
+    /// Whether admission, the provider steps or the rules depend on the machine's host key.
+    fn needs_attestation(&self) -> bool {
         let settings = &self.context.settings;
-        settings.features.admission || self.context.helper.reads_machine() || settings.steps.read("machine")
+        settings.features.admission
+            || self.context.helper.reads_machine()
+            || settings.steps.refer_to("machine")
     }
 
-    /// Whether the machine's key is of any use. Some put-backs need it.
-    pub(super) fn reads_evidence(&self) -> bool {
-        self.needs_evidence() || self.context.rollout.records.puts_back()
+    /// Whether the machine's host key is of any use. Some rollbacks need it, even if nothing else does.
+    pub(super) fn uses_attestation(&self) -> bool {
+        self.needs_attestation() || self.context.rollout.records.puts_back()
     }
 
-    /// Whether it is worth waiting for evidence although the facts have none.
-    fn expects_evidence(&self) -> bool {
-        let has_proven_a_key = || self.context.rollout.outlook.proven_key(&self.identity).is_some();
-        self.needs_evidence() || (self.is_in_renewal() && has_proven_a_key())
+    /// Whether it is worth waiting for an attestation although the facts have none yet.
+    fn expects_attestation(&self) -> bool {
+        let has_attested_before = || self.context.rollout.outlook.proven_key(&self.identity).is_some();
+        self.needs_attestation() || (self.is_in_renewal() && has_attested_before())
     }
 
-    /// The key that the server has made in this cycle, which its evidence has to sign.
+    /// The key that the server has created in this attempt, which its attestation has to sign.
     pub(super) fn fresh_key(&self) -> Option<FreshKey> {
         match &self.server.key {
             Some(key) => Some(FreshKey::of_ed25519(&key.proven)),
@@ -53,9 +55,9 @@ impl Cycle {
         }
     }
 
-    /// Fetches the facts with the evidence, and ends the cycle if the machine may not have its name.
-    pub(super) async fn identify_machine(&mut self) -> Result<(), CycleStop> {
-        let mut applicant = self.await_evidence().await?;
+    /// Fetches the facts with the host key attestation, and ends the attempt if the machine may not have its name.
+    pub(super) async fn inventory_and_admission(&mut self) -> Result<(), CycleStop> {
+        let mut applicant = self.await_attestation().await?;
 
         let rollout = &self.context.rollout;
         rollout.outlook.look_for_renamed(&self.identity, &self.server.host_keys);
@@ -63,18 +65,18 @@ impl Cycle {
         let mut labels = Labels::new();
         if let Some(admissions) = rollout.admissions() {
             self.choose_key(&mut applicant, &self.identity).await?;
-            // An ephemeral machine loses its name when it stays away, so it gets a last chance to answer.
+            // An ephemeral machine loses its name after a long absence, so it gets a last chance to answer.
             self.unless_stopped(rollout.census.look_for_ephemeral(&self.identity)).await?;
 
             let examined = self.unless_stopped(admissions.examine(&applicant)).await?;
             if matches!(examined, Err(Refusal::Removed(_))) {
-                // If it waits under the name of its running replacement, this shuts it down. Operators would
-                // otherwise see the replacement as pending.
+                // If the removed machine waits under the name of its running replacement, this shuts it down.
+                // Operators would otherwise see the replacement as pending.
                 rollout.census.dismiss_removed(&self.identity);
             }
             labels = examined.map_err(|refusal| not_admitted(&applicant, refusal))?;
 
-            // Only the machine that owns the name can end that name's time away.
+            // Only the machine that owns the name can end the absence that is recorded for the name.
             let is_bound_key = applicant.key.as_ref().ok() == admissions.binding(&self.identity).key.as_ref();
             if is_bound_key {
                 rollout.census.ephemeral_seen(&mut rollout.records.change(), &self.identity);
@@ -85,17 +87,18 @@ impl Cycle {
             self.report(CycleEvent::Admitted);
         }
 
-        // If the cycle has not waited for evidence, the machine is not known to lack it.
-        if applicant.key.is_ok() || self.needs_evidence() {
+        // If the attempt has not waited for an attestation, the machine is not known to lack it.
+        if applicant.key.is_ok() || self.needs_attestation() {
             self.server.machine = Some(VerifiedMachine::new(applicant.key.clone().ok(), labels));
         }
         self.server.applicant = Some(applicant);
         Ok(())
     }
 
-    /// Chooses the one of the machine's host keys by which it is judged: a revoked one, or else the one bound
-    /// to `name`, a removed one, or one that had the name before. So adding a key neither costs a machine its
-    /// name nor hides its removal.
+    /// Chooses the host key by which admission judges the machine.
+    ///
+    /// That is a revoked key, or else the one bound to `name`, a removed one, or one that had the name before. So
+    /// adding a key neither costs a machine its name nor hides its removal.
     async fn choose_key(&self, applicant: &mut Applicant, name: &Identity) -> Result<(), CycleStop> {
         let Some(admissions) = self.context.rollout.admissions() else { return Ok(()) };
 
@@ -106,8 +109,8 @@ impl Cycle {
         Ok(())
     }
 
-    /// The helper may give the server another name, the `alias`. If the name that it came with is not bound,
-    /// its key is chosen again for the alias, which may be bound to any of its keys.
+    /// Chooses the host key again for `alias`, the name that the helper gives the server, which may be bound to any
+    /// of its keys. Does nothing if the server's original name is bound.
     async fn choose_key_for_alias(&mut self, alias: &Identity) -> Result<(), CycleStop> {
         let Some(admissions) = self.context.rollout.admissions() else { return Ok(()) };
         let Some(mut applicant) = self.server.applicant.clone() else { return Ok(()) };
@@ -123,10 +126,10 @@ impl Cycle {
         Ok(())
     }
 
-    /// Repeats `inventory` until the evidence names the key that the server has made in this cycle.
-    async fn await_evidence(&mut self) -> Result<Applicant, CycleStop> {
+    /// Repeats `inventory` until the attestation names the key that the server has created in this attempt.
+    async fn await_attestation(&mut self) -> Result<Applicant, CycleStop> {
         let fresh = self.fresh_key();
-        let is_expected = self.expects_evidence();
+        let is_expected = self.expects_attestation();
 
         let admissions = self.context.rollout.admissions();
         let timeout = admissions.map_or(EVIDENCE_WITHIN, |admissions| admissions.settings().evidence_within);
@@ -135,14 +138,14 @@ impl Cycle {
         let mut reported_silent = false;
 
         loop {
-            let facts = self.inventory().await?;
+            let facts = self.inventory_with_attestation().await?;
             let keys = match &fresh {
                 Some(fresh) => facts.verify_all(&self.identity, fresh),
                 None => Err(EvidenceError::Missing),
             };
 
             let left = deadline.saturating_duration_since(Instant::now());
-            // Evidence for an earlier key shows that the machine has the script.
+            // An attestation for an earlier key shows that the machine has the script.
             let is_coming = is_expected || keys == Err(EvidenceError::OtherKey);
             let may_come_later =
                 is_coming && fresh.is_some() && keys.as_ref().is_err_and(EvidenceError::may_pass);
@@ -163,7 +166,7 @@ impl Cycle {
                 });
             }
 
-            // Let another cycle start meanwhile, or machines without evidence would keep all others waiting.
+            // Let another attempt start meanwhile, or machines without an attestation would keep all others waiting.
             if !reported_silent {
                 self.report(CycleEvent::Silent);
                 reported_silent = true;
@@ -186,24 +189,24 @@ impl Cycle {
             return Ok(());
         };
 
-        // The mark is a piece of the evidence. Requests filter on it to exclude earlier machines with this
-        // name, which only works if the running server still has that fact.
-        let has_mark = applicant.key.is_ok() && keeps_evidence(decision);
+        // The mark is a piece of the attestation. Requests filter on it to exclude earlier machines with this name,
+        // which only works if the running server still has that fact.
+        let has_mark = applicant.key.is_ok() && keeps_attestation(decision);
         let mark = if has_mark { self.server.mark.as_ref() } else { None };
         match admissions.admit(applicant, &machine.labels, serves_as.as_ref(), mark).await {
             Ok(true) => Ok(()),
-            // The machine's labels have changed since the helper saw them, so it has to decide again.
+            // The machine's labels have changed since the helper saw them, so the helper has to run again.
             Ok(false) => Err(CycleOutcome::Interrupted.into()),
             Err(refusal) => Err(not_admitted(applicant, refusal)),
         }
     }
 
-    /// Starts over if the machine has lost its name since it was admitted, in this cycle or in an earlier
-    /// one. The name is then vacant.
+    /// Ends the attempt if the machine has lost its name since it was admitted, in this attempt or an earlier one.
+    /// The name is then *vacant*, and the next attempt starts over.
     pub(super) async fn check_name_is_kept(&self) -> Result<(), CycleStop> {
         let Some(admissions) = self.context.rollout.admissions() else { return Ok(()) };
 
-        // This instance may have been away since the earlier cycle.
+        // Another instance may have changed the name's binding since the earlier attempt.
         let is_resumed = self.server.applicant.is_none();
         let is_unknown = is_resumed && admissions.refresh(&self.identity).await.is_err();
         if is_unknown || admissions.is_vacant(&self.identity) {
@@ -213,18 +216,20 @@ impl Cycle {
     }
 }
 
-/// Whether the running server will have the evidence among its facts.
-fn keeps_evidence(decision: &HelperReply) -> bool {
-    decision.configuration.get("plugin.yaml").is_some_and(|files| has_evidence_file(files))
+/// Whether the running server will have the attestation among its facts.
+fn keeps_attestation(decision: &HelperReply) -> bool {
+    decision.configuration.get("plugin.yaml").is_some_and(|files| has_attestation_file(files))
 }
 
-/// `files` is a list of files with facts, as Choria takes it.
-pub(super) fn has_evidence_file(files: &str) -> bool {
-    files.split(':').any(|file| file == EVIDENCE_FILE)
+/// Whether the attestation is in `files`, a list of fact files that Choria separates with colons.
+pub(super) fn has_attestation_file(files: &str) -> bool {
+    files.split(':').any(|file| file == ATTESTATION_FILE)
 }
 
-/// Only so many pending machines are listed. `is_known` exempts those that may be servers of ours: we have
-/// called them back into provisioning mode, or their name is bound.
+/// The end of the attempt for a machine that admission has refused.
+///
+/// The list of pending machines is limited. `is_known` exempts those that may be servers of ours, because we have
+/// reprovisioned them or their name is bound.
 fn not_admitted(applicant: &Applicant, refusal: Refusal) -> CycleStop {
     match refusal {
         Refusal::Removed(reason) => {

@@ -1,12 +1,13 @@
-//! Whether a server may be configured already, and what is then left to do.
+//! Records whether a server may be configured already, and what is then left to do.
 //!
-//! A cycle commits just before it sends `configure`. From then on, the server has to be restarted, by this
-//! cycle or the next one. When the roster ends or replaces a cycle, it revokes the commitment, so that the
-//! old cycle can't change what the next one sees.
+//! A provisioning attempt *commits* just before it sends `configure`. From then on, the server has to be restarted,
+//! by this attempt or the next one. The roster (the list of servers in provisioning mode) owns the commitment. When
+//! it ends or replaces an attempt, it revokes the commitment, so that the old attempt can't change what the next one
+//! sees.
 //!
-//! If `configure` had no reply, the next cycle sends the same configuration again, even after the instance
-//! has died and become the leader again. Should another instance have provisioned the server meanwhile, that
-//! call fails after its retries, and the server is not changed.
+//! If `configure` had no reply, the next attempt sends the same configuration again, even after the instance has
+//! crashed and become the leader again. Should another instance have provisioned the server meanwhile, that request
+//! fails after its retries, and the server is not changed.
 
 use std::fmt;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use parking_lot::{Mutex, MutexGuard};
 use zeroize::Zeroizing;
 
-/// The input of `configure` as JSON, without the site's token. If the reply is lost, the next cycle sends the
+/// The input of `configure` as JSON, without the provisioning token. If the reply is lost, the next attempt sends the
 /// same data again. `Debug` does not print the content, because it contains secrets.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Material(Arc<Zeroizing<String>>);
@@ -35,7 +36,7 @@ impl fmt::Debug for Material {
     }
 }
 
-/// Where a cycle continues, instead of starting with the first step.
+/// Where an attempt continues, instead of starting with the first step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Resume {
     /// `configure` may have been sent, but no reply arrived: send the same data again.
@@ -45,18 +46,18 @@ pub enum Resume {
         /// The restart may have been sent already, so a missing reply is not a failure.
         sent: bool,
     },
-    /// Only undo what the earlier cycle has done on other systems, such as DNS.
+    /// Only undo what the earlier attempt has done on other systems, such as DNS.
     Undo,
 }
 
 #[derive(Debug, Default)]
 enum CommitmentState {
-    /// The next cycle starts with the first step.
+    /// The next attempt starts with the first step.
     #[default]
     Open,
     Resume(Resume),
-    /// The server is configured for a key that it no longer has. The cycle must not stop, but the next one
-    /// would start over.
+    /// The server is configured for a key that it no longer has. The attempt must not stop, but the next one would
+    /// start over.
     Outdated,
 }
 
@@ -74,8 +75,8 @@ impl Shared {
 
 /// The one place that knows whether a server may be configured already.
 ///
-/// The server's entry in the roster owns it, and lends it to the running cycle and to its claim, which keeps
-/// other instances off the server. The journal and the claim's key are written from it.
+/// The server's entry in the roster owns it, and lends it to the running attempt and to its claim, which keeps other
+/// instances off the server. The journal and the claim's key are written from it.
 #[derive(Debug, Clone, Default)]
 pub struct Commitment(Arc<Mutex<Shared>>);
 
@@ -91,7 +92,7 @@ impl Commitment {
         self.0.lock()
     }
 
-    /// Where the next cycle continues. `None`: it starts with the first step.
+    /// Where the next attempt continues. `None`: it starts with the first step.
     pub fn resume(&self) -> Option<Resume> {
         match &self.lock().progress {
             CommitmentState::Resume(resume) => Some(resume.clone()),
@@ -99,13 +100,13 @@ impl Commitment {
         }
     }
 
-    /// Whether the server may be configured. From then on, neither a pause nor a stop ends its cycle.
+    /// Whether the server may be configured. From then on, neither a pause nor a stop ends its attempt.
     pub fn is_made(&self) -> bool {
         let shared = self.lock();
         shared.must_continue() || matches!(shared.progress, CommitmentState::Outdated)
     }
 
-    /// Whether the next cycle would only finish what an earlier one began.
+    /// Whether the next attempt would only finish what an earlier one began.
     pub fn must_continue(&self) -> bool {
         self.lock().must_continue()
     }
@@ -114,8 +115,8 @@ impl Commitment {
         self.lock().progress = resume.map_or(CommitmentState::Open, CommitmentState::Resume);
     }
 
-    /// Records that the cycle is about to change its server, and where the next one continues if it is
-    /// interrupted. Returns false if the roster has replaced the cycle, so that another one may be running.
+    /// Records that the attempt is about to change its server, and where the next one continues if it is interrupted.
+    /// Returns false if the roster has replaced the attempt, so that another one may be running.
     pub fn commit(&self, resume: Option<Resume>) -> bool {
         let shared = &mut *self.lock();
         match resume {
@@ -127,12 +128,12 @@ impl Commitment {
         !shared.is_revoked
     }
 
-    /// Takes it back from a cycle, whose later commits then fail and reach nobody.
+    /// Takes the commitment back from an attempt. Its later commits fail, and don't affect the next attempt.
     pub fn revoke(&mut self) {
         self.revoke_if(|_| true);
     }
 
-    /// Like [`Self::revoke`], but returns false and changes nothing if the cycle has to finish.
+    /// Like [`Self::revoke`], but returns false and changes nothing if the attempt has to finish.
     pub(crate) fn revoke_unless_unfinished(&mut self) -> bool {
         self.revoke_if(|shared| !shared.must_continue())
     }
@@ -143,8 +144,8 @@ impl Commitment {
             return false;
         }
 
-        // A cycle that has configured its server still restarts it. `Outdated` keeps `is_made` true for that
-        // cycle, while the point to resume from moves to the new commitment.
+        // An attempt that has configured its server still restarts it. `Outdated` keeps `is_made` true for that
+        // attempt, while the point to resume from moves to the new commitment.
         let old_cycle_state = match shared.progress {
             CommitmentState::Open | CommitmentState::Resume(Resume::Undo) => CommitmentState::Open,
             CommitmentState::Resume(_) | CommitmentState::Outdated => CommitmentState::Outdated,
@@ -156,7 +157,7 @@ impl Commitment {
         };
         drop(shared);
 
-        // The old cycle keeps the revoked state, and the roster continues with a separate one.
+        // The old attempt keeps the revoked state, and the roster continues with a separate one.
         *self = Self::new(resume);
         true
     }

@@ -1,11 +1,12 @@
-//! One server's cycle: its state, how it ends, and the code shared by all remote calls.
+//! One provisioning attempt: its state, how it ends, and the retry loop that all requests to the server share.
 //!
-//! `provision.rs` has the steps. A cycle can stop after any of them until it is committed. After that, a
-//! pause no longer stops it, but a loss of *authority* does: the instance's leadership or its claim has
-//! expired.
+//! The actor `HostProvisioner` runs it, and `provision.rs` has the steps. An attempt can stop after any step until it
+//! is *committed*, which it is once `configure` may have been sent. After that, a pause no longer stops it, but a
+//! loss of *authority* does: this instance's leadership has expired, or its claim, which locks the server against
+//! other instances.
 //!
-//! Before a request that changes the server, the intent is written to the journal. Authority is checked after
-//! that write, because the disk may be slow.
+//! Before a request that changes the server, the intent is written to the journal. Authority is checked after that
+//! write, because the disk may be slow.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,6 @@ use quartermaster_proto::choria::agents::{ActionOutput, decode_output};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::choria::rpc::{self, RpcError};
 use quartermaster_proto::helper::HelperReply;
-use quartermaster_providers::steps::{Ledger, StepLog};
 use quartermaster_runtime::backoff::Backoff;
 use quartermaster_runtime::internal::spawn;
 use quartermaster_runtime::text::chain;
@@ -27,61 +27,59 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, info_span};
 use zeroize::Zeroizing;
 
-use super::deadline::OutageClock;
 use super::ports::{ClaimEnd, ClaimedHost, TokenRefusal};
 use super::progress::CycleProgress;
-use super::provision::ServerData;
-use super::{Commitment, CycleContext, CycleEnd, CycleEvent, CycleReport, CycleStart, Features, Resume};
+use super::resume::ResumeState;
+use super::rollback_deadline::OutageClock;
+use super::rollback_gate::RollbackGate;
+use super::server_data::ServerData;
+use super::step_state::StepState;
+use super::{CycleContext, CycleEnd, CycleEvent, CycleReport, CycleStart, Features, Resume};
 use crate::journal::Intent;
 use crate::link::{AgentCall, ConflictFlag, LinkError};
 use crate::model::failure::Failure;
 use crate::model::{CallFailure, CycleError, CycleOutcome, RemoteAction, Step, WRONG_TOKEN};
 
-/// How long to wait for the first answer before the roster lets another cycle start in this one's place.
-const CONTACT_PATIENCE: Duration = Duration::from_secs(2);
-/// How often a cycle that waits checks that it still has its claim.
+/// How long to wait for the first answer before the roster lets another attempt start in this one's place.
+const FIRST_REPLY_WITHIN: Duration = Duration::from_secs(2);
+/// How often an attempt that waits checks that it still has its claim.
 const CHECK_CLAIM_EVERY: Duration = Duration::from_secs(1);
-/// Maximum length of the recorded reason of a failed attempt, in characters.
+/// Maximum length of the recorded reason of a failed request, in characters.
 const MAX_REASON: usize = 300;
-/// How often delayed requests may replace the server's key before the cycle fails.
+/// How often delayed requests may replace the server's key before the attempt fails.
 const MAX_REPLACED_KEYS: u32 = 3;
 /// Error message of a server that is not in provisioning mode.
 const NOT_PROVISIONING: &str = "not in provisioning mode";
 
-/// The state of one server's cycle.
+/// The state of one server's attempt.
 pub(super) struct Cycle {
     pub(super) identity: Identity,
-    /// The cycle's number in the roster.
+    /// The attempt's number in the roster.
     pub(super) number: u64,
     pub(super) context: CycleContext,
-    pub(super) commitment: Commitment,
     pub(super) progress: CycleProgress,
-    /// The log of the provider steps for this server.
-    pub(super) steps: StepLog,
     owner: Recipient<CycleReport>,
-    /// Cancelled to end the cycle at its next safe point.
+    /// Canceled to end the attempt at its next safe point.
     pub(super) stop: CancellationToken,
     /// Raised when one request gets two different replies, as from two machines with this name.
     pub(super) conflict: ConflictFlag,
     pub(super) claim: Option<Arc<dyn ClaimedHost>>,
     /// 32 random hexadecimal digits that the server signs with its key.
     pub(super) nonce: String,
-    pub(super) clock: OutageClock,
 
     pub(super) server: ServerData,
-    /// What the site's rules or helper program want the server to get.
+    /// The response of the rules or the helper. `None` until they have run.
     pub(super) decision: Option<Arc<HelperReply>>,
-    /// `configure` has had no reply, or the server is configured and hasn't confirmed its restart. The next
-    /// cycle then continues from there; without this flag, it starts over.
-    pub(super) is_unfinished: bool,
-    /// True if providers may have done something that must be undone if the cycle fails.
-    pub(super) steps_open: bool,
+    pub(super) resume: ResumeState,
+    pub(super) steps: StepState,
+    pub(super) rollback_gate: RollbackGate,
+    pub(super) clock: OutageClock,
     /// Reports the server as silent unless it answers soon. `None` once it has answered.
     contact_timer: Option<AbortHandle>,
 }
 
-/// A failed attempt of a call.
-struct FailedAttempt {
+/// One failed try of a request.
+struct FailedTry {
     reason: String,
     /// The message with which the server has refused.
     refusal: Option<String>,
@@ -91,7 +89,7 @@ struct FailedAttempt {
     may_have_arrived: bool,
 }
 
-impl From<LinkError> for FailedAttempt {
+impl From<LinkError> for FailedTry {
     fn from(error: LinkError) -> Self {
         let (kind, may_have_arrived) = match error {
             LinkError::TimedOut { .. } => (CallFailure::NoReply, true),
@@ -105,18 +103,18 @@ impl From<LinkError> for FailedAttempt {
     }
 }
 
-/// Why a cycle does not continue.
+/// Why an attempt does not continue.
 #[derive(Debug)]
 pub(super) enum CycleStop {
-    /// The cycle ends with this outcome.
+    /// The attempt ends with this outcome.
     End(CycleOutcome),
-    /// With the parts of the failure, if there are more than the released error type has fields for.
+    /// The attempt has failed. The `Failure` has the details for which the released error type has no fields.
     Failed(CycleError, Option<Box<Failure>>),
     /// A delayed request replaced the server's key. Everything that depends on the key must be repeated.
     KeyReplaced,
     /// Another instance may have claimed the server. Nothing may be undone either.
     NotOurs,
-    /// The roster has started another cycle for the server.
+    /// The roster has started another attempt for the server.
     Replaced,
 }
 
@@ -149,13 +147,14 @@ impl Cycle {
     pub(super) fn new(start: CycleStart, stop: CancellationToken) -> Self {
         let CycleStart { identity, number, context, decision, commitment, progress, steps, owner, span } =
             start;
-        // From now on, an earlier cycle that is still running can't write to the log.
+        // From now on, an earlier attempt that is still running can't write to the log.
         steps.give_to(number);
         context.rollout.records.note_arrival(&identity);
 
         Self {
-            steps_open: !steps.look(Ledger::is_empty),
-            is_unfinished: false,
+            steps: StepState::new(steps),
+            resume: ResumeState::new(commitment),
+            rollback_gate: RollbackGate::default(),
             conflict: ConflictFlag::of_cycle(span),
             nonce: hex::encode(rand::rng().random::<[u8; 16]>()),
             clock: OutageClock::start(),
@@ -163,9 +162,7 @@ impl Cycle {
             number,
             context,
             decision,
-            commitment,
             progress,
-            steps,
             owner,
             stop,
             claim: None,
@@ -174,12 +171,13 @@ impl Cycle {
         }
     }
 
-    /// Runs the cycle and reports its end, unless the roster has replaced it.
+    /// Runs the attempt and reports its end, unless the roster has replaced it.
     pub(super) async fn run(mut self) {
         if let Some(claims) = self.context.claims.clone() {
-            // In both cases, a claim from before a restart of this instance is taken over at once.
-            let is_resumed = self.commitment.resume().is_some() || self.is_in_renewal();
-            let claim = claims.take(self.identity.clone(), is_resumed, self.commitment.clone());
+            // For a resumed attempt or a renewal, a claim from before a restart of this instance is taken over at
+            // once.
+            let is_resumed = self.resume.commitment().resume().is_some() || self.is_in_renewal();
+            let claim = claims.take(self.identity.clone(), is_resumed, self.resume.commitment().clone());
             match self.unless_stopped(claim).await {
                 Ok(Some(claim)) => self.claim = Some(claim),
                 // Don't undo anything: another instance may be working on the server.
@@ -220,7 +218,7 @@ impl Cycle {
         if let CycleOutcome::ShutDown { message } = &outcome {
             self.context.recorder.shutdown_requested(self.identity.as_str(), message);
         }
-        if self.is_unfinished {
+        if self.resume.is_unfinished() {
             // The request may have worked without a reply, so begin to look for the running server.
             let census = &self.context.rollout.census;
             match outcome.error() {
@@ -237,17 +235,17 @@ impl Cycle {
 
         // Once the claim has expired, another instance may have started over, so only steps are left to finish.
         let is_cut_short = matches!(outcome, CycleOutcome::Elsewhere | CycleOutcome::Interrupted);
-        let unfinished = if self.owes_steps() {
-            self.is_unfinished || is_cut_short
+        let unfinished = if self.has_unfinished_steps() {
+            self.resume.is_unfinished() || is_cut_short
         } else {
-            self.is_unfinished && !self.has_lost_claim()
+            self.resume.is_unfinished() && !self.has_lost_claim()
         };
         if let Some(claim) = self.claim {
             claim.end(claim_end(&outcome));
         }
 
-        // If another provisioner held the server's lock (`Busy`), the next cycle reuses the decision. It
-        // can't if that depends on a key or certificate request, because the next cycle creates new ones.
+        // If another provisioner held the server's lock (`Busy`), the next attempt reuses the decision. It can't if
+        // that depends on a key or certificate request, because the next attempt creates new ones.
         let Features { pki, ed25519, .. } = *self.context.settings.features;
         let is_reusable = outcome == CycleOutcome::Busy && !pki && !ed25519;
         let decision = if is_reusable { self.decision } else { None };
@@ -261,7 +259,7 @@ impl Cycle {
         let cycle = self.number;
 
         let timer = spawn(async move {
-            sleep(CONTACT_PATIENCE).await;
+            sleep(FIRST_REPLY_WITHIN).await;
             owner.do_send(CycleReport { cycle, event: CycleEvent::Silent });
         });
         self.contact_timer = Some(timer.abort_handle());
@@ -272,26 +270,28 @@ impl Cycle {
     async fn provision_with_current_key(&mut self) -> Result<CycleOutcome, CycleStop> {
         self.start_contact_timer();
 
-        let mut resume = self.commitment.resume();
+        let mut resume = self.resume.commitment().resume();
         let mut replaced_keys = 0;
         loop {
-            self.clock.forget_site_time();
-            match self.provision(resume.take()).await {
-                // Provider steps may have used the old key, so they are undone first, and the next cycle
-                // starts over.
-                Err(CycleStop::KeyReplaced) if !self.steps_open && replaced_keys < MAX_REPLACED_KEYS => {
+            self.clock.reset_wait_time();
+            match self.resume_or_provision(resume.take()).await {
+                // Provider steps may have used the old key, so they are undone first, and the next attempt starts
+                // over.
+                Err(CycleStop::KeyReplaced)
+                    if !self.steps.may_need_undo() && replaced_keys < MAX_REPLACED_KEYS =>
+                {
                     replaced_keys += 1;
                     self.server.key = None;
                     self.decision = None;
                 }
                 result => {
                     if let Err(stop) = &result
-                        && self.settle_contest(stop).await
+                        && self.resolve_name_conflict(stop).await
                     {
                         continue;
                     }
 
-                    // This lets `helper test` use what the server has reported, even if the cycle has failed.
+                    // Keep what the server has reported for `helper test`, even if the attempt has failed.
                     self.keep_input();
                     self.keep_facts(matches!(result, Ok(CycleOutcome::Provisioned)));
                     return result;
@@ -304,17 +304,14 @@ impl Cycle {
         self.owner.do_send(CycleReport { cycle: self.number, event });
     }
 
-    /// Whether we have taken the server out of service. A pause then doesn't stop the cycle.
+    /// Whether we have reprovisioned the server, which is therefore out of service. A pause then doesn't stop the
+    /// attempt.
     pub(super) fn is_in_renewal(&self) -> bool {
         self.context.rollout.records.is_in_renewal(&self.identity)
     }
 
     pub(super) fn is_committed(&self) -> bool {
-        self.commitment.is_made()
-    }
-
-    pub(super) fn set_unfinished(&mut self, is_unfinished: bool) {
-        self.is_unfinished = is_unfinished && self.is_committed();
+        self.resume.commitment().is_made()
     }
 
     /// True if this instance must not even finish what it started, because another one may be working on the
@@ -327,7 +324,7 @@ impl Cycle {
         self.claim.as_ref().is_some_and(|claim| claim.has_expired())
     }
 
-    /// Completes soon after the claim has expired, and never if the cycle needs none.
+    /// Completes soon after the claim has expired, and never if the attempt needs none.
     async fn claim_expired(&self) {
         let Some(claim) = &self.claim else { return std::future::pending().await };
         while !claim.has_expired() {
@@ -353,10 +350,9 @@ impl Cycle {
         self.stop.is_cancelled() || self.context.run_state.borrow().stops_cycle(is_in_renewal) || !may_begin
     }
 
-    /// Starts a step, if the cycle may continue.
+    /// Starts a step, if the attempt may continue.
     pub(super) fn enter(&mut self, step: Step) -> Result<(), CycleStop> {
-        // A configured server needs its restart even if the cycle ends before that request is sent.
-        self.set_unfinished(step == Step::Restart);
+        self.resume.note_step(step);
         self.enter_try(step, 1, None)
     }
 
@@ -379,7 +375,7 @@ impl Cycle {
         Ok(())
     }
 
-    /// Waits for work that does not change the server, or until the cycle is stopped or has lost its claim.
+    /// Waits for work that does not change the server, or until the attempt is stopped or has lost its claim.
     pub(super) async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Result<T, CycleStop> {
         if self.is_committed() {
             return Ok(work.await);
@@ -394,8 +390,8 @@ impl Cycle {
         }
     }
 
-    /// Calls the server until it gives a valid reply or all attempts have failed. `unfinished` is what the
-    /// next cycle has to finish if this one is interrupted after the request was sent.
+    /// Sends a request until the server gives a valid reply or all tries have failed. `unfinished` is what the next
+    /// attempt has to finish if this one is interrupted after the request was sent.
     pub(super) async fn call<T: ActionOutput>(
         &mut self,
         action: RemoteAction,
@@ -403,7 +399,7 @@ impl Cycle {
         unfinished: Option<Resume>,
     ) -> Result<T, CycleStop> {
         let RemoteAction { step, tries, .. } = action;
-        self.set_unfinished(step == Step::Restart);
+        self.resume.note_step(step);
 
         let mut last_error: Option<String> = None;
         let mut number = 0;
@@ -420,21 +416,21 @@ impl Cycle {
                 }
             }
 
-            let FailedAttempt { reason, refusal, can_retry, kind, may_have_arrived } =
+            let FailedTry { reason, refusal, can_retry, kind, may_have_arrived } =
                 match self.request(action, input).await? {
                     Ok(output) => return Ok(output),
                     Err(failed) => failed,
                 };
 
-            // An earlier attempt may have reached the server, even if a later one was not sent.
+            // An earlier try may have reached the server, even if a later one was not sent.
             if may_have_arrived && action.changes_server {
-                self.set_unfinished(true);
+                self.resume.note_unknown_result();
             }
             // A reply that is an error or invalid also shows that the request was sent.
             was_sent |= may_have_arrived || kind != CallFailure::Disconnected;
 
-            // `may_be_gone` is set if an earlier cycle has sent the restart. Silence then most likely means
-            // that it worked; if not, discovery finds the server again.
+            // `may_be_gone` is set if an earlier attempt has sent the restart. Silence then most likely means that it
+            // worked; if not, discovery finds the server again.
             if kind == CallFailure::NoReply && action.may_be_gone {
                 return Err(CycleOutcome::AlreadyServing.into());
             }
@@ -457,8 +453,8 @@ impl Cycle {
         }
     }
 
-    /// Writes to the journal that the server is about to be changed, and checks that this cycle may still
-    /// change it.
+    /// Writes to the journal that the server is about to be changed, and checks that this attempt may still change
+    /// it.
     async fn record_intent(&self, step: Step, unfinished: Option<&Resume>) -> Result<(), CycleStop> {
         let at_ms = (self.context.wall_ms)();
         let material = match unfinished {
@@ -474,13 +470,13 @@ impl Cycle {
         self.context.journal.intend(&self.identity, self.number, intent, material).await;
 
         // Check everything else after the write, because the disk may be slow.
-        let is_ours = self.commitment.commit(unfinished.cloned());
-        // A configured server is restarted even if the roster has replaced this cycle.
+        let is_ours = self.resume.commitment().commit(unfinished.cloned());
+        // A configured server is restarted even if the roster has replaced this attempt.
         if step == Step::Configure && !is_ours {
             return Err(CycleStop::Replaced);
         }
 
-        // A restart only finishes the cycle, so it does not need a confirmed claim, only one that can't have
+        // A restart only finishes the attempt, so it does not need a confirmed claim, only one that can't have
         // expired.
         if step != Step::Restart
             && let Some(claim) = &self.claim
@@ -491,18 +487,18 @@ impl Cycle {
         self.check_authority()
     }
 
-    /// Records that the server is configured. From now on, the next cycle only restarts it.
+    /// Records that the server is configured. From now on, the next attempt only restarts it.
     pub(super) fn note_configured(&self) {
         self.context.journal.change(|journal| journal.confirm(self.number, Step::Configure.name()));
-        self.commitment.commit(Some(Resume::Restart { sent: false }));
+        self.resume.commitment().commit(Some(Resume::Restart { sent: false }));
     }
 
-    /// Sends one request and decodes the reply. The outer error ends the cycle, the inner one only this try.
+    /// Sends one request and decodes the reply. The outer error ends the attempt, the inner one only this try.
     async fn request<T: ActionOutput>(
         &mut self,
         action: RemoteAction,
         input: &Zeroizing<String>,
-    ) -> Result<Result<T, FailedAttempt>, CycleStop> {
+    ) -> Result<Result<T, FailedTry>, CycleStop> {
         let RemoteAction { agent, name, .. } = action;
         let call = AgentCall {
             identity: self.identity.clone(),
@@ -516,7 +512,7 @@ impl Cycle {
         let began = Instant::now();
         let reply = self.context.link.call(call).instrument(span.clone());
         let reply = if action.changes_server { reply.await } else { self.unless_stopped(reply).await? };
-        let reply = reply.map_err(FailedAttempt::from);
+        let reply = reply.map_err(FailedTry::from);
 
         span.in_scope(|| {
             let error = reply.as_ref().err().map(|failed| failed.reason.as_str());
@@ -528,7 +524,7 @@ impl Cycle {
             Err(failed) => return Ok(Err(failed)),
         };
 
-        self.set_unfinished(false);
+        self.resume.note_reply();
         if let Some(timer) = self.contact_timer.take() {
             timer.abort();
             self.report(CycleEvent::Answered);
@@ -541,7 +537,7 @@ impl Cycle {
     }
 
     /// Handles an error reply or an invalid reply.
-    fn refused(&self, action: RemoteAction, error: &RpcError) -> Result<FailedAttempt, CycleStop> {
+    fn refused(&self, action: RemoteAction, error: &RpcError) -> Result<FailedTry, CycleStop> {
         if error.is_lock_refusal() {
             return Err(CycleOutcome::Busy.into());
         }
@@ -553,7 +549,7 @@ impl Cycle {
                 return Err(CycleOutcome::AlreadyServing.into());
             }
             RpcError::Refused { message, .. } => {
-                // Choria has no status code for this. A retry would only add another line to the server's
+                // Choria has no status code for a wrong token. A retry would only add another line to the server's
                 // log.
                 let has_other_token = message.contains(WRONG_TOKEN);
                 let kind = if has_other_token { CallFailure::WrongToken } else { CallFailure::Refused };
@@ -563,11 +559,11 @@ impl Cycle {
         };
         let refusal =
             if let RpcError::Refused { message, .. } = error { Some(message.clone()) } else { None };
-        Ok(FailedAttempt { reason, refusal, can_retry, kind, may_have_arrived: false })
+        Ok(FailedTry { reason, refusal, can_retry, kind, may_have_arrived: false })
     }
 }
 
-/// What the end of this cycle means for other instances.
+/// What the end of this attempt means for other instances.
 const fn claim_end(outcome: &CycleOutcome) -> ClaimEnd {
     match outcome {
         CycleOutcome::Provisioned
@@ -582,7 +578,7 @@ const fn claim_end(outcome: &CycleOutcome) -> ClaimEnd {
     }
 }
 
-/// The delay after failed attempt `number`: 0.75 s, 1 s, then 2 s, with a jitter of ±50 %.
+/// The delay after failed try `number`: 0.75 s, 1 s, then 2 s, with a jitter of ±50 %.
 fn backoff(number: u32) -> Duration {
     const BACKOFF: Backoff = Backoff { first: Duration::from_millis(500), cap: Duration::from_secs(2) };
     BACKOFF

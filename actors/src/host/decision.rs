@@ -1,8 +1,8 @@
-//! What follows from a helper's reply. It has no side effects, so that the command `helper test` shows
-//! exactly what provisioning does.
+//! Interprets a helper's response, and builds the Choria requests that carry it out: `release_update`, `configure`
+//! and `restart`.
 //!
-//! It reads what the helper wants for a server, and builds the Choria requests that carry that out:
-//! `release_update`, `configure` and `restart`.
+//! Provisioning, the preflight check and the command `helper test` all use these functions. They have no side
+//! effects, so that `helper test` shows exactly what provisioning would send.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -19,10 +19,10 @@ const RESTART_SPLAY: u32 = 1;
 /// What the helper wants for a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HelperWish {
-    /// Leave it waiting, and ask again later.
+    /// Leave the server in provisioning mode, and ask again later.
     Defer,
     Shutdown,
-    /// Configure it, unless it is upgraded first.
+    /// Configure the server, unless it is upgraded first.
     Configure,
 }
 
@@ -43,7 +43,7 @@ impl HelperWish {
 /// The server's software, from its inventory.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ServerSoftware<'a> {
-    /// Empty if it is unknown.
+    /// The version of Choria. Empty if it is unknown.
     pub version: &'a str,
     pub is_upgradable: bool,
 }
@@ -78,13 +78,13 @@ pub fn update_request<'a>(
 /// get it.
 #[derive(Clone, Copy)]
 pub struct OwnParts<'a> {
-    /// The JWT with which the server will log in.
+    /// The JWT with which the server will authenticate to the broker.
     pub server_token: &'a str,
     /// The helper's private key for the server, encrypted with a secret from a Diffie-Hellman exchange.
     pub encrypted_key: &'a str,
     /// Our public key of that exchange.
     pub ecdh_public: &'a str,
-    /// The site's provisioning token: the shared secret without which a server refuses our requests.
+    /// The provisioning token: the shared secret without which a server refuses our requests.
     pub token: &'a str,
 }
 

@@ -1,4 +1,9 @@
-//! Works out what a renewal changes on a server, and keeps an emergency renewal from sending a known bad change.
+//! Works out what a renewal changes in a server's configuration, and keeps an emergency renewal from sending a change
+//! that has locked other servers out.
+//!
+//! An emergency renewal reprovisions a server whose credentials are about to expire, even while renewal is stopped.
+//! `canary_slot.rs` therefore asks here, just before the change is recorded. During slow start, a server waits for a
+//! limited time for the result of those that got the change first.
 
 use std::time::Duration;
 
@@ -12,10 +17,10 @@ use crate::snapshot::{SentParts, Signer};
 
 /// How long a server waits for the result of those ahead of it. A good one is confirmed within seconds.
 const FIRST_RESULT_WITHIN: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl Cycle {
-    /// What the reply changes. `None` unless the server is being renewed.
+    /// What the new configuration changes. `None` unless the server is being renewed.
     pub(super) fn diff_of(&self, reply: &HelperReply, token: Option<&str>) -> Option<ReplyDiff> {
         let parts = || {
             let mut parts = SentParts::of(reply);
@@ -25,7 +30,7 @@ impl Cycle {
         self.context.rollout.renewal.diff_of(&self.identity, parts)
     }
 
-    /// Waits until the server may get this change.
+    /// Waits until the server may get this change, and fails if renewal refuses it.
     pub(super) async fn admit_change(&self, diff: &ReplyDiff, revision: &str) -> Result<(), CycleStop> {
         let renewal = &self.context.rollout.renewal;
         let deadline = Instant::now() + FIRST_RESULT_WITHIN;
@@ -33,7 +38,7 @@ impl Cycle {
             match renewal.admit_change(&self.identity, diff, revision) {
                 Ok(()) => return Ok(()),
                 Err(ChangeRefusal::SlowStart(_)) if Instant::now() < deadline => {
-                    self.unless_stopped(sleep(LOOK_EVERY)).await?;
+                    self.unless_stopped(sleep(POLL_INTERVAL)).await?;
                 }
                 Err(refusal) => return Err(CycleError::UnfitReply(refusal.to_string()).into()),
             }

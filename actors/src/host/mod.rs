@@ -1,32 +1,48 @@
-//! A cycle and the actor that runs it. Its owner is the fleet actor, which can stop, monitor and replace
-//! cycles.
+//! The host provisioner: an actor that runs one provisioning attempt (a `Cycle`) for one server.
 //!
-//! `provision.rs` contains the steps and their sequence, and `cycle.rs` the code that all steps share.
+//! The fleet actor starts one for each server in provisioning mode, receives its reports, and can stop or replace it.
+//! An attempt writes its intent to the journal before it changes a server. Once `configure` may have been sent, this
+//! attempt or the next one restarts the server.
+//!
+//! Start with `provision.rs`, which has the sequence of steps. `cycle.rs` has what all steps share. `resume.rs`
+//! finishes interrupted attempts, `rollback_gate.rs` leads to renewal rollback, and `provider_steps.rs` changes other
+//! systems.
 
 mod admission;
+mod canary_slot;
 mod commitment;
-mod contest;
+mod config_checks;
+mod credentials;
 mod cycle;
-mod deadline;
 mod decision;
 mod diff;
-mod late_evidence;
+mod duplicate;
+mod helper_run;
+mod late_attestation;
+mod name_conflict;
 mod once;
 pub(crate) mod ports;
 mod progress;
-mod proof;
 pub(crate) mod provider_steps;
 mod provision;
 mod put_back;
 pub(crate) mod reply_check;
+mod requests;
 mod rescue;
+mod resume;
+mod rollback_deadline;
+mod rollback_gate;
+mod rollback_trigger;
+mod server_data;
 mod settings;
 mod snapshot;
 mod step_port;
 pub(crate) mod step_roots;
+mod step_state;
 #[cfg(test)]
 mod tests;
 mod token;
+mod upgrade;
 
 pub use commitment::{Commitment, Material, Resume};
 pub use decision::{
@@ -67,12 +83,12 @@ pub use crate::model::{CycleError, CycleOutcome, RetryRule, Step};
 #[doc(hidden)]
 pub use quartermaster_providers::steps::Boxed;
 
-/// The settings of all cycles, and everything they use.
+/// The settings of all attempts, and everything they use.
 #[derive(Clone)]
 pub struct CycleContext {
     pub settings: Arc<CycleSettings>,
     pub link: Arc<dyn LinkPort>,
-    /// The site's rules or program, which decide what a server gets.
+    /// The rules or the helper, which produce a server's configuration.
     pub helper: Arc<dyn HelperPort>,
     pub vault: Arc<dyn VaultPort>,
     pub journal: JournalHandle,
@@ -80,7 +96,7 @@ pub struct CycleContext {
     pub claims: Option<Arc<dyn ClaimPort>>,
     /// Runs provider steps, which change other systems such as DNS; `None` if none are configured.
     pub steps: Option<Arc<dyn StepPort>>,
-    /// Permits each `configure`, and follows the server afterwards.
+    /// Grants the canary slot for each `configure`, and monitors the server afterwards.
     pub rollout: Arc<Rollout>,
     pub run_state: RunStateReceiver,
     pub recorder: Recorder,
@@ -88,27 +104,27 @@ pub struct CycleContext {
     pub wall_ms: fn() -> i64,
 }
 
-/// A cycle to run.
+/// An attempt to run.
 pub struct CycleStart {
     pub identity: Identity,
-    /// The cycle's number in the roster.
+    /// The attempt's number in the roster, which is this instance's list of servers in provisioning mode.
     pub number: u64,
     pub context: CycleContext,
-    /// The helper's decision from an earlier cycle, if it can be reused.
+    /// The helper's decision from an earlier attempt, if it can be reused.
     pub decision: Option<Arc<HelperReply>>,
-    /// Whether the server may be configured already, and what an interrupted earlier cycle left to finish.
+    /// Whether the server may be configured already, and what an interrupted earlier attempt left to finish.
     pub commitment: Commitment,
-    /// Where the cycle publishes its progress.
+    /// Where the attempt publishes its progress.
     pub progress: CycleProgress,
     /// The log of the provider steps for this server.
     pub steps: StepLog,
-    /// Receives the reports of the cycle.
+    /// Receives the reports of the attempt.
     pub owner: Recipient<CycleReport>,
-    /// The tracing span for all log messages of this cycle.
+    /// The tracing span for all log messages of this attempt.
     pub span: Span,
 }
 
-/// Runs one cycle.
+/// Runs one attempt.
 pub struct HostProvisioner {
     /// `None` once the actor has started.
     cycle: Option<(Cycle, Span)>,
@@ -146,39 +162,39 @@ impl Handler<StopCycle> for HostProvisioner {
 
 quartermaster_runtime::supervised!(HostProvisioner);
 
-/// A report of a cycle to its owner.
+/// A report of an attempt to its owner.
 #[derive(Debug, actix::Message)]
 #[rtype(result = "()")]
 pub struct CycleReport {
-    /// The cycle's number in the roster.
+    /// The attempt's number in the roster.
     pub cycle: u64,
     pub event: CycleEvent,
 }
 
 #[derive(Debug)]
 pub enum CycleEvent {
-    /// The server has not answered its first call soon, or its evidence is awaited. Another cycle may start
-    /// meanwhile.
+    /// The server is slow to answer its first request, or its host key attestation is awaited. Another attempt may
+    /// start meanwhile.
     Silent,
-    /// The server has answered for the first time, or the wait for its evidence is over.
+    /// The server has answered for the first time, or the wait for its attestation is over.
     Answered,
     /// The machine is allowed to use the name that it claims.
     Admitted,
     Ended(CycleEnd),
 }
 
-/// The end of a cycle, and what the next one needs to know.
+/// The end of an attempt, and what the next one needs to know.
 #[derive(Debug)]
 pub struct CycleEnd {
     pub outcome: CycleOutcome,
-    /// True if the next cycle has to finish something: the last request changes the server and got no reply,
-    /// or the server has not confirmed its restart.
+    /// True if the next attempt has to finish something: the last request changes the server and got no reply, or the
+    /// server has not confirmed its restart.
     pub unfinished: bool,
     /// The helper's decision for a server that another provisioner had locked, if it can be reused.
     pub decision: Option<Arc<HelperReply>>,
 }
 
-/// Asks a cycle to end at its next safe point.
+/// Asks an attempt to end at its next safe point.
 #[derive(Debug, actix::Message)]
 #[rtype(result = "()")]
 pub struct StopCycle;

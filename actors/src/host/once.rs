@@ -1,7 +1,9 @@
-//! Runs a step with `once` one time for a server, whichever instance has the cycle.
+//! Runs a provider step with `once` only one time for each server, whichever instance provisions it.
 //!
-//! The server's record says which of them are done or owed. Records can be lost, forged or replayed, so what our
-//! journal has as done always counts. If neither knows a step, it is for a server that has never been in service.
+//! `provider_steps.rs` runs all steps through this module. The server's record, which all instances share, says which
+//! of these steps are done or outstanding. Records can be lost, forged or replayed, so a step that this instance's
+//! journal has as done always counts as done. If neither knows a step, it only runs for a server that has never been
+//! in service.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,7 +17,7 @@ use quartermaster_providers::steps::{
 use tokio::time::{Instant, sleep};
 
 use super::cycle::Cycle;
-use super::progress::{OWED, STEP};
+use super::progress::{OUTSTANDING, STEP};
 use super::provider_steps::{IS_NEW, UNDO_TRIES};
 use super::{CycleContext, Resume};
 use crate::journal::AttemptRecord;
@@ -25,8 +27,8 @@ use crate::rollout::OnceSteps;
 const WRITE_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 impl CycleContext {
-    /// Puts into the record what this ledger of an unfinished provisioning knows. The record lacks it if it is
-    /// from an earlier release, or has lost its seal.
+    /// Copies the steps that are done from the ledger of an unfinished provisioning into the server's record. The
+    /// record lacks them if it is from an earlier release, or has lost its seal.
     pub(crate) fn note_ledger(&self, host: &Identity, ledger: &Ledger) {
         let records = &self.rollout.records;
         if !records.has_once_steps() || !is_new(ledger.scope()) || ledger.undo_reason().is_some() {
@@ -42,12 +44,12 @@ impl CycleContext {
                 }
             }
             if is_unknown {
-                self.owe(once, &self.settings.steps.after);
+                self.mark_outstanding(once, &self.settings.steps.after);
             }
         });
     }
 
-    fn owe(&self, once: &mut OnceSteps, specs: &[StepSpec]) {
+    fn mark_outstanding(&self, once: &mut OnceSteps, specs: &[StepSpec]) {
         for spec in specs.iter().filter(|spec| self.rollout.records.runs_once(&spec.name)) {
             once.owe(&spec.name);
         }
@@ -60,7 +62,7 @@ impl CycleContext {
             LedgerRecord::Ok { step, outputs, .. } if records.runs_once(step) => {
                 let referenced = self.settings.steps.referenced_outputs();
                 records.change_once_steps(host, |once| once.finish(step, outputs.as_ref(), &referenced));
-                // After a failure, it is written in the background.
+                // If this write fails, the record is written in the background.
                 let _ = records.write_record(host).await;
             }
             LedgerRecord::UndoSent { step, .. } if records.runs_once(step) => {
@@ -76,21 +78,22 @@ impl CycleContext {
 }
 
 impl Cycle {
-    /// Before an earlier cycle is continued or undone: waits for the shared records, and adds what our ledger knows.
+    /// Before an earlier attempt is continued or undone: waits for the shared records, and adds what our ledger
+    /// knows.
     pub(super) async fn resume_once_steps(&self, resume: &Resume) {
         let records = &self.context.rollout.records;
         if !records.has_once_steps() || *resume == (Resume::Restart { sent: true }) {
             return;
         }
 
-        // A record that has not been read yet is not missing. Each attempt waits for some seconds.
+        // A record that has not been read yet is not missing. Each try waits for some seconds.
         while records.wait_until_read().await.is_err() && !self.stop.is_cancelled() {}
         if *resume != Resume::Undo {
-            self.context.note_ledger(&self.identity, &self.steps.ledger());
+            self.context.note_ledger(&self.identity, &self.steps.log().ledger());
         }
     }
 
-    /// Notes the debts of a new server, and drops those that the journal knows to be paid.
+    /// Marks the steps of a new server as outstanding, except for those that the journal has as done.
     pub(super) fn plan_once_steps(&self, roots: &Members) {
         let context = &self.context;
         let records = &context.rollout.records;
@@ -110,14 +113,16 @@ impl Cycle {
                 once.finish(step, None, &BTreeSet::new());
             }
             if is_new(Some(roots)) {
-                context.owe(once, &context.settings.steps.before);
-                context.owe(once, &context.settings.steps.after);
+                context.mark_outstanding(once, &context.settings.steps.before);
+                context.mark_outstanding(once, &context.settings.steps.after);
             }
         });
     }
 
-    /// Runs the steps that are due. A server that has been in service doesn't wait for an owed step that
-    /// fails: that and the later ones stay owed. Returns `None` if a newer cycle has replaced this one.
+    /// Runs the steps that are due. Returns `None` if a newer attempt has replaced this one.
+    ///
+    /// A server that has been in service doesn't wait for an outstanding step that fails: that step and the later
+    /// ones remain outstanding.
     pub(super) async fn run_due_steps(
         &self,
         context: &StepContext,
@@ -143,7 +148,7 @@ impl Cycle {
             let visible = if is_new || runs_once { &once } else { &OnceSteps::default() };
             let mut earlier = visible.earlier_run(records.once_names());
             // The ledger has all outputs of the steps of this run.
-            earlier.incomplete.retain(|step, _| self.steps.look(|ledger| ledger.entry(step).is_none()));
+            earlier.incomplete.retain(|step, _| self.steps.log().look(|ledger| ledger.entry(step).is_none()));
             match continue_run(context, std::slice::from_ref(spec), roots.clone(), &earlier, UNDO_TRIES)
                 .await?
             {
@@ -154,7 +159,7 @@ impl Cycle {
                     if runs_once && (!is_new || self.is_in_renewal()) =>
                 {
                     tracing::warn!(host = %self.identity, "step {step} failed, and remains outstanding: {error}");
-                    self.progress.note_owed(&step, &error, Instant::now().into_std());
+                    self.progress.note_outstanding(&step, &error, Instant::now().into_std());
                     is_postponing = true;
                 }
                 ended => return Some(ended),
@@ -165,7 +170,7 @@ impl Cycle {
 
     /// After an undo the server starts over, also with the steps that have no undo of their own.
     pub(super) fn note_undone(&self) {
-        let ledger = self.steps.ledger();
+        let ledger = self.steps.log().ledger();
         self.context.rollout.records.change_once_steps(&self.identity, |once| {
             for entry in ledger.entries() {
                 once.undo(&entry.step);
@@ -194,6 +199,6 @@ fn has_done(history: &[AttemptRecord], step: &str) -> bool {
         if !is_finished {
             sent.pop();
         }
-        sent.contains(&step) && !has(attempt, &format!("{OWED}{step}"))
+        sent.contains(&step) && !has(attempt, &format!("{OUTSTANDING}{step}"))
     })
 }

@@ -1,4 +1,8 @@
-//! The interfaces through which a cycle uses the other actors. Tests replace them with fakes.
+//! The traits through which a provisioning attempt uses the broker, the helper, the vault (which holds our signing
+//! keys) and the claims of a cluster.
+//!
+//! The daemon passes the handles of the real actors in a `CycleContext`, and tests pass fakes. An attempt reaches
+//! these four only through the traits, so it never holds a signing key, and can be tested without a network.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,7 +42,7 @@ impl LinkPort for LinkHandle {
     }
 }
 
-/// Runs the site's helper.
+/// Runs the helper or the rules.
 pub trait HelperPort: Send + Sync {
     /// Runs the helper for a server, after waiting if too many runs are in progress.
     fn run(&self, identity: Identity, input: Vec<u8>) -> Boxed<HelperAnswer>;
@@ -48,23 +52,22 @@ pub trait HelperPort: Send + Sync {
         self.run(identity, input.to_json())
     }
 
-    /// Rules parse the inventory only if they read it, and in any order of its keys.
+    /// Whether these are rules. Rules parse the inventory only if they read it, and accept any order of its keys.
     fn is_rules(&self) -> bool {
         false
     }
 
-    /// Whether it consists of rules that refer to `machine`. The cycle then has to verify the machine's host
-    /// key first.
+    /// Whether these are rules that refer to `machine`. The attempt then has to verify the machine's host key first.
     fn reads_machine(&self) -> bool {
         false
     }
 
-    /// What the rules may read when they decide on this server. Empty for a helper program.
+    /// What the rules may read when they run for this server. Empty for a helper.
     fn references(&self, _identity: &Identity) -> Vec<StepReference> {
         Vec::new()
     }
 
-    /// Whether it consists of rules that configure this server without reading its facts.
+    /// Whether these are rules that configure this server without reading its facts.
     fn accepts_without_facts(&self, _input: HelperInput) -> Boxed<bool> {
         Box::pin(async { false })
     }
@@ -88,7 +91,7 @@ pub struct HelperAnswer {
 /// Why the helper returned no decision.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HelperFailure {
-    /// It was not started, because this instance is paused.
+    /// The helper was not started, because this instance is paused.
     Paused,
     Failed {
         reason: String,
@@ -164,7 +167,8 @@ fn answer_of(result: Result<HelperRun, FailedRun>) -> HelperAnswer {
     }
 }
 
-/// Leaves out the helper's command, and keeps its last words apart. `None` if our own message says most.
+/// The failure without the helper's command, and with its last line of output as a separate part. `None` if the
+/// error's own message is more informative.
 fn failure_of(error: &HelperError) -> Option<Failure> {
     let last_line = error.stderr().last().cloned();
     let (what, foreign) = match error {
@@ -172,7 +176,7 @@ fn failure_of(error: &HelperError) -> Option<Failure> {
         HelperError::Killed { signal, .. } => (format!("was killed by signal {signal}"), last_line),
         HelperError::Silent { .. } => ("wrote no response".to_owned(), last_line),
         HelperError::Provider { source, .. } => ("returned no response".to_owned(), Some(chain(source))),
-        // Its last line is from before the trouble, and the attempt shows it.
+        // The last line of output predates the hang, and is shown with the attempt anyway.
         HelperError::TimedOut { after, .. } => {
             (format!("was stopped: it did not finish within {}", rounded(*after)), None)
         }
@@ -225,7 +229,7 @@ impl From<VaultError> for TokenRefusal {
     }
 }
 
-/// Does the work that needs the site's keys, so that a cycle never holds them.
+/// Does the work that needs the deployment's keys, so that an attempt never holds them.
 pub trait VaultPort: Send + Sync {
     /// Verifies a provisioning token.
     fn verify(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, String>>;
@@ -243,8 +247,8 @@ pub trait VaultPort: Send + Sync {
     /// Signs a certificate for the key in this request.
     fn certify(&self, name: Identity, csr: String) -> Boxed<Result<IssuedCertificate, String>>;
 
-    /// Like [`Self::issue`], for a token that ends no later than this Unix time in seconds. Without it, no server
-    /// is put back.
+    /// Like [`Self::issue`], for a token that expires no later than this Unix time in seconds. Rollback requires this
+    /// method.
     fn issue_until(&self, _order: ServerTokenOrder, _until: i64) -> Boxed<Result<SecretString, String>> {
         Box::pin(async {
             Err("this signing backend cannot issue a token with a given expiry time".to_owned())
@@ -317,18 +321,18 @@ async fn certify(
     csr: String,
     until: Option<i64>,
 ) -> Result<IssuedCertificate, String> {
-    let verdict = vault.certify_or_refuse(name, csr, until).await.map_err(|error| chain(&error))?;
-    verdict.map_err(|refusal| format!("the broker would refuse the certificate: {refusal}"))
+    let signed = vault.certify_or_refuse(name, csr, until).await.map_err(|error| chain(&error))?;
+    signed.map_err(|refusal| format!("the broker would refuse the certificate: {refusal}"))
 }
 
-/// What other instances may do with a server after its cycle.
+/// What other instances may do with a server after its attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClaimEnd {
-    /// Nothing: the server is provisioned or does not need to be.
+    /// Other instances must leave the server alone: it is provisioned, or does not need to be.
     Done,
-    /// Nothing for now: this instance will retry soon.
+    /// Other instances must wait, because this instance will retry soon.
     Again,
-    /// Claim it: the server was not changed.
+    /// Other instances may claim the server, which was not changed.
     Untouched,
 }
 

@@ -1,7 +1,7 @@
-//! The progress of a cycle: its own steps, and the site's provider steps.
+//! The progress of a provisioning attempt: its own steps and its provider steps, with their times and errors.
 //!
-//! The cycle's actor writes it; its owner and queries read it, even after the actor has ended. The lock is
-//! never held for longer than it takes to copy the data.
+//! The attempt writes it. The fleet actor reads it for operators and for the journal, even after the attempt's actor
+//! has ended. The lock is never held for longer than it takes to copy the data, so a query never waits for a step.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -18,26 +18,26 @@ use crate::model::{AttemptResult, CycleOutcome, Step};
 
 /// Maximum number of recorded steps. Each step is recorded once, and there are fewer than that.
 const MAX_STEPS: usize = 32;
-/// Maximum number of recorded provider steps per cycle.
+/// Maximum number of recorded provider steps per attempt.
 const MAX_PROVIDER_STEPS: usize = 160;
 /// Maximum number of failed provider steps whose explanation is kept. The latest ones count.
 const MAX_FAILED_STEPS: usize = 3;
 /// Prefixes of the names of provider steps and of their undo.
 pub(super) const STEP: &str = "steps.";
 pub(super) const UNDO: &str = "undo.";
-/// The prefix of a step with `once` that the cycle has left owed.
-pub(super) const OWED: &str = "owed.";
+/// The prefix of a step with `once` that the attempt has left outstanding.
+pub(super) const OUTSTANDING: &str = "owed.";
 
-/// Progress of a step of the cycle, of a provider step, or of its undo.
+/// Progress of a step of the attempt, of a provider step, or of its undo.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StepProgress {
     pub name: Cow<'static, str>,
-    /// Number of attempts.
+    /// Number of tries.
     pub tries: u32,
     pub began: Instant,
     /// Duration of the step; `None` while it is running.
     pub took: Option<Duration>,
-    /// Error of the last failed attempt.
+    /// Error of the last failed try.
     pub error: Option<String>,
 }
 
@@ -68,13 +68,13 @@ struct ProgressData {
     helper: Option<HelperRecord>,
     details: Option<ServerDetails>,
     failed_steps: Vec<StepFailure>,
-    /// The failure with which the cycle has ended, if it has more parts than its `CycleError`.
+    /// The failure with which the attempt has ended, if it has more parts than its `CycleError`.
     failure: Option<Failure>,
-    /// How the cycle would have ended if it had not put its server back.
-    put_back: Option<CycleOutcome>,
+    /// How the attempt would have ended without its rollback. `None` if there was no rollback.
+    rollback_cause: Option<CycleOutcome>,
 }
 
-/// The progress of a cycle. Clones share the same data.
+/// The progress of an attempt. Clones share the same data.
 #[derive(Debug, Clone, Default)]
 pub struct CycleProgress(Arc<Mutex<ProgressData>>);
 
@@ -83,8 +83,7 @@ impl CycleProgress {
         self.0.lock()
     }
 
-    /// Records that the cycle is in attempt `tries` of this step; `error` is the error of the previous
-    /// attempt.
+    /// Records that the attempt is in try number `tries` of this step; `error` is the error of the previous try.
     pub fn note(&self, step: Step, tries: u32, error: Option<&str>, now: Instant) {
         let mut progress = self.lock();
         if let Some(running) = progress.steps.last_mut()
@@ -105,7 +104,7 @@ impl CycleProgress {
         }
     }
 
-    /// Records that the current step has ended, and the cycle with it. `error` is set if the step failed.
+    /// Records that the current step has ended, and the attempt with it. `error` is set if the step failed.
     pub fn close(&self, error: Option<&str>, now: Instant) {
         if let Some(last) = self.lock().steps.last_mut()
             && last.took.is_none()
@@ -163,14 +162,14 @@ impl CycleProgress {
         }
     }
 
-    /// Notes that the cycle goes on without this step.
-    pub(super) fn note_owed(&self, step: &str, error: &str, now: Instant) {
-        let mut owed = StepProgress::new(format!("{OWED}{step}").into(), now);
+    /// Notes that the attempt continues without this step, which remains outstanding.
+    pub(super) fn note_outstanding(&self, step: &str, error: &str, now: Instant) {
+        let mut owed = StepProgress::new(format!("{OUTSTANDING}{step}").into(), now);
         owed.end(Some(error), now);
         self.lock().provider_steps.push(owed);
     }
 
-    /// Stores how the helper has run, the site's program that decides what the server gets.
+    /// Stores the exit status, duration and standard error of the helper.
     pub(crate) fn note_helper(&self, helper: Option<HelperRecord>) {
         self.lock().helper = helper;
     }
@@ -192,7 +191,7 @@ impl CycleProgress {
         std::mem::take(&mut self.lock().failed_steps)
     }
 
-    /// Stores the failure with which the cycle ends. Its owner takes it together with the outcome.
+    /// Stores the failure with which the attempt ends. Its owner takes it together with the outcome.
     pub(super) fn end_with(&self, failure: Failure) {
         self.lock().failure = Some(failure);
     }
@@ -201,12 +200,12 @@ impl CycleProgress {
         self.lock().failure.take()
     }
 
-    pub(super) fn note_put_back(&self, instead_of: CycleOutcome) {
-        self.lock().put_back = Some(instead_of);
+    pub(super) fn note_rollback_cause(&self, instead_of: CycleOutcome) {
+        self.lock().rollback_cause = Some(instead_of);
     }
 
     pub(crate) fn put_back(&self) -> Option<CycleOutcome> {
-        self.lock().put_back.clone()
+        self.lock().rollback_cause.clone()
     }
 
     pub(super) fn note_details(&self, details: ServerDetails) {
@@ -256,7 +255,7 @@ impl CycleProgress {
 
         let mut records: Vec<StepRecord> =
             progress.steps.iter().chain(&progress.provider_steps).map(record).collect();
-        // Stable, so the order of the cycle's own steps does not change.
+        // Stable, so the order of the attempt's own steps does not change.
         records.sort_by_key(|record| record.began_ms);
         records
     }

@@ -1,15 +1,15 @@
-//! Runs and undoes the provider steps of a cycle.
+//! Runs and undoes the provider steps of a provisioning attempt, which change other systems such as DNS.
 //!
-//! Steps run before or after `configure`, and refer to values below the roots `server`, `helper`, `machine`
-//! and `row`. Each step is written to the server's ledger, so that it can be undone if provisioning fails,
-//! even by a later process. Only the server's latest cycle may write there.
+//! Steps run before or after `configure`, and refer to values below the *roots* `server`, `helper`, `machine` and
+//! `row`. Each step is written to the server's ledger, so that it can be undone if provisioning fails, even by a
+//! later process. Only the server's latest attempt may write there.
 //!
-//! Nothing is undone that a server may rely on. One that holds its configuration can start at any moment, so
-//! its remaining steps are retried instead. For one that has been in service, an undo can't tell what this
-//! run has made from what the server had before.
+//! Nothing is undone that a server may rely on. A server that holds its configuration can start at any moment, so its
+//! remaining steps are retried instead. For a server that has been in service, an undo can't tell what this run has
+//! created from what the server had before.
 //!
-//! A cycle whose leadership or claim has expired must do nothing more, not even undo, because another
-//! instance may be at work.
+//! An attempt whose leadership or claim has expired must do nothing more, not even undo, because another instance may
+//! be working on the server.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,24 +25,25 @@ use rand::RngExt as _;
 use tokio::time::Instant;
 use tracing::{Instrument as _, info_span};
 
+use super::SiteSteps;
 use super::cycle::{Cycle, CycleStop};
 use super::step_port::ServerStepPort;
 use super::step_roots::helper_root;
-use super::{Resume, SiteSteps};
 use crate::journal::is_open_setting;
 use crate::model::{CycleError, CycleOutcome, RetryRule, Step};
 use crate::rules::interpret_step;
 
-/// Number of attempts for each undo call per cycle.
+/// Number of tries for each undo call in one attempt.
 pub(super) const UNDO_TRIES: u32 = 3;
 /// Maximum length of the list of steps that were not undone, in characters.
 const MAX_LEFT: usize = 300;
-/// Up to this many bytes, a cycle keeps all values of its server, so that an error can name those that exist.
+/// Up to this many bytes, an attempt keeps all values of its server, so that an error can name those that exist.
 const KEPT_WHOLE: usize = 1 << 20;
 /// An inventory with up to this many bytes of JSON is saved whole for the steps after `configure`.
 const MAX_SAVED_INVENTORY: usize = 64 << 10;
 
-/// The root that is true unless the server has been in service. Its space keeps a site's steps from naming it.
+/// The root that is true unless the server has been in service. The space in its name keeps steps from referring to
+/// it.
 pub(super) const IS_NEW: &str = "new server";
 
 /// Whether provider steps are being executed or undone.
@@ -52,62 +53,24 @@ enum StepDirection {
     Undo,
 }
 
-/// A step as cycles run it, which reads the cells of `row` as rules do.
+/// Prepares a step for provisioning, so that it reads the cells of `row` as the rules do.
 pub fn step_of_server(mut step: StepSpec) -> StepSpec {
     interpret_step(&mut step);
     step
 }
 
 impl Cycle {
-    /// Gets the server's row, if a step reads it.
+    /// Looks up the server's row in the inventory of the rules, if a step reads it.
     pub(super) async fn look_up_row(&mut self) -> Result<(), CycleStop> {
-        if !self.context.settings.steps.read("row") {
+        if !self.context.settings.steps.refer_to("row") {
             return Ok(());
         }
 
         let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get().to_owned());
         let lookup = self.context.helper.look_up(self.server_input(inventory.unwrap_or_default())?);
         let found = self.wait_for_decision(lookup).await?;
-        self.server.row = found.map_err(|reason| self.undecided(&reason, RetryRule::Backoff, None))?;
+        self.server.row = found.map_err(|reason| self.helper_failed(&reason, RetryRule::Backoff, None))?;
         Ok(())
-    }
-
-    /// The server is configured, and the steps after that are not known to be done.
-    pub(super) fn owes_steps(&self) -> bool {
-        self.commitment.resume() == Some(Resume::Restart { sent: false })
-            && !self.context.settings.steps.after.is_empty()
-            && !self.context.rollout.records.is_put_back(&self.identity)
-    }
-
-    /// A server that was called back is out of service, so it doesn't wait for the steps that an earlier cycle has
-    /// left. It starts over, and its record says which of them it still owes.
-    pub(super) async fn without_owed_steps(
-        &mut self,
-        resume: Option<Resume>,
-    ) -> Result<Option<Resume>, CycleStop> {
-        if let Some(resume) = &resume {
-            self.resume_once_steps(resume).await;
-        }
-        if resume.is_none() || !self.owes_steps() || !self.is_in_renewal() {
-            return Ok(resume);
-        }
-
-        // This try can still look up an unknown outcome, and clean up after a failure.
-        match self.run_steps(Step::After).await {
-            Ok(())
-            | Err(CycleStop::Failed(
-                CycleError::ProviderStep { .. } | CycleError::ProviderStepUnknown { .. },
-                _,
-            )) => {}
-            Err(stop) => return Err(stop),
-        }
-
-        if !self.keep_steps().await {
-            return Err(CycleStop::Replaced);
-        }
-        self.commitment.set(None);
-        self.steps_open = false;
-        Ok(None)
     }
 
     /// Runs the provider steps before or after `configure`.
@@ -117,8 +80,8 @@ impl Cycle {
         }
 
         self.enter(place)?;
-        // From here on, providers may do something that has to be undone if the cycle fails.
-        self.steps_open = true;
+        // From here on, providers may do something that has to be undone if the attempt fails.
+        self.steps.note_started();
         let steps = &self.context.settings.steps;
         let specs = if place == Step::Before { &steps.before } else { &steps.after };
         let specs = Arc::clone(specs);
@@ -129,14 +92,13 @@ impl Cycle {
             return Ok(());
         };
 
-        // Once per cycle, before any request to a provider: save the values that the steps after `configure`
-        // need.
-        if place == Step::Before || self.steps.look(|ledger| ledger.run().is_empty()) {
+        // Once per attempt, before any request to a provider: save the values that the steps after `configure` need.
+        if place == Step::Before || !self.steps.has_run_id() {
             let random = hex::encode(rand::rng().random::<[u8; 4]>());
             let run = format!("{}.{}.{random}", self.identity, self.number);
             let scope = Some(roots_to_save(&known, &self.context.settings.steps.after));
             let is_written = context.write(LedgerRecord::Began { run, scope }).await;
-            // Only the server's latest cycle may write to the ledger.
+            // Only the server's latest attempt may write to the ledger.
             if !is_written {
                 return Err(CycleStop::Replaced);
             }
@@ -161,34 +123,30 @@ impl Cycle {
         }
     }
 
-    /// Only undoes what an earlier cycle left behind. `undo_unless_done` does the work when this cycle ends.
-    pub(super) fn only_undo(&mut self) -> CycleOutcome {
-        self.steps_open = true;
-        if self.has_lost_authority() { CycleOutcome::Interrupted } else { CycleOutcome::Undone }
-    }
-
-    /// Undoes the provider steps, unless the server is provisioned or the next cycle continues this one.
-    /// Returns how the cycle ends, or `None` if a newer cycle has replaced it.
+    /// Undoes the provider steps, unless the server is provisioned or the next attempt continues this one. Returns
+    /// how the attempt ends, or `None` if a newer attempt has replaced it.
     pub(super) async fn undo_unless_done(&mut self, outcome: CycleOutcome) -> Option<CycleOutcome> {
         if self.key_is_replaced() {
-            // The server was configured with a token for the old key, so a restart alone is not enough in the
-            // next cycle.
-            self.set_unfinished(false);
-        } else if outcome.error().is_some()
-            && self.commitment.resume() == Some(Resume::Restart { sent: false })
-        {
-            self.set_unfinished(true);
+            // The server was configured with a token for the old key, so a restart alone is not enough in the next
+            // attempt.
+            self.resume.note_configuration_outdated();
+        } else if outcome.error().is_some() && self.resume.awaits_restart() {
+            self.resume.note_failure_before_restart();
         }
 
-        // Without the claim, no later cycle continues this one. But the server may hold its configuration.
-        if self.has_lost_claim() && self.is_unfinished && outcome.error().is_some() && !self.owes_steps() {
+        // Without the claim, no later attempt continues this one. But the server may hold its configuration.
+        if self.has_lost_claim()
+            && self.resume.is_unfinished()
+            && outcome.error().is_some()
+            && !self.has_unfinished_steps()
+        {
             return self.keep_steps().await.then_some(outcome);
         }
 
-        // A cycle is unfinished if `configure` or the restart had no reply, or a step between them has failed. The
+        // An attempt is unfinished if `configure` or the restart had no reply, or a step between them has failed. The
         // next one then goes on from there, so the steps stay in effect.
-        let continues = self.is_unfinished && outcome.error().is_some();
-        let needs_undo = self.steps_open && !continues && outcome != CycleOutcome::Provisioned;
+        let continues = self.resume.is_unfinished() && outcome.error().is_some();
+        let needs_undo = self.steps.may_need_undo() && !continues && outcome != CycleOutcome::Provisioned;
         if !needs_undo || self.has_lost_authority() {
             return Some(outcome);
         }
@@ -201,7 +159,7 @@ impl Cycle {
         let why = outcome.message().unwrap_or_else(|| outcome.result().name().to_owned());
         let result = self.undo(&why).await?;
         if result.stopped {
-            // The next cycle undoes the rest.
+            // The next attempt undoes the rest.
             return Some(if outcome == CycleOutcome::Undone { CycleOutcome::Interrupted } else { outcome });
         }
         if result.left.is_empty() {
@@ -215,18 +173,18 @@ impl Cycle {
         Some(CycleOutcome::Failed(error))
     }
 
-    /// Makes the steps final. Returns false if a newer cycle has replaced this one.
-    async fn keep_steps(&self) -> bool {
+    /// Makes the steps final. Returns false if a newer attempt has replaced this one.
+    pub(super) async fn keep_steps(&self) -> bool {
         let context = self.step_context(StepDirection::Undo, Mask::default());
-        let Some(context) = context.filter(|_| !self.steps.look(Ledger::is_empty)) else { return true };
+        let Some(context) = context.filter(|_| !self.steps.log().look(Ledger::is_empty)) else { return true };
 
         tracing::info!(host = %self.identity, "not undoing the provider steps, because the server may rely on them");
         context.write(LedgerRecord::Began { run: String::new(), scope: Some(Members::new()) }).await
     }
 
-    /// Returns `None` if a newer cycle has replaced this one.
+    /// Undoes the steps in the ledger. Returns `None` if a newer attempt has replaced this one.
     async fn undo(&self, why: &str) -> Option<UndoResult> {
-        let known = self.saved_roots();
+        let known = self.steps.saved_roots();
         let Some(context) = self.step_context(StepDirection::Undo, self.secrets_of(&known)) else {
             return Some(UndoResult { stopped: true, ..UndoResult::default() });
         };
@@ -277,7 +235,7 @@ impl Cycle {
 
         Some(StepContext {
             port,
-            log: self.steps.clone(),
+            log: self.steps.log().clone(),
             owner: self.number,
             write,
             stops: self.stops(direction),
@@ -287,13 +245,15 @@ impl Cycle {
         })
     }
 
-    /// Returns a function that tells whether no further step may start. Neither the steps after `configure`
-    /// nor an undo are stopped by a pause. Nor are those of a server that we have called back out of service.
+    /// Returns a function that tells whether no further step may start.
+    ///
+    /// A pause stops neither the steps after `configure`, nor an undo, nor the steps of a reprovisioned server, which
+    /// is out of service.
     fn stops(&self, direction: StepDirection) -> StopCheck {
         let run_state = self.context.run_state.clone();
         let claim = self.claim.clone();
         let stop = self.stop.clone();
-        let is_called = self.is_in_renewal();
+        let is_in_renewal = self.is_in_renewal();
 
         let may_pause = direction == StepDirection::Forward && !self.is_committed();
         let may_stop = direction == StepDirection::Undo || may_pause;
@@ -305,32 +265,28 @@ impl Cycle {
             let lost_authority =
                 state.has_lapsed() || claim.is_some_and(super::ports::ClaimedHost::has_expired);
             let paused =
-                may_pause && (state.stops_cycle(is_called) || claim.is_some_and(|claim| !claim.holds()));
+                may_pause && (state.stops_cycle(is_in_renewal) || claim.is_some_and(|claim| !claim.holds()));
             lost_authority || paused || (may_stop && stop.is_cancelled())
         })
     }
 
-    /// The values that were saved in the ledger when its steps began.
-    fn saved_roots(&self) -> Members {
-        self.steps.look(|ledger| ledger.scope().cloned()).unwrap_or_default()
-    }
-
-    /// The values for a cycle that continues an earlier one. The row may have been corrected since.
+    /// The values for an attempt that continues an earlier one. The row may have been corrected since.
     async fn resumed_roots(&mut self) -> Result<Members, CycleStop> {
-        let mut roots = self.saved_roots();
+        let mut roots = self.steps.saved_roots();
         roots.entry(IS_NEW.to_owned()).or_insert_with(|| (!self.is_in_renewal()).into());
 
         let inventory = roots.get("server").and_then(|server| server.get("inventory"));
-        if let Some(inventory) = inventory.filter(|_| self.context.settings.steps.read("row")) {
+        if let Some(inventory) = inventory.filter(|_| self.context.settings.steps.refer_to("row")) {
             let lookup = self.context.helper.look_up(self.server_input(inventory.to_json())?);
-            // The key of the look-up may need more than was saved.
+            // The key of the lookup may need more values than were saved.
             let found = self.unless_stopped(lookup).await?.unwrap_or_default();
             roots.extend(found.into_iter().filter(|(_, row)| *row != Value::Null));
         }
         Ok(roots)
     }
 
-    /// Hides the values of the helper's reply, except for the server's name and the settings that operators may see.
+    /// Hides the values of the helper's response, except for the server's name and the settings that operators may
+    /// see.
     fn secrets_of(&self, roots: &Members) -> Mask {
         let mut helper = roots.get("helper").and_then(Value::as_object).cloned().unwrap_or_default();
         if let Some(Value::Object(settings)) = helper.get_mut("configuration") {
@@ -379,7 +335,7 @@ impl Cycle {
 
 impl SiteSteps {
     /// Whether a step refers to this root.
-    pub(super) fn read(&self, root: &str) -> bool {
+    pub(super) fn refer_to(&self, root: &str) -> bool {
         references(&self.before)
             .chain(references(&self.after))
             .any(|reference| reference.below(root).is_some())
@@ -395,8 +351,10 @@ impl SiteSteps {
     }
 }
 
-/// What the steps after `configure` may need in a later cycle. A step that fails may be corrected to read other
-/// values, so all are kept, except for a private key and for very large facts.
+/// What the steps after `configure` may need in a later attempt.
+///
+/// A step that fails may be corrected to read other values, so all are kept, except for a private key and for very
+/// large facts.
 fn roots_to_save(roots: &Members, after: &[StepSpec]) -> Members {
     let needed = pruned(roots, references(after));
     if after.is_empty() || roots.values().map(Value::footprint).sum::<usize>() > KEPT_WHOLE {

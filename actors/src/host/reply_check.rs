@@ -1,11 +1,12 @@
-//! Checks whether a server would come into service with the configuration in the helper's reply.
+//! Checks whether a server would come into service with the configuration in the helper's response. Provisioning
+//! (`config_checks.rs`), rollback and the preflight check all use it, so they agree.
 //!
-//! A reply with which the server would not come up is *unfit*. With the setting `strict`, such a reply fails
-//! the cycle, and so it does for a server that was called back without `--force`. Otherwise it is sent, and
+//! A configuration with which the server would certainly not start is *unusable*. With the setting `strict`, it fails
+//! the attempt, as it does for a server that was reprovisioned without `--force`. Otherwise it is sent, and
 //! remembered for a warning in `status`.
 //!
-//! More is asked of the reply for a running server, if it need not be sent: with renewal on, it must also
-//! leave us a way to call the server again.
+//! Before a running server is reprovisioned, more is required: with renewal on, the configuration must also let us
+//! reprovision the server again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,11 +26,12 @@ use super::{CycleSettings, Features};
 use crate::model::CycleError;
 use crate::vault::KnownNetwork;
 
-/// Maximum number of servers that are remembered.
-const MAX_UNFIT: usize = 1000;
-/// How long they are remembered, in seconds.
-const REMEMBERED: i64 = 24 * 60 * 60;
+/// Maximum number of servers that are remembered for the warning in `status`.
+const MAX_REMEMBERED: usize = 1000;
+/// How long a server is remembered for that warning.
+const REMEMBERED_SECONDS: i64 = 24 * 60 * 60;
 
+/// What configurations are checked against, and which servers were sent an unusable one.
 #[derive(Debug, Default)]
 pub struct ReplyCheck {
     pub(super) network: Arc<KnownNetwork>,
@@ -39,11 +41,11 @@ pub struct ReplyCheck {
     /// `staging.enabled`.
     pub(crate) has_canary: bool,
     /// Servers whose last reply was sent in spite of a problem.
-    unfit: Mutex<BTreeMap<Identity, SentUnfitReply>>,
+    unusable: Mutex<BTreeMap<Identity, SentUnusableReply>>,
 }
 
 #[derive(Debug)]
-struct SentUnfitReply {
+struct SentUnusableReply {
     /// In Unix seconds.
     at: i64,
     problem: String,
@@ -51,16 +53,16 @@ struct SentUnfitReply {
 
 impl ReplyCheck {
     pub fn new(network: Arc<KnownNetwork>, is_strict: bool) -> Self {
-        Self { network, is_strict, renews: false, has_canary: false, unfit: Mutex::default() }
+        Self { network, is_strict, renews: false, has_canary: false, unusable: Mutex::default() }
     }
 
-    /// The warning about the latest unfit reply, for `status`. `now` is in Unix seconds.
+    /// The warning about the latest unusable configuration that was sent, for `status`. `now` is in Unix seconds.
     pub fn warning(&self, now: i64) -> Option<String> {
-        let mut unfit = self.unfit.lock();
-        unfit.retain(|_, reply| now.saturating_sub(reply.at) < REMEMBERED);
+        let mut unusable = self.unusable.lock();
+        unusable.retain(|_, reply| now.saturating_sub(reply.at) < REMEMBERED_SECONDS);
 
-        let (name, SentUnfitReply { problem, .. }) = unfit.iter().max_by_key(|(_, reply)| reply.at)?;
-        let others = match unfit.len() {
+        let (name, SentUnusableReply { problem, .. }) = unusable.iter().max_by_key(|(_, reply)| reply.at)?;
+        let others = match unusable.len() {
             1 => String::new(),
             count => format!(" ({count} servers in total)"),
         };
@@ -75,46 +77,46 @@ impl ReplyCheck {
 #[derive(Clone, Copy)]
 pub struct ReplyRecipient<'a> {
     pub identity: &'a Identity,
-    /// Its new key, for a network whose logins are tokens.
+    /// The server's new key, in a network that authenticates with tokens.
     pub key: Option<&'a Gen25519Reply>,
-    /// Its certificate request, for a network whose logins are certificates.
+    /// The server's certificate request, in a network that authenticates with certificates.
     pub csr: Option<&'a CsrReply>,
-    /// The contents of its provisioning.jwt, with which it logs in to be provisioned.
+    /// The claims of the server's provisioning.jwt, with which it connects to be provisioned.
     pub claims: Option<&'a ProvisioningClaims>,
     /// The reply is from a dry run, and the real one would have a certificate.
     pub helper_would_sign: bool,
 }
 
-enum Fitness {
-    Fit,
+enum Usability {
+    Usable,
     /// The problem depends on something that we don't know, such as whether the reply's brokers are ours
     /// under another name.
     Doubtful(String),
-    Unfit(String),
+    Unusable(String),
 }
 
 impl CycleSettings {
-    /// Fails if the server would certainly not come into service with this reply, or not be renewed again. It has
-    /// no side effects.
+    /// Fails if the server would certainly not come into service with this configuration, or could not be renewed
+    /// again. Has no side effects.
     pub(crate) fn require_fit(
         &self,
         reply: &HelperReply,
         server: ReplyRecipient<'_>,
         now: i64,
     ) -> Result<(), CycleError> {
-        self.require_to_come_up(reply, server, now)?;
+        self.require_usable(reply, server, now)?;
         self.renewal_obstacle(reply).map_or(Ok(()), |problem| Err(CycleError::UnfitReply(problem)))
     }
 
-    /// Fails if the server would certainly not come into service with this reply. A stored reply needs no more,
-    /// because its server has just obeyed a call with it.
-    pub(super) fn require_to_come_up(
+    /// Fails if the server would certainly not come into service with this configuration. That is enough for a
+    /// rollback, because the server has just accepted a reprovision request with it.
+    pub(super) fn require_usable(
         &self,
         reply: &HelperReply,
         server: ReplyRecipient<'_>,
         now: i64,
     ) -> Result<(), CycleError> {
-        if let Fitness::Unfit(problem) = self.fitness(reply, server, now)? {
+        if let Usability::Unusable(problem) = self.usability(reply, server, now)? {
             return Err(CycleError::UnfitReply(problem));
         }
         key_problem(reply, *self.features).map_or(Ok(()), |problem| Err(CycleError::SealKey(problem)))
@@ -124,8 +126,8 @@ impl CycleSettings {
         self.replies.renews.then(|| self.replies.network.renewal_obstacle(reply)).flatten()
     }
 
-    /// With `strict` and the canary rollout, fails if the server could never be confirmed, because it would be in none
-    /// of the collectives of its network. Only a login on the machine could repair that.
+    /// With `strict` and the canary rollout, fails if the server could never be confirmed, because it would be in
+    /// none of the collectives of its network. Repairing that would need access to the machine.
     pub(super) fn require_confirmable(&self, reply: &HelperReply) -> Result<(), CycleError> {
         let ReplyCheck { network, is_strict, has_canary, .. } = &*self.replies;
         let problem = (*is_strict && *has_canary).then(|| network.outside_collectives(reply)).flatten();
@@ -139,38 +141,40 @@ impl CycleSettings {
         server: ReplyRecipient<'_>,
         now: i64,
     ) -> Result<(), CycleError> {
-        let fitness = self.fitness(reply, server, now)?;
-        if let Fitness::Doubtful(doubt) = &fitness {
+        let usability = self.usability(reply, server, now)?;
+        if let Usability::Doubtful(doubt) = &usability {
             tracing::info!(host = %server.identity, "possible cause if the server does not come into service: {doubt}");
         }
         if let Some(problem) = self.renewal_obstacle(reply) {
             tracing::warn!(host = %server.identity, "{problem}");
         }
 
-        let mut unfit = self.replies.unfit.lock();
-        match fitness {
-            Fitness::Fit | Fitness::Doubtful(_) => {
-                unfit.remove(server.identity);
+        let mut unusable = self.replies.unusable.lock();
+        match usability {
+            Usability::Usable | Usability::Doubtful(_) => {
+                unusable.remove(server.identity);
             }
-            Fitness::Unfit(problem) if self.replies.is_strict => return Err(CycleError::UnfitReply(problem)),
-            Fitness::Unfit(problem) => {
+            Usability::Unusable(problem) if self.replies.is_strict => {
+                return Err(CycleError::UnfitReply(problem));
+            }
+            Usability::Unusable(problem) => {
                 tracing::warn!(host = %server.identity, "the server will probably not come into service with this \
                     configuration: {problem}");
-                if unfit.len() >= MAX_UNFIT {
-                    unfit.pop_first();
+                if unusable.len() >= MAX_REMEMBERED {
+                    unusable.pop_first();
                 }
-                unfit.insert(server.identity.clone(), SentUnfitReply { at: now, problem });
+                unusable.insert(server.identity.clone(), SentUnusableReply { at: now, problem });
             }
         }
         Ok(())
     }
 
-    fn fitness(
+    fn usability(
         &self,
         reply: &HelperReply,
         server: ReplyRecipient<'_>,
         now: i64,
-    ) -> Result<Fitness, CycleError> {
+    ) -> Result<Usability, CycleError> {
         if reply.configuration.is_empty() {
             return Err(CycleError::EmptyConfiguration);
         }
@@ -185,9 +189,10 @@ impl CycleSettings {
 
         let destination = self.replies.network.of_reply(reply);
         let network = destination.current();
-        // Without knowing whether logins use certificates or tokens, there is nothing to judge the reply by.
+        // Without knowing whether the network uses certificates or tokens, there is nothing to check the
+        // configuration against.
         if network.trust == NetworkTrust::Unknown {
-            return Ok(Fitness::Fit);
+            return Ok(Usability::Usable);
         }
 
         // Our CA or issuer only matters if the reply names our brokers. With the claim `chpd`, a server stays
@@ -201,9 +206,9 @@ impl CycleSettings {
 
         // A problem that only appears when the uncertain facts are assumed to be true is a doubt.
         Ok(match problem_given(certain) {
-            Some(problem) => Fitness::Unfit(problem),
-            None if certain == ServerCertainties::ALL => Fitness::Fit,
-            None => problem_given(ServerCertainties::ALL).map_or(Fitness::Fit, Fitness::Doubtful),
+            Some(problem) => Usability::Unusable(problem),
+            None if certain == ServerCertainties::ALL => Usability::Usable,
+            None => problem_given(ServerCertainties::ALL).map_or(Usability::Usable, Usability::Doubtful),
         })
     }
 }

@@ -1,7 +1,8 @@
-//! Tells staging about a server that may have been rescued.
+//! Keeps a configuration that has locked a server out from being sent to it again and again.
 //!
-//! Staging compares the old reply with the new one, so that the mistake that has locked the server out isn't
-//! simply sent again. Each reply is summarized in an encrypted snapshot.
+//! A *rescue* is a script on the machine returning a locked-out server to provisioning mode. `canary_slot.rs` asks
+//! here before it records a change. The canary rollout then compares the snapshots of the old and the new
+//! configuration, and counts the new one as corrected only if both can be decrypted and differ.
 
 use quartermaster_proto::helper::HelperReply;
 
@@ -14,9 +15,9 @@ use crate::snapshot::SealedSnapshot;
 const STATUS_FILE: &str = "plugin.choria.status_file_path";
 
 impl Cycle {
-    /// Adds the rescue to the planned change, and fails this attempt to provision the server if the reply
-    /// would only lock it out again.
-    pub(super) fn examine_return(
+    /// Adds a rescue, if there was one, to the planned change. Fails the attempt if the configuration would only lock
+    /// the server out again.
+    pub(super) fn check_rescue(
         &self,
         reply: &HelperReply,
         change: &mut PlannedChange,
@@ -26,13 +27,13 @@ impl Cycle {
         }
 
         let rollout = &self.context.rollout;
-        // The rehearser, which makes dry runs from snapshots, has their keys.
+        // The preflight checker has the keys that decrypt snapshots.
         let open = |sealed: &SealedSnapshot| {
             rollout.outlook.rehearser_for_records()?.keys().open(&self.identity, sealed)
         };
         let differs = |old: &SealedSnapshot, new: &SealedSnapshot| match (open(old), open(new)) {
             (Some(old), Some(new)) => old.sent != new.sent,
-            // A reply only counts as corrected if that can be seen.
+            // A configuration only counts as corrected if both snapshots can be read.
             _ => false,
         };
 

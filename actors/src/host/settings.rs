@@ -1,7 +1,8 @@
-//! The settings of all cycles.
+//! The settings that all provisioning attempts share, and the checks that follow from them alone, such as which names
+//! may get a certificate. The daemon, the preflight check and `helper test` read the same settings.
 //!
-//! `section!` defines a struct together with its configuration keys; fields after `and` are not keys. `(+)`
-//! marks a key that the Choria Provisioner doesn't have.
+//! `section!` defines a struct together with its configuration keys; fields after `and` are not keys. `(+)` marks a
+//! key that Choria Provisioner doesn't have.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -97,7 +98,7 @@ impl CycleSettings {
     }
 }
 
-/// The site's steps on other systems, such as DNS, in order.
+/// The provider steps, which change other systems such as DNS, in order.
 #[derive(Debug, Clone, Default)]
 pub struct SiteSteps {
     /// Steps before `configure`.

@@ -1,5 +1,9 @@
-//! Keeps what a cycle has learned of its server, as a snapshot that is encrypted into the server's record.
-//! Rehearsals need that, and so does `helper test`, which tries the helper on a real server's input.
+//! Saves what a provisioning attempt has learned about its server and sent to it, as an encrypted *snapshot* in the
+//! server's record.
+//!
+//! The preflight check and rollback work from the snapshot, and so does `helper test`, which tries the helper on a
+//! real server's input. `canary_slot.rs` takes it before `configure`, so a record describes what the server may hold
+//! even if the attempt is interrupted.
 
 use quartermaster_proto::helper::{HelperInput, HelperReply};
 use quartermaster_proto::internal::CallAuthority;
@@ -31,9 +35,9 @@ impl Cycle {
         snapshot
     }
 
-    /// The snapshot for the record of a server that is about to get this reply and this token. `None` if no
-    /// rehearsal could make use of it: we can't send servers back into provisioning mode, and the site
-    /// has a helper without dry runs.
+    /// The snapshot for the record of a server that is about to get this configuration and token.
+    ///
+    /// `None` if no preflight check could use it, because we can't reprovision servers and the helper has no dry run.
     pub(super) async fn snapshot(
         &mut self,
         reply: &HelperReply,
@@ -41,21 +45,21 @@ impl Cycle {
         credential: &ServerCredential,
     ) -> Option<SealedSnapshot> {
         let outlook = &self.context.rollout.outlook;
-        let rehearser = outlook.rehearser_for_records()?;
+        let checker = outlook.rehearser_for_records()?;
 
         let mut snapshot = self.reported();
         snapshot.sent = SentParts::of(reply);
         snapshot.sent.set_signer(token.and_then(Signer::of_token));
-        // Whether its certificate is from us, and not from the helper.
+        // Whether the certificate is from us, and not from the helper.
         snapshot.is_certified = self.server.is_certified;
         snapshot.set_authority(CallAuthority::of(reply));
         snapshot.reply = self.reply_to_keep(credential);
-        // Note whether its provisioning.jwt leads to our brokers. That only matters if we can reach running
-        // servers, and so send this one back into provisioning mode.
+        // Note whether the server's provisioning.jwt leads to our brokers. That only matters if we can reach running
+        // servers, and so can reprovision this one.
         if let Some(claims) = &self.server.claims
             && self.context.rollout.records.sees_servers()
         {
-            snapshot.route = rehearser.route(claims).await;
+            snapshot.route = checker.route(claims).await;
         }
 
         self.server.has_unrecorded_input = false;
@@ -81,15 +85,15 @@ impl Cycle {
         }
     }
 
-    /// Keeps the helper's input for a while, unless the server's record has it. So `helper test` also finds
-    /// that of a server that was not configured.
+    /// Keeps the helper's input for a while, unless the server's record has it. So `helper test` also finds the input
+    /// of a server that was not configured.
     pub(super) fn keep_input(&self) {
         if self.server.has_unrecorded_input {
             self.context.rollout.outlook.keep_recent(&self.identity, self.reported());
         }
     }
 
-    /// Adds the facts to what operators see of this cycle, unless the journal has them in the snapshot.
+    /// Adds the facts to what operators see of this attempt, unless the journal has them in the snapshot.
     pub(super) fn keep_facts(&self, is_provisioned: bool) {
         if is_provisioned && self.server.has_facts_in_snapshot {
             return;
@@ -98,7 +102,7 @@ impl Cycle {
         if let Some(inventory) = &self.server.inventory
             && let Some(details) = self.progress.take_details()
         {
-            // Without a time, the cycle has ended before it accepted the server's report.
+            // Without a time, the attempt has ended before it accepted the server's report.
             let is_reported = details.at != 0;
             self.progress.note_details(if is_reported {
                 details.with_facts(inventory.raw.get())

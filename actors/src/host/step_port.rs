@@ -1,7 +1,8 @@
-//! Makes the provider calls of one server's steps, and keeps a failed call's own explanation for the operator.
+//! Makes the provider calls of one server's steps, and keeps the provider's explanation of a failed call for the
+//! operator. `provider_steps.rs` sends all its calls through this wrapper.
 //!
-//! That is the provider's `detail` and the last lines of its standard error, with the server's secrets masked.
-//! Standard output may contain a credential, and is never kept.
+//! The explanation is the provider's `detail` and the last lines of its standard error, with the server's secrets
+//! masked. Standard output may contain a credential, and is never kept.
 
 use std::sync::Arc;
 

@@ -1,4 +1,7 @@
-//! The values that a server's steps can refer to, and their types for as long as the values are unknown.
+//! The top-level values (*roots*) that a server's provider steps can refer to, and their types.
+//!
+//! Provisioning uses the real values. `quartermaster check` and the preflight check validate steps against the types,
+//! where the values are not known yet. Both forms of `helper` are defined here, and must have the same fields.
 
 use std::collections::BTreeMap;
 
@@ -9,9 +12,10 @@ use secrecy::ExposeSecret as _;
 
 use crate::rules::EMPTY_PAGE;
 
-/// The types of the values that steps can refer to, which depend on the enabled features. `server` is what
-/// the server reports, `machine` has its verified host key and labels, `helper` is the helper's reply, and
-/// `row` is from the inventory of the rules.
+/// The types of the values that steps can refer to, which depend on the enabled features.
+///
+/// `server` is what the server reports, `machine` has its verified host key and labels, `helper` is the helper's
+/// response, and `row` is from the inventory of the rules.
 pub fn unknown_roots(features: Features) -> BTreeMap<String, PartialValue> {
     let input = HelperInput::example(features).members(&Limits::PROVIDER);
     let mut server: BTreeMap<_, _> = input.keys().map(|name| (name.as_str(), Type::Any)).collect();
@@ -32,7 +36,7 @@ pub fn unknown_roots(features: Features) -> BTreeMap<String, PartialValue> {
         ("opa_policies", texts()),
     ]);
 
-    // Steps refer to `machine` directly, and not as a member of `server`.
+    // Steps refer to `machine` directly, and not as a field of `server`.
     server.remove("machine");
     let machine = BTreeMap::from([("key", Type::Any), ("evidence", Type::Any), ("labels", texts())]);
 
@@ -49,7 +53,12 @@ fn object(fields: BTreeMap<&str, Type>) -> PartialValue {
     PartialValue::Unknown(Type::Object(fields.collect()))
 }
 
-/// What the site's rules or helper program have decided for the server.
+/// The variables that steps can read about a server with this row in the inventory.
+pub fn roots_of_row(row: Value) -> Members {
+    Members::from([("row".to_owned(), row), (EMPTY_PAGE.to_owned(), false.into())])
+}
+
+/// The root `helper`: the response of the rules or the helper for this server.
 pub fn helper_root(reply: &HelperReply) -> Value {
     let map = |map: &BTreeMap<String, String>| -> Value {
         map.iter().map(|(name, text)| (name.clone(), Value::from(text.as_str()))).collect()

@@ -1,9 +1,9 @@
-//! Finds the provisioning token that a server accepts, while the site has two because it is replacing one.
-//! The token is a shared secret in the server's provisioning.jwt (the claim `cht`), and authorizes our
-//! requests.
+//! Finds the provisioning token that a server accepts, while a token rotation leaves the deployment with two. The
+//! token is a shared secret in the server's provisioning.jwt (the claim `cht`), and authorizes our requests.
 //!
-//! Choria reads the token when it starts, and its provisioning.jwt may have been replaced at any time. So no
-//! record can tell which one it expects.
+//! Choria reads the token when it starts, and its provisioning.jwt may have been replaced at any time, so no record
+//! can tell which token it expects. Each request in `requests.rs` that needs the token therefore tries the other one
+//! if the first is refused.
 
 use quartermaster_proto::choria::agents::ActionOutput;
 use quartermaster_proto::choria::token::ProvisioningClaims;
@@ -25,7 +25,7 @@ impl Cycle {
         }
     }
 
-    /// Like [`Self::call`], but tries the site's other token if the server refuses one.
+    /// Like [`Self::call`], but tries the other provisioning token if the server refuses one.
     pub(super) async fn call_with_token<T: ActionOutput>(
         &mut self,
         action: RemoteAction,
@@ -45,7 +45,7 @@ impl Cycle {
         self.call(action, &request, unfinished).await
     }
 
-    /// With `jwt_verify_token`, refuses a provisioning.jwt that has none of the site's tokens.
+    /// With `jwt_verify_token`, refuses a provisioning.jwt that has none of our tokens.
     ///
     /// Brokers accept every provisioning.jwt that was ever signed, and a hostile machine accepts any token.
     pub(super) fn check_token(&self, claims: &ProvisioningClaims) -> Result<(), CycleError> {

@@ -1,4 +1,4 @@
-//! Tests which calls a cycle makes, in which order, and how it ends.
+//! Tests which calls an attempt makes, in which order, and how it ends.
 
 use std::time::Duration;
 

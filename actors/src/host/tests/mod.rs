@@ -1,4 +1,4 @@
-//! Tests of a cycle with a simulated server.
+//! Tests of an attempt with a simulated server.
 mod cases;
 mod late;
 mod providing;

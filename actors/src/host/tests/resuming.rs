@@ -1,4 +1,4 @@
-//! Tests of a cycle that continues an interrupted one.
+//! Tests of an attempt that continues an interrupted one.
 
 use super::world::{Says, Story, World, all, cause, error, world};
 use crate::host::Resume;
@@ -7,7 +7,7 @@ use crate::model::{CycleOutcome, Step};
 const CONFIGURE: &str = "choria_provision#configure";
 const RESTART: &str = "choria_provision#restart";
 
-/// A cycle that got no reply to `configure`.
+/// An attempt that got no reply to `configure`.
 fn cut_off() -> Story {
     let silence = vec![Says::Nothing; 5];
     world(all()).on(Step::Configure, silence).play()

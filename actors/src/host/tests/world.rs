@@ -41,7 +41,7 @@ pub(super) const ECDH: &str = "c25fab933b16b2a4589e2c2d297669b818c82881f2f9bfd08
 const DECISION: &str =
     r#"{"configuration":{"identity":"web1.example.net","plugin.choria.server.provision":"false"}}"#;
 
-/// How the server answers one attempt of a call.
+/// How the server answers one try of a request.
 #[derive(Clone)]
 pub(super) enum Says {
     Data(Value),
@@ -82,22 +82,22 @@ pub(super) struct World {
     /// The name of a provider step that fails, and how.
     pub(super) failing: Option<(&'static str, Fails)>,
     pub(super) undo_fails: Option<Fails>,
-    /// An earlier cycle has executed the provider step `earlier`.
+    /// An earlier attempt has executed the provider step `earlier`.
     pub(super) steps_open: bool,
     pub(super) claimed_elsewhere: bool,
     pub(super) reserved_names: ReservedNames,
 }
 
-/// The recorded calls of a cycle and its result.
+/// The recorded calls of an attempt and its result.
 #[derive(Debug)]
 pub(super) struct Story {
     pub(super) asked: Vec<String>,
     pub(super) took: Duration,
     pub(super) data: HashMap<Step, Value>,
     pub(super) outcome: CycleOutcome,
-    /// The helper's decision for the next cycle.
+    /// The helper's decision for the next attempt.
     pub(super) decision: Option<Arc<HelperReply>>,
-    /// What the next cycle would have had to finish when `configure` was sent.
+    /// What the next attempt would have had to finish when `configure` was sent.
     pub(super) unfinished: Option<Resume>,
     pub(super) reply_lost: bool,
 }
@@ -204,7 +204,7 @@ impl World {
         }
     }
 
-    /// Runs a cycle in this world.
+    /// Runs an attempt in this world.
     pub(super) fn play(self) -> Story {
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
@@ -332,8 +332,8 @@ impl Stage {
         self.data.lock().unwrap().insert(step, data);
     }
 
-    /// Applies the changes that happen at this step. `begins` is true before the cycle starts, when only a
-    /// pause can happen.
+    /// Applies the changes that happen at this step. `begins` is true before the attempt starts, when only a pause
+    /// can happen.
     fn turn(&self, step: Step, begins: bool) {
         let mut world = self.world();
         if world.pause_at == Some(step) {
@@ -404,8 +404,8 @@ impl VaultPort for Stage {
     }
 }
 
-/// A step of the only provider. Its attributes contain all values it may refer to, unless the cycle continues
-/// an earlier one.
+/// A step of the only provider. Its attributes contain all values it may refer to, unless the attempt continues an
+/// earlier one.
 fn spec(name: &str, continues: bool) -> StepSpec {
     let attrs = if continues { "{}" } else { r#"{"server":"${server}","helper":"${helper}"}"# };
     StepSpec {
@@ -422,7 +422,7 @@ fn spec(name: &str, continues: bool) -> StepSpec {
     }
 }
 
-/// The step log that an earlier cycle with one executed step leaves.
+/// The step log that an earlier attempt with one executed step leaves.
 fn earlier_step() -> StepLog {
     let undo = Invocation { action: "drop".to_owned(), attrs: Members::new() };
     let (step, provider, action) = ("earlier".to_owned(), "p".to_owned(), "make".to_owned());

@@ -1,7 +1,9 @@
-//! Tells the failures that a machine may have caused from those of the site.
+//! Decides whether a machine must attest its SSH host key before it may be rolled back. `rollback.rs` enforces the
+//! result.
 //!
-//! A put-back replaces a decision. If a machine could make the decision fail, it could get a called server's
-//! credentials without being judged. So after such a failure, it has to prove the server's host key.
+//! A rollback issues credentials without a decision of the rules or the helper. A machine that could make them fail,
+//! for example by reporting other facts, could thus get the credentials of a reprovisioned server unchecked. So after
+//! any failure that the machine may have caused, it has to attest the host key that the server had before.
 
 use quartermaster_kit::provider::Members;
 use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply};
@@ -13,24 +15,24 @@ use crate::model::{CycleError, CycleOutcome, Step};
 use crate::rules::{comes_with_facts, is_in_inventory};
 use crate::snapshot::ServerSnapshot;
 
-/// Why a server has got no new reply.
+/// Why a server has received no new configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Setback {
-    /// The site has decided against it for now, instead of failing to decide.
+pub(super) enum RollbackTrigger {
+    /// The rules or the helper have deferred the server, which is a decision and not a failure.
     Deferred,
     NoFacts {
-        /// The site would have configured it whatever its facts are.
+        /// The rules would have configured the server whatever its facts are.
         is_accepted_by_name: bool,
     },
-    /// The look-up, the rules or the helper have failed, or their reply can't be used.
+    /// The inventory lookup, the rules or the helper have failed, or their configuration is unusable.
     Decision,
     Update,
     Step,
 }
 
-/// Why only the machine with the server's host key may be put back.
+/// Why only the machine with the server's host key may be rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum ProofNeed {
+pub(super) enum AttestationNeed {
     #[error("the server was deferred")]
     Deferred,
     #[error("the server's facts cannot be read")]
@@ -39,8 +41,8 @@ pub(super) enum ProofNeed {
     ChangedFacts,
 }
 
-impl Setback {
-    /// As far as the failure shows it. Only the rules can tell whether they accept a name.
+impl RollbackTrigger {
+    /// Classifies the failure. `is_accepted_by_name` is always false here, because only the rules can tell.
     pub(super) const fn of(failure: &CycleOutcome) -> Self {
         match failure.error() {
             None => Self::Deferred,
@@ -56,16 +58,20 @@ impl Setback {
 }
 
 impl Cycle {
-    pub(super) async fn setback(&self, failure: &CycleOutcome) -> Result<Setback, CycleStop> {
-        match Setback::of(failure) {
-            Setback::NoFacts { .. } => {
-                Ok(Setback::NoFacts { is_accepted_by_name: self.is_accepted_by_name().await? })
+    pub(super) async fn rollback_trigger(
+        &self,
+        failure: &CycleOutcome,
+    ) -> Result<RollbackTrigger, CycleStop> {
+        match RollbackTrigger::of(failure) {
+            RollbackTrigger::NoFacts { .. } => {
+                Ok(RollbackTrigger::NoFacts { is_accepted_by_name: self.is_accepted_by_name().await? })
             }
-            setback => Ok(setback),
+            trigger => Ok(trigger),
         }
     }
 
-    /// Only rules show what they read. A helper, admission or a step may judge a machine by its facts.
+    /// Whether the server is accepted whatever its facts are. That is only known of rules: a helper, admission or a
+    /// provider step may judge a machine by its facts.
     async fn is_accepted_by_name(&self) -> Result<bool, CycleStop> {
         let steps_read_facts = self.read_by_steps().iter().any(comes_with_facts);
         if steps_read_facts || self.context.rollout.admissions().is_some() {
@@ -76,34 +82,41 @@ impl Cycle {
         self.unless_stopped(self.context.helper.accepts_without_facts(input)).await
     }
 
-    /// `None` if the server of the `last` cycle would have met the same setback.
-    pub(super) fn need_of_proof(&self, setback: Setback, last: &ServerSnapshot) -> Option<ProofNeed> {
-        let is_unchanged = match setback {
-            // A helper may be the site's only gatekeeper.
-            Setback::Deferred => return Some(ProofNeed::Deferred),
-            Setback::NoFacts { is_accepted_by_name: false } => return Some(ProofNeed::UnreadableFacts),
-            Setback::NoFacts { is_accepted_by_name: true } => return None,
-            Setback::Decision => self.is_same_to_rules(last),
-            Setback::Update => self.is_same_to_rules(last) && self.has_same_software(last),
-            Setback::Step => self.reports_the_same(last, &self.read_by_steps()),
+    /// Why an attestation is needed. `None` if the server in the snapshot `last` would have had the same failure.
+    pub(super) fn attestation_need(
+        &self,
+        trigger: RollbackTrigger,
+        last: &ServerSnapshot,
+    ) -> Option<AttestationNeed> {
+        let is_unchanged = match trigger {
+            // The helper may be all that keeps unauthorized machines out.
+            RollbackTrigger::Deferred => return Some(AttestationNeed::Deferred),
+            RollbackTrigger::NoFacts { is_accepted_by_name: false } => {
+                return Some(AttestationNeed::UnreadableFacts);
+            }
+            RollbackTrigger::NoFacts { is_accepted_by_name: true } => return None,
+            RollbackTrigger::Decision => self.is_same_to_rules(last),
+            RollbackTrigger::Update => self.is_same_to_rules(last) && self.has_same_software(last),
+            RollbackTrigger::Step => self.reports_the_same(last, &self.read_by_steps()),
         };
-        (!is_unchanged).then_some(ProofNeed::ChangedFacts)
+        (!is_unchanged).then_some(AttestationNeed::ChangedFacts)
     }
 
-    /// Always true with a helper, because what that reads is unknown.
+    /// Whether all values that the rules read are unchanged. Always true with a helper, because what a helper reads
+    /// is unknown.
     fn is_same_to_rules(&self, last: &ServerSnapshot) -> bool {
         let helper = &self.context.helper;
         if !helper.is_rules() {
             return true;
         }
 
-        // The reply of every rule has the folder in which the server keeps its key.
+        // Every configuration from the rules has the directory in which the server keeps its key.
         let keys = self.server.key.as_ref().zip(last.input.ed25519_pubkey.as_ref());
         let requests = self.server.csr.as_ref().zip(last.input.csr.as_ref());
-        let has_same_folders = keys.is_none_or(|(now, then)| now.reply.directory == then.directory)
+        let has_same_directories = keys.is_none_or(|(now, then)| now.reply.directory == then.directory)
             && requests.is_none_or(|(now, then)| now.ssldir == then.ssldir);
 
-        has_same_folders && self.reports_the_same(last, &helper.references(&self.identity))
+        has_same_directories && self.reports_the_same(last, &helper.references(&self.identity))
     }
 
     fn has_same_software(&self, last: &ServerSnapshot) -> bool {
@@ -115,7 +128,7 @@ impl Cycle {
     fn read_by_steps(&self) -> Vec<StepReference> {
         let steps = &self.context.settings.steps;
         let mut references: Vec<_> = steps.templates().flat_map(StepTemplate::references).cloned().collect();
-        if steps.read("helper") || steps.read("row") {
+        if steps.refer_to("helper") || steps.refer_to("row") {
             references.extend(self.context.helper.references(&self.identity));
         }
         references
@@ -132,7 +145,7 @@ impl Cycle {
     }
 }
 
-/// False also if one of the values is unknown.
+/// Whether the referenced values are equal in both inputs. False also if one of them is unknown.
 fn have_same_values(now: HelperInput, then: HelperInput, references: &[StepReference]) -> bool {
     let now = referred_values(now, references);
     now.is_some() && now == referred_values(then, references)
@@ -153,7 +166,7 @@ fn referred_values(input: HelperInput, references: &[StepReference]) -> Option<M
     Some(pruned(&roots, references))
 }
 
-/// A server makes a new key in each cycle, so that is not a change.
+/// Removes the key from the input. A server creates a new key in each attempt, so that is not a change.
 fn without_keys(input: HelperInput) -> HelperInput {
     let csr = input.csr.map(|request| CsrReply { csr: String::new(), public_key: String::new(), ..request });
     let ed25519_pubkey = input.ed25519_pubkey.map(|key| Gen25519Reply {

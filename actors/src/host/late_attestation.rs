@@ -1,9 +1,9 @@
-//! Gets the host key of a new machine without waiting for it.
+//! Verifies the SSH host key of a new machine in the background, so that a later rollback can recognize the machine.
 //!
-//! A machine that makes its first key has no evidence yet, and nothing shows whether it will have any. But a
-//! server stays in provisioning mode for two seconds after `restart`. Its cycle is over by then, so asking it in
-//! that time delays no server. It is only asked for that one fact, because all of them would cost as much as its
-//! cycle.
+//! A machine that creates its first key has no attestation yet, and nothing shows whether it will have one. But a
+//! server stays in provisioning mode for two seconds after `restart`. Its provisioning attempt is over by then, so
+//! polling in that time delays no server. Only that one fact is requested, because the whole inventory would cost as
+//! much as the attempt. A key is only stored if no other machine has answered.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,25 +17,25 @@ use serde_json::value::RawValue;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::LinkPort;
-use super::admission::has_evidence_file;
-use super::contest::OTHERS_WITHIN;
+use super::admission::has_attestation_file;
 use super::cycle::Cycle;
+use super::name_conflict::OTHERS_WITHIN;
 use crate::link::{AgentCall, ConflictFlag};
 
-/// When the server is asked, counted from the request to restart.
-const LOOKS: [Duration; 2] = [Duration::from_millis(700), Duration::from_millis(1600)];
+/// When the server is polled, counted from the `restart` request.
+const POLL_TIMES: [Duration; 2] = [Duration::from_millis(700), Duration::from_millis(1600)];
 /// After this time, the server may be gone, and another machine could answer without causing a conflict.
 const RESTARTS_AFTER: Duration = Duration::from_secs(2);
 
 impl Cycle {
-    /// Adds the host key to the server's snapshot in the background, if evidence appears before it restarts.
-    pub(super) fn look_for_late_evidence(&self, told_to_restart: Instant) {
+    /// Adds the host key to the server's snapshot in the background, if an attestation appears before the restart.
+    pub(super) fn look_for_late_attestation(&self, told_to_restart: Instant) {
         let rollout = Arc::clone(&self.context.rollout);
-        let can_show_evidence =
-            self.server.claims.as_ref().is_some_and(|claims| has_evidence_file(&claims.chf));
+        let can_attest = self.server.claims.as_ref().is_some_and(|claims| has_attestation_file(&claims.chf));
         let is_wanted = self.server.machine.is_none() && rollout.records.puts_back();
-        // The site has not judged a machine that was put back, so its key must not become the server's.
-        if !can_show_evidence || !is_wanted || rollout.records.is_put_back(&self.identity) {
+        // The rules or helper have not accepted a machine that was rolled back, so its host key must not be stored as
+        // the server's.
+        if !can_attest || !is_wanted || rollout.records.is_put_back(&self.identity) {
             return;
         }
 
@@ -61,7 +61,7 @@ async fn late_key(
     let deadline = told_to_restart + RESTARTS_AFTER;
     let conflict = ConflictFlag::new();
 
-    for look in LOOKS {
+    for look in POLL_TIMES {
         sleep_until(told_to_restart + look).await;
         let call = AgentCall {
             identity: host.clone(),
@@ -72,7 +72,7 @@ async fn late_key(
         };
         let payload = timeout_at(deadline, link.call(call)).await.ok()?.ok()?;
 
-        let verified = shown_evidence(&payload)?.verify(host, fresh);
+        let verified = decode_attestation(&payload)?.verify(host, fresh);
         match verified {
             Ok(key) => {
                 // Any machine can sign the server's public key, so only an undisputed reply counts.
@@ -87,7 +87,7 @@ async fn late_key(
 }
 
 /// Reads a reply to `get_fact`.
-fn shown_evidence(payload: &[u8]) -> Option<AdmissionFacts> {
+fn decode_attestation(payload: &[u8]) -> Option<AdmissionFacts> {
     #[derive(Deserialize)]
     struct Outputs {
         value: Option<Box<RawValue>>,

@@ -1,11 +1,12 @@
-//! Limits how long a server that we have called back waits for the site: its helper or rules, and its steps.
+//! Limits how long a reprovisioned server, which is out of service, waits for the rules, the helper and the provider
+//! steps. `helper_run.rs` and `provider_steps.rs` wait through this module.
 //!
-//! A wait is given up after `renewal.put_back_within`, or when the instance stops. It then fails as if it had
-//! timed out, and `put_back.rs` applies its guards as after any other failure. A wait is never given up for a
-//! server that those would refuse, because the answer is all that can bring it back.
+//! A wait is abandoned after `renewal.put_back_within`, or when the instance stops. It then fails as if it had timed
+//! out, and `rollback.rs` makes the same checks as after any other failure. A wait is never abandoned for a server
+//! that those checks would refuse, because only the result can bring that server back into service.
 //!
-//! A machine must not get past the site by being slow. So the time since its return only counts if it has proven
-//! its host key. For any other, only the time counts that the site has taken in this attempt.
+//! A machine must not bypass the rules by being slow. So the whole time since its return to provisioning mode only
+//! counts if it has attested its host key. For any other machine, only these waits in the current attempt count.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -18,13 +19,13 @@ use tokio::time::{Instant, timeout};
 use super::cycle::{Cycle, CycleStop};
 use crate::model::{CycleError, RetryRule, Step};
 
-/// How often a wait looks at its deadline.
+/// How often a wait checks its deadline.
 const TICK: Duration = Duration::from_secs(1);
-/// Each wait gets this many ticks however late it begins, so a site that works is always heard. Ticks don't pass
-/// while the process is suspended.
+/// Each wait gets this many ticks however late it starts, so a helper or step that works normally can always finish.
+/// Ticks don't pass while the process is suspended.
 const MIN_TICKS: u32 = 5;
 
-/// Why a wait for the site is given up.
+/// Why a wait is abandoned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 enum Overdue {
     #[error("still running after {} (`renewal.put_back_within`)", rounded(*.0))]
@@ -33,59 +34,59 @@ enum Overdue {
     Stop,
 }
 
-/// How long a called server has been out of service.
+/// How long a reprovisioned server has been out of service.
 #[derive(Clone, Copy)]
 struct Outage {
     since_return: Duration,
-    /// The part of it in which this attempt has waited for the site.
-    site_time: Duration,
+    /// The part of `since_return` in which this attempt has waited for rules, helper and provider steps.
+    wait_time: Duration,
     /// `renewal.put_back_within`.
     limit: Option<Duration>,
     is_stopping: bool,
 }
 
 impl Outage {
-    fn overdue(self, only_site_counts: bool) -> Option<Overdue> {
+    fn overdue(self, only_waits_count: bool) -> Option<Overdue> {
         if self.is_stopping {
             return Some(Overdue::Stop);
         }
 
-        let counted = if only_site_counts { self.site_time } else { self.since_return };
+        let counted = if only_waits_count { self.wait_time } else { self.since_return };
         self.limit.filter(|limit| counted >= *limit).map(Overdue::Deadline)
     }
 }
 
-/// The times that a cycle measures for its deadline.
+/// The times that an attempt measures for its deadline.
 pub(super) struct OutageClock {
     cycle_began: Instant,
-    site_time: Mutex<Duration>,
+    wait_time: Mutex<Duration>,
 }
 
 impl OutageClock {
     pub(super) fn start() -> Self {
-        Self { cycle_began: Instant::now(), site_time: Mutex::default() }
+        Self { cycle_began: Instant::now(), wait_time: Mutex::default() }
     }
 
-    /// A machine can make its cycle start over, and must not add up the site's answers that way.
-    pub(super) fn forget_site_time(&self) {
-        *self.site_time.lock() = Duration::ZERO;
+    /// Called when the attempt starts over. A machine can cause that, and must not be able to accumulate wait time.
+    pub(super) fn reset_wait_time(&self) {
+        *self.wait_time.lock() = Duration::ZERO;
     }
 }
 
 impl Cycle {
-    /// Waits for the helper or the rules, unless the cycle is stopped or its server is to be put back.
+    /// Waits for the helper or the rules, unless the attempt is stopped or the server is due for a rollback.
     pub(super) async fn wait_for_decision<T>(&self, work: impl Future<Output = T>) -> Result<T, CycleStop> {
-        let failure = |why: Overdue| self.undecided(&why.to_string(), RetryRule::Backoff, None);
-        self.unless_stopped(self.wait_for_site(work, failure)).await?
+        let failure = |why: Overdue| self.helper_failed(&why.to_string(), RetryRule::Backoff, None);
+        self.unless_stopped(self.wait_until_overdue(work, failure)).await?
     }
 
-    /// Waits for the steps before or after `configure`, unless the server is to be put back.
+    /// Waits for the provider steps before or after `configure`, unless the server is due for a rollback.
     pub(super) async fn wait_for_steps<T>(
         &self,
         place: Step,
         work: impl Future<Output = T>,
     ) -> Result<T, CycleStop> {
-        let result = self.wait_for_site(work, |why| self.unfinished_step(place, why).into()).await;
+        let result = self.wait_until_overdue(work, |why| self.unfinished_step(place, why).into()).await;
 
         if let Err(CycleStop::Failed(error @ CycleError::ProviderStepUnknown { step, .. }, _)) = &result {
             self.progress.note_given_up(step, &error.message(), Instant::now().into_std());
@@ -95,7 +96,7 @@ impl Cycle {
 
     /// The failure of the latest step. Its outcome is unknown, unless it only waits for its next attempt.
     fn unfinished_step(&self, place: Step, why: Overdue) -> CycleError {
-        let latest = self.steps.look(|ledger| ledger.entries().last().cloned());
+        let latest = self.steps.log().look(|ledger| ledger.entries().last().cloned());
         let error = why.to_string();
 
         match latest {
@@ -110,7 +111,7 @@ impl Cycle {
     }
 
     /// Drops `work` and ends with `failure` once the server is overdue.
-    async fn wait_for_site<T>(
+    async fn wait_until_overdue<T>(
         &self,
         work: impl Future<Output = T>,
         failure: impl Fn(Overdue) -> CycleStop,
@@ -124,7 +125,7 @@ impl Cycle {
         loop {
             let began = Instant::now();
             let result = timeout(TICK, &mut work).await;
-            *self.clock.site_time.lock() += began.elapsed();
+            *self.clock.wait_time.lock() += began.elapsed();
             if let Ok(output) = result {
                 return Ok(output);
             }
@@ -143,28 +144,29 @@ impl Cycle {
         let outage = self.outage();
         let stop = failure(outage.overdue(false)?);
 
-        // A cycle that continues an earlier one has not examined the machine, and puts nothing back. It starts over.
+        // A resumed attempt has not examined the machine, so it can't roll the server back. Failing lets it start
+        // over.
         if self.server.inventory.is_none() {
             return Some(stop);
         }
 
-        let last = self.way_back_after(&stop)?;
+        let last = self.rollback_snapshot_after(&stop)?;
         let earlier_key = last.input.machine.as_ref().and_then(|machine| machine.key.as_ref());
-        let is_proven = earlier_key.is_some_and(|key| self.server.host_keys.contains(key));
-        outage.overdue(!is_proven).map(|_| stop)
+        let is_attested = earlier_key.is_some_and(|key| self.server.host_keys.contains(key));
+        outage.overdue(!is_attested).map(|_| stop)
     }
 
     fn outage(&self) -> Outage {
         let rollout = &self.context.rollout;
         Outage {
             since_return: self.since_return(),
-            site_time: *self.clock.site_time.lock(),
+            wait_time: *self.clock.wait_time.lock(),
             limit: rollout.put_back_within(),
             is_stopping: rollout.is_stopping(),
         }
     }
 
-    /// The time since this instance's first attempt after the call.
+    /// The time since this instance's first attempt after the reprovision request.
     fn since_return(&self) -> Duration {
         let now_ms = (self.context.wall_ms)();
         let called_for = self.context.rollout.records.called_for(&self.identity).unwrap_or_default();
@@ -172,8 +174,8 @@ impl Cycle {
         let history = self.context.journal.history(&self.identity);
         let ages =
             history.iter().filter_map(|attempt| now_ms.saturating_sub(attempt.began_ms).try_into().ok());
-        let since_call = ages.map(Duration::from_millis).filter(|age| *age <= called_for);
-        since_call.fold(self.clock.cycle_began.elapsed(), Duration::max)
+        let since_request = ages.map(Duration::from_millis).filter(|age| *age <= called_for);
+        since_request.fold(self.clock.cycle_began.elapsed(), Duration::max)
     }
 }
 
@@ -182,25 +184,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_site_counts_without_a_proof() {
+    fn only_waits_count_without_attestation() {
         let limit = Duration::from_secs(90);
         let early = Duration::from_secs(89);
         let late = Some(Overdue::Deadline(limit));
         let slow_machine =
-            Outage { since_return: limit, site_time: early, limit: Some(limit), is_stopping: false };
+            Outage { since_return: limit, wait_time: early, limit: Some(limit), is_stopping: false };
 
-        for (outage, proven, unproven) in [
+        for (outage, proven, unattested) in [
             (Outage { since_return: early, ..slow_machine }, None, None),
             (slow_machine, late, None),
-            (Outage { site_time: limit, ..slow_machine }, late, late),
-            (Outage { site_time: limit, limit: None, ..slow_machine }, None, None),
+            (Outage { wait_time: limit, ..slow_machine }, late, late),
+            (Outage { wait_time: limit, limit: None, ..slow_machine }, None, None),
             (
                 Outage { limit: None, is_stopping: true, ..slow_machine },
                 Some(Overdue::Stop),
                 Some(Overdue::Stop),
             ),
         ] {
-            assert_eq!((outage.overdue(false), outage.overdue(true)), (proven, unproven));
+            assert_eq!((outage.overdue(false), outage.overdue(true)), (proven, unattested));
         }
     }
 }

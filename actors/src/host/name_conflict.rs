@@ -1,9 +1,10 @@
-//! Lets a cycle go on with the right machine when several wait in provisioning mode under one name. Their
-//! different replies raise the cycle's `conflict`.
+//! Lets a provisioning attempt continue with the right machine when several are in provisioning mode under one name.
+//! Their different replies raise the attempt's `conflict` flag, and `cycle.rs` then asks here whether to start over.
 //!
-//! All machines hear every request, but Choria drops those whose filter doesn't match its facts. So the cycle
-//! starts again with a filter on the mark of one machine. It then verifies that evidence as always, and a
-//! machine that ignores the filter only causes another conflict.
+//! All machines receive every request, but Choria drops those whose filter doesn't match its facts. So the attempt
+//! starts over with a filter on the *mark* of one machine, which is a piece of its host key attestation. The choice
+//! grants nothing: the attestation is verified as always, and a machine that ignores the filter only causes another
+//! conflict.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use super::cycle::{Cycle, CycleStop};
-use super::provision::ServerData;
+use super::server_data::ServerData;
 use crate::admission::Admissions;
 use crate::link::{Addressee, AgentCall, ConflictFlag};
 use crate::model::{CycleError, CycleOutcome, GEN25519, GENCSR, INVENTORY, RemoteAction};
@@ -25,16 +26,16 @@ use crate::model::{CycleError, CycleOutcome, GEN25519, GENCSR, INVENTORY, Remote
 pub(super) const OTHERS_WITHIN: Duration = Duration::from_millis(500);
 
 impl Cycle {
-    /// Returns true if the cycle has stopped because of another machine, and can start again without it.
-    pub(super) async fn settle_contest(&mut self, stop: &CycleStop) -> bool {
+    /// Returns true if the attempt has stopped because of another machine, and can start again without it.
+    pub(super) async fn resolve_name_conflict(&mut self, stop: &CycleStop) -> bool {
         let Some(admissions) = self.context.rollout.admissions() else { return false };
-        // Only a name's history gives a reason to prefer one machine. Either it is bound, or it is vacant: an
-        // operator has taken it from a machine, which may now compete with its replacement.
+        // Only a name's history gives a reason to prefer one machine. Either the name is bound to a host key, or it
+        // is vacant: an operator has taken it from a machine, which may now compete with its replacement.
         let is_claimed =
             admissions.binding(&self.identity).key.is_some() || admissions.is_vacant(&self.identity);
         // Nothing may have been changed yet, on the server or on other systems, and we only choose once.
         let can_restart =
-            !self.is_committed() && !self.steps_open && self.conflict.addressee().mark.is_none();
+            !self.is_committed() && !self.steps.may_need_undo() && self.conflict.addressee().mark.is_none();
         if !is_claimed || !can_restart {
             return false;
         }
@@ -42,7 +43,7 @@ impl Cycle {
         match stop {
             // `Pending`: the machine that answered first was refused the name.
             CycleStop::Failed(CycleError::Conflict, _) | CycleStop::End(CycleOutcome::Pending(_)) => {}
-            // A machine with an old provisioning.jwt ends the cycle with its first reply.
+            // A machine with an old provisioning.jwt ends the attempt with its first reply.
             CycleStop::Failed(CycleError::Call { .. } | CycleError::Token(_), _) => {
                 sleep(OTHERS_WITHIN).await;
             }
@@ -64,8 +65,8 @@ impl Cycle {
         true
     }
 
-    /// The machine with the bound key. If none shows it in time, the only machine with evidence whose keys
-    /// are not barred by a removal.
+    /// Chooses the machine with the bound host key. If none shows that key in time, chooses the only machine with an
+    /// attestation whose keys are not barred by a removal.
     async fn choose_machine(&self, admissions: &Admissions) -> Option<(MachineKey, MachineMark)> {
         let bound = admissions.binding(&self.identity).key;
         self.ask_for_keys().await;
@@ -98,8 +99,8 @@ impl Cycle {
         }
     }
 
-    /// Evidence signs a key that the server has just made, so a new machine has none until we ask for one.
-    /// While the provisioning token is being replaced, each machine may expect either token.
+    /// Makes all machines create a key, because a new machine has no attestation until there is a key to sign. While
+    /// the provisioning token is being rotated, each machine may expect either token.
     async fn ask_for_keys(&self) {
         let settings = &self.context.settings;
         if let Some(previous) = settings.previous() {
@@ -118,7 +119,7 @@ impl Cycle {
         self.ask_all(action, input, &ConflictFlag::collecting()).await;
     }
 
-    /// Returns the first reply. `others` gets the rest.
+    /// Sends a request to all machines with this name. Returns the first reply, and collects the rest in `others`.
     async fn ask_all(
         &self,
         action: RemoteAction,

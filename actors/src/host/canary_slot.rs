@@ -1,0 +1,123 @@
+//! Gets the permission of the canary rollout to configure a server, and stores the planned change in its record.
+//!
+//! A slot allows one server to be configured but not yet confirmed as in service. The number of slots is limited for
+//! each revision of the rules or helper, so that a mistake reaches only a few servers. `Cycle::provision` takes a
+//! slot before it runs provider steps, upgrades or configures the server. A rollback records its change here too.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_proto::helper::HelperReply;
+use quartermaster_proto::internal::CallQuestion;
+use secrecy::{ExposeSecret as _, SecretString};
+
+use super::credentials::IssuedConfiguration;
+use super::cycle::{Cycle, CycleStop};
+use crate::model::{CycleOutcome, Step};
+use crate::rollout::{PlannedChange, ServerCredential};
+use crate::snapshot::SentParts;
+
+/// Maximum length of the helper's `revision`, in characters.
+const MAX_REVISION: usize = 64;
+/// A shorter wait for a slot is not shown as a step.
+const SHORT_WAIT: Duration = Duration::from_secs(1);
+
+impl Cycle {
+    /// Waits for a canary slot, and then checks that the server's network is still reachable.
+    ///
+    /// Each revision has its own limit. `revision` is the digest of helper and configuration from before the helper
+    /// ran.
+    pub(super) async fn take_slot(
+        &mut self,
+        mut revision: String,
+        issued: &IssuedConfiguration,
+    ) -> Result<(), CycleStop> {
+        let decision = &issued.reply;
+        let rollout = Arc::clone(&self.context.rollout);
+
+        // If the helper was replaced in the meantime, either version may have responded, so the revision names both.
+        // The canary rollout drops a waiting request whose revision doesn't begin with the current digest, and the
+        // next attempt then asks the new helper.
+        let current_digest = rollout.digest();
+        if current_digest != revision && !current_digest.is_empty() {
+            revision = format!("{revision}+{current_digest}");
+        }
+        let helper_revision = escape_bounded(&decision.revision, MAX_REVISION);
+        if !helper_revision.is_empty() {
+            revision = format!("{revision}+{helper_revision}");
+        }
+
+        let token = issued.token.as_ref().map(SecretString::expose_secret);
+        let mut change = self.plan_change(revision, decision, token);
+        let credential = change.credential;
+        // A server that was reprovisioned just before its credentials expire waits in provisioning mode if the new
+        // ones would lock it out just as soon.
+        if rollout.renewal.should_keep_waiting(&self.identity, &credential) {
+            let (kind, signer) =
+                if token.is_some() { ("token", "`jwt_signing_token`") } else { ("certificate", "the CA") };
+            let message =
+                format!("the server's new {kind} would expire no later than its current one: renew {signer}");
+            return Err(CycleOutcome::Deferred { message }.into());
+        }
+
+        change.diff = self.diff_of(decision, token);
+        change.is_handover = self.is_handover(decision);
+        change.snapshot = self.snapshot(decision, token, &credential).await;
+        // This fails if the same configuration has already locked the server out twice.
+        self.check_rescue(decision, &mut change)?;
+        // This comes last, so that no other attempt takes the same place in slow start.
+        if let Some(diff) = &change.diff {
+            self.admit_change(diff, &change.revision).await?;
+        }
+        self.record_change(change).await?;
+
+        // The network may have become unreachable during the wait for a slot.
+        self.defer_if_unreachable(decision).await
+    }
+
+    /// Whether only `--force` lets the server get this configuration, with which we could no longer reach it.
+    fn is_handover(&self, reply: &HelperReply) -> bool {
+        let records = &self.context.rollout.records;
+        let is_forced =
+            records.is_in_renewal(&self.identity) && !records.is_in_unforced_renewal(&self.identity);
+        is_forced && self.context.settings.require_fit(reply, self.recipient(), records.now().0).is_err()
+    }
+
+    /// What the server's record is to say about this configuration and this token.
+    pub(super) fn plan_change(
+        &self,
+        revision: String,
+        reply: &HelperReply,
+        token: Option<&str>,
+    ) -> PlannedChange {
+        let version = self.server.inventory.as_ref().map_or("", |inventory| &inventory.version);
+        let credential =
+            ServerCredential::new(reply, token, self.server.claims.as_deref()).of_version(version);
+
+        // The record recognizes the server's replies by the token that signs them.
+        let mut change = PlannedChange::new(revision, credential, token.filter(|_| reply.signs_replies()));
+        change.serves_as = reply.serves_as();
+        change.placement = self.context.settings.replies.network.placement_of(reply);
+        change.earlier_facts.clone_from(&self.server.earlier_facts);
+        change.accepts_checks = CallQuestion::for_version(version).is_some();
+        change.settings = Some(SentParts::open_settings(reply, &self.identity));
+        change
+    }
+
+    /// Waits until the canary rollout has granted a slot, and has stored the change in the server's record.
+    pub(super) async fn record_change(&mut self, change: PlannedChange) -> Result<(), CycleStop> {
+        let rollout = Arc::clone(&self.context.rollout);
+        let host = self.identity.clone();
+        let mut slot = Box::pin(rollout.staging.take_slot(&host, change));
+        let first_wait = self.unless_stopped(tokio::time::timeout(SHORT_WAIT, &mut slot)).await?;
+        let is_granted = if let Ok(granted) = first_wait {
+            granted
+        } else {
+            self.enter(Step::Staging)?;
+            self.unless_stopped(slot).await?
+        };
+
+        if is_granted { Ok(()) } else { Err(CycleOutcome::Interrupted.into()) }
+    }
+}

@@ -1,0 +1,90 @@
+//! Decides whether the configuration from the rules or the helper may be sent to this server.
+//!
+//! `reply_check.rs` finds the problems of a configuration. This module chooses which of them end the attempt, and
+//! that depends on the server: a new one is only protected with `strict`, while one that we have reprovisioned never
+//! gets a configuration that is certain to lock it out, unless an operator has used `--force`. `Cycle::provision`
+//! runs these checks before any credentials are issued; `credentials.rs` and `upgrade.rs` repeat some of them.
+
+use quartermaster_proto::helper::HelperReply;
+
+use super::cycle::{Cycle, CycleStop};
+use crate::model::{CycleError, CycleOutcome};
+
+impl Cycle {
+    /// Ends the attempt if the configuration is unusable, or its broker network is unreachable. The configuration
+    /// need not be usable if the server `upgrades`, because it is then not sent.
+    pub(super) async fn check_configuration(
+        &self,
+        decision: &HelperReply,
+        upgrades: bool,
+    ) -> Result<(), CycleStop> {
+        if !upgrades {
+            self.check_reply(decision)?;
+        }
+        self.defer_if_unreachable(decision).await
+    }
+
+    /// Ends the attempt if the response has no configuration. An unusable configuration ends it too, if the server
+    /// was reprovisioned or `strict` is set.
+    pub(super) fn check_reply(&self, decision: &HelperReply) -> Result<(), CycleError> {
+        let settings = &self.context.settings;
+        let now = (self.context.wall_ms)() / 1000;
+
+        // Even without `strict`, a server gets no bad configuration if there is an alternative: it can be rolled
+        // back, or this is its emergency renewal and it can wait in provisioning mode.
+        if self.is_in_renewal()
+            && let Err(error) = settings.require_fit(decision, self.recipient(), now)
+            && (self.waits_after_emergency_renewal() || self.has_rollback_snapshot())
+        {
+            return Err(error);
+        }
+        self.reject_lockout(decision)?;
+        settings.check_reply(decision, self.recipient(), now)?;
+        // A running server has had a preflight check, which `reprovision --force` may overrule.
+        if self.is_in_renewal() { Ok(()) } else { settings.require_confirmable(decision) }
+    }
+
+    /// Keeps the server in provisioning mode while we can't reach the network to which the configuration sends it.
+    pub(super) async fn defer_if_unreachable(&self, reply: &HelperReply) -> Result<(), CycleStop> {
+        let records = &self.context.rollout.records;
+        if records.has_several_networks()
+            && let Some(network) = self.context.settings.replies.network.placement_of(reply).network
+            && let Some(message) = records.refusal_of(&network).await
+        {
+            return Err(CycleOutcome::Deferred { message }.into());
+        }
+        Ok(())
+    }
+
+    /// Fails if this configuration would lock out a server that we have reprovisioned, unless an operator has forced
+    /// that. In provisioning mode, the server can at least be reached.
+    pub(super) fn reject_lockout(&self, reply: &HelperReply) -> Result<(), CycleError> {
+        // If the configuration renames the server, it may have been reprovisioned under that name.
+        let serves_as = reply.serves_as();
+        let mut names = std::iter::once(&self.identity).chain(&serves_as);
+        if !names.any(|name| self.context.rollout.records.is_in_unforced_renewal(name)) {
+            return Ok(());
+        }
+
+        self.context.settings.require_usable(reply, self.recipient(), (self.context.wall_ms)() / 1000)
+    }
+
+    /// Whether this is an emergency renewal that was expected to fail, so that the server should wait in provisioning
+    /// mode.
+    ///
+    /// It should not wait if we only expected its policy to refuse the reprovision request, because it has accepted
+    /// that request.
+    fn waits_after_emergency_renewal(&self) -> bool {
+        let rollout = &self.context.rollout;
+        let network = rollout.records.network_of(&self.identity);
+        let caller = self.context.settings.replies.network.named(network.as_ref()).login();
+        let was_refusal_expected = || {
+            rollout
+                .outlook
+                .last_policy(&self.identity)
+                .is_some_and(|policy| policy.allows(&caller) == Some(false))
+        };
+
+        rollout.records.is_failure_foreseen(&self.identity) && !was_refusal_expected()
+    }
+}

@@ -1,0 +1,139 @@
+//! Issues a server's credentials, and builds the input of `configure` from them.
+//!
+//! The credentials are a certificate or a token for the key that the server has created in this attempt, or a private
+//! key from the helper, which is encrypted for the server. `Cycle::provision` issues them with their usual lifetime,
+//! and a rollback with the expiry time of the previous ones. The vault does all signing, so an attempt never holds a
+//! signing key.
+
+use std::sync::Arc;
+
+use quartermaster_proto::choria::agents::ConfigureInput;
+use quartermaster_proto::choria::chain::ServerTokenOrder;
+use quartermaster_proto::helper::HelperReply;
+use secrecy::{ExposeSecret as _, SecretString};
+use tracing::{Instrument as _, info_span};
+
+use super::Material;
+use super::cycle::{Cycle, CycleStop};
+use super::decision::{OwnParts, configure_request};
+use super::server_data::ServerKey;
+use crate::model::{CycleError, Step};
+use crate::vault::{IssuedCertificate, SealedKey};
+
+/// A configuration together with the credentials that were issued for it.
+pub(super) struct IssuedConfiguration {
+    /// The helper's response, with the certificate if we have signed one.
+    pub(super) reply: Arc<HelperReply>,
+    /// The JWT with which the server will authenticate. `None` if servers get no tokens.
+    pub(super) token: Option<SecretString>,
+    /// The helper's private key for the server, encrypted. `None` if the helper has returned no key.
+    pub(super) key: Option<SealedKey>,
+}
+
+impl Cycle {
+    /// Issues all credentials for the helper's response. If the server `upgrades`, the result is not checked.
+    pub(super) async fn issue_credentials(
+        &mut self,
+        decision: Arc<HelperReply>,
+        upgrades: bool,
+    ) -> Result<IssuedConfiguration, CycleStop> {
+        let has_own_roots = !decision.ca.is_empty();
+        let reply = self.with_certificate(decision, None).await?;
+        // Only the certificate shows whether the CA bundle in the response trusts the CA that has signed it.
+        if has_own_roots && self.server.is_certified && !upgrades {
+            self.reject_lockout(&reply)?;
+        }
+
+        let token = self.issue_token(&reply, None).await?;
+        let key = match &reply.key {
+            Some(pem) => Some(self.encrypt_key(pem).await?),
+            None => None,
+        };
+        Ok(IssuedConfiguration { reply, token, key })
+    }
+
+    /// Adds a certificate if the response has none and Quartermaster may sign one. `until` replaces the usual expiry
+    /// time, in Unix seconds.
+    pub(super) async fn with_certificate(
+        &mut self,
+        decision: Arc<HelperReply>,
+        until: Option<i64>,
+    ) -> Result<Arc<HelperReply>, CycleStop> {
+        let certifies = self.context.settings.certifies(&self.identity, &decision)?;
+        let csr = match &self.server.csr {
+            Some(request) if certifies => request.csr.clone(),
+            _ => return Ok(decision),
+        };
+
+        self.enter(Step::Certificate)?;
+        let issued = match until {
+            Some(until) => self.context.vault.certify_until(self.identity.clone(), csr, until),
+            None => self.context.vault.certify(self.identity.clone(), csr),
+        };
+        let issued = self.unless_stopped(issued.instrument(info_span!("step", step = "certificate"))).await?;
+        let IssuedCertificate { certificate, ca } = issued.map_err(CycleError::Certificate)?;
+        self.server.is_certified = true;
+
+        let mut decision = Arc::unwrap_or_clone(decision);
+        decision.certificate = certificate;
+        if decision.ca.is_empty() {
+            decision.ca = ca;
+        }
+        Ok(Arc::new(decision))
+    }
+
+    /// Signs the server's token. `None` if servers get no tokens. `until` is as for certificates.
+    pub(super) async fn issue_token(
+        &mut self,
+        decision: &HelperReply,
+        until: Option<i64>,
+    ) -> Result<Option<SecretString>, CycleStop> {
+        if !self.context.settings.features.ed25519 {
+            return Ok(None);
+        }
+
+        self.enter(Step::ServerToken)?;
+        let Some(ServerKey { proven, .. }) = self.server.key else {
+            let reason = "the server has not proven possession of a key".to_owned();
+            return Err(CycleError::ServerToken(reason).into());
+        };
+
+        let HelperReply { server_claims, configuration, .. } = decision;
+        let order = ServerTokenOrder::new(&self.identity, proven, server_claims.as_ref(), configuration);
+        let issued = match until {
+            Some(until) => self.context.vault.issue_until(order, until),
+            None => self.context.vault.issue(Box::new(order)),
+        };
+        let issued =
+            self.unless_stopped(issued.instrument(info_span!("step", step = "server_token"))).await?;
+        Ok(Some(issued.map_err(CycleError::ServerToken)?))
+    }
+
+    /// Encrypts the private key that the helper returned, so that only the server can read it.
+    async fn encrypt_key(&mut self, pem: &SecretString) -> Result<SealedKey, CycleStop> {
+        self.enter(Step::SealKey)?;
+        if self.server.ecdh_public.is_empty() {
+            let reason = "the server sent no ECDH key; set `features.jwt: true` to request one".to_owned();
+            return Err(CycleError::SealKey(reason).into());
+        }
+
+        let sealed = self.context.vault.seal(pem.clone(), self.server.ecdh_public.clone());
+        let sealed = self.unless_stopped(sealed.instrument(info_span!("step", step = "seal_key"))).await?;
+        Ok(sealed.map_err(CycleError::SealKey)?)
+    }
+
+    /// Builds the input of `configure`, without the provisioning token. It is built only once, so that all tries send
+    /// the same data, including those of later attempts.
+    pub(super) fn material(&self, issued: &IssuedConfiguration) -> Material {
+        let (decision, server_token, key) = (&issued.reply, issued.token.as_ref(), issued.key.as_ref());
+        let csr_directory = self.server.csr.as_ref().map(|csr| csr.ssldir.as_str());
+        let config = ConfigureInput::config_text(&decision.configuration);
+        let own = OwnParts {
+            server_token: server_token.map_or("", |token| token.expose_secret()),
+            encrypted_key: key.map_or("", |key| key.pem.as_str()),
+            ecdh_public: key.map_or("", |key| key.ecdh_public.as_str()),
+            token: "",
+        };
+        Material::new(configure_request(decision, &config, csr_directory, own).to_json())
+    }
+}

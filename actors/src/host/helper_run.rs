@@ -1,0 +1,92 @@
+//! Asks the rules or the helper what to do with a server: configure it, defer it or shut it down.
+//!
+//! `Cycle::provision` calls this after the server has passed its checks of token, key, admission and duplicate names.
+//! Only from here on is the server's report kept, because an unauthorized machine could otherwise replace the facts
+//! of the server that owns the name.
+
+use std::sync::Arc;
+
+use quartermaster_kit::json;
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_proto::helper::{HelperInput, HelperReply};
+use tracing::{Instrument as _, info_span};
+
+use super::cycle::{Cycle, CycleStop};
+use super::decision::HelperWish;
+use super::ports::{HelperAnswer, HelperFailure};
+use crate::journal::ServerDetails;
+use crate::model::failure::{Failure, decider};
+use crate::model::{CycleError, CycleOutcome, RetryRule, Step};
+
+/// Maximum length of the helper's message, in characters.
+pub(super) const MAX_MESSAGE: usize = 300;
+
+impl Cycle {
+    /// Returns the helper's response, and the digest of helper and configuration from before the helper ran. Ends
+    /// the attempt if the helper defers the server.
+    pub(super) async fn ask_helper(&mut self) -> Result<(Arc<HelperReply>, String), CycleStop> {
+        if let Some(inventory) = &self.server.inventory {
+            self.progress
+                .note_details(ServerDetails::reported(&inventory.version, (self.context.wall_ms)() / 1000));
+        }
+        self.server.has_unrecorded_input = true;
+
+        let digest = self.context.rollout.digest();
+        Ok((self.run_helper().await?, digest))
+    }
+
+    /// Shuts the server down because the helper asks for that. A later rollback must not overrule this decision.
+    pub(super) async fn shutdown_for_helper(&mut self, reason: &str) -> Result<CycleOutcome, CycleStop> {
+        self.context.rollout.records.close_way_back(&self.identity);
+        self.shutdown(reason).await
+    }
+
+    /// Runs the rules or the helper. Reuses the response from an earlier attempt that found the server locked by
+    /// another provisioner.
+    async fn run_helper(&mut self) -> Result<Arc<HelperReply>, CycleStop> {
+        if let Some(decision) = &self.decision {
+            return Ok(Arc::clone(decision));
+        }
+
+        self.enter(Step::Helper)?;
+        let input = self.helper_input()?;
+        let run = self.context.helper.run_on(self.identity.clone(), input);
+        let HelperAnswer { decision, run, failure } =
+            self.wait_for_decision(run.instrument(info_span!("step", step = "helper"))).await?;
+        self.progress.note_helper(run);
+
+        let decision = match decision {
+            Ok(decision) => Arc::<HelperReply>::from(decision),
+            Err(HelperFailure::Paused) => return Err(CycleOutcome::Interrupted.into()),
+            Err(HelperFailure::Failed { reason, retry }) => {
+                return Err(self.helper_failed(&reason, retry, failure));
+            }
+        };
+
+        if HelperWish::of(&decision)? == HelperWish::Defer {
+            return Err(CycleOutcome::Deferred { message: escape_bounded(&decision.msg, MAX_MESSAGE) }.into());
+        }
+        self.decision = Some(Arc::clone(&decision));
+        Ok(decision)
+    }
+
+    /// Ends the attempt because the rules or the helper have failed.
+    pub(super) fn helper_failed(&self, why: &str, retry: RetryRule, failure: Option<Failure>) -> CycleStop {
+        let reason = format!("{} failed: {why}", decider(self.context.helper.is_rules()));
+        let error = CycleError::Helper { reason, retry };
+        let failure = failure.unwrap_or_else(|| Failure::new(error.reason(), why));
+        CycleStop::failed(error, failure)
+    }
+
+    fn helper_input(&self) -> Result<HelperInput, CycleStop> {
+        let inventory = match &self.server.inventory {
+            Some(inventory) if self.context.helper.is_rules() => inventory.raw.get().to_owned(),
+            Some(inventory) => json::sorted(inventory.raw.get()).map_err(|error| {
+                CycleError::InvalidReply { step: Step::Inventory, reason: error.to_string() }
+            })?,
+            None => String::new(),
+        };
+
+        Ok(self.server_input(inventory)?)
+    }
+}

@@ -1,0 +1,203 @@
+//! The Choria requests that a provisioning attempt sends to its server, with one function for each request.
+//!
+//! `provision.rs` gives their order. Each function builds the input, sends it through `Cycle::call`, which retries
+//! and writes the journal, and checks the reply before storing anything from it.
+//!
+//! The last argument of `call` and `call_with_token` says where the next attempt resumes if this one is interrupted
+//! after the request was sent.
+
+use quartermaster_kit::text::escape_bounded;
+use quartermaster_proto::choria::agents::{
+    ConfigureInput, CsrInput, CsrReply, Gen25519Input, Gen25519Reply, InventoryReply, JwtInput, JwtReply,
+    MessageReply, ShutdownInput,
+};
+use quartermaster_proto::choria::csr::CheckedCsr;
+use quartermaster_proto::choria::evidence::AdmissionFacts;
+use quartermaster_proto::choria::sign;
+use tokio::time::Instant;
+use tracing::{Instrument as _, info_span};
+use zeroize::Zeroizing;
+
+use super::cycle::{Cycle, CycleStop};
+use super::decision::restart_request;
+use super::helper_run::MAX_MESSAGE;
+use super::server_data::ServerKey;
+use super::{Material, Resume};
+use crate::journal::ServerDetails;
+use crate::model::{
+    CONFIGURE, CallFailure, CycleError, CycleOutcome, GEN25519, GENCSR, INVENTORY, JWT, RESTART,
+    RemoteAction, RetryRule, SHUTDOWN,
+};
+
+impl Cycle {
+    /// Fetches the provisioning token and a new ECDH public key, and verifies the token.
+    pub(super) async fn jwt(&mut self) -> Result<(), CycleStop> {
+        let input = |cycle: &Self| JwtInput { token: cycle.token().into() }.to_json();
+        let reply: JwtReply = self.call_with_token(JWT, input, None).await?;
+        if reply.jwt.is_empty() {
+            return Err(CycleError::Token("the server sent no provisioning.jwt".to_owned()).into());
+        }
+
+        self.server.ecdh_public = reply.ecdh_public;
+        self.server.provisioning_jwt = reply.jwt.clone().into();
+
+        let verified =
+            self.context.vault.verify_with_reason(reply.jwt).instrument(info_span!("step", step = "token"));
+        let claims = self.unless_stopped(verified).await?.map_err(CycleStop::from)?;
+        self.check_token(&claims)?;
+
+        // `chpd` says that the server enters provisioning mode by default.
+        if !claims.chpd {
+            static WARNED: std::sync::Once = std::sync::Once::new();
+            WARNED.call_once(|| {
+                tracing::warn!(
+                    "provisioning.jwt was created without --default, so servers that \
+                use it may fail to start when they are reprovisioned"
+                );
+            });
+        }
+        self.server.claims = Some(claims);
+        Ok(())
+    }
+
+    /// Makes the server create a key pair and sign a nonce with it.
+    pub(super) async fn gen25519(&mut self) -> Result<(), CycleStop> {
+        let nonce = self.nonce.clone();
+        let input = |cycle: &Self| {
+            Gen25519Input { token: cycle.token().into(), nonce: nonce.as_str().into() }.to_json()
+        };
+        let mut reply: Gen25519Reply = self.call_with_token(GEN25519, input, None).await?;
+        let proven = sign::verify_nonce(&reply.public_key, &nonce, &reply.signature)
+            .map_err(|error| CycleError::KeyProof(error.to_string()))?;
+
+        // The signature check ignores case; pass the lowercase form to the helper.
+        reply.public_key.make_ascii_lowercase();
+        reply.signature.make_ascii_lowercase();
+        self.server.key = Some(ServerKey { reply, proven, late: self.conflict.late(GEN25519.name) });
+        Ok(())
+    }
+
+    /// Whether the server has replaced the key that this attempt uses.
+    ///
+    /// Each `gen25519` request replaces the key, and a request that timed out can still reach the server, for example
+    /// when a suspended broker resumes.
+    pub(super) fn key_is_replaced(&self) -> bool {
+        self.server.key.as_ref().is_some_and(|key| self.conflict.late(GEN25519.name) > key.late)
+    }
+
+    /// Fetches the server's facts and version, for a deployment that has no use for host key attestation.
+    pub(super) async fn inventory(&mut self) -> Result<(), CycleStop> {
+        self.inventory_with_attestation().await.map(drop)
+    }
+
+    /// Fetches the server's facts and version. Removes and returns the host key attestation and the machine's secret
+    /// invitation, which only admission may see.
+    pub(super) async fn inventory_with_attestation(&mut self) -> Result<AdmissionFacts, CycleStop> {
+        let reply = self.call::<InventoryReply>(INVENTORY, &Zeroizing::new("{}".to_owned()), None).await;
+        let has_answered =
+            self.server.claims.is_some() || self.server.key.is_some() || self.server.csr.is_some();
+        let mut reply = reply.map_err(|stop| if has_answered { add_payload_hint(stop) } else { stop })?;
+
+        let facts = AdmissionFacts::take_from(&mut reply.raw);
+        self.server.inventory = Some(reply);
+        Ok(facts)
+    }
+
+    /// Fetches a certificate request and checks it.
+    pub(super) async fn gencsr(&mut self) -> Result<(), CycleStop> {
+        let input = |cycle: &Self| {
+            CsrInput {
+                token: cycle.token().into(),
+                cn: cycle.identity.as_str().into(),
+                ..CsrInput::default()
+            }
+            .to_json()
+        };
+        let reply: CsrReply = self.call_with_token(GENCSR, input, None).await?;
+
+        let CheckedCsr { csr, public_key, fresh, .. } =
+            self.context.settings.check_csr(&self.identity, &reply.csr)?;
+        self.server.csr = Some(CsrReply { csr, public_key, ssldir: reply.ssldir });
+        self.server.csr_key = Some(fresh);
+        Ok(())
+    }
+
+    /// Tells the server to exit. `reason` is shown to operators.
+    pub(super) async fn shutdown(&mut self, reason: &str) -> Result<CycleOutcome, CycleStop> {
+        let input = |cycle: &Self| ShutdownInput { token: cycle.token().into() }.to_json();
+        match self.call_with_token::<MessageReply>(SHUTDOWN, input, None).await {
+            // The server may stop before it has sent its reply. If it is still running, discovery finds it
+            // again.
+            Ok(_) | Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::NoReply, .. }, _)) => {
+                Ok(CycleOutcome::ShutDown { message: escape_bounded(reason, MAX_MESSAGE) })
+            }
+            Err(stop) => Err(stop),
+        }
+    }
+
+    /// Sends the configuration to the server, unless the machine has lost its name.
+    pub(super) async fn configure(&mut self, material: Material) -> Result<(), CycleStop> {
+        // The machine may have lost its name since it was admitted, and must then get no configuration.
+        self.check_name_is_kept().await?;
+
+        let input: ConfigureInput<'_> = serde_json::from_str(material.expose()).map_err(|error| {
+            let reason = format!(
+                "the interrupted attempt cannot be resumed, because its saved configuration \
+                cannot be read: {error}"
+            );
+            CycleError::Helper { reason, retry: RetryRule::Backoff }
+        })?;
+
+        let request =
+            |cycle: &Self| ConfigureInput { token: cycle.token().into(), ..input.clone() }.to_json();
+        let sent = ServerDetails::sent(&input);
+        self.call_with_token::<MessageReply>(CONFIGURE, request, Some(Resume::Configure(material.clone())))
+            .await?;
+
+        let reported = self.progress.take_details().unwrap_or_default();
+        let sent_at = Some((self.context.wall_ms)() / 1000);
+        self.progress.note_details(ServerDetails { sent_at, sent, ..reported });
+
+        if self.key_is_replaced() {
+            // The configuration contains a token for a key that the server no longer has.
+            return Err(CycleStop::KeyReplaced);
+        }
+        self.note_configured();
+        Ok(())
+    }
+
+    /// Restarts the server, which then leaves provisioning mode. `sent_before`: an earlier attempt may have sent the
+    /// restart already.
+    pub(super) async fn restart(&mut self, sent_before: bool) -> Result<CycleOutcome, CycleStop> {
+        let told_to_restart = Instant::now();
+        let input = |cycle: &Self| restart_request(cycle.token()).to_json();
+        self.context.rollout.census.may_serve_soon(&self.identity);
+
+        // If an earlier attempt restarted the server, it is most likely no longer in provisioning mode and won't
+        // reply. If it still is, discovery finds it again.
+        let action = RemoteAction { may_be_gone: sent_before, ..RESTART };
+        match self.call_with_token::<MessageReply>(action, input, Some(Resume::Restart { sent: true })).await
+        {
+            Ok(_) | Err(CycleStop::End(CycleOutcome::AlreadyServing)) => {
+                self.look_for_late_attestation(told_to_restart);
+                Ok(CycleOutcome::Provisioned)
+            }
+            Err(stop) => Err(stop),
+        }
+    }
+}
+
+/// Adds a hint to a timeout of `inventory`. A server whose reply is too large for the broker sends none, and only
+/// says so in its own log.
+fn add_payload_hint(stop: CycleStop) -> CycleStop {
+    let CycleStop::Failed(CycleError::Call { step, tries, reason, kind: kind @ CallFailure::NoReply }, _) =
+        stop
+    else {
+        return stop;
+    };
+
+    let reason = format!(
+        "{reason}; the server answered earlier requests, so its facts may exceed the broker's maximum payload"
+    );
+    CycleError::Call { step, tries, reason, kind }.into()
+}

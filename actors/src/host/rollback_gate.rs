@@ -1,0 +1,145 @@
+//! Decides which failures of a provisioning attempt may lead to a renewal rollback, in which a reprovisioned server
+//! gets its previous configuration again.
+//!
+//! A rollback issues credentials without asking the rules or the helper. It is therefore only considered after the
+//! server has passed its checks of provisioning.jwt, key, admission and duplicate names, a point that
+//! `Cycle::provision` marks with `allow_rollback`. The failure must also concern the new configuration, and not the
+//! server's identity or our keys. `rollback.rs` then checks the machine and does the rollback.
+
+use super::cycle::{Cycle, CycleStop};
+use crate::model::{CallFailure, CycleError, CycleOutcome, Step};
+
+/// Whether one pass through `Cycle::provision` has reached the point from which a failure may be rolled back.
+///
+/// Invariant: no failure is rolled back while the gate is closed. A failure that is to be rolled back, but occurs
+/// earlier, is postponed: the remaining checks run first, and the failure is raised when the gate opens.
+#[derive(Default)]
+pub(super) struct RollbackGate {
+    is_open: bool,
+    postponed: Option<CycleStop>,
+}
+
+impl RollbackGate {
+    /// Keeps this failure until the gate opens. It replaces one that was postponed earlier.
+    fn postpone(&mut self, stop: CycleStop) {
+        self.postponed = Some(stop);
+    }
+
+    /// Opens the gate, and raises the postponed failure if there is one.
+    fn open(&mut self) -> Result<(), CycleStop> {
+        self.is_open = true;
+        self.postponed.take().map_or(Ok(()), Err)
+    }
+}
+
+impl Cycle {
+    /// Provisions the server, and tries a rollback if that fails after the gate has opened. With an
+    /// `interrupted_step`, the server only passes the checks, and the helper is not asked.
+    pub(super) async fn provision_or_roll_back(
+        &mut self,
+        interrupted_step: Option<CycleError>,
+    ) -> Result<CycleOutcome, CycleStop> {
+        self.rollback_gate = RollbackGate::default();
+        if let Some(error) = interrupted_step {
+            self.rollback_gate.postpone(error.into());
+        }
+
+        match self.provision().await {
+            Err(stop) if self.rollback_gate.is_open => self.roll_back(stop).await,
+            result => result,
+        }
+    }
+
+    /// Postpones a failure to get the facts if the server may be rolled back after the remaining checks. Any other
+    /// failure is returned, and ends the attempt.
+    pub(super) fn postpone_for_rollback(&mut self, stop: CycleStop) -> Result<(), CycleStop> {
+        let may_roll_back = recoverable_failure(&stop, self.is_committed()).is_some()
+            && self.context.rollout.records.way_back(&self.identity).is_some();
+        if !may_roll_back {
+            return Err(stop);
+        }
+
+        self.rollback_gate.postpone(stop);
+        Ok(())
+    }
+
+    /// Loads the facts of the server's previous provisioning, which a rollback compares with the current ones, and
+    /// opens the gate. Fails if a failure was postponed.
+    pub(super) async fn allow_rollback(&mut self) -> Result<(), CycleStop> {
+        self.server.earlier_facts =
+            self.unless_stopped(self.context.rollout.records.earlier_facts(&self.identity)).await?;
+        self.rollback_gate.open()
+    }
+
+    /// The failure of a provider step that an earlier process sent and got no result for.
+    ///
+    /// Undoing such a step may need an operator, so the server is rolled back instead. `None` also if the server has
+    /// no snapshot to roll back to.
+    pub(super) fn interrupted_step(&self) -> Option<CycleError> {
+        self.context.rollout.records.way_back(&self.identity)?;
+
+        let step = self.steps.step_without_result()?;
+        Some(CycleError::ProviderStepUnknown {
+            step,
+            error: "the instance stopped before the step returned a result".to_owned(),
+        })
+    }
+}
+
+/// The outcome of an attempt that ends without a usable new configuration, although the server and our keys are in
+/// order. `None` for any other end, which a rollback can't help.
+pub(super) fn recoverable_failure(stop: &CycleStop, is_committed: bool) -> Option<CycleOutcome> {
+    let error = match stop {
+        CycleStop::End(deferred @ CycleOutcome::Deferred { .. }) if !is_committed => {
+            return Some(deferred.clone());
+        }
+        CycleStop::Failed(error, _) => error,
+        _ => return None,
+    };
+
+    let is_recoverable = match error {
+        // The configuration was never sent.
+        CycleError::Call { step: Step::Configure, kind: CallFailure::TooLarge, .. }
+        // After `configure`, the server would otherwise stay out of service until the step works.
+        | CycleError::ProviderStep { .. }
+        | CycleError::ProviderStepUnknown { .. } => true,
+        CycleError::Call { step: Step::Inventory, .. }
+        | CycleError::InvalidReply { step: Step::Inventory, .. }
+        | CycleError::Helper { .. }
+        | CycleError::EmptyConfiguration
+        | CycleError::UnfitReply(_)
+        | CycleError::SealKey(_)
+        | CycleError::Update { .. } => !is_committed,
+        _ => false,
+    };
+    is_recoverable.then(|| CycleOutcome::Failed(error.clone()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_missing_decision_counts() {
+        let text = String::new;
+        let call = |step, kind| CycleError::Call { step, tries: 1, reason: text(), kind };
+
+        for (error, before_configure, afterwards) in [
+            (call(Step::Inventory, CallFailure::NoReply), true, false),
+            (CycleError::UnfitReply(text()), true, false),
+            (CycleError::ProviderStep { step: text(), error: text() }, true, true),
+            (call(Step::Configure, CallFailure::TooLarge), true, true),
+            (call(Step::Configure, CallFailure::NoReply), false, false),
+            (call(Step::Shutdown, CallFailure::Refused), false, false),
+            (CycleError::Token(text()), false, false),
+            (CycleError::KeyProof(text()), false, false),
+            (CycleError::Csr(text()), false, false),
+            (CycleError::Duplicate, false, false),
+            (CycleError::Conflict, false, false),
+        ] {
+            let stop = CycleStop::Failed(error, None);
+            let found = [false, true].map(|is_committed| recoverable_failure(&stop, is_committed).is_some());
+            assert_eq!(found, [before_configure, afterwards], "{stop:?}");
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! What a provisioning attempt has learned about its server: the verified token, the new key, the facts and the
+//! attested host keys.
+//!
+//! `requests.rs` and `admission.rs` fill it in. The helper, the checks of the configuration, the provider steps and
+//! the snapshot read it. A token, key or certificate request is stored here only after it has been checked. An
+//! attempt that resumes an earlier one after `configure` fetches none of this, so readers must allow for missing
+//! values.
+
+use quartermaster_kit::provider::Members;
+use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply, InventoryReply};
+use quartermaster_proto::choria::evidence::{FreshKey, MachineKey, MachineMark};
+use quartermaster_proto::choria::token::ProvisioningClaims;
+use quartermaster_proto::helper::{HelperInput, VerifiedMachine};
+use zeroize::Zeroizing;
+
+use super::ReplyRecipient;
+use super::cycle::Cycle;
+use crate::admission::Applicant;
+use crate::model::CycleError;
+use crate::snapshot::SealedFacts;
+
+/// What the server has sent in this attempt.
+#[derive(Default)]
+pub(super) struct ServerData {
+    /// The verified provisioning token.
+    pub(super) claims: Option<Box<ProvisioningClaims>>,
+    pub(super) provisioning_jwt: Zeroizing<String>,
+    /// The server has refused `previous_token`, which is tried first during a token rotation.
+    pub(super) refuses_previous_token: bool,
+    /// The helper's input is complete, and has not been stored with the server's state.
+    pub(super) has_unrecorded_input: bool,
+    /// The journal can read the server's facts from the snapshot in its record.
+    pub(super) has_facts_in_snapshot: bool,
+    /// The stored facts of the server's previous provisioning, unless its record contains them.
+    pub(super) earlier_facts: Option<SealedFacts>,
+    /// We have signed the server's certificate.
+    pub(super) is_certified: bool,
+    /// The public key for which a private key from the helper is encrypted. Empty without `features.jwt`.
+    pub(super) ecdh_public: String,
+    pub(super) key: Option<ServerKey>,
+    pub(super) inventory: Option<InventoryReply>,
+    pub(super) csr: Option<CsrReply>,
+    /// The key in the certificate request, which the host key attestation can sign.
+    pub(super) csr_key: Option<FreshKey>,
+    /// The machine's request for admission: its name, host key and invitation. `None` if nothing depends on it.
+    pub(super) applicant: Option<Applicant>,
+    pub(super) machine: Option<VerifiedMachine>,
+    /// All host keys that the machine has attested. `applicant` has the one by which admission decides.
+    pub(super) host_keys: Vec<MachineKey>,
+    /// A piece of the attestation, on which requests can filter to reach only this machine.
+    pub(super) mark: Option<MachineMark>,
+    /// The server's row in the inventory, as a value for provider steps. Empty unless one of them reads it.
+    pub(super) row: Members,
+}
+
+/// The key pair that the server created in this attempt.
+pub(super) struct ServerKey {
+    /// The fields that are passed to the helper.
+    pub(super) reply: Gen25519Reply,
+    /// The public key, whose possession the server has proven by signing our nonce.
+    pub(super) proven: [u8; 32],
+    /// Number of late replies to `gen25519` when the server created this key. Each of them had replaced an
+    /// earlier key.
+    pub(super) late: usize,
+}
+
+impl Cycle {
+    /// What the helper and the provider steps learn about the server.
+    pub(super) fn server_input(&self, inventory: String) -> Result<HelperInput, CycleError> {
+        let claims = self.server.claims.as_ref().map(|claims| claims.helper_json());
+        let shows_machine = self.context.settings.features.admission || self.context.helper.reads_machine();
+
+        Ok(HelperInput {
+            identity: self.identity.to_string(),
+            csr: self.server.csr.clone(),
+            ed25519_pubkey: self.server.key.as_ref().map(|key| key.reply.clone()),
+            inventory,
+            jwt: claims.transpose().map_err(|error| CycleError::Token(error.to_string()))?,
+            machine: if shows_machine { self.server.machine.clone() } else { None },
+        })
+    }
+
+    pub(super) fn recipient(&self) -> ReplyRecipient<'_> {
+        ReplyRecipient {
+            identity: &self.identity,
+            key: self.server.key.as_ref().map(|key| &key.reply),
+            csr: self.server.csr.as_ref(),
+            claims: self.server.claims.as_deref(),
+            helper_would_sign: false,
+        }
+    }
+}
