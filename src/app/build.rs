@@ -14,9 +14,7 @@ use quartermaster_actors::discovery::{Discoverer, DiscoverySettings, EventArrive
 use quartermaster_actors::fleet::{FleetHandle, FleetKeeper, FleetSettings, FleetSnapshot};
 use quartermaster_actors::helper::{HelperHandle, HelperParts, HelperRunner};
 use quartermaster_actors::host::{CycleContext, ReplyCheck};
-use quartermaster_actors::internal::{
-    RolloutSettings, clear_clock_skew_on_answer, clock_skews_of, fact_reader, with_clock_check,
-};
+use quartermaster_actors::internal::{DiscovererExt as _, FactReader, RolloutOperations, RolloutSettings};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle, RestoredState, StateDirError};
 use quartermaster_actors::link::{BrokerLink, EventSubscription, LinkHandle, SinkFull};
 use quartermaster_actors::metrics::{MetricsError, MetricsHandle, MetricsKeeper, Recorder};
@@ -234,7 +232,7 @@ pub(super) fn build(
         clock: Arc::new(quartermaster_runtime::clock::now),
         once_steps: config.steps.all().filter(|step| step.once).map(|step| step.name.clone()).collect(),
         questioner: rollout::questioner(config),
-        fact_reader: config.fleet.is_some().then(|| fact_reader(Arc::clone(&rehearser))),
+        fact_reader: config.fleet.is_some().then(|| FactReader::new(Arc::clone(&rehearser))),
         rehearser: Some(rehearser),
         earlier_digests: Box::new(move || digest.earlier()),
     };
@@ -272,7 +270,7 @@ pub(super) fn build(
     let discoverer = discoverer(config, discovery_slot.clone(), &link, seen, &control, &recorder, &rollout);
     let further_links = network_links.iter().flat_map(|further| &further.links);
     for link in fleet_links.iter().chain(further_links).chain([&link]) {
-        clear_clock_skew_on_answer(link, &rollout);
+        RolloutOperations(&rollout).clear_clock_skew_on_answer(link);
     }
 
     let slots = ActorSlots {
@@ -369,7 +367,7 @@ fn discoverer(
     recorder: &Recorder,
     rollout: &Rollout,
 ) -> ChildSpec<Discoverer> {
-    let skews = clock_skews_of(rollout);
+    let skews = RolloutOperations(rollout).clock_skew_table();
     let ttl = settings::link(config).ttl;
     let settings = DiscoverySettings {
         interval: config.roster.interval,
@@ -382,7 +380,7 @@ fn discoverer(
 
     // `below` makes it start after the fleet, and end with it.
     ChildSpec::new(slot, RestartPolicy::standard().at_once(), move |notice| {
-        with_clock_check(Discoverer::new(settings.clone(), notice), Arc::clone(&skews), ttl)
+        Discoverer::new(settings.clone(), notice).with_clock_check(Arc::clone(&skews), ttl)
     })
     .below("fleet")
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quartermaster_actors::helper::HelperHandle;
 use quartermaster_actors::host::{CycleSettings, SiteSteps};
-use quartermaster_actors::internal::{self, RehearsalSite, SitePrograms};
+use quartermaster_actors::internal::{RehearsalSite, SitePrograms};
 use quartermaster_actors::link::{LinkHandle, Servers};
 use quartermaster_actors::rehearsal::{BindingLookup, Rehearser};
 use quartermaster_actors::rules::Rules;
@@ -76,7 +76,7 @@ pub(super) fn rehearser(
         // Only the login `fleet` can send a running server back to provisioning mode.
         calls_back: config.fleet.is_some(),
     };
-    internal::rehearser(site, programs, config.broker.servers.clone(), Arc::clone(&network.resolver), link)
+    site.into_rehearser(programs, config.broker.servers.clone(), Arc::clone(&network.resolver), link)
 }
 
 /// The rehearser of a command, for rules or a helper that need not be in use yet. Requires a running actix system.

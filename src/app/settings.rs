@@ -13,9 +13,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_actors::helper::{HelperSettings, allowed_environment};
-use quartermaster_actors::host::{CycleSettings, SiteSteps};
-use quartermaster_actors::internal::HelperWords;
-use quartermaster_actors::internal::{self, RosterSettings, VaultSettings, reply_check};
+use quartermaster_actors::host::{CycleSettings, ReplyCheck, SiteSteps};
+use quartermaster_actors::internal::{
+    HelperWords, KnownNetworkExt as _, ReplyCheckExt as _, RosterSettings, RulesExt as _, VaultSettings,
+};
 use quartermaster_actors::link::{
     ConnectHints, Hint, Inbox, LinkSettings, ReservedNames, ServerAddress, Servers,
 };
@@ -53,12 +54,11 @@ pub fn cycle(config: &Config, steps: SiteSteps, reserved_names: ReservedNames) -
         csr: CsrPolicy { deny, names: config.csr_names.clone() },
         reserved_names,
         steps,
-        replies: Arc::new(reply_check(
-            network(config),
-            config.strict,
-            config.renewal.enabled,
-            config.staging.enabled,
-        )),
+        replies: Arc::new(
+            ReplyCheck::new(network(config), config.strict)
+                .with_renewal(config.renewal.enabled)
+                .with_canary(config.staging.enabled),
+        ),
         ..config.cycle.clone()
     }
 }
@@ -74,7 +74,7 @@ pub(crate) fn network(config: &Config) -> Arc<KnownNetwork> {
     let brokers = own_brokers(config, &network);
     let callers = fleet.map(|fleet| fleet.callers.clone()).unwrap_or_default();
     let default = network.with_brokers(brokers).with_callers(callers);
-    Arc::new(internal::with_declared_networks(default, fleet_networks::declared(config)))
+    Arc::new(default.with_declared(fleet_networks::declared(config)))
 }
 
 /// The brokers that trust the CA or the issuer of choria.cfg.
@@ -120,7 +120,7 @@ pub(crate) fn rules(config: &Config) -> (Option<Rules>, Faults) {
 pub(crate) fn open_rules(config: &Config, path: &Path, table: Option<&Path>) -> (Option<Rules>, Faults) {
     // Errors in steps are reported elsewhere.
     let steps = super::steps::site(config).unwrap_or_default();
-    internal::open_rules(path, table, rules_site(config), &steps, super::operators::admin_list(config))
+    Rules::open_for_deployment(path, table, rules_site(config), &steps, super::operators::admin_list(config))
 }
 
 /// What the rules know about the site.

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use quartermaster_actors::election::ElectionHandle;
 use quartermaster_actors::fleet::FleetSnapshot;
-use quartermaster_actors::internal::{FleetQueries, HostQuery, HostView, RolloutOperations, has_successor};
+use quartermaster_actors::internal::{ElectionExt as _, FleetQueries, HostQuery, HostView, RolloutOperations};
 use quartermaster_actors::model::{HostState, Step};
 use quartermaster_runtime::cli::out::{same_file, say};
 use quartermaster_runtime::exit::Exit;
@@ -130,7 +130,7 @@ impl Shutdown<'_> {
     }
 
     async fn wait_for_successor(&self, election: &ElectionHandle) {
-        while !has_successor(election) || self.must_keep_leading().await {
+        while !election.has_successor() || self.must_keep_leading().await {
             tokio::time::sleep(POLL_EVERY).await;
         }
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use quartermaster_actors::internal::{
     CONDITION_REASONS, ClockSkew, ExplainedAttempt, FailureReason, FleetOverview, HostPage, HostQuery,
-    HostView, RenewalCondition, explained_history,
+    HostView, JournalExt as _, RenewalCondition, Variants as _,
 };
 use quartermaster_actors::journal::{AttemptRecord, ServerDetails};
 use quartermaster_actors::model::{AttemptResult, HostState, Rehearsal, RehearsalReason};
@@ -305,7 +305,7 @@ impl HostReport {
 /// all servers.
 pub(super) fn check_cause(cause: Option<&str>, others: &[&'static str]) -> Result<(), OperateError> {
     let Some(cause) = cause else { return Ok(()) };
-    let of_preflight = || RehearsalReason::EVERY.iter().map(|reason| reason.name());
+    let of_preflight = || RehearsalReason::VARIANTS.iter().map(|reason| reason.name());
     let causes = || FailureReason::selectors().chain(of_preflight()).chain(others.iter().copied());
     let is_known = causes().chain(OLD_CAUSES).any(|known| known == cause);
     if is_known || cause.is_empty() {
@@ -434,7 +434,7 @@ async fn host(operator: Arc<Operator>, HostName { name }: HostName) -> Result<Ho
     let fleet = &operator.fleet;
     let now = operator.servers().host(identity.clone()).await?;
     let running = if now.is_some() { fleet.running(identity.clone()).await? } else { None };
-    let history = explained_history(&operator.journal, &identity);
+    let history = operator.journal.explained_history(&identity);
     if now.is_none() && history.is_empty() {
         return Err(OperateError::UnknownHost { name });
     }

@@ -13,10 +13,18 @@ use super::Discoverer;
 use crate::model::clock_skew::ClockSkew;
 use crate::model::skew_table::ClockSkews;
 
-/// Makes `discoverer` add the servers to `skews` whose clock is off by `ttl` seconds or more.
-pub fn with_clock_check(mut discoverer: Discoverer, skews: Arc<ClockSkews>, ttl: u32) -> Discoverer {
-    discoverer.clock_check = Some((skews, ttl));
-    discoverer
+/// The unreleased methods of [`Discoverer`].
+pub trait DiscovererExt {
+    /// Makes the actor add the servers to `skews` whose clock is off by `ttl` seconds or more.
+    #[must_use]
+    fn with_clock_check(self, skews: Arc<ClockSkews>, ttl: u32) -> Self;
+}
+
+impl DiscovererExt for Discoverer {
+    fn with_clock_check(mut self, skews: Arc<ClockSkews>, ttl: u32) -> Self {
+        self.clock_check = Some((skews, ttl));
+        self
+    }
 }
 
 impl Discoverer {

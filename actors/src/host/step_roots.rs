@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use quartermaster_kit::provider::{Field, Limits, Type, Value};
+use quartermaster_kit::provider::{Field, Limits, Members, Type, Value};
 use quartermaster_proto::helper::{Features, HelperInput, HelperReply};
 use quartermaster_providers::steps::PartialValue;
 use secrecy::ExposeSecret as _;

@@ -1,22 +1,49 @@
-//! What the daemon and the operator's commands ask of the records, preflight checks and renewal. [`Rollout`] is a
-//! released type, so a public method on it could never change again.
+//! The operations that the daemon and the operator's commands run on [`Rollout`]: reading the records of servers in
+//! service, repeating their preflight checks, and controlling renewal. `Rollout` is a released type, so they are
+//! methods of a wrapper, which has no state of its own.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
 
+use crate::link::LinkHandle;
 use crate::model::RehearsalReason;
 use crate::model::clock_skew::{ClockSkew, ClockSkewSummary};
 use crate::model::conditions::RenewalCondition;
 use crate::model::network::NetworkFinding;
-use crate::rollout::{Decider, RehearsalPort, Rollout, UnixMillis};
+use crate::model::skew_table::ClockSkews;
+use crate::rollout::{CallPlan, Decider, RehearsalPort, Rollout, UnixMillis};
 use crate::snapshot::SealedSnapshot;
 
+/// The unreleased methods of [`CallPlan`], the answer to an operator's reprovision request.
+pub trait CallPlanExt {
+    /// What the preflight checks have found about policies, such as that unknown ones would be replaced.
+    fn policy_warnings(&self) -> &[String];
+}
+
+impl CallPlanExt for CallPlan {
+    fn policy_warnings(&self) -> &[String] {
+        &self.policy_warnings
+    }
+}
+
+/// The unreleased methods of [`Rollout`].
 #[derive(Clone, Copy)]
 pub struct RolloutOperations<'r>(pub &'r Rollout);
 
 impl RolloutOperations<'_> {
+    /// The table of servers with clock skew, which discovery fills.
+    pub fn clock_skew_table(self) -> Arc<ClockSkews> {
+        Arc::clone(&self.0.clock_skews)
+    }
+
+    /// Removes a server from the table of clock skews whenever it answers on `link`.
+    pub fn clear_clock_skew_on_answer(self, link: &LinkHandle) {
+        link.report_answers(&self.0.clock_skews);
+    }
+
     pub fn clock_skews(self) -> ClockSkewSummary {
         self.0.clock_skews.summary(tokio::time::Instant::now().into_std())
     }
@@ -40,7 +67,7 @@ impl RolloutOperations<'_> {
         self.0.outlook.read_snapshot(host).await.map_err(|error| error.to_string())
     }
 
-    /// Like [`Self::snapshot`], but for the server's latest cycle, even if that has failed.
+    /// Like [`Self::snapshot`], but for the server's latest attempt, even if that has failed.
     pub async fn latest_snapshot(self, host: &Identity) -> Result<Option<SealedSnapshot>, String> {
         match self.0.outlook.recent_snapshot(host) {
             Some(recent) => Ok(Some(recent)),
@@ -115,7 +142,7 @@ impl RolloutOperations<'_> {
         matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp))
     }
 
-    /// The host key that a server has proven, and what a rollback can do for it.
+    /// The verified host key of a server, and what a rollback can do for it.
     pub fn protection_of(self, host: &Identity) -> (Option<String>, Option<String>) {
         let key = self.0.outlook.proven_key(host).map(|key| key.to_string());
         (key, self.0.outlook.protection(host))

@@ -34,7 +34,13 @@ named_enum! {
     }
 }
 
-/// Like `named_enum!`, with `EVERY` in place of `ALL`, whose length is released.
+/// Lists the values of a released enum that may grow. An array `ALL` can't, because its length is part of its type.
+pub trait Variants: Sized + 'static {
+    /// All values, in the order of their declaration.
+    const VARIANTS: &'static [Self];
+}
+
+/// Like `named_enum!`, but implements [`Variants`] instead of defining `ALL`.
 macro_rules! rehearsal_reasons {
     ( $( $(#[$attribute:meta])* $variant:ident = $text:expr, )+ ) => {
         /// Why reprovisioning would fail, or why its result is unknown.
@@ -45,10 +51,11 @@ macro_rules! rehearsal_reasons {
             $( $(#[$attribute])* $variant, )+
         }
 
-        impl RehearsalReason {
-            /// All values, in the order of their declaration.
-            pub const EVERY: &[Self] = &[$(Self::$variant),+];
+        impl Variants for RehearsalReason {
+            const VARIANTS: &'static [Self] = &[$(Self::$variant),+];
+        }
 
+        impl RehearsalReason {
             /// The text that stands for this value.
             pub const fn name(self) -> &'static str {
                 match self {
@@ -58,7 +65,7 @@ macro_rules! rehearsal_reasons {
 
             /// The value with exactly this name, if there is one.
             pub fn from_name(name: &str) -> Option<Self> {
-                Self::EVERY.iter().copied().find(|value| value.name() == name)
+                Self::VARIANTS.iter().copied().find(|value| value.name() == name)
             }
         }
     };

@@ -1,8 +1,8 @@
-//! The released forms of the reasons for which a server needs attention (`FailureReason`), and of the list of
-//! reasons for which its preflight check fails (`RehearsalReason::ALL`).
+//! The released forms of the reasons for which a server needs attention (`FailureReason`), and of the lists of
+//! reasons for which its preflight check fails (`RehearsalReason::ALL` and `EVERY`).
 //!
 //! These exist only for programs written against a release, which may match on every variant or rely on the length
-//! of the list. So nothing may be added here. New reasons go into the current types in `model`, and convert to
+//! of `ALL`. So nothing may be added here. New reasons go into the current types in `model`, and convert to
 //! `FailureReason::Internal`.
 
 use quartermaster_kit::named_enum;
@@ -10,7 +10,7 @@ use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 
 use crate::fleet::Advice;
-use crate::internal as living;
+use crate::internal::{self as living, Variants as _};
 use crate::model::{HostState, RehearsalReason};
 
 named_enum! {
@@ -126,6 +126,9 @@ impl Advice {
 }
 
 impl RehearsalReason {
+    /// All values, in the order of their declaration.
+    pub const EVERY: &[Self] = Self::VARIANTS;
+
     /// The values of version 0.3.0, whose number is a part of this type. [`Self::EVERY`] has all.
     pub const ALL: [Self;
         [

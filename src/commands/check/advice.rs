@@ -4,9 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quartermaster_actors::internal::{
-    call_back_obstacle, destination_warning, known_replies, outside_collectives, unknown_roots,
-};
+use quartermaster_actors::internal::{KnownNetworkExt as _, RulesExt as _, unknown_roots};
 use quartermaster_actors::rules::Rules;
 use quartermaster_actors::vault::Security;
 use quartermaster_kit::time::rounded;
@@ -93,20 +91,19 @@ fn replies(config: &Config, rules: &Rules, faults: &mut Faults) {
     let admins = admin_callers(config);
     let mut reported = BTreeSet::new();
 
-    for (rule, reply) in known_replies(rules) {
-        if let Some(problem) = outside_collectives(&network, &reply) {
+    for (rule, reply) in rules.known_replies() {
+        if let Some(problem) = network.outside_collectives(&reply) {
             faults.warning(
                 "rules",
                 format!("{rule}: {problem}"),
                 "add `${fleet.collective}` to `collectives`",
             );
-        } else if let Some(obstacle) = call_back_obstacle(&network, &reply).filter(|_| config.renewal.enabled)
-        {
+        } else if let Some(obstacle) = network.renewal_obstacle(&reply).filter(|_| config.renewal.enabled) {
             let help = "correct the rule; until then, running servers that match it are not reprovisioned";
             faults.warning("rules", format!("{rule}: {obstacle}"), help);
         }
         if let Some(warning) =
-            destination_warning(&network, &reply).filter(|warning| reported.insert(warning.clone()))
+            network.destination_warning(&reply).filter(|warning| reported.insert(warning.clone()))
         {
             faults.warning("rules", format!("{rule}: {warning}"), "see docs/networks.md");
         }

@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
-use quartermaster_actors::internal::policy_warnings_in;
+use quartermaster_actors::internal::CallPlanExt as _;
 use quartermaster_actors::rollout::{CallPlan, CallProgress, LeftOut};
 use quartermaster_runtime::cli::out::{Out, say};
 use quartermaster_runtime::exit::Exit;
@@ -179,7 +179,7 @@ pub(super) fn plan(calls: &CallPlan, state: &str) -> String {
         );
     }
     list(&mut text, &plan.left_out, "skipped");
-    for warning in policy_warnings_in(calls) {
+    for warning in calls.policy_warnings() {
         let _ = write!(text, "\n  warning: {}", plain_text(warning, false));
     }
 

@@ -19,10 +19,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quartermaster_actors::helper::{HelperSettings, execute};
-use quartermaster_actors::internal::{
-    HelperWords, destination_warning, examine_name, fleet_logins, is_sent_to_unmonitored, network_of_reply,
-    outside_collectives,
-};
+use quartermaster_actors::internal::{HelperWords, KnownNetworkExt as _, examine_name};
 use quartermaster_actors::rules::{Rules, RulesDecision};
 use quartermaster_actors::vault::Security;
 use quartermaster_kit::provider::Value;
@@ -277,7 +274,7 @@ fn judge(
     let would_sign = is_unsigned && report.dry_run == Some(true);
 
     let networks = settings::network(config);
-    let network = network_of_reply(&networks, reply);
+    let network = networks.destination_of(reply);
     let site = ReplyContext {
         features: *config.cycle.features,
         upgrades_repository: &config.cycle.upgrades_repository,
@@ -312,9 +309,9 @@ fn judge(
     // policy must allow that to the names of this login, which are only known with a choria.cfg. A deferred
     // server gets no policy yet, and without `fleet` or a known network there is nothing to judge.
     let knows_callers = config.fleet.is_some() && config.choria_file != Path::new(NO_FILE);
-    let callers = if knows_callers { fleet_logins(network) } else { vec![PolicyCaller::default()] };
+    let callers = if knows_callers { network.fleet_callers() } else { vec![PolicyCaller::default()] };
     let checks_policy = config.fleet.is_some() || site.network.trust != NetworkTrust::Unknown;
-    if checks_policy && !is_sent_to_unmonitored(&networks, reply) && outcome.decision != HelperDecision::Defer
+    if checks_policy && !networks.is_destination_unmonitored(reply) && outcome.decision != HelperDecision::Defer
     {
         outcome.warnings.extend(outcome::missing_policy(reply, &callers));
     }
@@ -324,15 +321,15 @@ fn judge(
             findings.extend(locked_out_admins(reply, &admin_callers(config)));
         }
         outcome.warnings.extend(findings);
-        outcome.warnings.extend(destination_warning(&networks, reply).filter(|_| knows_callers));
+        outcome.warnings.extend(networks.destination_warning(reply).filter(|_| knows_callers));
 
-        if knows_callers && let Some(problem) = outside_collectives(&networks, reply) {
+        if knows_callers && let Some(problem) = networks.outside_collectives(reply) {
             outcome.note_outside_collectives(problem, config.strict && config.staging.enabled);
         }
     }
 
     let is_judged = knows_callers && config.renewal.enabled && outcome.decision == HelperDecision::Configure;
-    if is_judged && quartermaster_actors::internal::call_back_obstacle(&networks, reply).is_some() {
+    if is_judged && networks.renewal_obstacle(reply).is_some() {
         let warning = "this configuration would prevent renewal, so only new servers receive it; reprovisioning a running \
              server with it fails unless you use `reprovision --force`";
         outcome.warnings.push(warning.to_owned());

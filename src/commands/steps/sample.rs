@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use quartermaster_actors::internal::{helper_root, reply_of_rules, roots_of_row, row_roots};
+use quartermaster_actors::internal::{RulesExt as _, helper_root, roots_of_row};
 use quartermaster_actors::rules::Rules;
 use quartermaster_kit::provider::{Members, Segment, Value};
 use quartermaster_proto::choria::Identity;
@@ -71,7 +71,7 @@ fn of_real_server(args: &InputArgs, name: &str) -> Result<Members, StepsError> {
 }
 
 async fn of_rules(rules: &Rules, input: &HelperInput) -> Result<Members, String> {
-    let reply = reply_of_rules(rules, input).await.map_err(|error| chain(&error))?;
+    let reply = rules.reply_for(input).await.map_err(|error| chain(&error))?;
     if reply.defer || reply.shutdown {
         return Err(
             "the rules defer or shut down this server, so no steps would run; for details, run `quartermaster \
@@ -79,7 +79,7 @@ async fn of_rules(rules: &Rules, input: &HelperInput) -> Result<Members, String>
         );
     }
 
-    let mut roots = row_roots(rules, input).await.map_err(|error| chain(&error))?;
+    let mut roots = rules.row_roots(input).await.map_err(|error| chain(&error))?;
     roots.insert("helper".to_owned(), helper_root(&reply));
     Ok(roots)
 }

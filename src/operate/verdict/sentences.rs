@@ -80,6 +80,8 @@ pub(super) const fn would_fail(reason: RehearsalReason) -> Option<&'static str> 
 
 #[cfg(test)]
 mod tests {
+    use quartermaster_actors::internal::Variants as _;
+
     use super::*;
 
     #[test]
@@ -97,7 +99,7 @@ mod tests {
 
     #[test]
     fn every_failure_of_a_rehearsal_has_a_sentence() {
-        for reason in RehearsalReason::EVERY {
+        for reason in RehearsalReason::VARIANTS {
             assert_eq!(would_fail(*reason).is_some(), reason.is_failure(), "{reason:?}");
         }
     }

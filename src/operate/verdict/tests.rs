@@ -1,6 +1,6 @@
 //! Tests the health summary with status reports that differ from a healthy one.
 
-use quartermaster_actors::internal::FailureReason;
+use quartermaster_actors::internal::{FailureReason, Variants as _};
 use quartermaster_actors::link::LinkState;
 use quartermaster_actors::model::RehearsalReason;
 use quartermaster_actors::vault::PresentedCertificate;
@@ -95,7 +95,7 @@ async fn hold_of_renewal_is_said_once() {
 
 #[actix::test]
 async fn findings_about_servers_have_their_reason() {
-    for reason in RehearsalReason::EVERY {
+    for reason in RehearsalReason::VARIANTS {
         let result = if reason.is_failure() { "would_fail" } else { "unknown" };
         let verdict = judge(&[&report(&json!({"outlook": found(result, reason.name(), 2)}))], true);
         assert_eq!(json!(verdict)["findings"][0]["reason"], reason.name());

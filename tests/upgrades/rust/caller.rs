@@ -220,6 +220,8 @@ async fn rollout_is_made_with_and_without_a_rehearser() {
 #[test]
 fn reasons_are_read_from_messages() {
     let _: ([FailureReason; 24], [RehearsalReason; 15]) = (FailureReason::ALL, RehearsalReason::ALL);
+    assert!(RehearsalReason::ALL.iter().all(|reason| RehearsalReason::EVERY.contains(reason)));
+    assert!(RehearsalReason::EVERY.contains(&RehearsalReason::PutBack));
     for reason in FailureReason::ALL {
         assert!(reason.runbook().ends_with(&format!("#{}", reason.name())));
         assert!(FailureReason::selectors().any(|name| name == reason.name()));

@@ -4,6 +4,7 @@ use quartermaster_proto::internal::CallAnswer;
 
 use super::*;
 use crate::model::conditions::{CONDITION_REASONS, ConditionKind as Kind, ConditionStatus, RehearsalChecks};
+use crate::model::rehearsal::Variants as _;
 use crate::model::{OwnCredential, PartChange, Rehearsal};
 use crate::rollout::state::assessment::{Condition, Observations, conditions};
 use crate::rollout::state::decision::CallSubject;
@@ -118,7 +119,7 @@ fn each_condition_needs_its_own_evidence() {
 
 #[test]
 fn every_finding_removes_the_promise() {
-    for reason in RehearsalReason::EVERY.iter().copied() {
+    for reason in RehearsalReason::VARIANTS.iter().copied() {
         // Only the record has these.
         if matches!(reason, ROLLED_BACK | RehearsalReason::CallRefused) {
             continue;

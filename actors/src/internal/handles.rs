@@ -1,0 +1,33 @@
+//! Queries that the daemon makes on the handles of the leader election and the journal (our log of provisioning
+//! attempts). They only read memory, and never wait for an actor. They are traits because the handles are released
+//! types.
+
+use quartermaster_proto::choria::Identity;
+
+use crate::election::ElectionHandle;
+use crate::journal::JournalHandle;
+use crate::journal::attempts::ExplainedAttempt;
+
+/// The unreleased methods of [`ElectionHandle`].
+pub trait ElectionExt {
+    /// Whether another instance is the leader, or has just tried to become it.
+    fn has_successor(&self) -> bool;
+}
+
+impl ElectionExt for ElectionHandle {
+    fn has_successor(&self) -> bool {
+        Self::has_successor(self)
+    }
+}
+
+/// The unreleased methods of [`JournalHandle`].
+pub trait JournalExt {
+    /// The finished attempts of a server, oldest first, with the details of their failures.
+    fn explained_history(&self, host: &Identity) -> Vec<ExplainedAttempt>;
+}
+
+impl JournalExt for JournalHandle {
+    fn explained_history(&self, host: &Identity) -> Vec<ExplainedAttempt> {
+        Self::explained_history(self, host)
+    }
+}

@@ -1,0 +1,31 @@
+//! Constructors with which the daemon and the commands set up preflight checks, which predict what reprovisioning
+//! would do to a server. They are here so that `rollout`, which uses the checks, need not import their module.
+
+use std::sync::Arc;
+
+use crate::link::{LinkHandle, Servers, SrvResolver};
+use crate::rehearsal::Rehearser;
+use crate::rehearsal::programs::SitePrograms;
+use crate::rehearsal::site::RehearsalSite;
+use crate::rollout::servers::FactReader;
+
+impl RehearsalSite {
+    /// Creates the runner of preflight checks. `brokers` are those on which the deployment listens for servers in
+    /// provisioning mode, and `link` is our connection to them.
+    pub fn into_rehearser(
+        self,
+        programs: SitePrograms,
+        brokers: Servers,
+        resolver: Arc<dyn SrvResolver>,
+        link: Option<LinkHandle>,
+    ) -> Rehearser {
+        Rehearser::with_resolver(self, programs, brokers, resolver, link)
+    }
+}
+
+impl FactReader {
+    /// Reads the facts of only those servers whose preflight check may depend on them.
+    pub fn new(rehearser: Arc<Rehearser>) -> Self {
+        Self { are_facts_read: Box::new(move |host| rehearser.reads_facts(host)) }
+    }
+}
