@@ -66,10 +66,7 @@ impl Cycle {
         };
 
         self.enter(Step::Certificate)?;
-        let issued = match until {
-            Some(until) => self.context.vault.certify_until(self.identity.clone(), csr, until),
-            None => self.context.vault.certify(self.identity.clone(), csr),
-        };
+        let issued = self.context.vault.sign_certificate(self.identity.clone(), csr, until);
         let issued = self.unless_stopped(issued.instrument(info_span!("step", step = "certificate"))).await?;
         let IssuedCertificate { certificate, ca } = issued.map_err(CycleError::Certificate)?;
         self.server.is_certified = true;
@@ -100,10 +97,7 @@ impl Cycle {
 
         let HelperReply { server_claims, configuration, .. } = decision;
         let order = ServerTokenOrder::new(&self.identity, proven, server_claims.as_ref(), configuration);
-        let issued = match until {
-            Some(until) => self.context.vault.issue_until(order, until),
-            None => self.context.vault.issue(Box::new(order)),
-        };
+        let issued = self.context.vault.sign_token(order, until);
         let issued =
             self.unless_stopped(issued.instrument(info_span!("step", step = "server_token"))).await?;
         Ok(Some(issued.map_err(CycleError::ServerToken)?))

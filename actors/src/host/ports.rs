@@ -230,6 +230,9 @@ impl From<VaultError> for TokenRefusal {
 }
 
 /// Does the work that needs the deployment's keys, so that an attempt never holds them.
+///
+/// Verifying and signing have two methods each, because implementations written against earlier releases only have
+/// the first.
 pub trait VaultPort: Send + Sync {
     /// Verifies a provisioning token.
     fn verify(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, String>>;
@@ -269,6 +272,39 @@ pub trait VaultPort: Send + Sync {
 
     /// Encrypts a private key, so that only the server can read it.
     fn seal(&self, pem: SecretString, host_public: String) -> Boxed<Result<SealedKey, String>>;
+}
+
+/// What an attempt calls: one method for each job, which selects the released method.
+impl dyn VaultPort {
+    /// Verifies a server's provisioning token.
+    pub(super) fn verify_token(&self, jwt: String) -> Boxed<Result<Box<ProvisioningClaims>, TokenRefusal>> {
+        self.verify_with_reason(jwt)
+    }
+
+    /// Signs a server's token. `until` limits its expiry, in Unix seconds.
+    pub(super) fn sign_token(
+        &self,
+        order: ServerTokenOrder,
+        until: Option<i64>,
+    ) -> Boxed<Result<SecretString, String>> {
+        match until {
+            Some(until) => self.issue_until(order, until),
+            None => self.issue(Box::new(order)),
+        }
+    }
+
+    /// Signs a certificate for the key in `csr`. `until` limits its expiry, in Unix seconds.
+    pub(super) fn sign_certificate(
+        &self,
+        name: Identity,
+        csr: String,
+        until: Option<i64>,
+    ) -> Boxed<Result<IssuedCertificate, String>> {
+        match until {
+            Some(until) => self.certify_until(name, csr, until),
+            None => self.certify(name, csr),
+        }
+    }
 }
 
 impl VaultPort for VaultHandle {

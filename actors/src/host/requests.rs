@@ -42,7 +42,7 @@ impl Cycle {
         self.server.provisioning_jwt = reply.jwt.clone().into();
 
         let verified =
-            self.context.vault.verify_with_reason(reply.jwt).instrument(info_span!("step", step = "token"));
+            self.context.vault.verify_token(reply.jwt).instrument(info_span!("step", step = "token"));
         let claims = self.unless_stopped(verified).await?.map_err(CycleStop::from)?;
         self.check_token(&claims)?;
 
