@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use quartermaster_kit::time::WallClock;
 
+use crate::utc::format_utc;
+
 /// [`now`], or a clock that a test controls.
 pub type Clock = Arc<dyn Fn() -> WallClock + Send + Sync>;
 
@@ -26,7 +28,7 @@ pub fn unix_ms() -> i64 {
 
 /// Formats Unix seconds as RFC 3339 in UTC.
 pub fn rfc3339(seconds: i64) -> String {
-    let known = time::OffsetDateTime::from_unix_timestamp(seconds).ok();
-    let shown = known.and_then(|at| at.format(&time::format_description::well_known::Rfc3339).ok());
+    // RFC 3339 has no negative years.
+    let shown = format_utc(seconds, "%Y-%m-%dT%H:%M:%SZ").filter(|text| !text.starts_with('-'));
     shown.unwrap_or_else(|| format!("Unix time {seconds}"))
 }

@@ -11,9 +11,8 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use quartermaster_runtime::durable;
+use quartermaster_runtime::internal::format_utc;
 use rustix::fs::{Access, access};
-use time::OffsetDateTime;
-use time::macros::format_description;
 
 use super::attempts::HistoryLimits;
 use super::facts::SplitSnapshot;
@@ -321,9 +320,26 @@ pub fn existing_key(folder: &Path) -> Option<Seal> {
 
 /// Formats a UTC time for a file name. The names sort by time.
 fn file_name_time(now_ms: i64) -> String {
-    let format = format_description!("[year][month][day]T[hour][minute][second].[subsecond digits:3]Z");
-    OffsetDateTime::from_unix_timestamp_nanos(i128::from(now_ms) * 1_000_000)
-        .ok()
-        .and_then(|time| time.format(&format).ok())
-        .unwrap_or_else(|| now_ms.to_string())
+    match format_utc(now_ms.div_euclid(1000), "%Y%m%dT%H%M%S") {
+        Some(second) => format!("{second}.{:03}Z", now_ms.rem_euclid(1000)),
+        None => now_ms.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::file_name_time;
+
+    #[test]
+    fn file_names_always_have_milliseconds() {
+        let cases = [
+            (1_700_000_000_000, "20231114T221320.000Z"),
+            (1_700_000_000_050, "20231114T221320.050Z"),
+            (-1, "19691231T235959.999Z"),
+            (253_402_300_800_000, "253402300800000"),
+        ];
+        for (now_ms, expected) in cases {
+            assert_eq!(file_name_time(now_ms), expected);
+        }
+    }
 }

@@ -8,12 +8,11 @@ use async_nats::{HeaderMap, jetstream};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use bytes::Bytes;
+use jiff::Timestamp;
 use serde::Deserialize;
 use serde_json::json;
 use sha2::{Digest as _, Sha256};
 use tar::{Builder, EntryType, Header};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 use uuid::Uuid;
 
 use crate::bus::entries::publish;
@@ -112,7 +111,7 @@ pub async fn publish_archive(bus: &Bus, name: &str, bytes: Vec<u8>) -> Result<Pu
         "nuid": nuid,
         "size": bytes.len(),
         "chunks": bytes.len().div_ceil(CHUNK),
-        "mtime": OffsetDateTime::now_utc().format(&Rfc3339).unwrap_or_default(),
+        "mtime": Timestamp::now().to_string(),
         "digest": as_stored,
     });
 

@@ -2,26 +2,85 @@
 //!
 //! Fields use this module with `#[serde(with = "stamp")]`, or with `stamp::optional` for an `Option`.
 
+use jiff::civil::{DateTime, datetime, time};
+use jiff::{SignedDuration, Timestamp};
 use quartermaster_kit::time::WallClock;
 use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-const NANOS_PER_MILLI: i128 = 1_000_000;
+const NANOS_PER_MILLI: i64 = 1_000_000;
+const UNIX_EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
+const LAST_NANOSECOND: i32 = 999_999_999;
 
-/// Formats a time with milliseconds. Years that don't have four digits are written as 1970.
+/// Formats a time, rounded down to milliseconds. The fraction has no trailing zeros.
 pub fn text(moment: WallClock) -> String {
-    let millis = i128::from(moment.nanos()).div_euclid(NANOS_PER_MILLI);
-
-    OffsetDateTime::from_unix_timestamp_nanos(millis * NANOS_PER_MILLI)
-        .unwrap_or(OffsetDateTime::UNIX_EPOCH)
-        .format(&Rfc3339)
-        .unwrap_or_else(|_| "1970-01-01T00:00:00Z".to_owned())
+    let millis = moment.nanos().div_euclid(NANOS_PER_MILLI);
+    Timestamp::from_millisecond(millis).unwrap_or(Timestamp::UNIX_EPOCH).to_string()
 }
 
 /// Parses an RFC 3339 time. It must fit into 64 bits of nanoseconds since 1970.
 pub fn read(text: &str) -> Option<WallClock> {
-    let moment = OffsetDateTime::parse(text, &Rfc3339).ok()?;
-    i64::try_from(moment.unix_timestamp_nanos()).ok().map(WallClock::from_nanos)
+    i64::try_from(unix_nanos(text)?).ok().map(WallClock::from_nanos)
+}
+
+/// Parses an RFC 3339 time of any year into nanoseconds since 1970.
+///
+/// The parser of jiff accepts other forms of ISO 8601 too, and refuses some valid times: the last day of 9999, and
+/// fractions with more than nine digits. All versions of the mesh must agree on which messages are valid.
+pub fn unix_nanos(text: &str) -> Option<i128> {
+    // Any character may separate the date from the time (RFC 3339, section 5.6).
+    let [y1, y2, y3, y4, b'-', m1, m2, b'-', d1, d2, _, ref rest @ ..] = *text.as_bytes() else {
+        return None;
+    };
+    let year = i16::from(two_digits(y1, y2)?) * 100 + i16::from(two_digits(y3, y4)?);
+    let (month, day) = (two_digits(m1, m2)?, two_digits(d1, d2)?);
+
+    let [h1, h2, b':', m1, m2, b':', s1, s2, ref rest @ ..] = *rest else { return None };
+    let (hour, minute, second) = (two_digits(h1, h2)?, two_digits(m1, m2)?, two_digits(s1, s2)?);
+    let (nanos, rest) = split_fraction(rest)?;
+    let offset = utc_offset(rest)?;
+
+    // A leap second counts as the nanosecond before it, and can only end a month in UTC.
+    let is_leap_second = second == 60;
+    let (second, nanos) = if is_leap_second { (59, LAST_NANOSECOND) } else { (second, nanos) };
+    let local = DateTime::new(year, month, day, hour, minute, second, nanos).ok()?;
+    if is_leap_second && !ends_month(local.checked_sub(offset).ok()?) {
+        return None;
+    }
+
+    Some(local.duration_since(UNIX_EPOCH).as_nanos() - offset.as_nanos())
+}
+
+fn two_digits(tens: u8, ones: u8) -> Option<i8> {
+    let value = char::from(tens).to_digit(10)? * 10 + char::from(ones).to_digit(10)?;
+    i8::try_from(value).ok()
+}
+
+/// Reads an optional fraction such as `.25` as nanoseconds, and returns what follows. Further digits are ignored.
+fn split_fraction(text: &[u8]) -> Option<(i32, &[u8])> {
+    let Some(text) = text.strip_prefix(b".") else { return Some((0, text)) };
+    let (digits, rest) = text.split_at(text.iter().take_while(|byte| byte.is_ascii_digit()).count());
+
+    let padded = digits.iter().chain(std::iter::repeat(&b'0')).take(9);
+    let nanos = padded.fold(0, |nanos, digit| nanos * 10 + i32::from(digit - b'0'));
+    (!digits.is_empty()).then_some((nanos, rest))
+}
+
+/// Parses `Z`, or an offset such as `+01:00`.
+fn utc_offset(text: &[u8]) -> Option<SignedDuration> {
+    match *text {
+        [b'Z' | b'z'] => Some(SignedDuration::ZERO),
+        [sign @ (b'+' | b'-'), h1, h2, b':', m1, m2] => {
+            let hours = two_digits(h1, h2).filter(|hours| *hours <= 23)?;
+            let minutes = two_digits(m1, m2).filter(|minutes| *minutes <= 59)?;
+            let offset = SignedDuration::from_mins(i64::from(hours) * 60 + i64::from(minutes));
+            Some(if sign == b'-' { -offset } else { offset })
+        }
+        _ => None,
+    }
+}
+
+fn ends_month(utc: DateTime) -> bool {
+    utc.day() == utc.days_in_month() && utc.time() == time(23, 59, 59, LAST_NANOSECOND)
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "the form that serde's `with` asks for")]
@@ -66,6 +125,77 @@ mod tests {
         assert_eq!(read("2026-11-29T18:00:00.123Z"), Some(WallClock::from_nanos(1_795_975_200_123_000_000)));
         assert_eq!(text(WallClock::from_seconds(1_795_975_200)), "2026-11-29T18:00:00Z");
         assert_eq!(read("2026-11-29T19:00:00+01:00"), Some(WallClock::from_seconds(1_795_975_200)));
+    }
+
+    #[test]
+    fn fractions_are_rounded_down_and_have_no_trailing_zeros() {
+        let cases = [
+            (999_999, "1970-01-01T00:00:00Z"),
+            (1_000_000, "1970-01-01T00:00:00.001Z"),
+            (120_000_000, "1970-01-01T00:00:00.12Z"),
+            (-1, "1969-12-31T23:59:59.999Z"),
+            (i64::MAX, "2262-04-11T23:47:16.854Z"),
+            (i64::MIN, "1677-09-21T00:12:43.145Z"),
+        ];
+        for (nanos, expected) in cases {
+            assert_eq!(text(WallClock::from_nanos(nanos)), expected);
+        }
+    }
+
+    #[test]
+    fn all_of_rfc3339_is_accepted() {
+        let cases: [(&str, i128, i128); 15] = [
+            // The examples of section 5.8.
+            ("1985-04-12T23:20:50.52Z", 482_196_050, 520_000_000),
+            ("1996-12-19T16:39:57-08:00", 851_042_397, 0),
+            ("1990-12-31T23:59:60Z", 662_687_999, 999_999_999),
+            ("1990-12-31T15:59:60-08:00", 662_687_999, 999_999_999),
+            ("1937-01-01T12:00:27.87+00:20", -1_041_337_173, 870_000_000),
+            ("1991-01-01T00:59:60.5+01:00", 662_687_999, 999_999_999),
+            ("1970-01-01t00:00:00z", 0, 0),
+            ("1970-01-01 00:00:00-00:00", 0, 0),
+            ("1970-01-01_00:00:00-00:30", 1800, 0),
+            ("1970-01-01T23:59:00+23:59", 0, 0),
+            ("1970-01-01T00:00:00.1234567899999Z", 0, 123_456_789),
+            ("0000-01-01T00:00:00Z", -62_167_219_200, 0),
+            ("9999-12-31T23:59:59Z", 253_402_300_799, 0),
+            ("9999-12-31T23:59:60Z", 253_402_300_799, 999_999_999),
+            ("9999-12-31T23:59:59-01:00", 253_402_304_399, 0),
+        ];
+        for (text, seconds, nanos) in cases {
+            assert_eq!(unix_nanos(text), Some(seconds * 1_000_000_000 + nanos), "{text}");
+        }
+    }
+
+    #[test]
+    fn other_forms_and_impossible_times_are_refused() {
+        let cases = [
+            "2026-11-29T18:00:00",
+            "2026-11-29T18:00Z",
+            "20261129T180000Z",
+            "+002026-11-29T18:00:00Z",
+            "2026-11-29T18:00:00,5Z",
+            "2026-11-29T18:00:00.Z",
+            "2026-11-29T18:00:00+01",
+            "2026-11-29T18:00:00+0100",
+            "2026-11-29T18:00:00+01:00:00",
+            "2026-11-29T18:00:00+24:00",
+            "2026-11-29T18:00:00+01:60",
+            "2026-11-29T18:00:00Z[UTC]",
+            "2026-11-29T18:00:00Z ",
+            "2026-11-29é18:00:00Z",
+            "2026-02-29T18:00:00Z",
+            "2026-00-01T18:00:00Z",
+            "2026-11-29T24:00:00Z",
+            "2026-11-30T23:59:61Z",
+            // Leap seconds that don't end a month in UTC.
+            "2026-11-29T23:59:60Z",
+            "2026-11-30T18:00:60Z",
+            "2026-11-30T23:59:60+01:00",
+        ];
+        for text in cases {
+            assert_eq!(unix_nanos(text), None, "{text}");
+        }
     }
 
     #[test]

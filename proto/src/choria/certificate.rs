@@ -135,8 +135,7 @@ pub fn leads_to(chain: &[Vec<u8>], roots: &[Vec<u8>], now: i64) -> bool {
 
 /// Unix seconds as a date for messages.
 pub(crate) fn date(seconds: i64) -> String {
-    let date = time::OffsetDateTime::from_unix_timestamp(seconds).ok();
-    date.and_then(|date| date.format(&time::format_description::well_known::Rfc3339).ok()).unwrap_or_default()
+    crate::date::try_rfc3339(seconds).unwrap_or_default()
 }
 
 /// What a certificate says.

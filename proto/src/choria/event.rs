@@ -7,7 +7,6 @@ use quartermaster_kit::json::{self, JsonError, Limits, Object};
 use quartermaster_kit::named_enum;
 use quartermaster_kit::text::escape_bounded;
 use serde::{Deserialize, Serialize};
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 const PREFIX: &str = "io.choria.lifecycle";
 const PROTOCOL: &str = "io.choria.lifecycle.v1.";
@@ -179,10 +178,7 @@ pub fn decode(bytes: &[u8]) -> Result<Event, EventError> {
 
 /// Formats a time as RFC 3339 in UTC. Seconds outside the supported range become 1970-01-01.
 fn rfc3339(seconds: i64) -> String {
-    OffsetDateTime::from_unix_timestamp(seconds)
-        .unwrap_or(OffsetDateTime::UNIX_EPOCH)
-        .format(&Rfc3339)
-        .unwrap_or_else(|_| "1970-01-01T00:00:00Z".to_owned())
+    crate::date::try_rfc3339(seconds).unwrap_or_else(|| "1970-01-01T00:00:00Z".to_owned())
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ pub use crate::login::without_login;
 pub use crate::quote::{command_line, quoted};
 pub use crate::simulator::{Simulator, is_simulated, replace_simulator};
 pub use crate::threads::{ActorThread, cores, spawn, spawn_blocking};
+pub use crate::utc::format_utc;
 
 /// Reads the YAML of an inventory with up to this many values.
 pub fn parse_inventory(text: &str, max_nodes: usize) -> Result<YamlDocument, YamlError> {

@@ -118,11 +118,7 @@ pub fn count(number: usize) -> String {
 
 /// Formats Unix seconds like `2026-03-01 23:59:05 UTC`.
 pub fn clock(unix: i64) -> String {
-    let format = time::macros::format_description!("[year]-[month]-[day] [hour]:[minute]:[second] UTC");
-    time::OffsetDateTime::from_unix_timestamp(unix)
-        .ok()
-        .and_then(|time| time.format(format).ok())
-        .unwrap_or_else(|| unix.to_string())
+    crate::utc::format_utc(unix, "%Y-%m-%d %H:%M:%S UTC").unwrap_or_else(|| unix.to_string())
 }
 
 /// Formats Unix seconds as UTC time of day, like `23:59`.

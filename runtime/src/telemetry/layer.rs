@@ -6,10 +6,8 @@ use std::fmt;
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
+use jiff::Timestamp;
 use parking_lot::Mutex;
-use time::OffsetDateTime;
-use time::format_description::BorrowedFormatItem;
-use time::macros::format_description;
 use tracing::callsite::Identifier;
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
@@ -22,15 +20,12 @@ use super::LogFormat;
 use super::sink::{Sink, priority_prefix};
 use crate::telemetry::LogLevel;
 
-const TIME: &[BorrowedFormatItem<'_>] =
-    format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z");
-
 /// Writes every event as one line.
 pub struct LogLayer {
     format: LogFormat,
     level: Level,
     sink: Sink,
-    now: fn() -> OffsetDateTime,
+    now: fn() -> Timestamp,
     is_journal: bool,
     host: Option<String>,
     limit: LineLimit,
@@ -49,19 +44,11 @@ impl LogLayer {
         };
 
         let host = host.map(str::to_owned);
-        Self {
-            format,
-            level,
-            sink,
-            now: OffsetDateTime::now_utc,
-            is_journal,
-            host,
-            limit: LineLimit::default(),
-        }
+        Self { format, level, sink, now: Timestamp::now, is_journal, host, limit: LineLimit::default() }
     }
 
     #[cfg(test)]
-    pub(super) fn at(mut self, now: fn() -> OffsetDateTime) -> Self {
+    pub(super) fn at(mut self, now: fn() -> Timestamp) -> Self {
         self.now = now;
         self
     }
@@ -84,7 +71,7 @@ impl LogLayer {
     }
 
     fn write(&self, level: Level, target: &str, fields: &LogFields) {
-        let time = (self.now)().format(TIME).unwrap_or_default();
+        let time = format!("{:.3}", (self.now)());
         let component = fields.get("component").unwrap_or_else(|| component_of(target));
         let line = match self.format {
             LogFormat::Json => json_line(&time, level, component, fields),

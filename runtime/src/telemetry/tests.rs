@@ -3,8 +3,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use jiff::Timestamp;
 use proptest::prelude::*;
-use time::OffsetDateTime;
 use tracing_subscriber::layer::SubscriberExt as _;
 
 use super::layer::json_text;
@@ -25,7 +25,7 @@ fn sink() -> (Sink, Arc<Mutex<Vec<String>>>) {
 /// The lines logged by `work`.
 fn logged(format: LogFormat, level: LogLevel, work: impl FnOnce()) -> Vec<String> {
     let (sink, lines) = sink();
-    let layer = LogLayer::new(format, level, sink, false, None).at(|| OffsetDateTime::UNIX_EPOCH);
+    let layer = LogLayer::new(format, level, sink, false, None).at(|| Timestamp::UNIX_EPOCH);
     tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), work);
     std::mem::take(&mut lines.lock().unwrap())
 }
@@ -62,8 +62,8 @@ fn a_json_line_has_its_keys_in_order() {
 fn a_line_for_the_journal_has_its_priority_and_no_time_and_names_the_host() {
     let to_journal = |format| {
         let (sink, lines) = sink();
-        let layer = LogLayer::new(format, LogLevel::Debug, sink, true, Some("web1"))
-            .at(|| OffsetDateTime::UNIX_EPOCH);
+        let layer =
+            LogLayer::new(format, LogLevel::Debug, sink, true, Some("web1")).at(|| Timestamp::UNIX_EPOCH);
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
             tracing::error!(component = "client", "e");
             tracing::warn!(component = "client", module = "forge", reason = "<3>", "failed");

@@ -388,8 +388,7 @@ fn validation_call(step: &PlannedStep<'_>) -> ProviderCall {
 
 /// The start time and a random number, so that run ids sort by time.
 pub(crate) fn run_id() -> String {
-    let now = time::OffsetDateTime::from_unix_timestamp(quartermaster_runtime::clock::now().seconds());
-    let format = time::macros::format_description!("[year][month][day]T[hour][minute][second]Z");
-    let now = now.ok().and_then(|now| now.format(&format).ok()).unwrap_or_default();
+    let seconds = quartermaster_runtime::clock::now().seconds();
+    let now = quartermaster_runtime::internal::format_utc(seconds, "%Y%m%dT%H%M%SZ").unwrap_or_default();
     format!("{now}_{:08x}", rand::random::<u32>())
 }

@@ -309,8 +309,8 @@ impl Files {
         // Its real times would be too coarse to tell two versions apart.
         let new = tempfile::NamedTempFile::new_in(&self.folder).unwrap();
         fs::write(&new, text).unwrap();
-        let now = OffsetDateTime::from_unix_timestamp_nanos(clock::now().nanos().into()).unwrap();
-        new.as_file().set_modified(now.into()).unwrap();
+        let now = std::time::Duration::from_nanos(clock::now().nanos().try_into().unwrap());
+        new.as_file().set_modified(std::time::UNIX_EPOCH + now).unwrap();
         new.persist(self.path(name)).unwrap();
     }
 

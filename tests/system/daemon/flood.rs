@@ -17,7 +17,7 @@ const SUBJECT: &str = "choria.lifecycle.event.startup.provision_mode_server";
 const SERVERS: &str = "choria.lifecycle.event.startup.server";
 
 fn unix_now() -> i64 {
-    time::OffsetDateTime::now_utc().unix_timestamp()
+    quartermaster_runtime::clock::now().seconds()
 }
 
 /// The startup event of a server in provisioning mode.

@@ -2,7 +2,6 @@
 
 use async_nats::{Client, Subscriber};
 use futures::StreamExt as _;
-use quartermaster_kit::time::WallClock;
 use quartermaster_proto::choria::envelope::{
     OpenReply, Proof, Request, open_reply, request_body, seal_request, v1_id,
 };
@@ -33,8 +32,7 @@ impl Scripted {
     }
 
     async fn send(&mut self, agent: &str, subject: String, payload: Vec<u8>) {
-        let nanos = time::OffsetDateTime::now_utc().unix_timestamp_nanos();
-        let now = WallClock::from_nanos(i64::try_from(nanos).unwrap());
+        let now = quartermaster_runtime::clock::now();
         let random = rand::random::<[u8; 16]>();
         let id = match self.generation {
             Generation::V1 => v1_id(random),

@@ -5,7 +5,6 @@ use std::collections::HashMap;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 
-use time::OffsetDateTime;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -13,7 +12,7 @@ use tokio::task::JoinHandle;
 
 /// The current time in Unix milliseconds.
 pub fn now_ms() -> i64 {
-    i64::try_from(OffsetDateTime::now_utc().unix_timestamp_nanos() / 1_000_000).unwrap()
+    quartermaster_runtime::clock::unix_ms()
 }
 
 /// Delivery times of messages, by the last part of their subject. For a reply, this is the ID of its request.

@@ -5,11 +5,10 @@
 //! never completes, so the caller asks again after its timeout.
 
 use async_nats::{HeaderMap, Message};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 use crate::bus::StreamEntry;
 use crate::wire::relay::{MAX_ANSWER, QUEUED};
+use crate::wire::stamp;
 
 const SUBJECT: &str = "Nats-Subject";
 const SEQUENCE: &str = "Nats-Sequence";
@@ -105,11 +104,11 @@ pub(super) struct EntryPlace {
 
 impl EntryPlace {
     pub fn read(headers: &HeaderMap) -> Option<Self> {
-        let time = OffsetDateTime::parse(headers.get_last(TIME)?.as_str(), &Rfc3339).ok()?;
+        let time = stamp::unix_nanos(headers.get_last(TIME)?.as_str())?;
         Some(Self {
             subject: headers.get_last(SUBJECT)?.as_str().to_owned(),
             sequence: number(headers, SEQUENCE)?,
-            time: time.unix_timestamp_nanos().try_into().ok()?,
+            time: time.try_into().ok()?,
         })
     }
 }

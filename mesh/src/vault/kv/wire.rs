@@ -10,10 +10,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use serde_json::{json, value::RawValue};
-use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use zeroize::Zeroizing;
 
 use crate::vault::SecretValue;
+use crate::wire::stamp::unix_nanos;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ExternalValue {
@@ -89,16 +89,12 @@ impl ExternalVersion {
 
     /// A time that can't be parsed counts as the earliest.
     fn was_created_after(&self, other: &Self) -> bool {
-        match (parse_time(&self.created), parse_time(&other.created)) {
+        match (unix_nanos(&self.created), unix_nanos(&other.created)) {
             (Some(own), Some(other)) => own > other,
             (Some(_), None) => true,
             (None, _) => false,
         }
     }
-}
-
-fn parse_time(text: &str) -> Option<OffsetDateTime> {
-    OffsetDateTime::parse(text, &Rfc3339).ok()
 }
 
 #[derive(Deserialize)]
@@ -161,7 +157,7 @@ impl Version {
     fn exists_at(&self, now: i64) -> bool {
         // With `delete_version_after`, every version has the time at which it will be deleted.
         let is_deleted_later =
-            parse_time(&self.deletion_time).is_some_and(|time| time.unix_timestamp() > now);
+            unix_nanos(&self.deletion_time).is_some_and(|nanos| nanos.div_euclid(1_000_000_000) > i128::from(now));
         !self.destroyed && (self.deletion_time.is_empty() || is_deleted_later)
     }
 }
