@@ -171,7 +171,7 @@ pub(super) fn check_collectives(section: &str, collectives: &[String], faults: &
             let help = "list each collective of running servers once, without dots or wildcards";
             faults.error(
                 &format!("{section}.collectives[{index}]"),
-                format!("{name:?} cannot be used as a collective of the fleet"),
+                format!("{name:?} cannot be a collective of running servers: the name is invalid, repeated or reserved"),
                 help,
             );
         }

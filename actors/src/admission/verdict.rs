@@ -80,8 +80,8 @@ pub enum PendingReason {
     #[error("the name is bound to the host key {0}, and {1}")]
     Unproven(MachineKey, EvidenceError),
     #[error(
-        "this machine would be given the identity {0}, which is bound to another machine: run `accept` or \
-        `remove` for that name too"
+        "this machine would be given the identity {0}, which is bound to another machine's host key: run \
+        `accept` for that name to give it to this machine, or `remove` to decommission the other one"
     )]
     ServesAsOther(Identity),
     #[error("the name is new, and {0}")]

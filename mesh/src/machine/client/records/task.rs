@@ -66,8 +66,8 @@ pub(in crate::machine::client) async fn write_records(node: Arc<Node>, bus: Bus)
                 }
 
                 if let Err(RecordFault::Refused(why) | RecordFault::Unavailable(why)) = result {
-                    tracing::debug!(bucket = task.bucket.name(), key = task.key, why, "could not write an \
-                        entry to the broker yet");
+                    tracing::debug!(bucket = task.bucket.name(), key = task.key, why, "could not write a key \
+                        to a KV bucket on the broker; will retry");
                     if retry.is_none() {
                         retry = Some(Instant::now() + RetryDelays::NO_ANSWER.delay(failed));
                         failed = failed.saturating_add(1);
