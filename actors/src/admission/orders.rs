@@ -60,7 +60,7 @@ pub struct ListedInvitation {
     /// The invitation.
     #[serde(flatten)]
     pub invitation: InvitationView,
-    /// True if its machines lose their names when they stay away.
+    /// True if its machines lose their names when they stop responding.
     #[serde(default)]
     pub ephemeral: bool,
 }

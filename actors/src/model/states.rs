@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 named_enum! {
-    /// State of a host. The names are the same in the API, on the command line, in metrics and on the web page.
+    /// State of a host. The names are the same in the API, on the command line, in metrics and in the web UI.
     #[derive(Serialize, Deserialize, ToSchema)]
     #[serde(rename_all = "snake_case")]
     pub enum HostState {

@@ -69,7 +69,7 @@ pub(crate) struct Description {
     pub kubernetes: bool,
     /// Where instances have their files, if not in the default place.
     pub provisioner_folder: Option<String>,
-    /// The address of the web page.
+    /// The address of the web UI.
     pub listen: SocketAddr,
     pub admins: Vec<String>,
     pub readers: Vec<String>,

@@ -277,7 +277,7 @@ impl<'a> ServerFigures<'a> {
         let finding = if has_provisioned_any {
             Finding::note(FindingKind::Deferred, format!("{deferred} deferred"))
         } else if self.any(|outlook| outlook.sees_servers) {
-            Finding::bad(FindingKind::Deferred, format!("{text}, and none is in service")).because(example)
+            Finding::bad(FindingKind::Deferred, format!("{text}, and no server is in service")).because(example)
         } else {
             let summary = format!("{text}, and none is known to be in service");
             Finding::new(FindingLevel::Unproven, FindingKind::Deferred, summary).because(example)

@@ -37,7 +37,7 @@ async fn unmatched_server_is_not_good() {
     on_the_web(&process, r"^\? no server has been discovered yet$").await;
 
     let _fleet = site.servers("db", 1, |_| ()).await;
-    everywhere(&site, &process, "^✗ 1 server is deferred, and none is in service: db1.* no rule").await;
+    everywhere(&site, &process, "^✗ 1 server is deferred, and no server is in service: db1.* no rule").await;
 
     for (options, code) in [
         ("", 0),
