@@ -115,7 +115,7 @@ impl Body {
                     .map_err(|member| bad(&format!("`{member}` has the wrong type")))?;
                 Ok(Decoded { value: LookupResult::Failed(Box::new(error)), warnings })
             }
-            _ => Err(bad("`state` must be absent, running, done or failed")),
+            _ => Err(bad("`state` must be `absent`, `running`, `done` or `failed`")),
         }
     }
 

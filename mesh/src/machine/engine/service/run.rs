@@ -105,7 +105,7 @@ pub enum EngineError {
     Newer(#[from] NewerFormat),
     #[error("{root:?} is not a valid --root")]
     Root { root: String, source: PathError },
-    #[error("the user given with --client cannot be found")]
+    #[error("the Unix user given with --client cannot be found")]
     Client(#[from] FileFailure),
     /// One of the engine's own files or folders can't be created or read.
     #[error("cannot use {path}")]
