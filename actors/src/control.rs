@@ -72,7 +72,7 @@ impl RunState {
 
     /// Whether an attempt that has not configured its server yet must end. If the server is being reprovisioned,
     /// only the loss of leadership ends the attempt.
-    pub(crate) fn stops_cycle(&self, is_reprovisioned: bool) -> bool {
+    pub(crate) fn stops_attempt(&self, is_reprovisioned: bool) -> bool {
         if is_reprovisioned { !self.is_responsible() } else { self.is_paused() }
     }
 
@@ -237,7 +237,7 @@ impl ControlHandle {
     }
 
     /// Sets [`RunState::has_called`], which lets servers that are being reprovisioned finish during a pause.
-    pub(crate) fn finish_called(&self, has_called: bool) {
+    pub(crate) fn set_reprovision_in_progress(&self, has_called: bool) {
         // Subscribers are not woken, because the flag is read whenever a helper is about to start.
         self.state.send_if_modified(|state| {
             state.has_called = has_called;

@@ -33,15 +33,15 @@ pub use crate::model::conditions::{
     CONDITION_REASONS, ConditionGap, ConditionKind, ConditionStatus, RenewalCondition,
 };
 pub use crate::model::failure::{decider, shown_cause};
-pub use crate::model::network::{NetworkDirectory, NetworkFinding, NetworkName, how_to_declare};
+pub use crate::model::network::{NetworkDirectory, NetworkName, NetworkProblem, how_to_declare};
+pub use crate::model::preflight::{Variants, detail_for, gaps_of, policy_warnings};
 pub use crate::model::reason::FailureReason;
-pub use crate::model::rehearsal::{Variants, detail_for, gaps_of, policy_warnings};
 pub use crate::model::shutdowns::{HostShutdown, RecentShutdowns};
 pub use crate::model::skew_table::ClockSkews;
 pub use crate::model::states::{STATE_GROUPS, state_group};
-pub use crate::rehearsal::programs::SitePrograms;
-pub use crate::rehearsal::site::RehearsalSite;
-pub use crate::rollout::servers::{FactReader, Questioner};
+pub use crate::preflight::programs::ExternalPrograms;
+pub use crate::preflight::site::RehearsalSite;
+pub use crate::rollout::servers::{AuthorizationChecker, FactReader};
 pub use crate::rollout::settings::{RenewalSettings, StagingSettings};
 pub use crate::rollout::wiring::RolloutSettings;
 pub use crate::rules::fleet::AdminList;

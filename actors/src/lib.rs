@@ -7,15 +7,14 @@
 //!
 //! The supervision tree (owner, then owned):
 //! ```text
-//! App ─┬─ JournalKeeper
-//!      ├─ BrokerLink
-//!      ├─ ClaimKeeper, the tasks `election`, `service` and `rollout`
-//!      ├─ MetricsKeeper, VaultKeeper
-//!      ├─ HelperRunner ── child process
-//!      ├─ ProviderRunner ── child processes
-//!      └─ FleetKeeper
+//! Overseer ─┬─ JournalKeeper
+//!           ├─ BrokerLink
+//!           ├─ ClaimKeeper, the tasks `election`, `service` and `rollout`
+//!           ├─ MetricsKeeper, VaultKeeper
+//!           ├─ HelperRunner ── child process
+//!           ├─ ProviderRunner ── child processes
 //!           ├─ Discoverer
-//!           └─ HostProvisioner ×N
+//!           └─ FleetKeeper ── HostProvisioner ×N
 //! ```
 
 mod mirror;
@@ -44,8 +43,13 @@ mod digest;
 pub mod discovery;
 pub mod fleet;
 pub mod host;
-pub mod rehearsal;
+mod preflight;
 pub mod rollout;
+
+/// Preflight checks, under the name that this module was released with.
+pub mod rehearsal {
+    pub use crate::preflight::{BindingLookup, RehearsalSite, Rehearser};
+}
 
 #[doc(hidden)]
 pub mod internal;

@@ -29,5 +29,5 @@ pub mod supervise;
 pub mod telemetry;
 pub mod text;
 mod threads;
-mod utc;
 pub mod tls;
+mod utc;

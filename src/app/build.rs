@@ -231,7 +231,7 @@ pub(super) fn build(
         recorder: recorder.clone(),
         clock: Arc::new(quartermaster_runtime::clock::now),
         once_steps: config.steps.all().filter(|step| step.once).map(|step| step.name.clone()).collect(),
-        questioner: rollout::questioner(config),
+        authorization_checker: rollout::authorization_checker(config),
         fact_reader: config.fleet.is_some().then(|| FactReader::new(Arc::clone(&rehearser))),
         rehearser: Some(rehearser),
         earlier_digests: Box::new(move || digest.earlier()),

@@ -23,7 +23,7 @@ use super::network::NetworkAccess;
 use super::{NetworkTimeouts, STOP_AT_ONCE_WITHIN, STOP_WITHIN, rollout, service, settings};
 use crate::config::settings::Config;
 use crate::config::{ClaimsConnection, ControlConfig};
-use crate::operate::{BrokerLogins, Finding};
+use crate::operate::{BrokerConnections, Finding};
 
 /// How long to wait for a broker that can't be reached.
 const CONNECT_WITHIN: Duration = Duration::from_secs(15);
@@ -127,7 +127,7 @@ async fn check_network(network: &NetworkLinks) -> Result<(ConnectReport, LoginFi
 
     tokio::time::sleep(REFUSED_WITHIN).await;
     let links = network.links.iter().map(|link| (network.section, link.clone())).collect();
-    let logins = BrokerLogins { links, announcements: String::new() };
+    let logins = BrokerConnections { links, announcements: String::new() };
     Ok((report, logins.findings(quartermaster_runtime::clock::now().seconds())))
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quartermaster_actors::helper::HelperHandle;
 use quartermaster_actors::host::{CycleSettings, SiteSteps};
-use quartermaster_actors::internal::{RehearsalSite, SitePrograms};
+use quartermaster_actors::internal::{ExternalPrograms, RehearsalSite};
 use quartermaster_actors::link::{LinkHandle, Servers};
 use quartermaster_actors::rehearsal::{BindingLookup, Rehearser};
 use quartermaster_actors::rules::Rules;
@@ -28,14 +28,14 @@ pub fn snapshot_keys(config: &Config, state_dir: Option<&Path>) -> SnapshotKeys 
 /// What a rehearsal asks about each server.
 pub struct SiteDecider {
     pub rules: Option<Arc<Rules>>,
-    pub programs: SitePrograms,
+    pub programs: ExternalPrograms,
 }
 
 pub(super) fn site_programs(
     config: &Config,
     helper: &HelperHandle,
     providers: &[ProviderHandle],
-) -> SitePrograms {
+) -> ExternalPrograms {
     let needed = needed_for_renewal(config, providers);
     let configured = needed.iter().filter_map(|provider| config.providers.get(provider.name()));
     let provider_files = configured.map(|provider| provider.program().to_owned()).collect();
@@ -43,7 +43,7 @@ pub(super) fn site_programs(
     let helper_file = starts_helper.then(|| settings::helper(config).program.into());
 
     let dry_runs = config.helper_dry_run.then(|| helper.clone());
-    SitePrograms::new(dry_runs, needed, known_steps(config))
+    ExternalPrograms::new(dry_runs, needed, known_steps(config))
         .with_files(helper_file, provider_files)
         .with_all_providers(providers.to_vec())
 }

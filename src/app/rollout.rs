@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quartermaster_actors::admission::{AdmissionBucket, Admissions};
-use quartermaster_actors::internal::Questioner;
+use quartermaster_actors::internal::AuthorizationChecker;
 use quartermaster_actors::journal::JournalHandle;
 use quartermaster_actors::link::{BucketSpec, EventSubscription, GovernorSpec, LinkHandle};
 use quartermaster_actors::metrics::Recorder;
@@ -152,7 +152,7 @@ pub(super) fn admissions(
 }
 
 /// `None` unless servers are asked whether they would obey a call.
-pub(super) fn questioner(config: &Config) -> Option<Questioner> {
+pub(super) fn authorization_checker(config: &Config) -> Option<AuthorizationChecker> {
     let asks = config.renewal.enabled && config.renewal.ask_servers;
-    asks.then(|| Questioner { network: settings::network(config) })
+    asks.then(|| AuthorizationChecker { network: settings::network(config) })
 }

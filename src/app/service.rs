@@ -27,7 +27,7 @@ use crate::app::responder::{self, ControlResponder};
 use crate::config::ClusterMode;
 use crate::config::settings::Config;
 use crate::operate::{
-    Audit, AuditPublisher, BrokerLogins, ClusterView, FilesInUse, Finding, Operator, Peers,
+    Audit, AuditPublisher, BrokerConnections, ClusterView, FilesInUse, Finding, Operator, Peers,
 };
 
 const JOURNAL_NOT_DURABLE: &str =
@@ -143,14 +143,17 @@ pub(super) fn logins(
     provisioning: &LinkHandle,
     fleet: &[LinkHandle],
     control: Option<&LinkHandle>,
-) -> BrokerLogins {
+) -> BrokerConnections {
     let mut links = vec![("provisioning", provisioning.clone())];
     links.extend(fleet.iter().map(|link| ("fleet", link.clone())));
     if config.control.enabled && config.control.has_login() {
         links.extend(control.map(|link| ("control", link.clone())));
     }
 
-    BrokerLogins { links, announcements: subject::event(EventKind::Startup, &config.lifecycle_component) }
+    BrokerConnections {
+        links,
+        announcements: subject::event(EventKind::Startup, &config.lifecycle_component),
+    }
 }
 
 /// Creates the operator's interface. Changes are recorded in `state_dir` and published on the audit subject.
@@ -197,7 +200,8 @@ fn cluster_source(config: &Config, parts: &AppParts) -> StatusSource<ClusterView
     Arc::new(move || {
         let of_logins = logins.findings(quartermaster_runtime::clock::now().seconds());
         let findings = of_logins.into_iter().map(|(_, finding)| finding).chain(files.findings(&instance));
-        let of_networks = RolloutOperations(&rollout).network_findings().into_iter().map(Finding::of_network);
+        let of_networks =
+            RolloutOperations(&rollout).network_health_problems().into_iter().map(Finding::of_network);
         ClusterView { findings: findings.chain(of_networks).collect(), ..cluster.view() }
     })
 }

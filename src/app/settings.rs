@@ -485,7 +485,10 @@ pub(super) fn fleet_hints(config: &Config, fleet: &FleetConfig) -> ConnectHints 
 /// For a control connection with its own login.
 pub(super) const fn control_hints(control: &ControlConfig) -> ConnectHints {
     ConnectHints {
-        address: hint("control.server", "check `control.server` (the broker for operators' commands), the network and the firewall"),
+        address: hint(
+            "control.server",
+            "check `control.server` (the broker for operators' commands), the network and the firewall",
+        ),
         tls: hint("control.ca", "`control.ca` must be the CA of the broker's certificate"),
         no_tls: hint("control.server", "enable TLS in the broker, or remove `tls://` and `control.ca`"),
         login: if control.credentials.is_some() {

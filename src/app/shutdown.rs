@@ -16,7 +16,9 @@ use std::time::Duration;
 
 use quartermaster_actors::election::ElectionHandle;
 use quartermaster_actors::fleet::FleetSnapshot;
-use quartermaster_actors::internal::{ElectionExt as _, FleetQueries, HostQuery, HostView, RolloutOperations};
+use quartermaster_actors::internal::{
+    ElectionExt as _, FleetQueries, HostQuery, HostView, RolloutOperations,
+};
 use quartermaster_actors::model::{HostState, Step};
 use quartermaster_runtime::cli::out::{same_file, say};
 use quartermaster_runtime::exit::Exit;
@@ -141,7 +143,7 @@ impl Shutdown<'_> {
         RolloutOperations(rollout).stop_waiting_for_site();
 
         let is_awaited = |host: &HostView| {
-            may_soon_be_configured(host) && RolloutOperations(rollout).has_way_back(&host.identity)
+            may_soon_be_configured(host) && RolloutOperations(rollout).has_rollback_target(&host.identity)
         };
         let all_are_back = async {
             while self.hosts_in_cycle().await.is_some_and(|hosts| hosts.iter().any(is_awaited)) {

@@ -23,7 +23,7 @@ use super::verb::{Verb, bad};
 use super::{OperateError, Operator};
 
 /// The time that one request may spend on preflight checks.
-pub(super) const REHEARSE_FOR: Duration = Duration::from_millis(1200);
+pub(super) const PREFLIGHT_BUDGET: Duration = Duration::from_millis(1200);
 /// Preflight checks run in batches, and may query an external inventory or run the helper. If no batch ends within
 /// `PREFLIGHT_BUDGET`, a page has this many servers and may take `SLOW_PAGE_WITHIN`.
 const SLOW_PAGE: usize = 8;
@@ -211,13 +211,13 @@ async fn diff(operator: Arc<Operator>, request: DiffRequest) -> Result<DiffPage,
 
     let fetched = if selection.hosts.len() <= MAX_FETCHED { hosts.as_slice() } else { &[] };
     tokio::join!(
-        operator.running().ask_again(&hosts, ANSWERS_WITHIN),
+        operator.running().recheck_authorization(&hosts, ANSWERS_WITHIN),
         operator.running().fetch_facts(fetched)
     );
     let warns_of_stored_facts = !fetched.is_empty() && !request.names.is_empty();
 
     // `done` is the number of servers, from the first on, whose preflight check has finished in time.
-    let mut done = rollout.outlook.refresh(&hosts, REHEARSE_FOR).await;
+    let mut done = rollout.outlook.refresh(&hosts, PREFLIGHT_BUDGET).await;
     if done == 0 {
         hosts.truncate(SLOW_PAGE);
         done = rollout.outlook.refresh(&hosts, SLOW_PAGE_WITHIN).await;
@@ -285,7 +285,7 @@ async fn snapshots(
         size += json_size(&host);
         page.hosts.push(host);
         // In a cluster, the facts of each server may need a request to JetStream.
-        if size > MAX_PAGE_BYTES || began.elapsed() > REHEARSE_FOR {
+        if size > MAX_PAGE_BYTES || began.elapsed() > PREFLIGHT_BUDGET {
             break;
         }
     }
@@ -305,7 +305,7 @@ pub(super) async fn outdated(
 
     let left = outlook.catch_up(&all, timeout).await;
     if left > 0 {
-        return Err(still_rehearsing(left));
+        return Err(preflight_unfinished_error(left));
     }
 
     // An empty list would claim that all servers are up to date, so fail if that is not known.
@@ -314,7 +314,7 @@ pub(super) async fn outdated(
         require_applied(operator).await?;
         for (reason, why) in UNCOMPARED.into_iter().chain([WITHOUT_DRY_RUNS]) {
             if !operator.running().servers_with_reason(reason).is_empty() {
-                return Err(unable_to_tell(&format!("{why}; see `quartermaster diff`")));
+                return Err(drift_unknown_error(&format!("{why}; see `quartermaster diff`")));
             }
         }
     }
@@ -323,14 +323,14 @@ pub(super) async fn outdated(
 
 /// Fails while the instance has changed files that it has not loaded.
 pub(super) async fn require_applied(operator: &Operator) -> Result<(), OperateError> {
-    operator.unapplied().await.first().map_or(Ok(()), |why| Err(unable_to_tell(why)))
+    operator.unapplied().await.first().map_or(Ok(()), |why| Err(drift_unknown_error(why)))
 }
 
-fn unable_to_tell(why: &str) -> OperateError {
+fn drift_unknown_error(why: &str) -> OperateError {
     OperateError::not_now(format!("unable to determine which servers are outdated: {why}"))
 }
 
-pub(super) fn still_rehearsing(left: usize) -> OperateError {
+pub(super) fn preflight_unfinished_error(left: usize) -> OperateError {
     let servers = super::servers(left);
     OperateError::not_now(format!(
         "still running preflight checks for {servers} after a configuration change: run \

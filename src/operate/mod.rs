@@ -9,9 +9,11 @@
 
 mod admission;
 mod change;
+mod cluster_requests;
 pub mod compat;
 mod diff;
 mod forget;
+mod health;
 mod keys;
 mod names;
 mod pause;
@@ -26,8 +28,6 @@ pub(crate) mod tests;
 mod unapplied;
 mod verb;
 mod verbs;
-mod verdict;
-mod whole;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -47,8 +47,12 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::admission::{InvitationsReport, NewInvitation, invitation_file};
 pub use self::change::Audit;
 pub(crate) use self::change::{AuditPublisher, ChangeReport, MAX_WHO, Via, retry_summary};
+pub(crate) use self::cluster_requests::{HOSTS_PER_MESSAGE, joined_overview, run_for_cluster};
 pub(crate) use self::diff::{DiffPage, SLOW_PAGE_WITHIN, SnapshotsPage};
 pub(crate) use self::forget::ForgetPreview;
+pub(crate) use self::health::{
+    BrokerConnections, Finding, FindingKind, FindingLevel, FleetVerdict, InstanceReports, servers,
+};
 pub(crate) use self::keys::{HoldersPage, KeysReport};
 pub(crate) use self::names::{AmbiguousName, MATCH_CASE, Spellings, named_servers, selects_all_spellings};
 pub(crate) use self::pause::SENT_MS;
@@ -65,10 +69,6 @@ pub use self::verb::Verb;
 pub(crate) use self::verb::{Button, ButtonPlace, RequestFields, VerbFuture, read_fields};
 pub use self::verbs::VERBS;
 pub(crate) use self::verbs::{ConfigReply, HostReport, HostsReport, StatusReply, find_verb};
-pub(crate) use self::verdict::{
-    BrokerLogins, Finding, FindingKind, FindingLevel, FleetVerdict, SiteReports, servers,
-};
-pub(crate) use self::whole::{HOSTS_PER_MESSAGE, joined_overview, run_for_cluster};
 
 // Paths of earlier releases.
 #[doc(hidden)]

@@ -30,7 +30,7 @@ const CHANGE_LIMIT: Duration = Duration::from_secs(10);
 /// While there are requests, the instances are pinged this often.
 const PING_EVERY: Duration = Duration::from_secs(2);
 /// A list of instances that is older than this is not used.
-const OUTDATED: Duration = Duration::from_secs(10);
+const PEER_LIST_MAX_AGE: Duration = Duration::from_secs(10);
 /// How long to wait for the others after this instance has answered its own ping.
 const STRAGGLERS: Duration = Duration::from_millis(150);
 /// How long an instance that has stopped answering is reported.
@@ -86,7 +86,7 @@ impl KnownPeers {
 }
 
 fn is_recent(time: Option<Instant>) -> bool {
-    time.is_some_and(|time| time.elapsed() < OUTDATED)
+    time.is_some_and(|time| time.elapsed() < PEER_LIST_MAX_AGE)
 }
 
 /// The client for the other instances of a cluster.

@@ -173,7 +173,7 @@ async fn remove(
         for target in &targets {
             names.add(&target.name);
         }
-        let warning = left_by_steps(&operator).filter(|_| !targets.is_empty());
+        let warning = leftover_resources_warning(&operator).filter(|_| !targets.is_empty());
         return Ok(ChangeEffect { would_remove: Some(names), warning, ..ChangeEffect::default() });
     }
 
@@ -214,10 +214,10 @@ async fn remove_all(
         warnings.push(format!("{name} was being configured, and may have just received new credentials"));
     }
     if order.revokes {
-        warnings.extend(ways_back(admissions, targets));
+        warnings.extend(reenrollment_warnings(admissions, targets));
     }
     if names.hosts > 0 {
-        warnings.extend(left_by_steps(operator));
+        warnings.extend(leftover_resources_warning(operator));
     }
 
     let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
@@ -232,7 +232,7 @@ async fn select(
     key: Option<MachineKey>,
 ) -> Result<Vec<Target>, OperateError> {
     let stored = admissions.names();
-    let mut names = listed(operator, &request.name).await?;
+    let mut names = matching_servers(operator, &request.name).await?;
     let matching = stored.iter().map(|(name, _)| name).filter(|name| name.matches(&request.name));
     // A name that is already removed is only selected again to revoke its key.
     names.extend(matching.filter(|name| request.revoke || !admissions.is_removed(name)).cloned());
@@ -266,7 +266,7 @@ async fn select(
             let is_revoked = key.as_ref().is_some_and(|key| keys.contains(&key.to_string()));
             if is_revoked && !targets.contains_key(name.as_str()) {
                 // Stored names are in lower case, but the server has to be forgotten as it is listed.
-                let spelling = listed(operator, name.as_str()).await?.pop();
+                let spelling = matching_servers(operator, name.as_str()).await?.pop();
                 add_target(&mut targets, operator, spelling.unwrap_or(name), key).await?;
             }
         }
@@ -276,7 +276,7 @@ async fn select(
 
 /// The names of the servers that match. Servers that have been configured or seen running come first, because the
 /// first spelling of a name is used, and an impostor may use a different case.
-async fn listed(operator: &Operator, pattern: &str) -> Result<Vec<Identity>, OperateError> {
+async fn matching_servers(operator: &Operator, pattern: &str) -> Result<Vec<Identity>, OperateError> {
     let mut query = HostQuery { pattern: Some(pattern.to_owned()), most: FLEET_PAGE, ..HostQuery::default() };
     let mut names = Vec::new();
     loop {
@@ -327,7 +327,7 @@ async fn add_target(
 }
 
 /// A warning that lists the configured provider steps, because the resources that they created outlive a server.
-fn left_by_steps(operator: &Operator) -> Option<String> {
+fn leftover_resources_warning(operator: &Operator) -> Option<String> {
     let lists = ["/steps/before", "/steps/after"].into_iter();
     let steps = lists.filter_map(|list| operator.config.pointer(list)?.as_array()).flatten();
 
@@ -370,7 +370,7 @@ async fn remove_one(
 
 /// Warnings about how a stolen machine could still enroll under another name: there is no host key to block, or an
 /// invitation (join token) is still valid.
-fn ways_back(admissions: &Admissions, targets: &[Target]) -> Vec<String> {
+fn reenrollment_warnings(admissions: &Admissions, targets: &[Target]) -> Vec<String> {
     let mut ways = Vec::new();
     if let Some(Target { name, .. }) = targets.iter().find(|target| target.key.is_none()) {
         ways.push(format!("the host key of {name} is unknown, so only its name is blocked"));

@@ -38,7 +38,7 @@ impl ShownTexts {
 impl HostReport {
     /// The fix for the renewal condition with the worst status. `None` if all conditions are true, or if the
     /// preflight check has failed and therefore has its own fix.
-    pub(crate) fn remedy_of_conditions(&self) -> Option<String> {
+    pub(crate) fn fix_for_conditions(&self) -> Option<String> {
         let weakest = self.conditions.iter().min_by_key(|condition| condition.status)?;
         match (self.rehearsal.as_ref()?.reason, weakest.status) {
             (Some(reason), _) if reason.is_failure() => None,

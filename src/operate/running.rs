@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
-use super::diff::{REHEARSE_FOR, Selection, still_rehearsing};
+use super::diff::{PREFLIGHT_BUDGET, Selection, preflight_unfinished_error};
 use super::verb::bad;
 use super::verbs::{HostName, expiring, identity};
 use super::{OperateError, Operator, servers};
@@ -29,7 +29,7 @@ pub(crate) const SINCE_MS: &str = "since_ms";
 /// Maximum age of those results if the request has no `since_ms`, in milliseconds.
 const MAX_RESULT_AGE_MS: i64 = 60_000;
 /// Added to the maximum age for each server, so that the results of a slow `diff` are still recent when it ends.
-const SLOW_REHEARSAL_MS: i64 = 125;
+const SLOW_PREFLIGHT_MS: i64 = 125;
 
 /// One of `names`, `outdated`, `all`, `expires_within`, `expiry_unknown` and `cancel`.
 #[derive(Debug, Default, Deserialize, ToSchema)]
@@ -77,7 +77,7 @@ pub(super) async fn reprovision(
     if cancel {
         let changed = if dry_run { false } else { rollout.cancel_requests() };
         let stored = rollout.store_requests().await;
-        let warning = stored.err().as_deref().map(may_be_lost);
+        let warning = stored.err().as_deref().map(failover_warning);
         return Ok(ChangeEffect { warning, ..changed.into() });
     }
 
@@ -99,40 +99,41 @@ pub(super) async fn reprovision(
     }
 
     // Servers that we have not provisioned are only known after a fleet scan.
-    let lacks_census = expiry_unknown && !rollout.outlook.summary().has_census;
+    let lacks_fleet_scan = expiry_unknown && !rollout.outlook.summary().has_census;
 
     let Selection { hosts, missing } = select(&operator, request).await?;
     // Selecting the outdated servers has already run the preflight check for all of them.
-    let unrehearsed = if outdated { 0 } else { rollout.outlook.catch_up(&hosts, REHEARSE_FOR).await };
+    let without_preflight =
+        if outdated { 0 } else { rollout.outlook.catch_up(&hosts, PREFLIGHT_BUDGET).await };
     let unknown = if outdated { count_unknown(&operator, hosts.len())? } else { 0 };
 
     let mut options = CallOptions::default();
     options.dry_run = dry_run;
     options.is_forced = force;
-    let mut calls = rollout.request_calls(&hosts, options).await;
-    calls.missing = missing;
+    let mut request_plan = rollout.request_calls(&hosts, options).await;
+    request_plan.missing = missing;
     if outdated {
-        leave_out_uncompared(&operator, &mut calls);
+        leave_out_uncompared(&operator, &mut request_plan);
     }
 
-    let warning = reprovision_warning(&calls, unknown, unrehearsed, lacks_census);
+    let warning = reprovision_warning(&request_plan, unknown, without_preflight, lacks_fleet_scan);
     // `held` counts the servers that are blocked for now, because reprovisioning would fail. Their request is
     // stored too.
-    let changed = calls.plan.hosts + calls.held > 0 && !dry_run;
-    Ok(ChangeEffect { warning, reprovision: Some(calls), ..changed.into() })
+    let changed = request_plan.plan.hosts + request_plan.held > 0 && !dry_run;
+    Ok(ChangeEffect { warning, reprovision: Some(request_plan), ..changed.into() })
 }
 
 /// Lists the servers whose inventory lookup or helper has failed as skipped. They are not known to be outdated, so
 /// they are not reprovisioned, but neither are they known to be up to date.
-fn leave_out_uncompared(operator: &Operator, calls: &mut CallPlan) {
+fn leave_out_uncompared(operator: &Operator, request_plan: &mut CallPlan) {
     for (reason, why) in super::diff::UNCOMPARED {
         let hosts = operator.running().servers_with_reason(reason);
         if hosts.is_empty() {
             continue;
         }
 
-        calls.refused += hosts.len();
-        calls.plan.left_out.push(LeftOut {
+        request_plan.refused += hosts.len();
+        request_plan.plan.left_out.push(LeftOut {
             reason: format!("{why}, so the configuration could not be compared; see `quartermaster diff`"),
             hosts: hosts.len(),
             examples: hosts.iter().take(MAX_NAMED).map(Identity::to_string).collect(),
@@ -149,12 +150,12 @@ async fn select_outdated(
 
     let rollout = &operator.rollout;
     let servers = rollout.outlook.servers();
-    let max_age_ms = MAX_RESULT_AGE_MS + SLOW_REHEARSAL_MS * i64::try_from(servers.len()).unwrap_or_default();
+    let max_age_ms = MAX_RESULT_AGE_MS + SLOW_PREFLIGHT_MS * i64::try_from(servers.len()).unwrap_or_default();
     let since_ms = since_ms.unwrap_or_else(|| quartermaster_runtime::clock::unix_ms() - max_age_ms);
 
-    let left = operator.running().rehearse_since(&servers, since_ms, REHEARSE_FOR).await;
+    let left = operator.running().rehearse_since(&servers, since_ms, PREFLIGHT_BUDGET).await;
     if left > 0 {
-        return Err(still_rehearsing(left));
+        return Err(preflight_unfinished_error(left));
     }
 
     Ok(&rollout.outlook.outdated() | &rollout.outlook.uncompared())
@@ -162,22 +163,22 @@ async fn select_outdated(
 
 /// Says which servers the plan leaves out or hasn't checked, and whether the request may be lost.
 fn reprovision_warning(
-    calls: &CallPlan,
+    request_plan: &CallPlan,
     unknown: usize,
-    unrehearsed: usize,
-    lacks_census: bool,
+    without_preflight: usize,
+    lacks_fleet_scan: bool,
 ) -> Option<String> {
     let mut warnings = Vec::new();
-    if lacks_census {
+    if lacks_fleet_scan {
         let warning = "the first fleet scan has not finished, so some servers may be missed: run this \
                        command again later";
         warnings.push(warning.to_owned());
     }
-    if !calls.missing.is_empty() {
-        warnings.push(not_known(&calls.missing));
+    if !request_plan.missing.is_empty() {
+        warnings.push(unknown_names_warning(&request_plan.missing));
     }
-    if let Some(why) = &calls.unshared {
-        warnings.push(may_be_lost(why));
+    if let Some(why) = &request_plan.unshared {
+        warnings.push(failover_warning(why));
     }
     if unknown > 0 {
         warnings.push(format!(
@@ -185,9 +186,9 @@ fn reprovision_warning(
             servers(unknown)
         ));
     }
-    if unrehearsed > 0 {
+    if without_preflight > 0 {
         warnings.push(format!(
-            "the preflight check for {unrehearsed} of the servers will only run just before reprovisioning; to \
+            "the preflight check for {without_preflight} of the servers will only run just before reprovisioning; to \
              run it now, use `quartermaster diff`"
         ));
     }
@@ -207,7 +208,7 @@ fn count_unknown(operator: &Operator, selected: usize) -> Result<usize, OperateE
     Ok(summary.unknown)
 }
 
-fn may_be_lost(why: &str) -> String {
+fn failover_warning(why: &str) -> String {
     format!("this request may be lost in a failover: {why}")
 }
 
@@ -297,7 +298,7 @@ async fn clear_duplicate(operator: Arc<Operator>, host: Identity) {
     }
 }
 
-fn not_known(names: &[String]) -> String {
+fn unknown_names_warning(names: &[String]) -> String {
     let quoted: Vec<_> = names.iter().take(MAX_NAMED).map(|name| format!("`{name}`")).collect();
     let more = if names.len() > MAX_NAMED { ", …" } else { "" };
     format!(

@@ -24,7 +24,7 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use super::change::{ChangeEffect, Reason};
-use super::diff::{REHEARSE_FOR, Selection};
+use super::diff::{PREFLIGHT_BUDGET, Selection};
 use super::forget::forget;
 use super::pause::{flip, pause, resume};
 use super::report::run_state_view;
@@ -368,7 +368,7 @@ async fn status(operator: Arc<Operator>, _: NoFields) -> Result<StatusReply, Ope
 
     let status = StatusReport { deferral: deferral.ok().flatten(), ..operator.status() };
     // `false`: the other instances have not been asked.
-    Ok(StatusReply { status, overview, others: Vec::new(), verdict: None }.with_verdict(false))
+    Ok(StatusReply { status, overview, others: Vec::new(), verdict: None }.with_health_summary(false))
 }
 
 async fn overview(operator: Arc<Operator>, _: NoFields) -> Result<FleetOverview, OperateError> {
@@ -387,7 +387,7 @@ async fn hosts(operator: Arc<Operator>, query: HostQuery) -> Result<HostsReport,
     if query.outdated {
         // A server is outdated if its preflight check produces another configuration than it has. The checks get
         // half of the usual time, because the requester may be another instance, which only waits for one second.
-        let mut hosts = super::diff::outdated(&operator, REHEARSE_FOR / 2).await?;
+        let mut hosts = super::diff::outdated(&operator, PREFLIGHT_BUDGET / 2).await?;
         if let Some(expiring) = &among {
             hosts.retain(|host| expiring.contains(host));
         }
@@ -517,18 +517,18 @@ async fn retry(
 async fn retry_host(operator: &Operator, name: String) -> Result<ChangeEffect, OperateError> {
     let fleet = &operator.fleet;
     let host = identity(&name)?;
-    let serves =
+    let is_in_service =
         operator.servers().host(host.clone()).await?.is_some_and(|view| view.state == HostState::Serving);
 
     // A server in service that the fleet actor still tracks is retried anyway, because it may have returned to
     // provisioning mode unnoticed.
     operator.running().reload_providers();
     let is_retried = fleet.retry(host).await?;
-    if !is_retried && !serves {
+    if !is_retried && !is_in_service {
         return Err(OperateError::UnknownHost { name });
     }
 
-    let warning = serves.then(|| {
+    let warning = is_in_service.then(|| {
         format!(
             "{name} was last seen in service, but `retry` only applies to servers in provisioning mode. \
              To provision it again, run `quartermaster reprovision {name} --reason REASON`"

@@ -189,7 +189,7 @@ fn compare(kind: Kind, rows: &[Row], collective: &str) {
     let uncertain = usize::from(names.contains(&UNCERTAIN));
     let count = format!("({} servers in total)", rows.len() - expected.len() - uncertain);
     assert!(
-        warnings.contains("will probably not come into service") && warnings.contains(&count),
+        warnings.contains("will probably keep it out of service") && warnings.contains(&count),
         "{warnings}"
     );
 }

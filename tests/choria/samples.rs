@@ -57,6 +57,7 @@ fn documented(network: &Network, kind: Kind) -> String {
     let issuer = std::fs::read_to_string(network.file("issuer.public")).unwrap_or_default();
     answer
         .replace("web1.example.net", DOCUMENTED)
+        .replace("choria=quartermaster.mcollective", "choria=provisioner.mcollective")
         .replace("nats://broker.example.net:4222", &broker(network, kind))
         .replace("/etc/choria", network.server(DOCUMENTED).folder().to_str().unwrap())
         .replace("1454a451cdefe5937da64a79faffa6e54f3c083ae78f72bb7f39a7aa37975c8b", &issuer)

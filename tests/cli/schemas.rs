@@ -63,6 +63,6 @@ fn what_a_pinned_program_said_is_remembered_until_it_is_another() {
     site.write("dns", &format!("{}# another\n", program()), 0o755);
     let output = check(&site);
     code(&output, 1);
-    assert!(stdout(&output).contains("expected"), "{}", stdout(&output));
+    assert!(stdout(&output).contains("but the provider's `sha256` setting is"), "{}", stdout(&output));
     assert_eq!(started(&site).len(), 1, "nor what is not the pinned one");
 }

@@ -155,3 +155,23 @@ pub fn no_machine_is_named(tree: &Tree) -> Vec<Offence> {
     }
     offences
 }
+
+/// ARCHITECTURE.md quotes `Cycle::provision` as its first block of Rust.
+pub fn map_quotes_the_real_sequence(tree: &Tree) -> Vec<Offence> {
+    const SOURCE: &str = "actors/src/host/provision.rs";
+    let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+
+    let page = tree.get("ARCHITECTURE.md").unwrap_or_default();
+    let quote = page.split("```rust\n").nth(1).and_then(|rest| rest.split("```").next()).unwrap_or_default();
+    if quote.contains("fn provision") && words(tree.get(SOURCE).unwrap_or_default()).contains(&words(quote)) {
+        return Vec::new();
+    }
+
+    let rule = "ARCHITECTURE.md quotes `Cycle::provision` as it is";
+    vec![Offence {
+        file: "ARCHITECTURE.md".to_owned(),
+        line: 0,
+        found: format!("differs from {SOURCE}"),
+        rule,
+    }]
+}

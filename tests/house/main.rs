@@ -107,6 +107,11 @@ fn the_map_names_only_paths_that_exist() {
 }
 
 #[test]
+fn the_map_quotes_the_real_sequence() {
+    check(layout::map_quotes_the_real_sequence);
+}
+
+#[test]
 fn the_top_level_is_complete() {
     check(layout::top_level_is_complete);
 }

@@ -50,7 +50,7 @@ fn comment_above(source: &str, ending: &str, marker: &str) -> String {
 #[test]
 fn reasons() {
     let failures = read("actors/src/model/reason.rs");
-    let rehearsals = read("actors/src/model/rehearsal.rs");
+    let rehearsals = read("actors/src/model/preflight.rs");
     let mut rehearsed = RehearsalReason::VARIANTS.to_vec();
     rehearsed.sort_by_key(|reason| !reason.is_failure());
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quartermaster_actors::admission::{AdmissionSettings, Admissions};
 use quartermaster_actors::control::{ControlHandle, RunState};
-use quartermaster_actors::internal::{NetworkFinding, RolloutOperations};
+use quartermaster_actors::internal::{NetworkProblem, RolloutOperations};
 use quartermaster_actors::journal::{HistoryLimits, JournalHandle};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::FailureReason;
@@ -102,11 +102,14 @@ fn networks_of_servers_are_kept() {
     let (journal, _) = JournalHandle::open(&folder, HistoryLimits::STANDARD, 0).unwrap();
     let rollout = Rollout::for_tests(&journal, &Recorder::new("test").unwrap());
 
-    let removed = |name: &str, servers| NetworkFinding::Removed {
+    let removed = |name: &str, servers| NetworkProblem::Removed {
         network: name.to_owned().try_into().unwrap(),
         servers,
     };
-    assert_eq!(RolloutOperations(&rollout).network_findings(), [removed("customer", 1), removed("east", 2)]);
+    assert_eq!(
+        RolloutOperations(&rollout).network_health_problems(),
+        [removed("customer", 1), removed("east", 2)]
+    );
 
     let record = |name| journal.values::<Value>(&format!("credential.{name}")).remove(0).1;
     assert_eq!(record("east2")["change"]["is_suspended"], true);

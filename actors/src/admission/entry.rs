@@ -11,7 +11,7 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::{MachineKey, MachineMark};
 use serde::{Deserialize, Serialize};
 
-use super::verdict::{NameBinding, NameInvitation};
+use super::decision::{NameBinding, NameInvitation};
 
 /// The format of values that version 0.2.0 would misread. That version neither uses nor overwrites such values, so
 /// it admits no machine under a removed name.
@@ -153,13 +153,13 @@ impl NameEntry {
     }
 
     /// Whether the name is bound, or open to the next machine that comes after `accept --without-key`.
-    pub const fn is_given(&self, now: i64) -> bool {
+    pub const fn is_assigned(&self, now: i64) -> bool {
         self.binding.key.is_some() || now < self.binding.open_until
     }
 
     /// Whether the owner was removed, and the name has not been assigned to any machine since.
     pub fn is_removed(&self, now: i64) -> bool {
-        self.removal().is_some() && !self.is_given(now)
+        self.removal().is_some() && !self.is_assigned(now)
     }
 }
 

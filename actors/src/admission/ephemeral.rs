@@ -15,9 +15,9 @@ use super::entry::{AdmissionValue, NameEntry, Vacancy};
 use super::{Admissions, Applicant, BucketError, name_key};
 
 impl Admissions {
-    fn away(&self) -> MutexGuard<'_, HashMap<String, MachineKey>> {
+    fn reclaimable(&self) -> MutexGuard<'_, HashMap<String, MachineKey>> {
         // Every change is a single call, so a panic can't leave the map half changed.
-        self.away.lock()
+        self.reclaimable.lock()
     }
 
     pub fn is_ephemeral(&self, name: &Identity) -> bool {
@@ -37,25 +37,25 @@ impl Admissions {
     }
 
     /// Lets other ephemeral machines take this machine's name. Returns false if the name was already reclaimable.
-    pub(crate) fn note_away(&self, name: &Identity, key: &MachineKey) -> bool {
-        let previous = self.away().insert(name_key(name), key.clone());
+    pub(crate) fn mark_reclaimable(&self, name: &Identity, key: &MachineKey) -> bool {
+        let previous = self.reclaimable().insert(name_key(name), key.clone());
         previous.as_ref() != Some(key)
     }
 
-    pub(crate) fn note_present(&self, name: &Identity) {
-        self.away().remove(&name_key(name));
+    pub(crate) fn clear_reclaimable(&self, name: &Identity) {
+        self.reclaimable().remove(&name_key(name));
     }
 
     /// If the name is reclaimable, returns the name as its owner spells it. The case may differ from `name`.
-    pub(crate) fn away_as(&self, name: &Identity) -> Option<Identity> {
-        let is_away = self.away().contains_key(&name_key(name));
-        if is_away { self.entry(name).ephemeral } else { None }
+    pub(crate) fn reclaimable_name(&self, name: &Identity) -> Option<Identity> {
+        let is_reclaimable = self.reclaimable().contains_key(&name_key(name));
+        if is_reclaimable { self.entry(name).ephemeral } else { None }
     }
 
     /// The host key of the ephemeral owner that `applicant` would replace. `None` if the name is not reclaimable,
     /// or if the applicant is the owner itself.
-    pub(super) fn absent_owner(&self, applicant: &Applicant, entry: &NameEntry) -> Option<MachineKey> {
-        let absent_key = self.away().get(&name_key(&applicant.name))?.clone();
+    pub(super) fn reclaimable_owner(&self, applicant: &Applicant, entry: &NameEntry) -> Option<MachineKey> {
+        let absent_key = self.reclaimable().get(&name_key(&applicant.name))?.clone();
 
         let is_owner = entry.ephemeral.is_some() && entry.binding.key.as_ref() == Some(&absent_key);
         let is_applicant = applicant.key.as_ref() == Ok(&absent_key);

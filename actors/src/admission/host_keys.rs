@@ -10,12 +10,12 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::MachineKey;
 
 use super::entry::{AdmissionValue, NameEntry};
-use super::removal::host_key;
+use super::removal::fingerprint_key;
 use super::{Admissions, BucketError, name_key};
 
 /// What the store knows about a host key. The key with the earliest variant identifies the machine.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum KeyStanding {
+enum KeyRank {
     /// The key's machine was removed, and no invitation can admit it again.
     Revoked,
     /// The claimed name is bound to the key. This outranks a removal, which may concern another of the machine's
@@ -38,31 +38,27 @@ impl Admissions {
     ) -> Result<Option<MachineKey>, BucketError> {
         // The choice between several keys must take into account what other instances have just written.
         if keys.len() > 1 {
-            let store_keys: Vec<_> = keys.iter().map(host_key).chain([name_key(name)]).collect();
+            let store_keys: Vec<_> = keys.iter().map(fingerprint_key).chain([name_key(name)]).collect();
             let reads: Vec<_> = store_keys.iter().map(|key| self.store.refresh(key)).collect();
             futures::future::try_join_all(reads).await?;
         }
 
         let entry = self.entry(name);
-        Ok(keys.iter().min_by_key(|key| self.standing(key, &entry)).cloned())
+        Ok(keys.iter().min_by_key(|key| self.rank(key, &entry)).cloned())
     }
 
-    fn standing(&self, key: &MachineKey, entry: &NameEntry) -> KeyStanding {
+    fn rank(&self, key: &MachineKey, entry: &NameEntry) -> KeyRank {
         // A vacancy remembers the machine that has lost the name, until the next one is admitted.
         let former = entry.vacancy.as_ref().and_then(|vacancy| vacancy.key.as_ref());
 
-        match self.store.get(&host_key(key)) {
+        match self.store.get(&fingerprint_key(key)) {
             // The damaged entry may have been a revocation.
-            Some(AdmissionValue::UnreadableKey) => KeyStanding::Revoked,
-            Some(AdmissionValue::Key { removal: Some(removal) }) if removal.is_revoked => {
-                KeyStanding::Revoked
-            }
-            _ if entry.binding.key.as_ref() == Some(key) => KeyStanding::Bound,
-            Some(AdmissionValue::Key { removal: Some(removal) }) => {
-                KeyStanding::Removed(Reverse(removal.at_ms))
-            }
-            _ if former == Some(key) => KeyStanding::Former,
-            _ => KeyStanding::Unknown,
+            Some(AdmissionValue::UnreadableKey) => KeyRank::Revoked,
+            Some(AdmissionValue::Key { removal: Some(removal) }) if removal.is_revoked => KeyRank::Revoked,
+            _ if entry.binding.key.as_ref() == Some(key) => KeyRank::Bound,
+            Some(AdmissionValue::Key { removal: Some(removal) }) => KeyRank::Removed(Reverse(removal.at_ms)),
+            _ if former == Some(key) => KeyRank::Former,
+            _ => KeyRank::Unknown,
         }
     }
 }

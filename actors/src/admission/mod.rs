@@ -9,6 +9,7 @@
 //! operators' commands. Machines lose their names in `removal.rs` and `ephemeral.rs`. They may keep running, so
 //! `succession.rs` distinguishes them from the name's next owner. See docs/admission.md#decommission-a-server.
 
+mod decision;
 mod entry;
 mod ephemeral;
 mod host_keys;
@@ -19,13 +20,12 @@ mod store;
 mod succession;
 #[cfg(test)]
 mod tests;
-mod verdict;
 
+pub use decision::{Applicant, Labels, NameBinding, NameInvitation, PendingReason};
 pub use orders::{Acceptance, InvitationView, ListedInvitation, OrderError, new_invitation};
 pub use removal::{RemovalOrder, RemovedMachine};
 pub use settings::{EVIDENCE_WITHIN, EvidenceRequirement, NewNames};
 pub use store::AdmissionBucket;
-pub use verdict::{Applicant, Labels, NameBinding, NameInvitation, PendingReason};
 
 pub use crate::mirror::BucketError;
 pub use crate::released::admission::AdmissionSettings;
@@ -38,10 +38,10 @@ use quartermaster_proto::choria::evidence::{InvitationDigest, MachineKey, Machin
 use quartermaster_runtime::clock::Clock;
 use quartermaster_runtime::internal::ReleasedForm;
 
+use self::decision::AdmittedAs;
 use self::entry::{AdmissionValue, InvitationEntry, NameEntry, Removal, as_invitation};
-use self::removal::host_key;
+use self::removal::fingerprint_key;
 use self::store::{AdmissionStore, INVITATION, NAME};
-use self::verdict::AdmittedAs;
 use crate::journal::JournalHandle;
 use crate::metrics::Recorder;
 use crate::mirror::BucketCopy;
@@ -99,10 +99,10 @@ pub struct Admissions {
     store: AdmissionStore,
     /// Held while an attempt counts its use of an invitation. Without it, all but one of the concurrent writes
     /// would have to be repeated.
-    counting: tokio::sync::Mutex<()>,
+    invitation_use_lock: tokio::sync::Mutex<()>,
     /// The names whose ephemeral owners have not responded for so long that other machines may take them. Maps the
     /// name's store key to the owner's host key.
-    away: Mutex<HashMap<String, MachineKey>>,
+    reclaimable: Mutex<HashMap<String, MachineKey>>,
 }
 
 /// The key of a name in the store. It is in lower case, because certificates and the mesh ignore case.
@@ -128,8 +128,8 @@ impl settings::AdmissionSettings {
             settings: ReleasedForm::of(&self),
             loaded: self,
             store,
-            counting: tokio::sync::Mutex::default(),
-            away: Mutex::default(),
+            invitation_use_lock: tokio::sync::Mutex::default(),
+            reclaimable: Mutex::default(),
         }
     }
 }
@@ -174,7 +174,7 @@ impl Admissions {
         let mut keys = vec![name_key(&applicant.name)];
         if let Ok(key) = &applicant.key {
             // The entry of the host key says whether its machine was removed.
-            keys.push(host_key(key));
+            keys.push(fingerprint_key(key));
         }
         let reads: Vec<_> = keys.iter().map(|key| self.store.refresh(key)).collect();
         futures::future::try_join_all(reads).await?;
@@ -185,34 +185,34 @@ impl Admissions {
             self.store.refresh(&invitation_key(digest)).await?;
         }
 
-        Ok(self.judge(applicant)?.labels)
+        Ok(self.decide(applicant)?.labels)
     }
 
     /// Decides with this instance's copy of the entries, without asking the bucket.
-    fn judge(&self, applicant: &Applicant) -> Result<Grant, Refusal> {
+    fn decide(&self, applicant: &Applicant) -> Result<Grant, Refusal> {
         let now = self.store.now();
         let entry = self.entry(&applicant.name);
 
         let stored = applicant.invitation.as_ref().and_then(|digest| self.store.get(&invitation_key(digest)));
         let shown = as_invitation(stored.as_ref());
         // An invitation only counts with host key attestation, because the name has to be bound to a verified key.
-        let has_evidence = applicant.key.is_ok();
-        let valid =
-            shown.filter(|invitation| has_evidence && invitation.terms.check(&applicant.name, now).is_ok());
+        let has_attestation = applicant.key.is_ok();
+        let valid = shown
+            .filter(|invitation| has_attestation && invitation.terms.check(&applicant.name, now).is_ok());
 
         // Keep out machines that an operator has removed.
-        self.check_key(applicant, &entry, valid)?;
-        self.check_name(applicant, &entry, valid)?;
+        self.reject_removed_key(applicant, &entry, valid)?;
+        self.reject_removed_from_name(applicant, &entry, valid)?;
 
         // For a machine with an ephemeral invitation, a reclaimable name counts as free.
         let is_ephemeral = valid.is_some_and(|invitation| invitation.is_ephemeral);
-        let replaces = if is_ephemeral { self.absent_owner(applicant, &entry) } else { None };
+        let replaces = if is_ephemeral { self.reclaimable_owner(applicant, &entry) } else { None };
         let mut binding = if replaces.is_some() { NameBinding::default() } else { entry.binding.clone() };
         // An ephemeral machine that was forgotten and then reprovisioned must not become a permanent one.
         binding.is_called = self.is_reprovisioning(applicant, &entry) && !is_ephemeral;
 
         let terms = shown.map(|invitation| &invitation.terms);
-        let admitted = applicant.judge(&self.settings(), &binding, terms, now)?;
+        let admitted = applicant.decide(&self.settings(), &binding, terms, now)?;
         if admitted != AdmittedAs::Owner && self.store.len() >= MAX_ENTRIES {
             return Err(PendingReason::Full.into());
         }
@@ -246,7 +246,7 @@ impl Admissions {
         serves_as: Option<&Identity>,
         mark: Option<&MachineMark>,
     ) -> Result<bool, Refusal> {
-        let grant = self.judge(applicant)?;
+        let grant = self.decide(applicant)?;
         if grant.labels != *labels {
             return Ok(false);
         }
@@ -289,18 +289,18 @@ impl Admissions {
             Ok(Some(AdmissionValue::Invitation(invitation)))
         };
 
-        let _guard = self.counting.lock().await;
+        let _guard = self.invitation_use_lock.lock().await;
         self.store.change(&invitation_key(digest), count).await.map(drop)
     }
 
     /// Checks that `grant` also holds for `entry`, which may be newer than the decision, or belong to the machine's
     /// other name.
     fn check_grant(&self, applicant: &Applicant, grant: &Grant, entry: &NameEntry) -> Result<(), Refusal> {
-        self.check_name(applicant, entry, grant.invitation.as_ref())?;
+        self.reject_removed_from_name(applicant, entry, grant.invitation.as_ref())?;
 
         let takes_over = entry.ephemeral.is_some() && entry.binding.key == grant.replaces;
         if !takes_over {
-            may_bind(&entry.binding, applicant)?;
+            reject_other_key(&entry.binding, applicant)?;
         }
         Ok(())
     }
@@ -358,7 +358,7 @@ impl Admissions {
     }
 
     /// Records that a server is about to be reprovisioned, so that it is admitted although its name is not bound.
-    pub(crate) async fn note_call(&self, name: &Identity) -> Result<(), BucketError> {
+    pub(crate) async fn note_reprovision_request(&self, name: &Identity) -> Result<(), BucketError> {
         // Without a bucket the server's record is trusted, and a bound name is admitted by its key.
         if self.store.bucket.is_none() || self.binding(name).key.is_some() {
             return Ok(());
@@ -379,8 +379,8 @@ impl Admissions {
 
     /// Ends the two exceptions that admit a machine without a bound key: a reprovision request and
     /// `accept --without-key`. They are no longer needed when the server is in service or was forgotten.
-    pub(crate) fn close(&self, name: &Identity) {
-        self.store.tidy(&name_key(name), |value| {
+    pub(crate) fn end_keyless_admission(&self, name: &Identity) {
+        self.store.change_in_background(&name_key(name), |value| {
             let mut entry = NameEntry::of(Some(value));
             let is_open = entry.binding.is_called || entry.binding.open_until > 0;
             if !is_open {
@@ -400,7 +400,7 @@ impl Admissions {
 }
 
 /// Fails if the name is bound to a key that the machine has not attested.
-fn may_bind(binding: &NameBinding, applicant: &Applicant) -> Result<(), PendingReason> {
+fn reject_other_key(binding: &NameBinding, applicant: &Applicant) -> Result<(), PendingReason> {
     match (&binding.key, &applicant.key) {
         (Some(bound), Ok(shown)) if bound != shown => Err(PendingReason::OtherKey(bound.clone())),
         (Some(bound), Err(error)) => Err(PendingReason::Unproven(bound.clone(), error.clone())),

@@ -15,13 +15,13 @@ use utoipa::ToSchema;
 use zeroize::Zeroizing;
 
 use super::BucketError;
+use super::decision::{Labels, NameBinding, NameInvitation};
 use super::entry::{AdmissionValue, InvitationEntry, NameEntry, Vacancy, as_invitation};
 use super::store::INVITATION;
-use super::verdict::{Labels, NameBinding, NameInvitation};
 use super::{Admissions, MAX_ENTRIES, invitation_key, name_key};
 
 /// How long a name stays open to any machine after `accept --without-key`, in seconds.
-const OPEN_FOR: i64 = 3600;
+const KEYLESS_WINDOW_SECONDS: i64 = 3600;
 /// The ID of an invitation is the beginning of its digest.
 const ID_LENGTH: usize = 12;
 
@@ -199,7 +199,7 @@ impl Admissions {
     /// changed.
     pub async fn accept_machine(&self, name: &Identity, order: Acceptance) -> Result<bool, OrderError> {
         let Acceptance { key, labels, is_in_use } = order;
-        let open_until = if key.is_some() { 0 } else { self.store.now() + OPEN_FOR };
+        let open_until = if key.is_some() { 0 } else { self.store.now() + KEYLESS_WINDOW_SECONDS };
         let was_barred = match &key {
             Some(key) => self.end_removal(key, |_| true).await?,
             None => false,

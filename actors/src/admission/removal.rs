@@ -58,7 +58,7 @@ pub struct RemovedMachine {
 
 /// The store key of a host key's entry. The fingerprint is hex-encoded, because it has characters that are invalid
 /// in a bucket's keys.
-pub(super) fn host_key(key: &MachineKey) -> String {
+pub(super) fn fingerprint_key(key: &MachineKey) -> String {
     format!("{HOST_KEY}{}", hex::encode(key.to_string()))
 }
 
@@ -93,7 +93,7 @@ impl Removal {
     ///
     /// All instances receive the same command, and an operator may repeat it. Only a stricter removal, which adds a
     /// revocation, changes anything.
-    fn after(&self, earlier: Option<&Self>) -> Self {
+    fn merged_with(&self, earlier: Option<&Self>) -> Self {
         match earlier {
             Some(earlier) if earlier.is_revoked || !self.is_revoked => earlier.clone(),
             Some(earlier) => Self { expires: self.expires.or(earlier.expires), ..self.clone() },
@@ -109,7 +109,7 @@ impl Removal {
             if let Some(vacancy) = &mut old.vacancy
                 && vacancy.key == self.key
             {
-                vacancy.removal = Some(self.after(vacancy.removal.as_ref()));
+                vacancy.removal = Some(self.merged_with(vacancy.removal.as_ref()));
             }
             return old;
         }
@@ -119,7 +119,7 @@ impl Removal {
         // If an operator has already given the name to this machine, the existing vacancy is that of its
         // predecessor, and keeps the predecessor's key.
         let vacancy = Vacancy {
-            removal: Some(self.after(earlier)),
+            removal: Some(self.merged_with(earlier)),
             key: old.vacancy.map_or(old.binding.key, |vacancy| vacancy.key),
         };
 
@@ -136,14 +136,14 @@ impl Removal {
 impl Admissions {
     /// Refuses a host key that was removed, under any name. The caller only passes an `invitation` that is valid
     /// for the machine.
-    pub(super) fn check_key(
+    pub(super) fn reject_removed_key(
         &self,
         applicant: &Applicant,
         entry: &NameEntry,
         invitation: Option<&InvitationEntry>,
     ) -> Result<(), Refusal> {
         let Ok(key) = &applicant.key else { return Ok(()) };
-        let removal = match self.store.get(&host_key(key)) {
+        let removal = match self.store.get(&fingerprint_key(key)) {
             Some(AdmissionValue::Key { removal: Some(removal) }) => removal,
             Some(AdmissionValue::UnreadableKey) => {
                 let reason =
@@ -170,7 +170,7 @@ impl Admissions {
 
     /// Refuses a machine that may be the one that was removed from this name. Must not lock the store, because this
     /// check also runs inside `AdmissionStore::change`.
-    pub(super) fn check_name(
+    pub(super) fn reject_removed_from_name(
         &self,
         applicant: &Applicant,
         entry: &NameEntry,
@@ -180,7 +180,7 @@ impl Admissions {
 
         // The name has been assigned again, its current server is being reprovisioned, or the machine has an
         // invitation that was created after the removal.
-        let is_permitted = entry.is_given(self.store.now())
+        let is_permitted = entry.is_assigned(self.store.now())
             || self.is_reprovisioning(applicant, entry)
             || removal.precedes(invitation);
         if is_permitted {
@@ -254,7 +254,7 @@ impl Admissions {
 
         // An unreadable entry may revoke the key, and no removal ends a revocation.
         let revoked = AdmissionValue::Key { removal: Some(Removal { is_revoked: true, ..removal.clone() }) };
-        let has_replaced = self.store.refresh_or_replace(&host_key(key), revoked).await?;
+        let has_replaced = self.store.refresh_or_replace(&fingerprint_key(key), revoked).await?;
         let is_owner = self.binding(&removal.name).key == removal.key;
 
         let bar = |value: Option<&AdmissionValue>| {
@@ -268,12 +268,12 @@ impl Admissions {
             // machine.
             let earlier =
                 earlier.filter(|earlier| earlier.is_revoked || earlier.name == removal.name || !is_owner);
-            let mut removal = removal.after(earlier);
+            let mut removal = removal.merged_with(earlier);
             removal.is_revoked |= value == Some(&AdmissionValue::UnreadableKey);
             Ok(Some(AdmissionValue::Key { removal: Some(removal) }))
         };
 
-        let has_changed = self.store.change::<BucketError>(&host_key(key), bar).await?;
+        let has_changed = self.store.change::<BucketError>(&fingerprint_key(key), bar).await?;
         Ok(has_changed || has_replaced)
     }
 
@@ -293,7 +293,7 @@ impl Admissions {
             Ok(ends.then_some(AdmissionValue::Key { removal: None }))
         };
 
-        self.store.change(&host_key(key), end).await
+        self.store.change(&fingerprint_key(key), end).await
     }
 
     /// The key to which the name is bound, or else that of the machine that was removed from it.
@@ -319,7 +319,7 @@ impl Admissions {
 
     /// Whether the host key is blocked: its machine was removed, and has not been admitted since.
     pub fn is_barred(&self, key: &MachineKey) -> bool {
-        !matches!(self.store.get(&host_key(key)), None | Some(AdmissionValue::Key { removal: None }))
+        !matches!(self.store.get(&fingerprint_key(key)), None | Some(AdmissionValue::Key { removal: None }))
     }
 
     /// The names that have or had a machine, in lower case, each with the key to which it is bound.

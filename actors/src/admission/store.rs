@@ -23,8 +23,8 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
+use super::decision::NameBinding;
 use super::entry::{AdmissionValue, FORMAT, NameEntry};
-use super::verdict::NameBinding;
 use crate::journal::JournalHandle;
 use crate::link::{BucketSpec, LinkHandle};
 use crate::metrics::Recorder;
@@ -41,7 +41,7 @@ const ALL: &str = "admission.";
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// How long changes are collected before they are written. The delay also slows down two instances with different
 /// secrets, which keep overwriting each other's values.
-const GATHER: Duration = Duration::from_millis(250);
+const WRITE_DELAY: Duration = Duration::from_millis(250);
 /// Watches don't report a purge, so the whole bucket is read periodically. The period is this time, plus
 /// `REREAD_PER_ENTRY` for each entry.
 const REREAD_EVERY: Duration = Duration::from_secs(10);
@@ -222,7 +222,7 @@ impl AdmissionStore {
     }
 
     /// Stores an entry in memory and in the journal, unless our copy is newer.
-    fn keep(&self, state: &mut StoreState, key: &str, entry: AdmissionEntry) {
+    fn store_if_newer(&self, state: &mut StoreState, key: &str, entry: AdmissionEntry) {
         let is_update =
             state.entries.get(key).is_none_or(|own| own.version <= entry.version && *own != entry);
         // An expired entry may replace ours, but must not come back after it was dropped.
@@ -253,7 +253,7 @@ impl AdmissionStore {
         let entry = entry.map_err(|error| bucket.mirrored().failed(&format_args!("key {key}: {error}")))?;
 
         let version = entry.version;
-        self.keep(&mut self.lock(), key, entry);
+        self.store_if_newer(&mut self.lock(), key, entry);
         Ok(version)
     }
 
@@ -268,7 +268,11 @@ impl AdmissionStore {
 
     /// Like [`Self::refresh`], but replaces an entry that can't be read, because a removal must not wait for an
     /// upgrade. Returns whether it has done so.
-    pub async fn refresh_or_replace(&self, key: &str, stand_in: AdmissionValue) -> Result<bool, BucketError> {
+    pub async fn refresh_or_replace(
+        &self,
+        key: &str,
+        replacement: AdmissionValue,
+    ) -> Result<bool, BucketError> {
         let Some(bucket) = &self.bucket else { return Ok(false) };
 
         let mut is_unreadable = false;
@@ -279,7 +283,7 @@ impl AdmissionStore {
             }
 
             let version = self.now_ms().max(version_of(stored).unwrap_or(NO_VERSION).saturating_add(1));
-            let signed = bucket.sign(key, &AdmissionEntry { version, value: stand_in.clone() });
+            let signed = bucket.sign(key, &AdmissionEntry { version, value: replacement.clone() });
             signed.map(Some).map_err(|error| bucket.mirrored().failed(&error))
         };
         bucket.mirrored().update(key, None, replace).await?;
@@ -308,7 +312,7 @@ impl AdmissionStore {
             let Some(entry) = self.next_entry::<E>(state.entries.get(key), &mut edit)? else {
                 return Ok(false);
             };
-            self.keep(state, key, entry);
+            self.store_if_newer(state, key, entry);
             return Ok(true);
         };
 
@@ -336,7 +340,7 @@ impl AdmissionStore {
         if let WriteCause::Lost { is_forged } = cause {
             self.recorder.admission_restored(key, is_forged);
         }
-        self.keep(&mut self.lock(), key, entry);
+        self.store_if_newer(&mut self.lock(), key, entry);
         Ok(cause == WriteCause::Changed)
     }
 
@@ -361,13 +365,17 @@ impl AdmissionStore {
     ///
     /// A concurrent [`Self::change`] on another instance wins, because this method only increments the version,
     /// while `change` sets it to the current time.
-    pub fn tidy(&self, key: &str, edit: impl FnOnce(&AdmissionValue) -> Option<AdmissionValue>) {
+    pub fn change_in_background(
+        &self,
+        key: &str,
+        edit: impl FnOnce(&AdmissionValue) -> Option<AdmissionValue>,
+    ) {
         let state = &mut *self.lock();
         let Some(own) = state.entries.get(key) else { return };
         let Some(value) = edit(&own.value) else { return };
 
         let entry = AdmissionEntry { version: own.version + 1, value };
-        self.keep(state, key, entry);
+        self.store_if_newer(state, key, entry);
         self.write_soon(state, key);
     }
 
@@ -386,7 +394,7 @@ impl AdmissionStore {
 
         let review = async {
             loop {
-                self.drop_outdated().await;
+                self.drop_expired().await;
 
                 let period = REREAD_EVERY + REREAD_PER_ENTRY * u32::try_from(self.len()).unwrap_or(u32::MAX);
                 sleep(period).await;
@@ -405,7 +413,7 @@ impl AdmissionStore {
 
         // Failures are not reported here, because the store of server records uses the same bucket and reports
         // them.
-        let write = write_back(&self.unwritten_changed, GATHER, async || {
+        let write = write_back(&self.unwritten_changed, WRITE_DELAY, async || {
             let unwritten: Vec<_> = self.lock().unwritten.iter().cloned().collect();
             in_batches(&unwritten, |key| self.write_entry(key)).await
         });
@@ -423,15 +431,15 @@ impl AdmissionStore {
         written.map(drop)
     }
 
-    async fn drop_outdated(&self) {
-        let outdated: Vec<_> =
+    async fn drop_expired(&self) {
+        let expired: Vec<_> =
             self.lock().entries.extract_if(|_, entry| self.is_expired(&entry.value)).collect();
-        for (key, _) in &outdated {
+        for (key, _) in &expired {
             self.journal.delete(key);
         }
 
         let Some(bucket) = &self.bucket else { return };
-        for (key, _) in outdated {
+        for (key, _) in expired {
             let Ok((sequence, value)) = bucket.mirrored().read(&key).await else { return };
             let is_used_again = self.merge(bucket, &key, &value).is_err() || self.get(&key).is_some();
             if is_used_again {

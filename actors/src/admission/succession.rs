@@ -57,7 +57,7 @@ impl Admissions {
 
     /// Whether reprovisioning the server could admit a removed machine, because the name is not bound to a key that
     /// distinguishes the two. `both_answer` says that both machines answer under the name.
-    pub(crate) fn may_call_removed(&self, name: &Identity, both_answer: bool) -> bool {
+    pub(crate) fn reprovision_may_admit_removed(&self, name: &Identity, both_answer: bool) -> bool {
         let now = self.store.now();
         let entry = self.entry(name);
         let Some(removal) = entry.earlier_removal() else { return false };
@@ -65,6 +65,6 @@ impl Admissions {
         // A revoked machine may be in hostile hands, so it counts for as long as its credentials are valid,
         // even if it doesn't answer.
         let may_connect = removal.is_revoked && removal.expires.is_none_or(|expires| now < expires);
-        !entry.is_given(now) && (both_answer || may_connect)
+        !entry.is_assigned(now) && (both_answer || may_connect)
     }
 }

@@ -107,7 +107,7 @@ async fn acceptance_without_a_key_ends() {
     let machine = applicant("web1", None);
     admissions.accept(&machine.name, None).await.unwrap();
     assert!(gets_name(&admissions, &machine).await);
-    admissions.close(&machine.name);
+    admissions.end_keyless_admission(&machine.name);
     assert!(!gets_name(&admissions, &machine).await);
     admissions.accept(&machine.name, None).await.unwrap();
     now.fetch_add(3600, Ordering::Relaxed);
@@ -185,7 +185,7 @@ async fn stored_values_open_and_unreadable_ones_keep_their_name() {
     let values = [
         ("admission.name.web1", bound.as_str()),
         ("admission.name.web2", "{"),
-        (&host_key(&key(3)), "{"),
+        (&fingerprint_key(&key(3)), "{"),
         ("admission.name.web3", &bound.replace(r#""format":2"#, r#""format":99"#)),
         (&invitation_key(&digest), invitation),
     ];
@@ -243,19 +243,19 @@ async fn removed_machines_need_a_newer_invitation() {
 }
 
 #[tokio::test]
-async fn successor_without_key_is_not_called_beside_a_thief() {
+async fn successor_without_key_is_not_reprovisioned_beside_a_thief() {
     let (admissions, now) = in_memory(AdmissionSettings::default());
     let web1 = name("web1");
     let order = RemovalOrder { revokes: true, expires: Some(START + 100), ..RemovalOrder::default() };
     admissions.remove_machine(&web1, order).await.unwrap();
     admissions.accept(&web1, None).await.unwrap();
     assert!(gets_name(&admissions, &applicant("web1", None)).await);
-    admissions.close(&web1);
-    assert!(admissions.may_call_removed(&web1, false));
+    admissions.end_keyless_admission(&web1);
+    assert!(admissions.reprovision_may_admit_removed(&web1, false));
 
     now.fetch_add(100, Ordering::Relaxed);
-    assert!(admissions.may_call_removed(&web1, true));
-    assert!(!admissions.may_call_removed(&web1, false));
+    assert!(admissions.reprovision_may_admit_removed(&web1, true));
+    assert!(!admissions.reprovision_may_admit_removed(&web1, false));
 }
 
 #[tokio::test]

@@ -74,7 +74,7 @@ pub struct Assignments {
     life: String,
     /// How long a value stays in the bucket.
     ttl: Duration,
-    max_kept: usize,
+    max_remembered: usize,
     discovery_interval: Duration,
     hosts: HashMap<Identity, KnownHost>,
     /// The other instances that take part, and when each last wrote its member key.
@@ -89,14 +89,14 @@ pub struct Assignments {
 impl Assignments {
     /// Creates the assignments of one instance, whose process `life` identifies.
     ///
-    /// The instance remembers at most `max_kept` hosts of other instances, each for two discovery intervals after
+    /// The instance remembers at most `max_remembered` hosts of other instances, each for two discovery intervals after
     /// it was last discovered.
-    pub fn new(identity: &str, life: &str, max_kept: usize, discovery_interval: Duration) -> Self {
+    pub fn new(identity: &str, life: &str, max_remembered: usize, discovery_interval: Duration) -> Self {
         Self {
             identity: identity.to_owned(),
             life: life.to_owned(),
             ttl: Duration::from_mins(1),
-            max_kept,
+            max_remembered,
             discovery_interval,
             hosts: HashMap::new(),
             members: BTreeMap::new(),
@@ -136,20 +136,20 @@ impl Assignments {
         match self.foreign_claim(host, now) {
             Some((RecordState::Done, heard)) if now < heard + RESTART_GRACE => ClaimAssignment::Done,
             None if self.is_assigned_here(host, now) => {
-                self.drop_kept(host);
+                self.forget_remembered(host);
                 ClaimAssignment::Ours
             }
-            Some(_) | None => self.keep(host, now),
+            Some(_) | None => self.remember(host, now),
         }
     }
 
     /// Remembers a host of another instance.
-    pub fn keep(&mut self, host: &Identity, now: Instant) -> ClaimAssignment {
+    pub fn remember(&mut self, host: &Identity, now: Instant) -> ClaimAssignment {
         if let Some(kept) = self.kept.get_mut(host) {
             kept.last_seen = now;
             return ClaimAssignment::Theirs;
         }
-        if self.kept.len() >= self.max_kept {
+        if self.kept.len() >= self.max_remembered {
             return ClaimAssignment::Full;
         }
 
@@ -159,14 +159,14 @@ impl Assignments {
     }
 
     /// Forgets a host of another instance.
-    pub(crate) fn drop_kept(&mut self, host: &Identity) {
+    pub(crate) fn forget_remembered(&mut self, host: &Identity) {
         if self.kept.remove(host).is_some() {
             self.order.remove(&(weight(&self.identity, host.as_str()), host.clone()));
         }
     }
 
     /// Forgets the selected hosts of other instances.
-    pub(crate) fn drop_all_kept(&mut self, select: &dyn Fn(&Identity) -> bool) {
+    pub(crate) fn forget_all_remembered(&mut self, select: &dyn Fn(&Identity) -> bool) {
         self.kept.retain(|host, _| !select(host));
         self.order.retain(|(_, host)| !select(host));
     }
@@ -184,7 +184,7 @@ impl Assignments {
 
         let done = self.foreign_claim(host, now).is_some_and(|(state, _)| state == RecordState::Done);
         if done {
-            self.drop_kept(host);
+            self.forget_remembered(host);
         }
         done
     }
@@ -241,7 +241,7 @@ impl Assignments {
         }
 
         for host in &taken {
-            self.drop_kept(host);
+            self.forget_remembered(host);
         }
         taken
     }

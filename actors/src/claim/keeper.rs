@@ -305,7 +305,7 @@ impl ClaimWorker {
         for host in hosts {
             let sent = fleet.noticed(SeenHost::Answered(host.clone()));
             if sent.is_err() {
-                self.shared.assignments().keep(&host, Instant::now());
+                self.shared.assignments().remember(&host, Instant::now());
             }
         }
     }

@@ -38,7 +38,7 @@ use crate::fleet::FleetHandle;
 use crate::host::{ClaimEnd, ClaimPort, ClaimedHost, Commitment};
 use crate::link::{BucketSpec, LinkHandle};
 use crate::metrics::Recorder;
-use crate::model::Attendance;
+use crate::model::PeerDeadlines;
 
 /// Maximum number of open requests to the actor. Only a shutdown sends any.
 const MAX_ASKS: usize = 16;
@@ -96,7 +96,7 @@ impl ClaimHandle {
             ttl: watch::Sender::new(None),
             published: watch::Sender::default(),
             assignments: Mutex::new(assignments),
-            attendance: Attendance::default(),
+            attendance: PeerDeadlines::default(),
             leases: Mutex::default(),
         };
         Self { shared: Arc::new(shared) }
@@ -177,7 +177,7 @@ impl ClaimHandle {
     /// Remembers a host that another instance has claimed, in case that instance doesn't finish it.
     fn note_contention(&self, host: &Identity) {
         self.shared.settings.recorder.claim_contended(host.as_str());
-        self.shared.assignments().keep(host, Instant::now());
+        self.shared.assignments().remember(host, Instant::now());
     }
 }
 
@@ -190,11 +190,11 @@ impl SeenPort for ClaimHandle {
             SeenHost::Answered(host) | SeenHost::Started(host, ..) => {
                 let may_work = self.shared.may_work();
                 let mut assignments = self.shared.assignments();
-                if may_work { assignments.assign(host, now) } else { assignments.keep(host, now) }
+                if may_work { assignments.assign(host, now) } else { assignments.remember(host, now) }
             }
             SeenHost::Serves(host) => {
                 // The host is in service, so there is nothing left to take over.
-                self.shared.assignments().drop_kept(host);
+                self.shared.assignments().forget_remembered(host);
                 ClaimAssignment::Ours
             }
             // All other messages are not about a newly discovered host, and always go to the fleet.
@@ -225,7 +225,7 @@ impl ClaimPort for ClaimHandle {
     }
 
     fn forget(&self, select: &dyn Fn(&Identity) -> bool) {
-        self.shared.assignments().drop_all_kept(select);
+        self.shared.assignments().forget_all_remembered(select);
     }
 }
 
@@ -322,7 +322,7 @@ struct ClaimShared {
     ttl: watch::Sender<Option<Duration>>,
     published: watch::Sender<ClaimSnapshot>,
     assignments: Mutex<Assignments>,
-    attendance: Attendance,
+    attendance: PeerDeadlines,
     leases: Mutex<HashMap<Identity, HeldLease>>,
 }
 

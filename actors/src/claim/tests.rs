@@ -221,7 +221,7 @@ fn the_number_of_remembered_hosts_is_limited() {
     let mut bench = ClockedAssignments::three();
     let kept = (0..5000).filter(|number| bench.notice(&host(*number)) == ClaimAssignment::Theirs).count();
     assert_eq!((kept, bench.assignments.kept()), (1000, 1000));
-    assert_eq!(bench.assignments.keep(&host(9999), bench.now), ClaimAssignment::Full);
+    assert_eq!(bench.assignments.remember(&host(9999), bench.now), ClaimAssignment::Full);
 }
 
 #[test]

@@ -134,7 +134,7 @@ impl Discoverer {
     }
 
     /// Passes an input to the plan, and does what the plan decides.
-    fn feed(&mut self, input: DiscoveryInput, ctx: &mut Context<Self>) {
+    fn apply_input(&mut self, input: DiscoveryInput, ctx: &mut Context<Self>) {
         let paused = !self.settings.run_state.borrow().admits();
         match self.plan.handle(input, paused, Instant::now().into_std()) {
             Effect::Start(cause) => self.start_discovery(cause, ctx),
@@ -151,7 +151,7 @@ impl Discoverer {
         }
 
         let wait = self.plan.due().saturating_duration_since(Instant::now().into_std());
-        self.timer = Some(ctx.run_later(wait, |me, ctx| me.feed(DiscoveryInput::Due, ctx)));
+        self.timer = Some(ctx.run_later(wait, |me, ctx| me.apply_input(DiscoveryInput::Due, ctx)));
     }
 
     fn start_discovery(&self, cause: &'static str, ctx: &mut Context<Self>) {
@@ -173,7 +173,7 @@ impl Discoverer {
                 Ok(found) => me.settings.recorder.discovery_ended(found, began.elapsed()),
                 Err(error) => me.settings.recorder.discovery_failed(&error),
             }
-            me.feed(DiscoveryInput::Ended { ok }, ctx);
+            me.apply_input(DiscoveryInput::Ended { ok }, ctx);
         }));
     }
 
@@ -188,7 +188,7 @@ impl Discoverer {
             }
 
             if me.settings.run_state.borrow_and_update().admits() {
-                me.feed(DiscoveryInput::Requested("resumed"), ctx);
+                me.apply_input(DiscoveryInput::Requested("resumed"), ctx);
             }
             me.watch(ctx);
         }));
@@ -197,7 +197,7 @@ impl Discoverer {
     fn watch_link(&self, ctx: &mut Context<Self>) {
         let connected = self.settings.link.connected().into_actor(self);
         ctx.spawn(connected.map(|(), me, ctx| {
-            me.feed(DiscoveryInput::Requested("connected"), ctx);
+            me.apply_input(DiscoveryInput::Requested("connected"), ctx);
             me.watch_link(ctx);
         }));
     }
@@ -210,7 +210,7 @@ impl Actor for Discoverer {
         ctx.set_mailbox_capacity(MAILBOX);
         self.watch(ctx);
         self.watch_link(ctx);
-        self.feed(DiscoveryInput::Due, ctx);
+        self.apply_input(DiscoveryInput::Due, ctx);
     }
 }
 
@@ -223,7 +223,7 @@ impl Handler<StartDiscovery> for Discoverer {
     type Result = ();
 
     fn handle(&mut self, StartDiscovery(cause): StartDiscovery, ctx: &mut Self::Context) {
-        self.feed(DiscoveryInput::Requested(cause), ctx);
+        self.apply_input(DiscoveryInput::Requested(cause), ctx);
     }
 }
 

@@ -13,7 +13,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// After a startup event, the next discovery happens within this fraction of the interval (1/4): the event
 /// may be forged, or others may have been lost.
-const SOONER: u32 = 4;
+const STARTUP_INTERVAL_DIVISOR: u32 = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiscoveryInput {
@@ -65,7 +65,7 @@ impl DiscoveryPlan {
     pub(crate) fn note_start(&mut self) -> bool {
         let Some(last_start) = self.last_start else { return false };
 
-        let due = last_start + self.interval / SOONER;
+        let due = last_start + self.interval / STARTUP_INTERVAL_DIVISOR;
         let sooner = due < self.due;
         self.due = self.due.min(due);
         sooner

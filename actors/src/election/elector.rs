@@ -56,7 +56,8 @@ pub(super) async fn take_part(shared: Arc<ElectionShared>) -> Result<(), String>
     // An earlier run of this task may have been the leader, but this one has won nothing yet.
     control.lead(false);
 
-    let mut elector = Elector { shared: &shared, plan: ElectionPlan::new(), leader: None, is_asking: false };
+    let mut elector =
+        Elector { shared: &shared, plan: ElectionPlan::new(), leader: None, has_open_request: false };
     let mut leaving = shared.leaving.subscribe();
     let mut messages = listen(link.watch_client(), vec![key.subject(), offer_subject(key)]);
     let mut next = due_after(MAX_SPLAY.mul_f64(rand::random::<f64>() * scale));
@@ -65,11 +66,11 @@ pub(super) async fn take_part(shared: Arc<ElectionShared>) -> Result<(), String>
         tokio::select! {
             biased;
             // Wait for a write in progress, since it changes the revision that the others need.
-            _ = leaving.wait_for(|leaving| *leaving), if !elector.is_asking => break,
+            _ = leaving.wait_for(|leaving| *leaving), if !elector.has_open_request => break,
             input = &mut next => next = elector.step(input),
             Some(message) = messages.next() => {
                 let should_campaign = elector.handle_message(&message);
-                if should_campaign && !elector.is_asking {
+                if should_campaign && !elector.has_open_request {
                     next = elector.step(PlanInput::Due);
                 }
             }
@@ -91,7 +92,7 @@ struct Elector<'a> {
     plan: ElectionPlan,
     leader: Option<KnownLeader>,
     /// Whether a request to the broker is in progress.
-    is_asking: bool,
+    has_open_request: bool,
 }
 
 impl<'a> Elector<'a> {
@@ -115,7 +116,7 @@ impl<'a> Elector<'a> {
         control.lead(self.plan.leads());
         self.publish();
 
-        self.is_asking = request.is_some();
+        self.has_open_request = request.is_some();
         match request {
             Some(BucketRequest::Open) => link.cas_ttl(key, *limit).map(PlanInput::Opened).boxed_local(),
             Some(BucketRequest::Write { after }) => {

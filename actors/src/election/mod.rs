@@ -29,7 +29,7 @@ use tokio::time::Instant;
 use crate::control::{ControlHandle, LeadingUntil};
 use crate::link::{CasKey, LinkHandle};
 use crate::metrics::Recorder;
-use crate::model::Attendance;
+use crate::model::PeerDeadlines;
 
 /// The longest value that the election bucket of a Choria broker accepts, in bytes.
 const MAX_VALUE: usize = 1024;
@@ -83,7 +83,7 @@ struct ElectionShared {
     settings: ElectorSettings,
     snapshot: watch::Sender<ElectionSnapshot>,
     /// By when each other instance has to be heard again, or else counts as missing.
-    attendance: Attendance,
+    attendance: PeerDeadlines,
     /// When another instance last wrote the key, or tried to.
     other_heard: watch::Sender<Option<Instant>>,
     /// Tells the task to hand over. Has a receiver only while the task runs.
@@ -102,7 +102,7 @@ impl ElectionHandle {
         Self(Arc::new(ElectionShared {
             settings,
             snapshot: watch::Sender::default(),
-            attendance: Attendance::default(),
+            attendance: PeerDeadlines::default(),
             other_heard: watch::Sender::new(None),
             leaving: watch::Sender::new(false),
             handed_over: watch::Sender::new(None),

@@ -158,7 +158,7 @@ impl FleetKeeper {
     /// Reports the attempt's outcome to `rollout`, which tracks servers from their `configure` on.
     pub(super) fn report_to_rollout(&self, identity: &Identity, outcome: &CycleOutcome) {
         let may_be_configured = self.roster().get(identity).is_some_and(RosterEntry::must_continue);
-        self.rollout().census.cycle_ended(identity, outcome, may_be_configured);
+        self.rollout().fleet_scan.cycle_ended(identity, outcome, may_be_configured);
     }
 
     /// Records the result of an attempt in the roster, the journal and the log.
@@ -181,7 +181,7 @@ impl FleetKeeper {
 
         // A server that was rolled back has left provisioning mode, but history and metrics must show the failure.
         let rollback_cause = progress.put_back().filter(|_| outcome == CycleOutcome::Provisioned);
-        let is_put_back = rollback_cause.is_some();
+        let is_rolled_back = rollback_cause.is_some();
         let outcome = rollback_cause.unwrap_or(outcome);
 
         let clocks = self.clocks();
@@ -225,7 +225,7 @@ impl FleetKeeper {
 
         // The server may have started with its new configuration while the attempt was still waiting for a reply.
         let serves_despite_error =
-            matches!(after, AfterCycle::Done { .. }) && outcome.error().is_some() && !is_put_back;
+            matches!(after, AfterCycle::Done { .. }) && outcome.error().is_some() && !is_rolled_back;
         let outcome = if serves_despite_error { CycleOutcome::AlreadyServing } else { outcome };
 
         self.count_outcome(&outcome);

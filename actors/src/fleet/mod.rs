@@ -43,7 +43,7 @@ use tokio::sync::{Notify, watch};
 
 use self::cycles::HostThread;
 use self::recorded::Recount;
-use self::roster::OpenCalls;
+use self::roster::OpenReprovisions;
 use crate::host::{CycleContext, CycleProgress, HostProvisioner, StopCycle};
 use crate::journal::RestoredState;
 use crate::model::CycleOutcome;
@@ -360,7 +360,7 @@ impl FleetKeeper {
     /// Becomes the roster's keeper, and records the attempts of an earlier keeper as interrupted.
     fn take_over_roster(&mut self) {
         let records = Arc::clone(&self.rollout().records);
-        self.roster().reprovisions = OpenCalls::new(move |host| records.called_for(host));
+        self.roster().reprovisions = OpenReprovisions::new(move |host| records.time_since_reprovision(host));
 
         let lost = {
             let mut roster = self.settings.roster.lock();

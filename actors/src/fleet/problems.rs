@@ -17,7 +17,7 @@ use crate::model::reason::FailureReason;
 impl FleetKeeper {
     pub(super) fn problems(&self, now: Instant) -> Vec<Problem> {
         let mut problems = self.failing_or_pending(now);
-        self.add_debts(&mut problems);
+        self.add_outstanding_steps(&mut problems);
         problems.extend(self.unconfirmed());
         problems.sort_by_key(|problem| std::cmp::Reverse(problem.hosts));
         problems
@@ -27,14 +27,14 @@ impl FleetKeeper {
     /// `listing.rs`.
     pub(super) fn listing(&self, roster: &Roster) -> HostListing {
         let is_shared = self.rollout().records.is_shared();
-        let mut in_need = Vec::new();
+        let mut needing_attention = Vec::new();
         let mut others = Vec::new();
 
         self.for_each_counted(roster, |host| {
             let recorded = host.recorded.filter(|_| is_shared);
             let reason = host.problem.map(|(_, reason)| reason).or_else(|| host.reason_of_state());
             let is_news = reason.is_some() || recorded != Some(host.state);
-            let list = if reason.is_some() { &mut in_need } else { &mut others };
+            let list = if reason.is_some() { &mut needing_attention } else { &mut others };
             if !is_news || list.len() > MAX_LISTED {
                 return;
             }
@@ -51,8 +51,8 @@ impl FleetKeeper {
             });
         });
 
-        let is_cut = in_need.len() + others.len() > MAX_LISTED;
-        HostListing { hosts: in_need.into_iter().chain(others).take(MAX_LISTED).collect(), is_cut }
+        let is_cut = needing_attention.len() + others.len() > MAX_LISTED;
+        HostListing { hosts: needing_attention.into_iter().chain(others).take(MAX_LISTED).collect(), is_cut }
     }
 
     fn failing_or_pending(&self, now: Instant) -> Vec<Problem> {
@@ -79,9 +79,9 @@ impl FleetKeeper {
     }
 
     /// Adds the servers in service that have an outstanding step, unless the roster has a failure for them.
-    fn add_debts(&self, problems: &mut Vec<Problem>) {
+    fn add_outstanding_steps(&self, problems: &mut Vec<Problem>) {
         let records = &self.rollout().records;
-        let mut hosts = records.owing();
+        let mut hosts = records.with_outstanding_steps();
         hosts.retain(|host| self.roster().get(host).and_then(RosterEntry::problem).is_none());
         let Some(example) = hosts.first().and_then(|host| self.host(host)) else { return };
 

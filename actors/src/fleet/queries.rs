@@ -46,7 +46,7 @@ impl FleetKeeper {
         let mut last_seen_ms = since(entry.history.last_seen);
         // If the displayed state comes from the record, so do the note and the times. A pending machine that is
         // being rechecked also displays a different state than its entry has, but not because of a record.
-        let is_state_from_record = entry.state.name() != Some(state) && !entry.is_asked_again;
+        let is_state_from_record = entry.state.name() != Some(state) && !entry.is_rechecking;
         if is_state_from_record && let Some(record) = &record {
             note = record.note.as_deref();
             in_state_ms = age_ms(record.since, wall_ms);
@@ -62,8 +62,9 @@ impl FleetKeeper {
             ago_ms: since(failure.at),
             helper: failure.helper.clone(),
         });
-        let owed_step = record.as_ref().and_then(|record| record.owed_step.clone());
-        let debt = || Some(self.debt(identity, &owed_step?, in_state_ms));
+        let outstanding_step = record.as_ref().and_then(|record| record.outstanding_step.clone());
+        let outstanding_step_failure =
+            || Some(self.outstanding_step_failure(identity, &outstanding_step?, in_state_ms));
 
         HostView {
             identity: identity.clone(),
@@ -91,12 +92,12 @@ impl FleetKeeper {
             credential: record.and_then(|record| record.credential),
             machine: self.binding_view(identity, entry),
             network: self.rollout().records.network_of(identity).map(String::from),
-            failure: failure.or_else(debt),
+            failure: failure.or_else(outstanding_step_failure),
         }
     }
 
     /// The failure to show for a server that is in service while this step is still outstanding.
-    fn debt(&self, host: &Identity, step: &str, ago_ms: u64) -> FailureView {
+    fn outstanding_step_failure(&self, host: &Identity, step: &str, ago_ms: u64) -> FailureView {
         let error = format!("step {step} is still outstanding");
         let remedy = if self.rollout().sees_servers() {
             format!("fix the step, then run: quartermaster reprovision {host} --reason outstanding")
@@ -355,7 +356,7 @@ impl FleetKeeper {
     /// has checked it. Returns false if the server is unknown.
     fn requeue(&self, identity: &Identity) -> bool {
         let mut roster = self.roster();
-        let decided = roster.decide_steps(identity);
+        let decided = roster.mark_steps_checked(identity);
         let is_known = roster.retry(identity, now());
         drop(roster);
 

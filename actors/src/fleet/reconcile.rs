@@ -13,21 +13,21 @@ use crate::journal::{Clocks, LastCommand};
 
 impl FleetKeeper {
     pub(super) fn reconcile(&mut self) {
-        self.record_debts();
+        self.record_outstanding_steps();
         self.finish_confirmed_restarts();
-        self.drop_overtaken();
+        self.drop_superseded();
         self.drop_forgotten();
     }
 
     /// Copies the state of `once` steps to the records, where only this instance's journal has it.
-    fn record_debts(&self) {
+    fn record_outstanding_steps(&self) {
         let records = &self.rollout().records;
         if !records.has_once_steps() {
             return;
         }
 
         let roster = self.roster();
-        for (host, entry) in roster.entries().filter(|(_, entry)| entry.may_owe_steps()) {
+        for (host, entry) in roster.entries().filter(|(_, entry)| entry.may_have_outstanding_steps()) {
             if let Some(log) = &entry.steps
                 && records.once_steps(host).is_none()
                 && records.is_changed_here(host)
@@ -64,26 +64,26 @@ impl FleetKeeper {
 
     /// Removes the servers that wait here, but that another instance has configured since they were last seen. Also
     /// removes those that were forgotten while this instance was offline.
-    fn drop_overtaken(&mut self) {
+    fn drop_superseded(&mut self) {
         if !self.rollout().records.is_shared() {
             return;
         }
 
         let clocks = self.clocks();
-        let overtaken: Vec<_> = self
+        let superseded: Vec<_> = self
             .roster()
             .entries()
-            .filter(|(host, entry)| self.is_overtaken(host, entry, clocks))
+            .filter(|(host, entry)| self.is_superseded(host, entry, clocks))
             .map(|(host, _)| host.clone())
             .collect();
 
-        for host in overtaken {
+        for host in superseded {
             self.provisioned_elsewhere(&host);
         }
     }
 
     /// Whether the shared records have newer information that makes this entry of the roster obsolete.
-    fn is_overtaken(&self, host: &Identity, entry: &RosterEntry, clocks: Clocks) -> bool {
+    fn is_superseded(&self, host: &Identity, entry: &RosterEntry, clocks: Clocks) -> bool {
         let records = &self.rollout().records;
         // The server was told to restart, and this instance has no work left for it. Such a server was configured
         // or was in service, so it had a record. If that record is gone, an operator has forgotten the server.
@@ -124,7 +124,7 @@ impl FleetKeeper {
             let may_go = self
                 .roster()
                 .get(host)
-                .is_some_and(|entry| entry.has_nothing_open() || entry.may_owe_steps());
+                .is_some_and(|entry| entry.has_no_unfinished_work() || entry.may_have_outstanding_steps());
             if may_go {
                 self.provisioned_elsewhere(host);
             }

@@ -60,7 +60,7 @@ impl Recount {
 /// unconfirmed if it has no record.
 pub(super) fn shown_state(entry: &RosterEntry, record: Option<HostState>) -> HostState {
     // A machine that was not admitted stays pending while it is being rechecked.
-    if entry.is_asked_again {
+    if entry.is_rechecking {
         return HostState::Pending;
     }
 
@@ -114,16 +114,21 @@ impl FleetKeeper {
         // An entry is hidden if another instance has tried the server since, and lists it.
         let is_listed = |host: &Identity| roster.get(host).is_some_and(|entry| !entry.is_hidden);
 
-        let owing = self.rollout().records.owing();
-        let debt = |name: &Identity| {
-            owing.binary_search(name).is_ok().then_some((FailureReason::Step.name(), FailureReason::Step))
+        let with_outstanding_steps = self.rollout().records.with_outstanding_steps();
+        let outstanding_step_failure = |name: &Identity| {
+            with_outstanding_steps
+                .binary_search(name)
+                .is_ok()
+                .then_some((FailureReason::Step.name(), FailureReason::Step))
         };
 
         self.rollout().records.read_states(|records| {
             for (name, entry) in roster.entries().filter(|(_, entry)| !entry.is_hidden) {
                 let recorded = records.get(name);
-                let problem =
-                    entry.problem().map(|failure| (&*failure.cause, failure.reason())).or_else(|| debt(name));
+                let problem = entry
+                    .problem()
+                    .map(|failure| (&*failure.cause, failure.reason()))
+                    .or_else(|| outstanding_step_failure(name));
                 each(CountedHost {
                     name,
                     state: shown_state(entry, recorded),
@@ -142,7 +147,7 @@ impl FleetKeeper {
                         state,
                         recorded: Some(state),
                         entry: None,
-                        problem: debt(name),
+                        problem: outstanding_step_failure(name),
                         is_unmonitored: state == HostState::Unconfirmed && records.is_unmonitored(name),
                     });
                 }

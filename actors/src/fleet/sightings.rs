@@ -26,7 +26,7 @@ impl FleetKeeper {
                 let unix_seconds = (self.settings.cycles.wall_ms)().div_euclid(1000);
                 self.seen_waiting(&host, Sighting::Started { event, stamp, now: unix_seconds }, now)
             }
-            SeenHost::Returned(host) if self.is_called(&host) => {
+            SeenHost::Returned(host) if self.is_reprovisioning(&host) => {
                 self.roster().returned(&host, now);
                 true
             }
@@ -34,8 +34,8 @@ impl FleetKeeper {
                 self.seen_waiting(&host, Sighting::Answered, now)
             }
             SeenHost::CalledBack(host) => {
-                if self.is_called(&host) {
-                    self.roster().called_back(&host, now);
+                if self.is_reprovisioning(&host) {
+                    self.roster().reprovision_requested(&host, now);
                 }
                 self.save_server(&host);
                 true
@@ -44,7 +44,7 @@ impl FleetKeeper {
                 // Events can be forged, so `rollout` needs to know whether one of our attempts may have configured
                 // the server without reporting it, for example after a lost reply.
                 let may_have_left = self.roster().get(&host).is_some_and(RosterEntry::may_have_left);
-                self.rollout().census.announced(&host, may_have_left);
+                self.rollout().fleet_scan.announced(&host, may_have_left);
                 self.drop_if_serving(&host)
             }
             SeenHost::Confirmed(host) => self.confirmed(&host, now),
@@ -64,7 +64,7 @@ impl FleetKeeper {
 
     /// Whether the server was sent a reprovision request, and this instance has to provision it. Also notes the
     /// server's arrival in the records.
-    fn is_called(&self, host: &Identity) -> bool {
+    fn is_reprovisioning(&self, host: &Identity) -> bool {
         let is_responsible = self.settings.cycles.run_state.borrow().is_responsible();
         is_responsible && self.rollout().records.note_arrival(host)
     }
@@ -73,14 +73,15 @@ impl FleetKeeper {
     fn seen_waiting(&self, host: &Identity, sighting: Sighting, now: Instant) -> bool {
         let recorder = &self.settings.cycles.recorder;
         // A paused or stopping instance ignores new servers, but not those that we took out of service.
-        if self.is_called(host) {
+        if self.is_reprovisioning(host) {
             // The next attempt completes the outstanding steps, so the server's startup must not discard them.
-            let owes_steps = self.roster().get(host).is_some_and(RosterEntry::may_owe_steps);
-            if owes_steps {
+            let has_outstanding_steps =
+                self.roster().get(host).is_some_and(RosterEntry::may_have_outstanding_steps);
+            if has_outstanding_steps {
                 self.roster().returned(host, now);
                 return true;
             }
-            self.roster().called_back(host, now);
+            self.roster().reprovision_requested(host, now);
         } else if !self.settings.cycles.run_state.borrow().admits() {
             return false;
         }
@@ -92,7 +93,7 @@ impl FleetKeeper {
             Standing { served_for: records.served_for(host), sees_restarts: records.sees_restarts() };
         let outcome = self.roster().notice(host, sighting, standing, now, rand::rng().random());
         if outcome == SightingOutcome::Queued {
-            self.rollout().census.queued(host);
+            self.rollout().fleet_scan.queued(host);
         }
 
         match outcome {
@@ -112,7 +113,7 @@ impl FleetKeeper {
             SightingOutcome::Known | SightingOutcome::Replayed => return false,
             // The server is still in provisioning mode after its restart, so its last attempt has failed after all.
             SightingOutcome::CameBack { attempt, retry_in } => {
-                self.rollout().census.came_back(host);
+                self.rollout().fleet_scan.came_back(host);
                 self.save_server(host);
                 self.settings.publish.send_modify(|snapshot| snapshot.failed += 1);
                 let failed = CycleOutcome::Failed(CycleError::CameBack);
@@ -147,7 +148,11 @@ impl FleetKeeper {
 
     /// Removes a server that has been confirmed, but is still in the queue or in an attempt.
     fn drop_if_serving(&mut self, host: &Identity) -> bool {
-        let state = self.roster().get(host).filter(|entry| !entry.may_owe_steps()).map(|entry| entry.state);
+        let state = self
+            .roster()
+            .get(host)
+            .filter(|entry| !entry.may_have_outstanding_steps())
+            .map(|entry| entry.state);
         if !matches!(state, Some(ServerState::Waiting { .. } | ServerState::Provisioning { .. })) {
             return false;
         }

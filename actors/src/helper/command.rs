@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_the_helper_of_the_site() {
+    fn finds_the_helper_in_a_command() {
         let folder = tempfile::tempdir().unwrap();
         let prefix = format!("{}/", folder.path().display());
         write_script(folder.path().join("site"), "");

@@ -197,7 +197,7 @@ impl HelperHandle {
     async fn queue(&self, identity: Identity, input: RunInput) -> Result<HelperRun, FailedRun> {
         // This limits the queue. The permit belongs to the caller, so it isn't lost if the runner is
         // replaced.
-        let Ok(_place) = self.parts.places.try_acquire() else {
+        let Ok(_permit) = self.parts.queue_permits.try_acquire() else {
             let settings = &self.parts.settings;
             let error = HelperError::QueueFull { program: settings.name(), queued: settings.queue };
             return Err(error.into());
@@ -218,7 +218,7 @@ impl HelperHandle {
         identity: Identity,
         input: &HelperInput,
     ) -> Result<DryRun, HelperError> {
-        let _place = self.parts.dry_places.acquire().await;
+        let _permit = self.parts.dry_run_permits.acquire().await;
 
         let runner = self.slot.addr().ok_or(HelperError::Down)?;
         let (answer, answered) = oneshot::channel();

@@ -132,7 +132,8 @@ pub(super) async fn provision(
     let call = ProviderCall { request, timeout: Some(settings.timeout), about: Some(host.into()) };
 
     let answer = provider.call(call, None).await;
-    let done = answer.map_err(|error| failed(settings, error))?.executed().ok_or(HelperError::Lost)?;
+    let done =
+        answer.map_err(|error| convert_call_error(settings, error))?.executed().ok_or(HelperError::Lost)?;
     reply_of_outputs(&Value::Object(done.outputs)).map_err(|source| HelperError::Reply {
         program: settings.name(),
         source,
@@ -156,7 +157,7 @@ pub(super) async fn paused_without_process(provider: &ProviderHandle, mut run_st
 
 /// Converts the error of a call. One with a *host code* was raised by us, as the host of the provider's
 /// process, and not by the provider. An `Unknown` outcome means that the provider may have acted.
-pub(super) fn failed(settings: &HelperSettings, mut error: CallError) -> HelperError {
+pub(super) fn convert_call_error(settings: &HelperSettings, mut error: CallError) -> HelperError {
     let program = settings.name();
     let shorten = |line: String| line.chars().take(MAX_PROVIDER_LINE).collect();
     let stderr = std::mem::take(&mut error.stderr).into_iter().map(shorten).collect();
@@ -209,7 +210,7 @@ pub enum HelperError {
     #[error("zero bytes received from helper `{program}`{}", last_stderr_line(.stderr))]
     Silent { program: String, stderr: Vec<String> },
     /// The helper is a provider, and the call failed.
-    #[error("helper `{program}` returned no usable response{}", unless_answered(.source, .stderr))]
+    #[error("helper `{program}` returned no usable response{}", stderr_unless_provider_error(.source, .stderr))]
     Provider { program: String, source: CallError, stderr: Vec<String> },
     /// Rules take the place of the helper.
     #[error(transparent)]
@@ -248,7 +249,7 @@ impl HelperError {
 
 /// The end of the error message for a failed call. Empty if the provider returned an error, whose own message is the
 /// better explanation.
-fn unless_answered(error: &CallError, stderr: &[String]) -> String {
+fn stderr_unless_provider_error(error: &CallError, stderr: &[String]) -> String {
     if error.outcome == CallOutcome::Failed { String::new() } else { last_stderr_line(stderr) }
 }
 

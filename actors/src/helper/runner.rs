@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 use tracing::Instrument as _;
 use zeroize::Zeroizing;
 
-use super::run::{HelperError, execute, failed, paused_without_process, provision};
+use super::run::{HelperError, convert_call_error, execute, paused_without_process, provision};
 use super::{DryRun, FailedRun, HelperRun, HelperSettings};
 use crate::control::RunStateReceiver;
 use crate::metrics::Recorder;
@@ -35,7 +35,7 @@ const START_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// How long a dry run yields to real ones. Then it queues like them, or a rush of new machines would delay all
 /// renewals.
-const DRY_RUN_PATIENCE: Duration = Duration::from_secs(10);
+const DRY_RUN_MAX_YIELD: Duration = Duration::from_secs(10);
 /// How often a waiting dry run looks for a slot that no real run wants.
 const DRY_RUN_POLL: Duration = Duration::from_millis(20);
 
@@ -56,9 +56,9 @@ pub struct HelperParts {
     pub(super) queued: RunCounter,
     kind: HelperKind,
     /// One permit for each caller that runs or waits. Callers hold them, so they aren't lost with the runner.
-    pub(super) places: Semaphore,
+    pub(super) queue_permits: Semaphore,
     /// The same for dry runs, which may only have some of the slots.
-    pub(super) dry_places: Semaphore,
+    pub(super) dry_run_permits: Semaphore,
 }
 
 impl HelperParts {
@@ -68,10 +68,10 @@ impl HelperParts {
         recorder: Recorder,
         orphans: Orphans,
     ) -> Self {
-        let places = settings.slots.get().saturating_add(settings.queue).min(Semaphore::MAX_PERMITS);
+        let queue_permits = settings.slots.get().saturating_add(settings.queue).min(Semaphore::MAX_PERMITS);
 
         Self {
-            dry_places: Semaphore::new(settings.dry_slots()),
+            dry_run_permits: Semaphore::new(settings.dry_slots()),
             settings,
             run_state,
             recorder,
@@ -79,7 +79,7 @@ impl HelperParts {
             running: RunCounter::default(),
             queued: RunCounter::default(),
             kind: HelperKind::Process,
-            places: Semaphore::new(places),
+            queue_permits: Semaphore::new(queue_permits),
         }
     }
 
@@ -238,12 +238,12 @@ async fn wait_and_run(parts: Arc<HelperParts>, slots: Arc<Semaphore>, mut run: Q
     drop(queued);
 
     // Boxed, so that waiting runs need little memory.
-    Box::pin(serve(&parts, run, must_panic)).await;
+    Box::pin(run_and_answer(&parts, run, must_panic)).await;
     drop(slot);
 }
 
 /// Runs the helper for one caller. If the caller goes away, the helper is stopped.
-async fn serve(parts: &HelperParts, mut run: QueueRun, must_panic: bool) {
+async fn run_and_answer(parts: &HelperParts, mut run: QueueRun, must_panic: bool) {
     let started = Instant::now();
     let waited = started.duration_since(run.since);
     let host = run.identity.to_string();
@@ -311,8 +311,8 @@ async fn dry_run(
     input: Zeroizing<Vec<u8>>,
 ) -> Result<DryRun, HelperError> {
     // The semaphore gives a freed slot to the runs that wait, so one is only available while there are none.
-    let patient_until = Instant::now() + DRY_RUN_PATIENCE;
-    while slots.available_permits() == 0 && Instant::now() < patient_until {
+    let yield_until = Instant::now() + DRY_RUN_MAX_YIELD;
+    while slots.available_permits() == 0 && Instant::now() < yield_until {
         sleep(DRY_RUN_POLL).await;
     }
     let _slot = slots.acquire().await;
@@ -321,7 +321,8 @@ async fn dry_run(
     let reply = match &parts.kind {
         HelperKind::Process => settings.reply_of(&execute(settings, &parts.orphans, &input, drop).await?)?,
         HelperKind::Provider(provider) => {
-            let schema = declared_schema(provider).await.map_err(|error| failed(settings, error))?;
+            let schema =
+                declared_schema(provider).await.map_err(|error| convert_call_error(settings, error))?;
             if let Some(why) = dry_run_obstacle(&schema) {
                 return Ok(DryRun::Withheld(why));
             }

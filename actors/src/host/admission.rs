@@ -38,7 +38,7 @@ impl Cycle {
 
     /// Whether the machine's host key is of any use. Some rollbacks need it, even if nothing else does.
     pub(super) fn uses_attestation(&self) -> bool {
-        self.needs_attestation() || self.context.rollout.records.puts_back()
+        self.needs_attestation() || self.context.rollout.records.is_rollback_enabled()
     }
 
     /// Whether it is worth waiting for an attestation although the facts have none yet.
@@ -66,24 +66,24 @@ impl Cycle {
         if let Some(admissions) = rollout.admissions() {
             self.choose_key(&mut applicant, &self.identity).await?;
             // An ephemeral machine loses its name after a long absence, so it gets a last chance to answer.
-            self.unless_stopped(rollout.census.look_for_ephemeral(&self.identity)).await?;
+            self.unless_stopped(rollout.fleet_scan.look_for_ephemeral(&self.identity)).await?;
 
             let examined = self.unless_stopped(admissions.examine(&applicant)).await?;
             if matches!(examined, Err(Refusal::Removed(_))) {
                 // If the removed machine waits under the name of its running replacement, this shuts it down.
                 // Operators would otherwise see the replacement as pending.
-                rollout.census.dismiss_removed(&self.identity);
+                rollout.fleet_scan.shut_down_removed_machine(&self.identity);
             }
             labels = examined.map_err(|refusal| not_admitted(&applicant, refusal))?;
 
             // Only the machine that owns the name can end the absence that is recorded for the name.
             let is_bound_key = applicant.key.as_ref().ok() == admissions.binding(&self.identity).key.as_ref();
             if is_bound_key {
-                rollout.census.ephemeral_seen(&mut rollout.records.change(), &self.identity);
+                rollout.fleet_scan.ephemeral_seen(&mut rollout.records.change(), &self.identity);
             }
             // If a machine under this name came back unconfigured after a restart, that only counts now that
             // it has shown its right to the name.
-            rollout.census.machine_admitted(&self.identity);
+            rollout.fleet_scan.machine_admitted(&self.identity);
             self.report(CycleEvent::Admitted);
         }
 

@@ -81,7 +81,12 @@ impl Cycle {
         let records = &self.context.rollout.records;
         let is_forced =
             records.is_in_renewal(&self.identity) && !records.is_in_unforced_renewal(&self.identity);
-        is_forced && self.context.settings.require_fit(reply, self.recipient(), records.now().0).is_err()
+        is_forced
+            && self
+                .context
+                .settings
+                .require_usable_and_renewable(reply, self.recipient(), records.now().0)
+                .is_err()
     }
 
     /// What the server's record is to say about this configuration and this token.
@@ -109,7 +114,7 @@ impl Cycle {
     pub(super) async fn record_change(&mut self, change: PlannedChange) -> Result<(), CycleStop> {
         let rollout = Arc::clone(&self.context.rollout);
         let host = self.identity.clone();
-        let mut slot = Box::pin(rollout.staging.take_slot(&host, change));
+        let mut slot = Box::pin(rollout.canary.take_slot(&host, change));
         let first_wait = self.unless_stopped(tokio::time::timeout(SHORT_WAIT, &mut slot)).await?;
         let is_granted = if let Ok(granted) = first_wait {
             granted

@@ -33,7 +33,7 @@ impl Cycle {
         // Even without `strict`, a server gets no bad configuration if there is an alternative: it can be rolled
         // back, or this is its emergency renewal and it can wait in provisioning mode.
         if self.is_in_renewal()
-            && let Err(error) = settings.require_fit(decision, self.recipient(), now)
+            && let Err(error) = settings.require_usable_and_renewable(decision, self.recipient(), now)
             && (self.waits_after_emergency_renewal() || self.has_rollback_snapshot())
         {
             return Err(error);

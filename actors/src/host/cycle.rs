@@ -220,16 +220,16 @@ impl Cycle {
         }
         if self.resume.is_unfinished() {
             // The request may have worked without a reply, so begin to look for the running server.
-            let census = &self.context.rollout.census;
+            let fleet_scan = &self.context.rollout.fleet_scan;
             match outcome.error() {
                 Some(
                     CycleError::Call { step: Step::Configure, kind: CallFailure::NoReply, .. }
                     | CycleError::ProviderStep { .. }
                     | CycleError::ProviderStepUnknown { .. },
                 ) => {
-                    census.configure_unanswered(&self.identity);
+                    fleet_scan.configure_unanswered(&self.identity);
                 }
-                _ => census.may_serve_soon(&self.identity),
+                _ => fleet_scan.expect_restart(&self.identity),
             }
         }
 
@@ -347,7 +347,7 @@ impl Cycle {
     fn is_paused(&self) -> bool {
         let is_in_renewal = self.is_in_renewal();
         let may_begin = self.claim.as_ref().is_none_or(|claim| claim.holds());
-        self.stop.is_cancelled() || self.context.run_state.borrow().stops_cycle(is_in_renewal) || !may_begin
+        self.stop.is_cancelled() || self.context.run_state.borrow().stops_attempt(is_in_renewal) || !may_begin
     }
 
     /// Starts a step, if the attempt may continue.

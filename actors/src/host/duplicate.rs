@@ -11,7 +11,7 @@ use crate::rollout::{DuplicateAction, DuplicateCheck};
 impl Cycle {
     /// Starts to look for a running server with the same name.
     pub(super) fn start_duplicate_check(&self) -> DuplicateCheck {
-        self.context.rollout.census.check_duplicate(&self.identity)
+        self.context.rollout.fleet_scan.check_duplicate(&self.identity)
     }
 
     /// Ends the attempt if a running server has the same name, unless the settings allow that.

@@ -37,7 +37,7 @@ impl Cycle {
 
     /// Shuts the server down because the helper asks for that. A later rollback must not overrule this decision.
     pub(super) async fn shutdown_for_helper(&mut self, reason: &str) -> Result<CycleOutcome, CycleStop> {
-        self.context.rollout.records.close_way_back(&self.identity);
+        self.context.rollout.records.forbid_rollback(&self.identity);
         self.shutdown(reason).await
     }
 

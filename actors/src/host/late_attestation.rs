@@ -32,10 +32,10 @@ impl Cycle {
     pub(super) fn look_for_late_attestation(&self, told_to_restart: Instant) {
         let rollout = Arc::clone(&self.context.rollout);
         let can_attest = self.server.claims.as_ref().is_some_and(|claims| has_attestation_file(&claims.chf));
-        let is_wanted = self.server.machine.is_none() && rollout.records.puts_back();
+        let is_wanted = self.server.machine.is_none() && rollout.records.is_rollback_enabled();
         // The rules or helper have not accepted a machine that was rolled back, so its host key must not be stored as
         // the server's.
-        if !can_attest || !is_wanted || rollout.records.is_put_back(&self.identity) {
+        if !can_attest || !is_wanted || rollout.records.is_rolled_back(&self.identity) {
             return;
         }
 

@@ -58,7 +58,7 @@ impl Cycle {
             return false;
         };
 
-        self.context.recorder.machine_singled_out(self.identity.as_str(), &key.to_string());
+        self.context.recorder.machine_selected(self.identity.as_str(), &key.to_string());
         self.conflict = self.conflict.addressed(Addressee { mark: Some(mark), issued_since: None });
         self.server = ServerData::default();
         self.decision = None;

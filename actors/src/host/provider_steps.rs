@@ -29,7 +29,7 @@ use super::SiteSteps;
 use super::cycle::{Cycle, CycleStop};
 use super::step_port::ServerStepPort;
 use super::step_roots::helper_root;
-use crate::journal::is_open_setting;
+use crate::journal::is_displayable_setting;
 use crate::model::{CycleError, CycleOutcome, RetryRule, Step};
 use crate::rules::interpret_step;
 
@@ -198,7 +198,7 @@ impl Cycle {
         self.note_undone();
         for left in &result.left {
             let asks_operator = left.asks_operator();
-            self.context.recorder.step_left(self.identity.as_str(), &left.to_string(), asks_operator);
+            self.context.recorder.undo_incomplete(self.identity.as_str(), &left.to_string(), asks_operator);
         }
         Some(result)
     }
@@ -264,8 +264,8 @@ impl Cycle {
 
             let lost_authority =
                 state.has_lapsed() || claim.is_some_and(super::ports::ClaimedHost::has_expired);
-            let paused =
-                may_pause && (state.stops_cycle(is_in_renewal) || claim.is_some_and(|claim| !claim.holds()));
+            let paused = may_pause
+                && (state.stops_attempt(is_in_renewal) || claim.is_some_and(|claim| !claim.holds()));
             lost_authority || paused || (may_stop && stop.is_cancelled())
         })
     }
@@ -290,7 +290,9 @@ impl Cycle {
     fn secrets_of(&self, roots: &Members) -> Mask {
         let mut helper = roots.get("helper").and_then(Value::as_object).cloned().unwrap_or_default();
         if let Some(Value::Object(settings)) = helper.get_mut("configuration") {
-            settings.retain(|name, value| !value.as_str().is_some_and(|value| is_open_setting(name, value)));
+            settings.retain(|name, value| {
+                !value.as_str().is_some_and(|value| is_displayable_setting(name, value))
+            });
         }
 
         let server = Value::object([("identity", self.identity.as_str().into())]);

@@ -55,7 +55,7 @@ impl Cycle {
 
     /// Finishes a server that has its configuration. A resumed attempt and a rollback also end here.
     pub(super) async fn run_steps_and_restart(&mut self) -> Result<CycleOutcome, CycleStop> {
-        if !self.context.rollout.records.is_put_back(&self.identity) {
+        if !self.context.rollout.records.is_rolled_back(&self.identity) {
             self.run_steps(Step::After).await?;
 
             // The server may have restarted by itself while one of the steps kept failing.

@@ -98,7 +98,7 @@ enum Usability {
 impl CycleSettings {
     /// Fails if the server would certainly not come into service with this configuration, or could not be renewed
     /// again. Has no side effects.
-    pub(crate) fn require_fit(
+    pub(crate) fn require_usable_and_renewable(
         &self,
         reply: &HelperReply,
         server: ReplyRecipient<'_>,

@@ -171,7 +171,7 @@ impl Cycle {
     pub(super) async fn restart(&mut self, sent_before: bool) -> Result<CycleOutcome, CycleStop> {
         let told_to_restart = Instant::now();
         let input = |cycle: &Self| restart_request(cycle.token()).to_json();
-        self.context.rollout.census.may_serve_soon(&self.identity);
+        self.context.rollout.fleet_scan.expect_restart(&self.identity);
 
         // If an earlier attempt restarted the server, it is most likely no longer in provisioning mode and won't
         // reply. If it still is, discovery finds it again.

@@ -29,7 +29,7 @@ impl Cycle {
         let rollout = &self.context.rollout;
         // The preflight checker has the keys that decrypt snapshots.
         let open = |sealed: &SealedSnapshot| {
-            rollout.outlook.rehearser_for_records()?.keys().open(&self.identity, sealed)
+            rollout.outlook.preflight_for_snapshots()?.keys().open(&self.identity, sealed)
         };
         let differs = |old: &SealedSnapshot, new: &SealedSnapshot| match (open(old), open(new)) {
             (Some(old), Some(new)) => old.sent != new.sent,
@@ -37,7 +37,7 @@ impl Cycle {
             _ => false,
         };
 
-        let examined = rollout.staging.examine_return(&self.identity, change, differs);
+        let examined = rollout.canary.check_for_rescue(&self.identity, change, differs);
         change.rescue = examined.map_err(|withheld| CycleError::UnfitReply(withheld.to_string()))?;
         Ok(())
     }

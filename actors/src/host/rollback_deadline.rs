@@ -169,12 +169,13 @@ impl Cycle {
     /// The time since this instance's first attempt after the reprovision request.
     fn since_return(&self) -> Duration {
         let now_ms = (self.context.wall_ms)();
-        let called_for = self.context.rollout.records.called_for(&self.identity).unwrap_or_default();
+        let time_since_reprovision =
+            self.context.rollout.records.time_since_reprovision(&self.identity).unwrap_or_default();
 
         let history = self.context.journal.history(&self.identity);
         let ages =
             history.iter().filter_map(|attempt| now_ms.saturating_sub(attempt.began_ms).try_into().ok());
-        let since_request = ages.map(Duration::from_millis).filter(|age| *age <= called_for);
+        let since_request = ages.map(Duration::from_millis).filter(|age| *age <= time_since_reprovision);
         since_request.fold(self.clock.cycle_began.elapsed(), Duration::max)
     }
 }

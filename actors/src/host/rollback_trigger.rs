@@ -12,7 +12,7 @@ use quartermaster_providers::steps::{StepReference, StepTemplate, pruned};
 
 use super::cycle::{Cycle, CycleStop};
 use crate::model::{CycleError, CycleOutcome, Step};
-use crate::rules::{comes_with_facts, is_in_inventory};
+use crate::rules::{comes_with_facts, needs_inventory_rpc};
 use crate::snapshot::ServerSnapshot;
 
 /// Why a server has received no new configuration.
@@ -153,7 +153,7 @@ fn have_same_values(now: HelperInput, then: HelperInput, references: &[StepRefer
 
 /// `None` if the references need facts that were not kept, or that can't be used.
 fn referred_values(input: HelperInput, references: &[StepReference]) -> Option<Members> {
-    if input.inventory.is_empty() && references.iter().any(is_in_inventory) {
+    if input.inventory.is_empty() && references.iter().any(needs_inventory_rpc) {
         return None;
     }
 

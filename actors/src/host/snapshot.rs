@@ -45,7 +45,7 @@ impl Cycle {
         credential: &ServerCredential,
     ) -> Option<SealedSnapshot> {
         let outlook = &self.context.rollout.outlook;
-        let checker = outlook.rehearser_for_records()?;
+        let checker = outlook.preflight_for_snapshots()?;
 
         let mut snapshot = self.reported();
         snapshot.sent = SentParts::of(reply);
@@ -77,7 +77,7 @@ impl Cycle {
     /// Encrypts the snapshot for the server's record.
     pub(super) fn seal(&self, snapshot: &mut ServerSnapshot) -> Option<SealedSnapshot> {
         let rollout = &self.context.rollout;
-        let keys = rollout.outlook.rehearser_for_records()?.keys();
+        let keys = rollout.outlook.preflight_for_snapshots()?.keys();
         if rollout.records.keeps_facts_in_records() {
             keys.seal(&self.identity, snapshot)
         } else {

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use crate::link::{LinkHandle, Servers, SrvResolver};
-use crate::rehearsal::Rehearser;
-use crate::rehearsal::programs::SitePrograms;
-use crate::rehearsal::site::RehearsalSite;
+use crate::preflight::Rehearser;
+use crate::preflight::programs::ExternalPrograms;
+use crate::preflight::site::RehearsalSite;
 use crate::rollout::servers::FactReader;
 
 impl RehearsalSite {
@@ -14,7 +14,7 @@ impl RehearsalSite {
     /// provisioning mode, and `link` is our connection to them.
     pub fn into_rehearser(
         self,
-        programs: SitePrograms,
+        programs: ExternalPrograms,
         brokers: Servers,
         resolver: Arc<dyn SrvResolver>,
         link: Option<LinkHandle>,

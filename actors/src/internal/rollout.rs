@@ -12,7 +12,7 @@ use crate::link::LinkHandle;
 use crate::model::RehearsalReason;
 use crate::model::clock_skew::{ClockSkew, ClockSkewSummary};
 use crate::model::conditions::RenewalCondition;
-use crate::model::network::NetworkFinding;
+use crate::model::network::NetworkProblem;
 use crate::model::skew_table::ClockSkews;
 use crate::rollout::{CallPlan, Decider, RehearsalPort, Rollout, UnixMillis};
 use crate::snapshot::SealedSnapshot;
@@ -58,7 +58,7 @@ impl RolloutOperations<'_> {
     }
 
     /// Whether this server got a reprovision request, and its record allows a rollback.
-    pub fn has_way_back(self, host: &Identity) -> bool {
+    pub fn has_rollback_target(self, host: &Identity) -> bool {
         self.0.records.way_back(host).is_some()
     }
 
@@ -77,13 +77,13 @@ impl RolloutOperations<'_> {
 
     /// Notes that an operator has paused this instance.
     pub fn note_pause(self) {
-        self.0.staging.note_pause();
+        self.0.canary.note_pause();
     }
 
     /// Ends an operator's pause or, without one, a stop of renewal. `sent_ms` identifies the command. Returns whether
     /// it has changed anything, and whether the other instances can learn of it.
     pub async fn resume(self, is_for_all: bool, sent_ms: Option<u64>) -> (bool, Result<(), String>) {
-        self.0.staging.follow_resume(is_for_all, sent_ms).await
+        self.0.canary.handle_resume(is_for_all, sent_ms).await
     }
 
     /// Prevents a rollback of the server of this name to its present configuration.
@@ -91,8 +91,8 @@ impl RolloutOperations<'_> {
         self.0.outlook.discard_reply(name);
     }
 
-    pub fn network_findings(self) -> Vec<NetworkFinding> {
-        self.0.records.network_findings()
+    pub fn network_health_problems(self) -> Vec<NetworkProblem> {
+        self.0.records.network_health_problems()
     }
 
     /// Asks all running servers to answer now.
@@ -105,7 +105,7 @@ impl RolloutOperations<'_> {
     /// milliseconds.
     pub async fn rehearse_since(self, hosts: &BTreeSet<Identity>, since_ms: i64, time: Duration) -> usize {
         let since =
-            if self.0.outlook.asks_another_program() { UnixMillis(since_ms) } else { UnixMillis::default() };
+            if self.0.outlook.uses_helper_or_http() { UnixMillis(since_ms) } else { UnixMillis::default() };
         self.0.outlook.refresh_older(hosts, since, time).await
     }
 
@@ -133,12 +133,12 @@ impl RolloutOperations<'_> {
 
     /// Why the rules in use are not those in the files.
     pub async fn unapplied_rules(self) -> Option<String> {
-        self.0.outlook.rehearser_for_records()?.unapplied_rules().await
+        self.0.outlook.preflight_for_snapshots()?.unapplied_rules().await
     }
 
     /// Whether rules decide what servers get, and not a helper.
     pub fn has_rules(self) -> bool {
-        let decider = self.0.outlook.rehearser_for_records().map(RehearsalPort::decider);
+        let decider = self.0.outlook.preflight_for_snapshots().map(RehearsalPort::decider);
         matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp))
     }
 
@@ -168,7 +168,7 @@ impl RolloutOperations<'_> {
     }
 
     /// Sends the authorization check to these servers again.
-    pub async fn ask_again(self, hosts: &[Identity], timeout: Duration) {
-        self.0.renewal.ask_again(hosts, timeout).await;
+    pub async fn recheck_authorization(self, hosts: &[Identity], timeout: Duration) {
+        self.0.renewal.recheck_authorization(hosts, timeout).await;
     }
 }

@@ -42,7 +42,7 @@ const SECRET_WORDS: [&str; 11] = [
     "customdata",
 ];
 /// The settings of Choria whose values are shown. Any other could be a secret.
-const OPEN_SETTINGS: [&str; 16] = [
+const DISPLAYABLE_SETTINGS: [&str; 16] = [
     "identity",
     "collectives",
     "main_collective",
@@ -158,7 +158,7 @@ impl ServerDetails {
         let settings: BTreeMap<String, &serde_json::value::RawValue> =
             serde_json::from_str(&input.config).unwrap_or_default();
         for (name, value) in settings {
-            let is_open = OPEN_SETTINGS.contains(&name.as_str());
+            let is_open = DISPLAYABLE_SETTINGS.contains(&name.as_str());
             let shown = if is_open { serde_json::from_str::<String>(value.get()).ok() } else { None };
             add(&mut sent, &mut room, &name, shown.as_deref().unwrap_or(REDACTED));
         }
@@ -173,16 +173,16 @@ fn is_secret_name(name: &str) -> bool {
 
 /// Whether a value looks like a private key, a JWT, a URL with credentials or `password=…`.
 fn looks_secret(text: &str) -> bool {
-    let has_login =
+    let has_credentials =
         text.split_once('@').is_some_and(|(before, after)| before.contains(':') || after.contains(':'));
     let sets_secret = text.rsplit_once('=').is_some_and(|(before, _)| is_secret_name(before));
-    has_login || sets_secret || text.contains("PRIVATE KEY") || text.contains("eyJ")
+    has_credentials || sets_secret || text.contains("PRIVATE KEY") || text.contains("eyJ")
 }
 
 /// Whether operators may see this value of one of Choria's settings.
-pub fn is_open_setting(name: &str, value: &str) -> bool {
+pub fn is_displayable_setting(name: &str, value: &str) -> bool {
     // A token may precede the address of a broker.
-    OPEN_SETTINGS.contains(&name) && !looks_secret(value) && !value.contains('@')
+    DISPLAYABLE_SETTINGS.contains(&name) && !looks_secret(value) && !value.contains('@')
 }
 
 /// Adds an entry if there is room, and redacts its value if that looks secret.

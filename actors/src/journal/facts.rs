@@ -20,9 +20,9 @@ use super::{JournalHandle, Seal};
 /// The prefix of a snapshot's key among the journal's values. The server's name follows.
 pub const SNAPSHOT: &str = "snapshot.";
 /// The key of the journal value that lists the encryption keys of a cluster's snapshots.
-pub const SITE_KEYS: &str = "site_keys";
+pub const DEPLOYMENT_KEYS: &str = "site_keys";
 
-/// Takes the journal's key, the value of [`SITE_KEYS`], and the snapshot of a server.
+/// Takes the journal's key, the value of [`DEPLOYMENT_KEYS`], and the snapshot of a server.
 ///
 /// Returns that snapshot without its facts, and the facts. `None` if the snapshot has no facts, or can't be
 /// decrypted.
@@ -88,7 +88,7 @@ impl JournalHandle {
     }
 
     pub(crate) fn delete_facts(&self, host: &Identity) {
-        if self.folder.is_none() {
+        if self.directory.is_none() {
             self.lock().journal.unwritten_facts.remove(host);
         } else if !matches!(self.facts(host), Ok(None)) {
             self.change(|journal| journal.set_facts(host, None));
@@ -104,7 +104,7 @@ pub(super) fn split_snapshots(
 ) -> Result<(), redb::Error> {
     let mut values = transaction.open_table(VALUES)?;
     let mut facts = transaction.open_table(FACTS)?;
-    let site_keys = values.get(SITE_KEYS)?.map(|keys| keys.value().to_owned());
+    let deployment_keys = values.get(DEPLOYMENT_KEYS)?.map(|keys| keys.value().to_owned());
 
     let mut hosts = Vec::new();
     for row in values.range(SNAPSHOT..)? {
@@ -117,7 +117,7 @@ pub(super) fn split_snapshots(
         let key = format!("{SNAPSHOT}{host}");
         let parts = values
             .get(key.as_str())?
-            .and_then(|whole| split(seal, site_keys.as_deref(), &host, whole.value()));
+            .and_then(|whole| split(seal, deployment_keys.as_deref(), &host, whole.value()));
         if let Some((snapshot, sealed)) = parts {
             values.insert(key.as_str(), &*snapshot)?;
             facts.insert(host.as_str(), &*sealed)?;

@@ -108,7 +108,7 @@ impl JournalKeeper {
     /// Writes all queued entries, or the whole state if there is no open file.
     fn commit(&mut self) {
         self.gathering = false;
-        let Some(file) = &self.file else { return self.renew() };
+        let Some(file) = &self.file else { return self.rewrite() };
 
         let writes = self.begin_batch().map(|mut state| {
             let writes = std::mem::take(&mut state.queue);
@@ -157,7 +157,7 @@ impl JournalKeeper {
     }
 
     /// Switches to memory only. Returns false if this instance has been replaced.
-    fn give_up_disk(&mut self) -> bool {
+    fn continue_in_memory(&mut self) -> bool {
         self.file = None;
         let Some(mut state) = self.begin_batch() else { return false };
         state.durable = false;
@@ -172,17 +172,17 @@ impl JournalKeeper {
     /// Handles a disk error: continues in memory, and renames the old file, because it is no longer up to
     /// date.
     fn degrade(&mut self, error: &StoreError) {
-        let is_current = self.give_up_disk();
+        let is_current = self.continue_in_memory();
         if !is_current {
             return;
         }
 
         self.report(error);
-        if let Some(folder) = &self.journal.folder {
+        if let Some(directory) = &self.journal.directory {
             // After an error, the database refuses reads too, so the file has to be opened again.
             self.set_reader(JournalReader::Closed);
-            log_unwritable(error, &folder.set_aside((self.wall_ms)()));
-            self.set_reader(folder.last_reader());
+            log_unwritable(error, &directory.set_aside((self.wall_ms)()));
+            self.set_reader(directory.last_reader());
         }
     }
 
@@ -193,17 +193,17 @@ impl JournalKeeper {
 
     /// Writes the whole state to a new file, after a disk error, or if an earlier instance of this actor
     /// ended before it had written its batch.
-    fn renew(&mut self) {
+    fn rewrite(&mut self) {
         let began = Instant::now();
         if began < self.next_attempt {
-            self.give_up_disk();
+            self.continue_in_memory();
             return;
         }
-        let Some(folder) = &self.journal.folder else { return };
+        let Some(directory) = &self.journal.directory else { return };
 
         let mut reader = self.journal.lock().reader.clone();
         if !matches!(reader, JournalReader::Open(_)) {
-            reader = folder.last_reader();
+            reader = directory.last_reader();
             self.set_reader(reader.clone());
         }
 
@@ -215,7 +215,7 @@ impl JournalKeeper {
         });
         let Some(writes) = writes else { return };
 
-        let renewed = folder.renew(&writes, &reader);
+        let renewed = directory.rewrite(&writes, &reader);
         self.next_attempt = Instant::now() + (began.elapsed() * REST_FACTOR).min(REPORT_EVERY);
         match renewed {
             Ok(file) => {
@@ -230,7 +230,7 @@ impl JournalKeeper {
                 );
             }
             Err(error) => {
-                let is_current = self.give_up_disk();
+                let is_current = self.continue_in_memory();
                 if is_current && began >= self.next_report {
                     self.report(&error);
                 }
@@ -268,7 +268,7 @@ impl Actor for JournalKeeper {
         }
 
         self.recorder.journal_durable(self.file.is_some());
-        if self.journal.folder.is_none() {
+        if self.journal.directory.is_none() {
             return;
         }
 
@@ -282,7 +282,7 @@ impl Actor for JournalKeeper {
             self.next_attempt = Instant::now();
             self.commit();
             // A database that is still open when the process ends needs a repair.
-            if self.journal.folder.is_some() {
+            if self.journal.directory.is_some() {
                 self.set_reader(JournalReader::Closed);
             }
         }

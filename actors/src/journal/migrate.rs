@@ -17,29 +17,29 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::facts::{SplitSnapshot, split_snapshots};
-use super::state_dir::{FILE, StateFolder};
+use super::state_dir::{FILE, StateDirectory};
 use super::store::{
     ATTEMPTS, CYCLES, FORMAT, META, ROSTER, STEPS, StoreError, UNREADABLE, VALUES, open_database,
 };
 use crate::model::reason::FailureReason;
 
 /// Converts the journal in the state directory to the current format. After an error, the old one is unchanged.
-pub(super) fn convert(folder: &StateFolder, old: u64, split: SplitSnapshot) -> Result<(), StoreError> {
+pub(super) fn convert(directory: &StateDirectory, old: u64, split: SplitSnapshot) -> Result<(), StoreError> {
     if old < 5 {
-        folder.replace_by_copy(|path| convert_file(folder, path, old, split))?;
+        directory.replace_by_copy(|path| convert_file(directory, path, old, split))?;
     } else {
         // From format 5 on, a journal stores the identity of its file (`origin.rs`). After a crash, a converted
         // copy would count as restored from a backup, so convert in place.
-        convert_file(folder, &folder.path.join(FILE), old, split)?;
+        convert_file(directory, &directory.path.join(FILE), old, split)?;
     }
 
-    tracing::info!(path = %folder.path.display(), "converted the journal to format {FORMAT}");
+    tracing::info!(path = %directory.path.display(), "converted the journal to format {FORMAT}");
     Ok(())
 }
 
 /// Converts a file in one transaction.
 pub(super) fn convert_file(
-    folder: &StateFolder,
+    directory: &StateDirectory,
     path: &Path,
     old: u64,
     split: SplitSnapshot,
@@ -66,7 +66,7 @@ pub(super) fn convert_file(
         }
         // Format 6 has the rows that 0.4.0 wrote under the number 5. Version 0.3.0 would drop their outstanding
         // steps. Format 7 has the facts in a table of their own.
-        if let Some(seal) = &folder.seal {
+        if let Some(seal) = &directory.seal {
             split_snapshots(&transaction, seal, split)?;
         }
 
@@ -254,9 +254,9 @@ fn parsed(text: &str) -> Value {
 /// The state of a server in format 1.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
-enum Stand {
+enum Format1State {
     Idle,
-    Held { ending: Ending, since_ms: i64, began_ms: i64, confirmed: bool },
+    Held { ending: Format1Result, since_ms: i64, began_ms: i64, confirmed: bool },
     Cooling { since_ms: i64, until_ms: i64, began_ms: i64 },
     GaveUp { since_ms: i64 },
 }
@@ -264,7 +264,7 @@ enum Stand {
 /// How the successful attempt of a server in the state `Held` ended.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Ending {
+enum Format1Result {
     Provisioned,
     Updating,
     ShutDown,
@@ -276,22 +276,22 @@ fn convert_server(row: &mut Value) -> Option<()> {
     let row = row.as_object_mut()?;
 
     let state = match serde_json::from_value(row.remove("stand")?).ok()? {
-        Stand::Idle => json!({"name": "waiting"}),
-        Stand::Held { ending, since_ms, began_ms, confirmed } => {
+        Format1State::Idle => json!({"name": "waiting"}),
+        Format1State::Held { ending, since_ms, began_ms, confirmed } => {
             let serving = |by_event| json!({"name": "serving", "since_ms": since_ms, "by_event": by_event});
             let restarting = |command| json!({"name": "restarting", "command": command, "since_ms": since_ms, "began_ms": began_ms});
             match ending {
-                Ending::Provisioned if confirmed => serving(true),
-                Ending::AlreadyServing => serving(false),
-                Ending::Provisioned => restarting("restart"),
-                Ending::Updating => restarting("update"),
-                Ending::ShutDown => restarting("shut_down"),
+                Format1Result::Provisioned if confirmed => serving(true),
+                Format1Result::AlreadyServing => serving(false),
+                Format1Result::Provisioned => restarting("restart"),
+                Format1Result::Updating => restarting("update"),
+                Format1Result::ShutDown => restarting("shut_down"),
             }
         }
-        Stand::Cooling { since_ms, until_ms, began_ms } => json!({
+        Format1State::Cooling { since_ms, until_ms, began_ms } => json!({
             "name": "retrying", "since_ms": since_ms, "until_ms": until_ms, "began_ms": began_ms, "deferred": deferred,
         }),
-        Stand::GaveUp { since_ms } => json!({"name": "failed", "since_ms": since_ms}),
+        Format1State::GaveUp { since_ms } => json!({"name": "failed", "since_ms": since_ms}),
     };
     row.insert("state".to_owned(), state);
 
@@ -311,10 +311,10 @@ fn convert_cycle_entry(row: &mut Value) -> Option<()> {
     }
 
     let mut started = row.get_mut("began")?.take();
-    let members = started.as_object_mut()?;
-    let mut saved = members.remove("standing")?;
+    let fields = started.as_object_mut()?;
+    let mut saved = fields.remove("standing")?;
     convert_server(&mut saved)?;
-    members.insert("server".to_owned(), saved);
+    fields.insert("server".to_owned(), saved);
     *row = json!({"entry": "started", "host": row.get("host")?, "started": started});
     Some(())
 }

@@ -18,7 +18,6 @@ pub(crate) mod attempts;
 mod details;
 mod entry;
 mod facts;
-mod state_dir;
 mod inspect;
 #[expect(clippy::module_inception, reason = "the file has the journal itself")]
 mod journal;
@@ -27,6 +26,7 @@ mod migrate;
 pub(crate) mod origin;
 mod reader;
 mod secrets;
+mod state_dir;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -35,15 +35,15 @@ mod value;
 
 pub use attempts::{AttemptRecord, HelperRecord, HistoryLimits, StepRecord};
 pub use details::ServerDetails;
-pub(crate) use details::{REDACTED, is_open_setting};
+pub(crate) use details::{REDACTED, is_displayable_setting};
 pub(crate) use entry::{AttemptFailure, LastCommand};
 pub use entry::{Clocks, CycleStarted, Intent, SavedServer, SavedState, ServerHistory, Unfinished};
-pub(crate) use facts::{SITE_KEYS, SNAPSHOT};
-pub(crate) use state_dir::existing_key;
-pub use state_dir::{StateDirError, examine, is_in_use, read_key};
+pub(crate) use facts::{DEPLOYMENT_KEYS, SNAPSHOT};
 pub(crate) use journal::{InterruptedCycle, Journal, RowChange};
 pub use keeper::JournalKeeper;
 pub use secrets::Seal;
+pub(crate) use state_dir::existing_key;
+pub use state_dir::{StateDirError, examine, is_in_use, read_key};
 pub(crate) use store::StoreError;
 pub(crate) use unreadable::UNREADABLE_CAUSE;
 
@@ -60,12 +60,12 @@ use tokio::sync::{oneshot, watch};
 use zeroize::Zeroizing;
 
 use self::facts::SplitSnapshot;
-use self::state_dir::{FILE, StateFolder, is_full, journal_format};
 use self::keeper::{WritesDue, log_unwritable};
 use self::reader::JournalReader;
 use self::secrets::{decode_ledger, encode_record};
+use self::state_dir::{FILE, StateDirectory, is_full, journal_format};
 use self::store::{FORMAT, JournalFile};
-use self::unreadable::held_server;
+use self::unreadable::server_awaiting_operator;
 use self::value::StoredValue;
 use crate::model::PausedBy;
 use crate::model::shutdowns::HostShutdown;
@@ -128,7 +128,7 @@ struct JournalState {
 pub struct JournalHandle {
     state: Arc<Mutex<JournalState>>,
     slot: Slot<JournalKeeper>,
-    folder: Option<Arc<StateFolder>>,
+    directory: Option<Arc<StateDirectory>>,
     /// Whether there is room in the queue.
     room: watch::Sender<bool>,
 }
@@ -146,7 +146,7 @@ impl JournalHandle {
         now_ms: i64,
         split: SplitSnapshot,
     ) -> Result<(Self, RestoredState), StateDirError> {
-        let folder = StateFolder::acquire(path)?;
+        let directory = StateDirectory::acquire(path)?;
         let old_format = journal_format(path)?.filter(|format| *format < FORMAT);
         let found = origin::FoundFile {
             stamp: origin::stamp(&path.join(FILE)),
@@ -155,9 +155,9 @@ impl JournalHandle {
 
         let not_converted = |source| StateDirError::Conversion { path: path.join(FILE), source };
         if let Some(old) = old_format {
-            migrate::convert(&folder, old, split).map_err(not_converted)?;
+            migrate::convert(&directory, old, split).map_err(not_converted)?;
         }
-        if folder.seal.is_none() {
+        if directory.seal.is_none() {
             tracing::error!(
                 "could not save the journal's encryption key in {}: after a crash, the helper has to run again for \
                  interrupted servers",
@@ -165,7 +165,7 @@ impl JournalHandle {
             );
         }
 
-        let (mut journal, file) = match read(&folder, limits, now_ms, split) {
+        let (mut journal, file) = match read(&directory, limits, now_ms, split) {
             Ok(found) => found,
             // `journal_format` could not tell the format above. The file is not damaged, so it must not be
             // set aside.
@@ -173,7 +173,7 @@ impl JournalHandle {
                 return Err(StateDirError::Newer { path: path.join(FILE), found });
             }
             Err(source @ StoreError::Format(_)) => return Err(not_converted(source)),
-            Err(error) => (Journal::new(limits), start_over(&folder, &error, now_ms)),
+            Err(error) => (Journal::new(limits), start_over(&directory, &error, now_ms)),
         };
 
         // A host is in doubt if a row that can't be read may say that it uses the results of its provider steps.
@@ -183,22 +183,22 @@ impl JournalHandle {
         let in_doubt = journal.hosts_in_doubt();
         let mut interrupted = journal.interrupt_cycles(now_ms);
         interrupted.retain(|host, _| !in_doubt.contains(host));
-        journal.hold_for_operator(&in_doubt, now_ms);
+        journal.fail_until_operator_decides(&in_doubt, now_ms);
         journal.expire(now_ms);
 
-        let restored = restored(&journal, interrupted, folder.seal.as_ref(), now_ms);
-        Ok((Self::new(journal, Some(folder), file), restored))
+        let restored = restored(&journal, interrupted, directory.seal.as_ref(), now_ms);
+        Ok((Self::new(journal, Some(directory), file), restored))
     }
 
-    fn new(mut journal: Journal, folder: Option<StateFolder>, file: Option<JournalFile>) -> Self {
+    fn new(mut journal: Journal, directory: Option<StateDirectory>, file: Option<JournalFile>) -> Self {
         let durable = file.is_some();
         let writes = journal.take_writes();
         if durable {
             journal.note_read(&writes);
         }
         let queue = if durable { writes } else { Vec::new() };
-        let reader = match &folder {
-            Some(folder) if !durable => folder.last_reader(),
+        let reader = match &directory {
+            Some(directory) if !durable => directory.last_reader(),
             _ => JournalReader::of(file.as_ref()),
         };
         let state = JournalState {
@@ -214,7 +214,7 @@ impl JournalHandle {
         Self {
             state: Arc::new(Mutex::new(state)),
             slot: Slot::new("journal", 1),
-            folder: folder.map(Arc::new),
+            directory: directory.map(Arc::new),
             room: watch::Sender::new(true),
         }
     }
@@ -312,7 +312,7 @@ impl JournalHandle {
 
     /// Saves a value for the next start of the process. The value is written soon.
     pub fn put(&self, key: String, value: &impl serde::Serialize) {
-        if self.folder.is_some() {
+        if self.directory.is_some() {
             let text = serde_json::to_string(value).ok();
             self.change(|journal| journal.set_value(key, text));
         }
@@ -321,7 +321,7 @@ impl JournalHandle {
     /// Like [`Self::put`], for an encrypted snapshot that the caller keeps too. The caller and the journal share
     /// the memory.
     pub(crate) fn put_binary(&self, key: String, bytes: Arc<[u8]>) {
-        if self.folder.is_some() {
+        if self.directory.is_some() {
             self.change(|journal| journal.share_value(key, Some(StoredValue::Binary(bytes))));
         }
     }
@@ -414,7 +414,7 @@ impl JournalHandle {
     }
 
     pub(crate) fn seal(&self) -> Option<&Seal> {
-        self.folder.as_ref()?.seal.as_ref()
+        self.directory.as_ref()?.seal.as_ref()
     }
 
     /// Changes the journal and waits until the change is on disk. Returns false if it is in memory only.
@@ -429,7 +429,7 @@ impl JournalHandle {
     /// Writes everything that is queued at once. The receiver gets whether it is on disk. Returns `None` if there
     /// is no state directory.
     fn flush(&self) -> Option<oneshot::Receiver<bool>> {
-        self.folder.as_ref()?;
+        self.directory.as_ref()?;
         let (waiter, written) = oneshot::channel();
         self.lock().waiters.push(waiter);
 
@@ -453,25 +453,25 @@ impl JournalHandle {
 
 /// Returns the saved state, and its file unless the disk is full.
 fn read(
-    folder: &StateFolder,
+    directory: &StateDirectory,
     limits: HistoryLimits,
     now_ms: i64,
     split: SplitSnapshot,
 ) -> Result<(Journal, Option<JournalFile>), StoreError> {
     // After a disk error, the last run may have renamed the file without creating a new one.
-    if let Some(outdated) = folder.read_set_aside(limits, split) {
+    if let Some(outdated) = directory.read_set_aside(limits, split) {
         let mut journal = salvage(outdated, limits);
         journal.set_value(origin::OUTDATED_AT.to_owned(), Some(now_ms.to_string()));
-        let file = folder.renew(&journal.all(), &folder.last_reader()).ok();
+        let file = directory.rewrite(&journal.all(), &directory.last_reader()).ok();
         return Ok((journal, file));
     }
 
-    let file = match folder.open() {
+    let file = match directory.open() {
         Err(StoreError::Io(error)) if is_full(&error) => {
-            let Ok(journal) = inspect::contents(&folder.path.join(FILE), limits) else {
+            let Ok(journal) = inspect::contents(&directory.path.join(FILE), limits) else {
                 return Err(StoreError::Io(error));
             };
-            log_unwritable(&StoreError::Io(error), &folder.set_aside(now_ms));
+            log_unwritable(&StoreError::Io(error), &directory.set_aside(now_ms));
             return Ok((journal, None));
         }
         opened => opened?,
@@ -497,24 +497,24 @@ fn salvage(outdated: Journal, limits: HistoryLimits) -> Journal {
 }
 
 /// Renames the file and creates a new one. Returns `None` if that fails too; it is then retried later.
-fn start_over(folder: &StateFolder, error: &StoreError, now_ms: i64) -> Option<JournalFile> {
-    let kept = folder.set_aside(now_ms);
+fn start_over(directory: &StateDirectory, error: &StoreError, now_ms: i64) -> Option<JournalFile> {
+    let kept = directory.set_aside(now_ms);
     tracing::error!(
         "the journal in {} cannot be used: {}; {kept}; servers will be discovered again, and an earlier \
          pause is lost",
-        folder.path.display(),
+        directory.path.display(),
         chain(error)
     );
 
     let refused = |error: &StoreError| {
         tracing::error!("could not create a new journal: {}; the state is kept in memory only", chain(error));
     };
-    folder.open().inspect_err(refused).ok()
+    directory.open().inspect_err(refused).ok()
 }
 
 /// A host whose saved state can't be read. The host is marked as failed, so that an operator sees it.
 fn unreadable_server(host: Identity, steps: Ledger, now_ms: i64) -> RestoredServer {
-    let server = held_server(None, now_ms);
+    let server = server_awaiting_operator(None, now_ms);
     RestoredServer { host, server, interrupted: None, material: None, steps: Some(steps) }
 }
 

@@ -10,8 +10,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use super::state_dir::FILE;
 use super::journal::{Journal, RowChange};
+use super::state_dir::FILE;
 use super::store::JournalFile;
 use super::value::StoredValue;
 use crate::model::PausedBy;
@@ -37,16 +37,16 @@ pub(super) fn stamp(path: &Path) -> Option<String> {
 }
 
 /// The change that stores the stamp of a new file at this path, so that the file is not taken for a copy.
-pub(super) fn stamping(path: &Path) -> RowChange {
+pub(super) fn stamp_change(path: &Path) -> RowChange {
     RowChange::Value { key: STAMP.to_owned(), text: stamp(path).map(Into::into) }
 }
 
 /// Whether an instance has used the journal although the file `restored` was there already. Releases before
 /// 0.4.0 neither read nor remove that file.
-pub(super) fn has_run_since_restore(folder: &Path) -> bool {
+pub(super) fn has_run_since_restore(directory: &Path) -> bool {
     let compare = || -> std::io::Result<bool> {
-        let marked = folder.join(RESTORED_FILE).metadata()?.modified()?;
-        let journal = folder.join(FILE).metadata()?;
+        let marked = directory.join(RESTORED_FILE).metadata()?.modified()?;
+        let journal = directory.join(FILE).metadata()?;
         let written = journal.modified()?;
 
         let was_copied_later = journal.created().is_ok_and(|born| marked <= born && born <= written);
@@ -65,12 +65,12 @@ pub(super) struct FoundFile {
 /// Pauses provisioning if the journal was restored or copied, and notes when. Also stores the current stamp.
 pub(super) fn pause_if_restored(
     journal: &mut Journal,
-    folder: &Path,
+    directory: &Path,
     found: &FoundFile,
     file: Option<&JournalFile>,
     now_ms: i64,
 ) {
-    let markers = [RESTORED_FILE, MOVED_FILE].map(|name| folder.join(name));
+    let markers = [RESTORED_FILE, MOVED_FILE].map(|name| directory.join(name));
     let [is_marked_restored, is_moved] = markers.each_ref().map(|marker| marker.exists());
     let stored = journal.values.get(STAMP).and_then(StoredValue::text);
     let is_copy =
@@ -81,7 +81,7 @@ pub(super) fn pause_if_restored(
     if (is_marked_restored && !is_leftover) || (is_copy && !is_moved) {
         tracing::warn!(
             "the state in {} was restored or copied, so this instance starts paused",
-            folder.display()
+            directory.display()
         );
         journal.set_value(RESTORED_AT.to_owned(), Some(now_ms.to_string()));
 
@@ -96,7 +96,7 @@ pub(super) fn pause_if_restored(
             }));
         }
     }
-    journal.set_value(STAMP.to_owned(), stamp(&folder.join(FILE)));
+    journal.set_value(STAMP.to_owned(), stamp(&directory.join(FILE)));
 
     // Remove the markers only after the pause and the new stamp are on disk.
     let is_saved = file.is_some_and(|file| file.write(&journal.writes).is_ok());

@@ -124,8 +124,8 @@ impl JournalHandle {
     /// Reads a row for display to an operator. An error is logged, and the result is then `None`.
     fn read_row<T>(&self, read: impl FnOnce(&JournalReader) -> Result<Option<T>, redb::Error>) -> Option<T> {
         let reader = self.lock().reader.clone();
-        let reader = match (reader, &self.folder) {
-            (JournalReader::Closed, Some(folder)) => folder.last_reader(),
+        let reader = match (reader, &self.directory) {
+            (JournalReader::Closed, Some(directory)) => directory.last_reader(),
             (reader, _) => reader,
         };
 

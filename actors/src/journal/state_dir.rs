@@ -69,8 +69,8 @@ pub enum StateDirError {
 
 /// The format of the journal in this directory, without changing it. `None` if there is no usable journal, and an
 /// error if a newer version wrote it.
-pub(super) fn journal_format(folder: &Path) -> Result<Option<u64>, StateDirError> {
-    let path = folder.join(FILE);
+pub(super) fn journal_format(directory: &Path) -> Result<Option<u64>, StateDirError> {
+    let path = directory.join(FILE);
     match inspect::format(&path) {
         Ok(Some(format)) if format > FORMAT => {
             Err(StateDirError::Newer { path, found: StoreError::Format(format) })
@@ -84,14 +84,14 @@ pub(super) fn journal_format(folder: &Path) -> Result<Option<u64>, StateDirError
 
 /// A state directory that is locked for this instance until this value is dropped.
 #[derive(Debug)]
-pub(super) struct StateFolder {
+pub(super) struct StateDirectory {
     pub(super) path: PathBuf,
     /// `None` if the encryption key could not be saved.
     pub(super) seal: Option<Seal>,
     _lock: Option<File>,
 }
 
-impl StateFolder {
+impl StateDirectory {
     /// Creates the directory if it is missing, and locks it.
     pub(super) fn acquire(path: &Path) -> Result<Self, StateDirError> {
         let unusable = |path: &Path| {
@@ -141,13 +141,17 @@ impl StateFolder {
     }
 
     /// Writes a new journal with these contents and their facts, and replaces the old one.
-    pub(super) fn renew(&self, writes: &[RowChange], old: &JournalReader) -> Result<JournalFile, StoreError> {
+    pub(super) fn rewrite(
+        &self,
+        writes: &[RowChange],
+        old: &JournalReader,
+    ) -> Result<JournalFile, StoreError> {
         self.replace(|file, path| {
             drop(file);
             let store = JournalFile::open(path)?;
             old.copy_facts(&store, writes)?;
             store.write(writes)?;
-            store.write(&[origin::stamping(path)])?;
+            store.write(&[origin::stamp_change(path)])?;
             Ok(store)
         })
     }
@@ -314,8 +318,8 @@ pub fn read_key(path: &Path) -> io::Result<Option<Seal>> {
 }
 
 /// The key in this state directory, if it has one that we may read.
-pub fn existing_key(folder: &Path) -> Option<Seal> {
-    Seal::new(&quartermaster_runtime::file::read_bytes(folder.join(KEY), KEY_BYTES as u64).ok()?)
+pub fn existing_key(directory: &Path) -> Option<Seal> {
+    Seal::new(&quartermaster_runtime::file::read_bytes(directory.join(KEY), KEY_BYTES as u64).ok()?)
 }
 
 /// Formats a UTC time for a file name. The names sort by time.

@@ -20,7 +20,7 @@ use crate::model::reason::FailureReason;
 pub(crate) const UNREADABLE_CAUSE: &str = "journal";
 
 /// The saved state of a server that has failed with [`UNREADABLE_CAUSE`]. Keeps the history of `known`.
-pub(super) fn held_server(known: Option<&SavedServer>, now_ms: i64) -> SavedServer {
+pub(super) fn server_awaiting_operator(known: Option<&SavedServer>, now_ms: i64) -> SavedServer {
     let error = "a journal record that may belong to this server cannot be read, so its provider steps are not \
         undone; check the server, then run `retry` to undo the steps, or `forget` to keep them";
 
@@ -95,14 +95,14 @@ impl Journal {
 
     /// Marks these hosts as failed, and ends the attempts whose start can't be read, so that they don't count again
     /// at the next start. Must be called after the running attempts are ended.
-    pub(super) fn hold_for_operator(&mut self, hosts: &BTreeSet<Identity>, now_ms: i64) {
+    pub(super) fn fail_until_operator_decides(&mut self, hosts: &BTreeSet<Identity>, now_ms: i64) {
         for host in hosts {
             let known = self.servers.get(host);
             // The steps of a host in service are never undone, and an unreadable row of the host itself stays in
             // place.
             let is_serving = known.is_some_and(|server| matches!(server.state, SavedState::Serving { .. }));
             if !is_serving && !self.is_unreadable(host) {
-                let held = held_server(known, now_ms);
+                let held = server_awaiting_operator(known, now_ms);
                 self.save(host.clone(), Some(held));
             }
         }

@@ -130,8 +130,8 @@ impl LinkHandle {
         wanted: Option<usize>,
         create: impl Fn(usize) -> F,
     ) -> Result<T, E> {
-        let names_cluster = client_of(self).is_some_and(|client| client.names_cluster());
-        if wanted.is_none() && names_cluster {
+        let reports_cluster = client_of(self).is_some_and(|client| client.reports_cluster());
+        if wanted.is_none() && reports_cluster {
             match create(CLUSTER_REPLICAS).await {
                 // A Choria broker reports a cluster name even if it has no peers.
                 Err(failure) if failure.refuses_replicas => {}
@@ -356,7 +356,8 @@ impl ApiError {
 impl LinkHandle {
     /// TTL of the values in the key's bucket; zero means that they never expire.
     pub(crate) async fn cas_ttl(&self, key: &CasKey, timeout: Duration) -> Result<Duration, CasFault> {
-        let reply = self.ask_broker(key.api("STREAM.INFO"), None, Vec::new(), &key.bucket, timeout).await?;
+        let reply =
+            self.request_jetstream(key.api("STREAM.INFO"), None, Vec::new(), &key.bucket, timeout).await?;
         let info: StreamInfo = reply.result(&key.bucket)?;
         Ok(Duration::from_nanos(info.config.max_age))
     }
@@ -367,7 +368,7 @@ impl LinkHandle {
         timeout: Duration,
     ) -> Result<BucketUsage, CasFault> {
         let subject = format!("$JS.API.STREAM.INFO.KV_{bucket}");
-        let reply = self.ask_broker(subject, None, Vec::new(), bucket, timeout).await?;
+        let reply = self.request_jetstream(subject, None, Vec::new(), bucket, timeout).await?;
         let StreamInfo { config, state } = reply.result(bucket)?;
 
         let max_bytes = u64::try_from(config.max_bytes).ok().filter(|max| *max > 0);
@@ -387,7 +388,8 @@ impl LinkHandle {
         let mut headers = HeaderMap::new();
         headers.insert(EXPECTED_SEQUENCE, after.to_string().as_str());
 
-        let reply = self.ask_broker(subject, Some(headers), value.to_vec(), &key.bucket, timeout).await?;
+        let reply =
+            self.request_jetstream(subject, Some(headers), value.to_vec(), &key.bucket, timeout).await?;
         let Ack { seq } = reply.result(&key.bucket)?;
         Ok(seq)
     }
@@ -401,7 +403,7 @@ impl LinkHandle {
     ) -> Result<Option<(u64, Vec<u8>)>, CasFault> {
         let request = serde_json::json!({"last_by_subj": key.own_subject()}).to_string().into_bytes();
         let reply: ApiReply<Stored> =
-            self.ask_broker(key.api("STREAM.MSG.GET"), None, request, &key.bucket, timeout).await?;
+            self.request_jetstream(key.api("STREAM.MSG.GET"), None, request, &key.bucket, timeout).await?;
         if reply.has_error(&[NO_MESSAGE]) {
             return Ok(None);
         }
@@ -439,13 +441,13 @@ impl LinkHandle {
             serde_json::json!({"filter": format!("$KV.{bucket}.{key}"), "seq": up_to + 1}).to_string();
         let subject = format!("$JS.API.STREAM.PURGE.KV_{bucket}");
 
-        let reply = self.ask_broker(subject, None, request.into(), bucket, timeout).await?;
+        let reply = self.request_jetstream(subject, None, request.into(), bucket, timeout).await?;
         purge_result(&reply, bucket)
     }
 
     /// Sends a request to JetStream and decodes the response. Also notes whether JetStream answers, so that the
     /// link can leave a broker that has lost its peers.
-    pub(super) async fn ask_broker<T: DeserializeOwned>(
+    pub(super) async fn request_jetstream<T: DeserializeOwned>(
         &self,
         subject: String,
         headers: Option<HeaderMap>,
@@ -483,7 +485,7 @@ impl LinkHandle {
 
         let has_no_quorum = reply.as_ref().is_ok_and(|reply| reply.has_error(&[NO_QUORUM]));
         if is_timeout || has_no_quorum {
-            let has_peers = client.names_cluster();
+            let has_peers = client.reports_cluster();
             self.shared.jetstream_failed(has_no_quorum, has_peers);
         } else if reply.is_ok() {
             self.shared.jetstream_answered();

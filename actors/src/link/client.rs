@@ -24,7 +24,7 @@ pub type ClientFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
 /// The client of one connection. The client's streams end with that connection.
 pub trait BrokerClient: Send + Sync + 'static {
     /// Whether the broker says that it belongs to a cluster.
-    fn names_cluster(&self) -> bool;
+    fn reports_cluster(&self) -> bool;
 
     fn new_inbox(&self) -> String;
 
@@ -61,7 +61,7 @@ pub fn client_of(link: &LinkHandle) -> Option<Arc<dyn BrokerClient>> {
 pub(super) struct NatsClient(pub Client);
 
 impl BrokerClient for NatsClient {
-    fn names_cluster(&self) -> bool {
+    fn reports_cluster(&self) -> bool {
         self.0.server_info().cluster.is_some()
     }
 

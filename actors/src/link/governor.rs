@@ -94,14 +94,14 @@ impl LinkHandle {
         spec: &GovernorSpec,
         timeout: Duration,
     ) -> Result<GovernorUsage, String> {
-        match self.ask_for_usage(spec, timeout).await {
+        match self.request_usage(spec, timeout).await {
             Err(CasFault::NoBucket { .. }) => {}
             usage => return usage.map_err(|fault| spec.error(&fault)),
         }
 
         let create = |replicas: usize| async move {
             let config = spec.stream_config(replicas);
-            let reply = self.ask_governor::<GovernorInfo>(spec, "CREATE", config, timeout).await;
+            let reply = self.request_governor::<GovernorInfo>(spec, "CREATE", config, timeout).await;
             let refuses_replicas = reply.as_ref().is_ok_and(|reply| reply.has_error(&[NOT_CLUSTERED]));
 
             match reply.and_then(|reply| reply.result(&spec.name)) {
@@ -132,7 +132,8 @@ impl LinkHandle {
             headers
         });
 
-        let reply = self.ask_broker::<Ack>(spec.subject(), headers, holder.into(), &spec.name, timeout).await;
+        let reply =
+            self.request_jetstream::<Ack>(spec.subject(), headers, holder.into(), &spec.name, timeout).await;
         let reply = reply.map_err(|fault| spec.error(&fault))?;
         if reply.has_error(&[FULL]) {
             return Ok(None);
@@ -153,7 +154,7 @@ impl LinkHandle {
         timeout: Duration,
     ) -> Result<(), String> {
         let request = json!({"seq": slot, "no_erase": true});
-        let reply = self.ask_governor::<IgnoredAny>(spec, "MSG.DELETE", request, timeout).await;
+        let reply = self.request_governor::<IgnoredAny>(spec, "MSG.DELETE", request, timeout).await;
         let reply = reply.map_err(|fault| spec.error(&fault))?;
         if reply.has_error(&GONE) {
             return Ok(());
@@ -162,12 +163,12 @@ impl LinkHandle {
         reply.result(&spec.name).map(drop).map_err(|fault| spec.error(&fault))
     }
 
-    async fn ask_for_usage(&self, spec: &GovernorSpec, timeout: Duration) -> Result<GovernorUsage, CasFault> {
-        let reply = self.ask_governor::<GovernorInfo>(spec, "INFO", json!({}), timeout).await?;
+    async fn request_usage(&self, spec: &GovernorSpec, timeout: Duration) -> Result<GovernorUsage, CasFault> {
+        let reply = self.request_governor::<GovernorInfo>(spec, "INFO", json!({}), timeout).await?;
         Ok(reply.result(&spec.name)?.state)
     }
 
-    async fn ask_governor<T: serde::de::DeserializeOwned>(
+    async fn request_governor<T: serde::de::DeserializeOwned>(
         &self,
         spec: &GovernorSpec,
         verb: &str,
@@ -175,6 +176,6 @@ impl LinkHandle {
         timeout: Duration,
     ) -> Result<ApiReply<T>, CasFault> {
         let subject = format!("$JS.API.STREAM.{verb}.GOVERNOR_{}", spec.name);
-        self.ask_broker(subject, None, request.to_string().into_bytes(), &spec.name, timeout).await
+        self.request_jetstream(subject, None, request.to_string().into_bytes(), &spec.name, timeout).await
     }
 }

@@ -26,7 +26,7 @@ use super::broker::{RawMessage, Session, printable};
 use super::connecting::RepeatedMessages;
 use super::discovery::DiscoveryRun;
 use super::messages::{AgentCall, AgentReply, LinkError, LinkSnapshot, LinkState};
-use super::pending::{Expected, PendingRequests, ReplyVerdict};
+use super::pending::{Expected, PendingRequests, ReplyOutcome};
 use super::reply_digest::ReplyDigests;
 use super::scan::Scans;
 use super::settings::LinkSettings;
@@ -324,20 +324,20 @@ impl LinkInstance {
             return;
         }
 
-        let verdict = self.pending.borrow_mut().handle(id, &message.payload, Instant::now().into_std());
-        match verdict {
-            ReplyVerdict::Answered { waiter, answer } => {
+        let outcome = self.pending.borrow_mut().handle(id, &message.payload, Instant::now().into_std());
+        match outcome {
+            ReplyOutcome::Answered { waiter, answer } => {
                 self.count(|counters| counters.replies += 1);
                 // The caller may have stopped waiting.
                 let _ = waiter.send(Ok(answer));
                 self.count_pending();
             }
-            ReplyVerdict::Rejected { identity, reason } => {
+            ReplyOutcome::Rejected { identity, reason } => {
                 self.in_cycle_span(id, || self.report_rejected(identity.as_str(), reason));
                 // An invalid reply may have shortened the deadline.
                 self.deadlines_changed.notify_one();
             }
-            ReplyVerdict::Conflict { identity, agent, action } => {
+            ReplyOutcome::Conflict { identity, agent, action } => {
                 self.count(|counters| counters.conflicts += 1);
                 let host = identity.as_str().to_owned();
                 self.in_cycle_span(id, || {
@@ -345,8 +345,8 @@ impl LinkInstance {
                 });
             }
             // Too many replies to this request have arrived, so further ones are only counted.
-            ReplyVerdict::Excess => self.count(|counters| counters.rejected += 1),
-            ReplyVerdict::Repeated | ReplyVerdict::Late => self.count(|counters| counters.late += 1),
+            ReplyOutcome::Excess => self.count(|counters| counters.rejected += 1),
+            ReplyOutcome::Repeated | ReplyOutcome::Late => self.count(|counters| counters.late += 1),
         }
     }
 
@@ -384,11 +384,11 @@ impl LinkInstance {
     /// messages either.
     async fn fail_expired(&self, calls: Vec<(Waiter, LinkError)>) {
         let has_timeout = calls.iter().any(|(_, error)| matches!(error, LinkError::TimedOut { .. }));
-        let is_cut_off = if has_timeout { !self.broker_delivers().await } else { false };
+        let is_network_unreachable = if has_timeout { !self.broker_delivers().await } else { false };
 
         for (waiter, error) in calls {
             let error = match error {
-                LinkError::TimedOut { .. } if is_cut_off => LinkError::ConnectionLost,
+                LinkError::TimedOut { .. } if is_network_unreachable => LinkError::ConnectionLost,
                 error => error,
             };
             let _ = waiter.send(Err(error));

@@ -11,6 +11,7 @@
 
 mod addressee;
 mod broker;
+mod broker_probe;
 mod bucket;
 mod client;
 mod condition;
@@ -32,7 +33,6 @@ mod signed;
 mod subscriptions;
 mod values;
 mod websocket;
-mod broker_probe;
 
 #[cfg(any(test, feature = "testing"))]
 pub mod fake;
@@ -42,6 +42,7 @@ mod tests;
 pub(crate) use addressee::Addressee;
 pub use broker::{Attempt, Broker, BrokerCredentials, BrokerCredentialsError};
 pub(crate) use broker::{PublishFault, RawMessage, Session};
+pub(crate) use broker_probe::{Destination, OwnConnection, destination};
 pub use bucket::BucketSpec;
 pub(crate) use bucket::{BucketFault, BucketFound, CasFault, CasKey};
 pub use condition::LinkCondition;
@@ -65,7 +66,6 @@ pub use settings::{
 pub(crate) use subscriptions::{ClientWatch, ReceivedMessage, watch_with_starts};
 pub use subscriptions::{KvSeen, listen, watch_rebuilding};
 pub(crate) use values::watch_values;
-pub(crate) use broker_probe::{Destination, OwnConnection, destination};
 
 pub use crate::vault::Login;
 

@@ -86,7 +86,7 @@ async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
     let dropped = Arc::new(AtomicU64::new(0));
     let drop_counter = Arc::clone(&dropped);
 
-    let options = login_options(Arc::clone(&attempt.credentials));
+    let options = auth_options(Arc::clone(&attempt.credentials));
     let mut options = connect_only_once(options, target, nowhere)
         .connection_timeout(attempt.timeout)
         .name(attempt.name)
@@ -118,7 +118,7 @@ async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
 }
 
 /// Options that get the password, token or signature from `credentials` once the broker has sent its nonce.
-fn login_options(credentials: Arc<dyn BrokerCredentials>) -> ConnectOptions {
+fn auth_options(credentials: Arc<dyn BrokerCredentials>) -> ConnectOptions {
     ConnectOptions::with_auth_callback(move |nonce| {
         let credentials = Arc::clone(&credentials);
         async move {
@@ -274,9 +274,9 @@ fn is_caused_by_tls(error: &async_nats::ConnectError) -> bool {
     }
 
     // Only the TLS layer reports a closed connection with this kind.
-    let is_cut_off =
+    let is_network_unreachable =
         source.downcast_ref::<io::Error>().is_some_and(|cause| cause.kind() == io::ErrorKind::UnexpectedEof);
-    is_cut_off || tls_error(error).is_some()
+    is_network_unreachable || tls_error(error).is_some()
 }
 
 /// Reads an `-ERR` of the NATS protocol, which has no code but only a text, such as "Secure Connection - TLS

@@ -42,7 +42,7 @@ pub struct Expected<T> {
 
 /// What an arriving reply means.
 #[derive(Debug, PartialEq, Eq)]
-pub enum ReplyVerdict<T> {
+pub enum ReplyOutcome<T> {
     /// A valid reply. Pass it to the caller.
     Answered { waiter: T, answer: AgentReply },
     /// An invalid reply. A caller that waits keeps waiting.
@@ -182,25 +182,25 @@ impl<T> PendingRequests<T> {
     }
 
     /// Handles the reply `bytes` to the request `id`.
-    pub fn handle(&mut self, id: &str, bytes: &[u8], now: Instant) -> ReplyVerdict<T> {
+    pub fn handle(&mut self, id: &str, bytes: &[u8], now: Instant) -> ReplyOutcome<T> {
         if let Some(ended) = self.ended.get_mut(id) {
-            let verdict = ended.handle(id, self.generation, bytes, now);
-            if matches!(verdict, ReplyVerdict::Late) {
+            let outcome = ended.handle(id, self.generation, bytes, now);
+            if matches!(outcome, ReplyOutcome::Late) {
                 self.ended.remove(id);
             }
-            return verdict;
+            return outcome;
         }
 
-        let Some(waiting) = self.waiting.get_mut(id) else { return ReplyVerdict::Late };
+        let Some(waiting) = self.waiting.get_mut(id) else { return ReplyOutcome::Late };
         if waiting.examined >= MAX_EXAMINED {
-            return ReplyVerdict::Excess;
+            return ReplyOutcome::Excess;
         }
         waiting.examined += 1;
 
         let Expected { identity, agent, conflict, .. } = &waiting.expected;
         let reason = match check_reply(bytes, self.generation, id, identity, agent) {
             // An old token shows that the sender is a replaced machine that still runs under this name.
-            Ok(open) if conflict.addressee().ignores(open.token.as_deref()) => return ReplyVerdict::Repeated,
+            Ok(open) if conflict.addressee().ignores(open.token.as_deref()) => return ReplyOutcome::Repeated,
             Ok(open) => return self.answer(id, open, now),
             Err(reason) => reason,
         };
@@ -214,12 +214,12 @@ impl<T> PendingRequests<T> {
         }
         waiting.invalid = Some(reason.clone());
 
-        ReplyVerdict::Rejected { identity: identity.clone(), reason }
+        ReplyOutcome::Rejected { identity: identity.clone(), reason }
     }
 
     /// Ends a call with its valid reply.
-    fn answer(&mut self, id: &str, open: envelope::OpenReply, now: Instant) -> ReplyVerdict<T> {
-        let Some(waiting) = self.waiting.remove(id) else { return ReplyVerdict::Late };
+    fn answer(&mut self, id: &str, open: envelope::OpenReply, now: Instant) -> ReplyOutcome<T> {
+        let Some(waiting) = self.waiting.remove(id) else { return ReplyOutcome::Late };
         self.deadlines.remove(&waiting.deadline);
 
         self.forget(SWEEP_ON_ANSWER, now);
@@ -231,7 +231,7 @@ impl<T> PendingRequests<T> {
             time: open.reply.time,
             took: now.saturating_duration_since(waiting.sent),
         };
-        ReplyVerdict::Answered { waiter: waiting.expected.waiter, answer }
+        ReplyOutcome::Answered { waiter: waiting.expected.waiter, answer }
     }
 
     /// Keeps an ended request, if there is room, so that further replies to it are recognized.
@@ -324,35 +324,35 @@ impl EndedCall {
     }
 
     /// Handles a further reply.
-    fn handle<T>(&mut self, id: &str, generation: Generation, bytes: &[u8], now: Instant) -> ReplyVerdict<T> {
+    fn handle<T>(&mut self, id: &str, generation: Generation, bytes: &[u8], now: Instant) -> ReplyOutcome<T> {
         let Some(flag) = self.flag(now) else {
-            return ReplyVerdict::Late;
+            return ReplyOutcome::Late;
         };
         if self.examined >= MAX_EXAMINED {
-            return ReplyVerdict::Excess;
+            return ReplyOutcome::Excess;
         }
         self.examined += 1;
 
         let payload = match check_reply(bytes, generation, id, &self.identity, self.agent) {
             Ok(open) => open.reply.payload,
-            Err(reason) => return ReplyVerdict::Rejected { identity: self.identity.clone(), reason },
+            Err(reason) => return ReplyOutcome::Rejected { identity: self.identity.clone(), reason },
         };
         let Some(accepted) = &self.digest else {
             flag.note_late(self.action);
-            return ReplyVerdict::Late;
+            return ReplyOutcome::Late;
         };
         if digest(&payload) == *accepted {
-            return ReplyVerdict::Repeated;
+            return ReplyOutcome::Repeated;
         }
 
         // A caller that expects several machines to answer collects their replies.
         let is_collected = flag.collect(payload);
         if is_collected {
-            return ReplyVerdict::Repeated;
+            return ReplyOutcome::Repeated;
         }
 
         flag.raise();
-        ReplyVerdict::Conflict { identity: self.identity.clone(), agent: self.agent, action: self.action }
+        ReplyOutcome::Conflict { identity: self.identity.clone(), agent: self.agent, action: self.action }
     }
 }
 

@@ -144,11 +144,11 @@ impl RunningScan {
             return self.quiet >= quiet_limit;
         }
 
-        let is_cut_off = elapsed > MAX_DURATION;
-        if is_cut_off {
+        let is_network_unreachable = elapsed > MAX_DURATION;
+        if is_network_unreachable {
             self.loss.get_or_insert(ScanLoss::CutOff);
         }
-        is_cut_off
+        is_network_unreachable
     }
 }
 

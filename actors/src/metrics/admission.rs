@@ -13,7 +13,7 @@ metric_group! {
         bound: IntCounter = counter("quartermaster_names_bound_total"),
         /// Servers that are pending admission after a reprovision request. They are out of service, and count toward
         /// `renewal.max_failures`
-        called_back: IntGauge = gauge("quartermaster_hosts_pending_after_call"),
+        pending_after_reprovision: IntGauge = gauge("quartermaster_hosts_pending_after_call"),
         /// Machines that were refused without being listed as pending, because the limit `admission.max_pending` was
         /// reached
         unlisted: IntCounter = counter("quartermaster_pending_dropped_total"),
@@ -36,13 +36,13 @@ impl Recorder {
     }
 
     /// Several machines answer under one name, and the attempt continues with the one that has this host key.
-    pub(crate) fn machine_singled_out(&self, host: &str, key: &str) {
+    pub(crate) fn machine_selected(&self, host: &str, key: &str) {
         log_event!(self, warn, host, key; "Several machines answer as {host}; continuing with the machine {key}");
     }
 
     /// Sets the number of reprovisioned servers that now wait for admission. Not logged.
-    pub(crate) fn pending_counted(&self, called_back: usize) {
-        set(&self.metrics.admission.called_back, called_back);
+    pub(crate) fn pending_counted(&self, pending_after_reprovision: usize) {
+        set(&self.metrics.admission.pending_after_reprovision, pending_after_reprovision);
     }
 
     /// A machine was refused without being listed as pending, because that list is full. Not logged.

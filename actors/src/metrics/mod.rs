@@ -58,13 +58,13 @@ macro_rules! log_event {
     ($recorder:expr, $level:ident, $component:literal $(, $text:ident)*; $message:literal $(; $($fields:tt)+)?) => {{
         $(let $text = text($text);)*
         tracing::$level!(component = $component, $($($fields)+,)? $message);
-        $recorder.keep(|| format!($message));
+        $recorder.keep_for_tests(|| format!($message));
     }};
     ($recorder:expr, $level:ident, $host:ident $(, $text:ident)*; $message:literal $(; $($fields:tt)+)?) => {{
         let $host = name($host);
         $(let $text = text($text);)*
         tracing::$level!(component = $host, $host, $($($fields)+,)? $message);
-        $recorder.keep(|| format!($message));
+        $recorder.keep_for_tests(|| format!($message));
     }};
 }
 use log_event;
@@ -146,7 +146,7 @@ impl Recorder {
     }
 
     /// Adds a message to the [`EventLog`], if there is one.
-    fn keep(&self, message: impl FnOnce() -> String) {
+    fn keep_for_tests(&self, message: impl FnOnce() -> String) {
         if let Some(Ok(mut log)) = self.log.as_deref().map(Mutex::lock) {
             log.push(message());
         }

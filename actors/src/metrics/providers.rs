@@ -169,7 +169,7 @@ impl Recorder {
 
     /// Provider steps could not be undone. With `asks_operator`, an operator has to check them; otherwise the undo is
     /// retried.
-    pub(crate) fn step_left(&self, host: &str, what: &str, asks_operator: bool) {
+    pub(crate) fn undo_incomplete(&self, host: &str, what: &str, asks_operator: bool) {
         if asks_operator {
             self.metrics.steps.with_label_values(&["unknown"]).inc();
             log_event!(self, error, host, what; "Could not undo the steps of {host}; check them, then run `retry` or `forget`: {what}");

@@ -8,7 +8,7 @@
 use prometheus::{GaugeVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
 
 use super::{MetricFactory, Recorder, log_event, metric_group, name, set, text};
-use crate::model::rehearsal::Variants as _;
+use crate::model::preflight::Variants as _;
 use crate::model::{
     EXPIRY_DAYS, FleetOutlook, PausedBy, RehearsalReason, RenewalResult, RolloutView, VAULT_TOKEN,
 };
@@ -89,9 +89,9 @@ impl RolloutMetrics {
         set(&self.expiry_unknown, credentials.expiry_unknown + credentials.token_unknown);
         self.renewal_held.set(view.renewal_held.is_some().into());
 
-        let by_staging = pause.is_some_and(|pause| pause.automatic);
+        let by_canary = pause.is_some_and(|pause| pause.automatic);
         let by_operator = pause.is_some_and(|pause| !pause.automatic);
-        self.paused.with_label_values(&["staging"]).set(by_staging.into());
+        self.paused.with_label_values(&["staging"]).set(by_canary.into());
         self.paused.with_label_values(&["operator"]).set(by_operator.into());
 
         for (index, days) in EXPIRY_DAYS.iter().enumerate() {
@@ -154,13 +154,13 @@ impl Recorder {
     }
 
     /// A preflight check shows that reprovisioning this server would fail.
-    pub(crate) fn call_would_fail(&self, host: &str, reason: &str) {
+    pub(crate) fn preflight_failed(&self, host: &str, reason: &str) {
         log_event!(self, warn, host, reason; "Calling {host} back would fail: {reason}");
     }
 
     /// An emergency renewal: the server is reprovisioned despite a failed preflight check, because its credentials
     /// are about to expire.
-    pub(crate) fn last_call(&self, host: &str) {
+    pub(crate) fn emergency_renewal_started(&self, host: &str) {
         log_event!(self, warn, host; "The credentials of {host} are about to expire, so it is called back although that will probably fail");
     }
 
@@ -171,12 +171,12 @@ impl Recorder {
     }
 
     /// A reprovision request is being sent to this server.
-    pub(crate) fn calling_back(&self, host: &str) {
+    pub(crate) fn reprovision_started(&self, host: &str) {
         log_event!(self, info, host; "Calling {host} back into provisioning mode");
     }
 
     /// This server is not reprovisioned now, for this reason.
-    pub(crate) fn call_skipped(&self, host: &str, reason: &str) {
+    pub(crate) fn reprovision_skipped(&self, host: &str, reason: &str) {
         log_event!(self, warn, host, reason; "Not calling {host} back: {reason}");
     }
 
@@ -191,7 +191,7 @@ impl Recorder {
 
     /// The first reprovisioned server with an unknown provisioning.jwt did not come back, so the `others` of that
     /// kind are not reprovisioned. A server needs that file to connect in provisioning mode.
-    pub(crate) fn probe_lost(&self, host: &str, others: usize) {
+    pub(crate) fn probe_did_not_return(&self, host: &str, others: usize) {
         log_event!(self, error, host;
             "{host} did not return; check its provisioning.jwt. Other servers whose provisioning.jwt is unknown are not called back"; others);
     }

@@ -159,15 +159,15 @@ pub struct FactsVersion {
 
 /// Everything that one preflight check has found. The published result only names the most severe problem.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RehearsalChecks {
-    pub findings: Vec<(RehearsalReason, String)>,
+pub struct PreflightChecks {
+    pub problems: Vec<(RehearsalReason, String)>,
     /// The conditions that were checked with complete input. For `Obeys`, that is the check of the provisioning
     /// token.
     pub observed: Vec<ConditionKind>,
     /// The action policy that the server was sent allows our reprovision request.
     pub is_allowed: bool,
     /// The server's Choria version supports an authorization check.
-    pub is_askable: bool,
+    pub supports_authorization_check: bool,
     /// The server could be rolled back in more cases if it had a verified host key.
     pub has_limited_rollback: bool,
     /// Warnings about the policies that the server would get.
@@ -182,7 +182,7 @@ pub struct RehearsalChecks {
     pub current_facts: Option<FactsVersion>,
 }
 
-impl RehearsalChecks {
+impl PreflightChecks {
     /// Whether a failure with this reason might not occur with other facts.
     pub fn depends_on_facts(&self, reason: RehearsalReason) -> bool {
         let is_outage = reason == RehearsalReason::LookupFailed && self.outage.is_some();
@@ -200,7 +200,7 @@ impl RehearsalChecks {
 
     /// The reason as the renewal forecast counts it. An exhausted inventory quota delays a renewal but recovers by
     /// itself, so the server counts as not checked yet, and not as failing.
-    pub fn for_promise(&self, reason: RehearsalReason) -> RehearsalReason {
+    pub fn for_renewal_forecast(&self, reason: RehearsalReason) -> RehearsalReason {
         let is_postponed =
             reason == RehearsalReason::LookupFailed && self.outage == Some(InventoryOutage::Limited);
         if is_postponed { RehearsalReason::NotRehearsed } else { reason }

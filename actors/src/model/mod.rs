@@ -4,7 +4,6 @@
 //! This module performs no I/O, and imports none of the actors. Low-level parts such as `metrics` and `journal` can
 //! therefore use these types without depending on the actors that produce them.
 
-mod attendance;
 pub(crate) mod clock_skew;
 pub(crate) mod conditions;
 pub(crate) mod failure;
@@ -14,8 +13,9 @@ pub(crate) mod network;
 mod old_messages;
 mod outcome;
 mod pause;
+mod peer_deadlines;
+pub(crate) mod preflight;
 pub(crate) mod reason;
-pub(crate) mod rehearsal;
 mod result;
 mod rollout;
 pub(crate) mod shutdowns;
@@ -23,19 +23,19 @@ pub(crate) mod skew_table;
 pub(crate) mod states;
 mod steps;
 
-pub(crate) use attendance::Attendance;
 pub use keys::{HostKeys, InstanceKeys, KeySet};
 pub use link::LinkEvent;
 pub(crate) use outcome::CallFailure;
 pub use outcome::{CycleError, CycleOutcome, PendingMachine, RetryRule};
 pub use pause::PausedBy;
+pub(crate) use peer_deadlines::PeerDeadlines;
+pub use preflight::{FleetOutlook, PartChange, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult};
 pub(crate) use reason::WRONG_TOKEN;
-pub use rehearsal::{FleetOutlook, PartChange, Rehearsal, RehearsalGroup, RehearsalReason, RehearsalResult};
 pub use result::AttemptResult;
 pub(crate) use rollout::EXPIRY_DAYS;
 pub use rollout::{CredentialView, OwnCredential, RolloutView};
 pub(crate) use rollout::{CredentialsView, RenewalResult};
-pub(crate) use rollout::{RENEW_LOGIN, VAULT_CA, VAULT_TOKEN, expiry_remedy};
+pub(crate) use rollout::{RENEW_CREDENTIALS_FIX, VAULT_CA, VAULT_TOKEN, expiry_fix};
 pub use states::{Counts, HostState};
 pub(crate) use steps::RemoteAction;
 pub use steps::{CALLS, Step};

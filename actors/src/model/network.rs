@@ -282,7 +282,7 @@ pub fn how_to_declare(brokers: &str) -> String {
 
 /// What is wrong with the networks, for the health summary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NetworkFinding {
+pub enum NetworkProblem {
     Unreachable {
         network: NetworkName,
         error: String,

@@ -108,15 +108,15 @@ named_enum! {
 }
 
 /// The fix for Quartermaster's own credentials, or a signing key, that are about to expire.
-pub(crate) const RENEW_LOGIN: &str = "renew it (`quartermaster init --renew` if `init` created it)";
+pub(crate) const RENEW_CREDENTIALS_FIX: &str = "renew it (`quartermaster init --renew` if `init` created it)";
 
 /// The fix for when the credential of this configuration key expires. `init --renew` doesn't extend a root CA.
-pub(crate) fn expiry_remedy(key: &str) -> &'static str {
+pub(crate) fn expiry_fix(key: &str) -> &'static str {
     match key {
         VAULT_TOKEN => "replace it with a periodic token, see docs/certificates.md#the-token",
         VAULT_CA => "replace the CA in Vault, see docs/rotation.md",
         _ if key.rsplit('.').next() == Some("ca") => "replace it, see docs/rotation.md",
-        _ => RENEW_LOGIN,
+        _ => RENEW_CREDENTIALS_FIX,
     }
 }
 

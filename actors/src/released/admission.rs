@@ -19,7 +19,7 @@ use crate::internal as living;
 use crate::journal::JournalHandle;
 use crate::link::{Servers, SystemResolver};
 use crate::metrics::Recorder;
-use crate::rehearsal::{BindingLookup, Rehearser};
+use crate::preflight::{BindingLookup, Rehearser};
 use crate::rules::Rules;
 use crate::snapshot::SnapshotKeys;
 use crate::vault::{KnownNetwork, VaultHandle};
@@ -73,6 +73,6 @@ impl Rehearser {
         let RehearsalSite { cycle, rules, admission, network, vault, keys, calls_back } = site;
         let admission = admission.map(|(settings, bindings)| (settings.living(), bindings));
         let site = living::RehearsalSite { cycle, rules, admission, network, vault, keys, calls_back };
-        Self::with_resolver(site, living::SitePrograms::default(), brokers, Arc::new(resolver), None)
+        Self::with_resolver(site, living::ExternalPrograms::default(), brokers, Arc::new(resolver), None)
     }
 }

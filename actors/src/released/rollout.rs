@@ -113,7 +113,7 @@ impl From<RolloutSettings> for living::RolloutSettings {
             recorder: settings.recorder,
             clock: settings.clock,
             once_steps: BTreeSet::new(),
-            questioner: None,
+            authorization_checker: None,
             fact_reader: None,
             rehearser: None,
             earlier_digests: Box::new(Vec::new),

@@ -33,7 +33,7 @@ impl Rollout {
         let fleet = state.fleet_state(&digest, false, 0, now);
         let obstacle = state.assess(host, record, now).why_not_reprovisioned(&fleet, now);
         // A server that was rolled back needs a new configuration before it counts for a rotation.
-        let has_known_keys = !state.may_be_outdated(record) && !record.is_put_back();
+        let has_known_keys = !state.may_be_outdated(record) && !record.is_rolled_back();
         let is_silent = state.is_silent(host);
         let host = host.clone();
         let record = record.clone();

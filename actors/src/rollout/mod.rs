@@ -28,7 +28,8 @@
 //! finish what another began. Running servers can only be reached through the optional fleet connection (the section
 //! `fleet`).
 
-mod census;
+mod canary;
+mod fleet_scan;
 mod keys;
 mod outlook;
 mod records;
@@ -39,7 +40,6 @@ pub(crate) mod servers;
 pub(crate) mod settings;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) mod single;
-mod staging;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -47,8 +47,8 @@ mod time;
 mod window;
 pub(crate) mod wiring;
 
-pub use census::duplicates::RejectError;
-pub(crate) use census::duplicates::{DuplicateAction, DuplicateCheck};
+pub use fleet_scan::duplicates::RejectError;
+pub(crate) use fleet_scan::duplicates::{DuplicateAction, DuplicateCheck};
 pub use outlook::Outlook;
 pub use outlook::port::{Decider, RehearsalCase, RehearsalPort};
 pub use records::bucket::SharedStore;
@@ -75,10 +75,10 @@ use parking_lot::Mutex;
 use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::supervise::{ChildSpec, RestartPolicy, Task, task};
 
-use self::census::{CensusTaker, ScanScope};
+use self::canary::CanaryRollout;
+use self::fleet_scan::{FleetScanner, ScanScope};
 use self::records::Records;
 use self::renewal::Renewal;
-use self::staging::Staging;
 use crate::admission::Admissions;
 use crate::journal::SavedState;
 use crate::model::skew_table::ClockSkews;
@@ -111,8 +111,8 @@ pub trait InstancePort: Send + Sync {
 pub struct Rollout {
     settings: Arc<wiring::RolloutSettings>,
     pub(crate) records: Arc<Records>,
-    pub(crate) staging: Arc<Staging>,
-    pub(crate) census: Arc<CensusTaker>,
+    pub(crate) canary: Arc<CanaryRollout>,
+    pub(crate) fleet_scan: Arc<FleetScanner>,
     pub outlook: Arc<Outlook>,
     pub(crate) renewal: Arc<Renewal>,
     /// The clock skew of servers. It is only displayed, and no decision uses it.
@@ -128,22 +128,24 @@ impl wiring::RolloutSettings {
     pub fn open(self) -> Arc<Rollout> {
         let settings = Arc::new(self);
         let records = Arc::new(Records::open(Arc::clone(&settings)));
-        let staging = Arc::new(Staging { settings: Arc::clone(&settings), records: Arc::clone(&records) });
-        let census = Arc::new(CensusTaker { settings: Arc::clone(&settings), records: Arc::clone(&records) });
+        let canary =
+            Arc::new(CanaryRollout { settings: Arc::clone(&settings), records: Arc::clone(&records) });
+        let fleet_scan =
+            Arc::new(FleetScanner { settings: Arc::clone(&settings), records: Arc::clone(&records) });
         let outlook = Arc::new(Outlook::new(Arc::clone(&settings), Arc::clone(&records)));
         let renewal = Arc::new(Renewal {
             settings: Arc::clone(&settings),
             records: Arc::clone(&records),
-            census: Arc::clone(&census),
+            fleet_scan: Arc::clone(&fleet_scan),
             outlook: Arc::clone(&outlook),
-            counted_at: Mutex::default(),
+            last_scan_at: Mutex::default(),
         });
 
         Arc::new(Rollout {
             settings,
             records,
-            staging,
-            census,
+            canary,
+            fleet_scan,
             outlook,
             renewal,
             credentials: Mutex::default(),
@@ -161,11 +163,11 @@ impl Rollout {
             let rollout = Arc::clone(&rollout);
             async move {
                 let parts = [
-                    rollout.staging.manage_slots().boxed_local(),
-                    rollout.census.run().boxed_local(),
+                    rollout.canary.manage_slots().boxed_local(),
+                    rollout.fleet_scan.run().boxed_local(),
                     rollout.outlook.run().boxed_local(),
                     rollout.renewal.renew_servers().boxed_local(),
-                    rollout.renewal.ask_servers().boxed_local(),
+                    rollout.renewal.run_authorization_checks().boxed_local(),
                     rollout.records.run().boxed_local(),
                     rollout.records.watch_networks().boxed_local(),
                     rollout.report().boxed_local(),
@@ -265,13 +267,13 @@ impl Rollout {
     /// Whether `resume` would change anything: end an automatic pause or a stop of renewal, or clear a failed
     /// renewal.
     pub fn is_braked(&self) -> bool {
-        self.staging.is_braked()
+        self.canary.is_braked()
     }
 
     /// Ends an automatic pause and clears all failed renewals, on all instances. With `ends_pause`, an operator's
     /// pause of all instances ends too.
     pub async fn resume(&self, ends_pause: bool) -> Result<(), String> {
-        self.staging.resume(ends_pause).await
+        self.canary.resume(ends_pause).await
     }
 
     /// Reprovisions these servers, after those requested earlier that expire sooner. Returns `None` if another
@@ -327,20 +329,22 @@ impl Rollout {
             return Ok(());
         }
 
-        self.census.count_running(ScanScope::AllNetworks).await?;
-        self.census.scan_loss().map_or(Ok(()), |loss| Err(format!("the fleet scan is incomplete: {loss}")))
+        self.fleet_scan.count_running(ScanScope::AllNetworks).await?;
+        self.fleet_scan
+            .scan_loss()
+            .map_or(Ok(()), |loss| Err(format!("the fleet scan is incomplete: {loss}")))
     }
 
     /// Shuts down a machine that waits in provisioning mode under the name of this running server. Returns
     /// false if there is none.
     pub async fn reject(&self, host: &Identity) -> Result<bool, RejectError> {
-        self.census.reject(host).await
+        self.fleet_scan.reject(host).await
     }
 
     /// Waits until no machine in provisioning mode answers to this name. Returns false if that takes longer
     /// than a shutdown does.
     pub async fn wait_until_duplicate_is_gone(&self, host: &Identity) -> bool {
-        self.census.wait_until_duplicate_is_gone(host).await
+        self.fleet_scan.wait_until_duplicate_is_gone(host).await
     }
 }
 

@@ -13,11 +13,11 @@ use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
 use super::records::Records;
-use super::state::brake::AppliedBrake;
+use super::state::canary_limit::CanaryPause;
 use super::time::{DAY, UnixSeconds, summary_lifetime};
 use super::{Rollout, counted, seconds};
 use crate::model::{
-    CredentialsView, EXPIRY_DAYS, OwnCredential, RENEW_LOGIN, RolloutView, VAULT_CA, expiry_remedy,
+    CredentialsView, EXPIRY_DAYS, OwnCredential, RENEW_CREDENTIALS_FIX, RolloutView, VAULT_CA, expiry_fix,
 };
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::record::{RecordPhase, ServerRecord};
@@ -61,16 +61,16 @@ impl Rollout {
         let staging = &self.settings.staging;
         let now = self.records.now_ms();
         let state = &*self.records.read();
-        let revision = state.records.brakes().latest(&digest);
+        let revision = state.records.canary_limits().latest(&digest);
         let credentials = self.cached_summary(state);
 
-        let not_serving = match state.applied_brake(&digest, now) {
+        let not_serving = match state.canary_pause(&digest, now) {
             Some(applied) => {
                 applied.brake.lost().take(MAX_NOT_SERVING).map(|(host, _)| host.to_string()).collect()
             }
             None => Vec::new(),
         };
-        let limit = match state.records.brakes().get(&revision) {
+        let limit = match state.records.canary_limits().get(&revision) {
             Some(brake) => brake.limit,
             None => staging.initial_limit(),
         };
@@ -92,7 +92,7 @@ impl Rollout {
             pending_after_call: state
                 .records
                 .awaited_records()
-                .filter(|(_, record)| record.is_refused_its_name())
+                .filter(|(_, record)| record.is_pending_admission())
                 .count(),
             revision,
             credentials,
@@ -163,7 +163,7 @@ impl Rollout {
                 continue;
             }
 
-            if record.is_stranded(now) {
+            if record.is_stuck_out_of_service(now) {
                 view.stranded += 1;
                 continue;
             }
@@ -190,7 +190,7 @@ impl Rollout {
         let until = now + within;
 
         self.select(|state, record| {
-            Records::is_stranded(state, record, now)
+            Records::is_stuck_out_of_service(state, record, now)
                 || state.is_locked_out(record, now)
                 || (record.credential.has_expired(until) && record.phase() != RecordPhase::Absent)
         })
@@ -219,10 +219,12 @@ impl Rollout {
     /// mode yet.
     pub fn called(&self) -> usize {
         let state = self.records.read();
-        let is_called = |record: &ServerRecord| {
-            record.phase() == RecordPhase::Expected && record.is_called() && self.records.is_own(record)
+        let is_reprovisioning = |record: &ServerRecord| {
+            record.phase() == RecordPhase::Expected
+                && record.is_reprovisioning()
+                && self.records.is_own(record)
         };
-        state.records.awaited_records().filter(|(_, record)| is_called(record)).count()
+        state.records.awaited_records().filter(|(_, record)| is_reprovisioning(record)).count()
     }
 
     /// Why nothing can be provisioned.
@@ -290,39 +292,39 @@ impl Rollout {
 
         let only_warns = self.settings.staging.enabled && !self.settings.staging.has_brake();
         if only_warns
-            && let Some(AppliedBrake { finding, .. }) = state.applied_brake(&digest, self.records.now_ms())
+            && let Some(CanaryPause { pause_cause, .. }) = state.canary_pause(&digest, self.records.now_ms())
         {
             warnings.push(format!(
-                "{finding}. If the configuration had a `staging` section, this would pause \
+                "{pause_cause}. If the configuration had a `staging` section, this would pause \
                 provisioning"
             ));
         }
 
-        warnings.extend(self.census.incomplete_scan_warnings());
+        warnings.extend(self.fleet_scan.incomplete_scan_warnings());
         // A failed fleet scan may merely be a consequence of the problems above. With several networks, each is
         // reported separately.
         if warnings.is_empty()
             && !self.records.has_several_networks()
-            && let Some(error) = &state.census.error
+            && let Some(error) = &state.fleet_scan.error
         {
             warnings.push(format!("the fleet scan failed: {error}"));
         }
-        if let Some(name) = state.census.cloned.first() {
-            let names = counted(state.census.cloned.len(), "name", "names");
+        if let Some(name) = state.fleet_scan.cloned.first() {
+            let names = counted(state.fleet_scan.cloned.len(), "name", "names");
             warnings.push(format!(
                 "several running machines answer to the same name, such as {name} ({names} in total): switch the \
                  clones off"
             ));
         }
 
-        if let Some(name) = state.records.questions.obeyed() {
+        if let Some(name) = state.records.authorization_checks.reprovisioned_by_check() {
             warnings.push(format!(
                 "authorization checks are suspended, because {name} treated one as a real reprovision request: set \
                  `renewal.ask_servers: false`, or upgrade Choria on that server and run \
                  `quartermaster forget {name} --reason upgraded`"
             ));
         }
-        warnings.extend(unreadable_debts(&state).filter(|_| self.records.has_once_steps()));
+        warnings.extend(unreadable_steps_warning(&state).filter(|_| self.records.has_once_steps()));
         warnings.extend(self.credential_warnings(&state, &view.credentials));
         warnings
     }
@@ -367,7 +369,7 @@ impl Rollout {
 
         if state.records.schedule().signer_expires.is_some_and(|expires| expires <= self.records.now()) {
             warnings.push(format!(
-                "`jwt_signing_token` has expired, and so have all tokens that it signed: {RENEW_LOGIN}"
+                "`jwt_signing_token` has expired, and so have all tokens that it signed: {RENEW_CREDENTIALS_FIX}"
             ));
         }
         for CredentialLifetime { what, left, remedy } in self.lifetimes(state) {
@@ -390,8 +392,8 @@ impl Rollout {
                     .to_owned(),
             );
         }
-        if let Some(name) = state.census.ousted.first() {
-            let names = counted(state.census.ousted.len(), "name", "names");
+        if let Some(name) = state.fleet_scan.ousted.first() {
+            let names = counted(state.fleet_scan.ousted.len(), "name", "names");
             advice.push(format!(
                 "a machine that was removed or replaced still answers as {name} ({names} in total). Its \
                  credentials are not renewed, but Choria cannot revoke them: see docs/admission.md#decommission-a-server"
@@ -405,7 +407,7 @@ impl Rollout {
             let left = seconds(expires.since(self.records.now()));
             if (1..seconds(validity)).contains(&left) {
                 advice.push(format!(
-                    "`jwt_signing_token` expires in {}, and all new server tokens expire with it: {RENEW_LOGIN}, or shorten \
+                    "`jwt_signing_token` expires in {}, and all new server tokens expire with it: {RENEW_CREDENTIALS_FIX}, or shorten \
                      `server_jwt_validity`",
                     span(left)
                 ));
@@ -430,7 +432,7 @@ impl Rollout {
             lifetimes.push(CredentialLifetime {
                 what,
                 left: expires.saturating_sub(now),
-                remedy: expiry_remedy(key),
+                remedy: expiry_fix(key),
             });
         }
 
@@ -452,14 +454,16 @@ impl Rollout {
 
         loop {
             // An error is kept in the state, where `obstacles` finds it.
-            drop(self.renewal.read_signer().await);
-            self.renewal.read_logins();
+            drop(self.renewal.refresh_signer_expiry().await);
+            self.renewal.refresh_own_credentials();
             self.credentials.lock().take_if(|cached| Instant::now() >= cached.fresh_until);
             {
-                // The lock prevents a reprovision request from being recorded between this check and `finish_called`.
+                // The lock prevents a reprovision request from being recorded between this check and `set_reprovision_in_progress`.
                 let state = self.records.read();
                 let mut awaited = state.records.awaited_records();
-                control.finish_called(awaited.any(|(_, record)| record.before_cycle().is_called()));
+                control.set_reprovision_in_progress(
+                    awaited.any(|(_, record)| record.before_attempt().is_reprovisioning()),
+                );
             }
 
             let is_blocked = !self.obstacles().is_empty()
@@ -499,10 +503,10 @@ fn count_expiry(view: &mut CredentialsView, expires: UnixSeconds, now: UnixSecon
 }
 
 /// The warning about servers with an outstanding `once` step whose data this instance can't decrypt.
-fn unreadable_debts(state: &RolloutState) -> Option<String> {
+fn unreadable_steps_warning(state: &RolloutState) -> Option<String> {
     let is_unreadable =
-        |host: &&Identity| state.records.get(host).is_some_and(ServerRecord::has_unreadable_debt);
-    let mut hosts = state.records.owing().iter().filter(is_unreadable);
+        |host: &&Identity| state.records.get(host).is_some_and(ServerRecord::has_unreadable_steps);
+    let mut hosts = state.records.with_outstanding_steps().iter().filter(is_unreadable);
     let name = hosts.next()?;
 
     let servers = counted(hosts.count() + 1, "server", "servers");

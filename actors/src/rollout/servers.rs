@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 
 use crate::digest::short_digest;
 use crate::link::{Addressee, AgentCall, ConflictFlag, LinkError, LinkHandle, LinkState};
-pub use crate::rollout::scan::Census;
+pub use crate::rollout::scan::ScanReplies;
 use crate::rollout::scan::scan_collective;
 use crate::vault::{KnownNetwork, VaultHandle};
 
@@ -75,7 +75,7 @@ pub trait RunningServers: Send + Sync {
     fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), String>>;
 
     /// Runs a fleet scan, which returns all running servers.
-    fn census(&self) -> BoxFuture<'_, Result<Census, LinkError>>;
+    fn census(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>>;
 
     /// Why the latest fleet scan is incomplete. A loss may only become known after the scan has ended.
     fn scan_loss(&self) -> Option<String> {
@@ -145,17 +145,17 @@ impl RunningServers for FleetLogin {
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(async move {
             let link = route.link.clone().ok_or("the server's collective is unknown")?;
-            self.order(&link, host, "reprovision", route).await
+            self.send_with_token(&link, host, "reprovision", route).await
         })
     }
 
     fn shut_down_waiting<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(self.order(&self.provisioning, host, "shutdown", ServerRoute::default()))
+        Box::pin(self.send_with_token(&self.provisioning, host, "shutdown", ServerRoute::default()))
     }
 
-    fn census(&self) -> BoxFuture<'_, Result<Census, LinkError>> {
+    fn census(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>> {
         Box::pin(async move {
-            let mut found = Census::default();
+            let mut found = ScanReplies::default();
             for link in &self.links {
                 scan_collective(link, &self.vault, &mut found).await?;
             }
@@ -182,7 +182,7 @@ impl RunningServers for FleetLogin {
 impl FleetLogin {
     /// Calls an action that takes only the provisioning token. The server may exit before it replies, so only an
     /// explicit refusal is an error.
-    async fn order(
+    async fn send_with_token(
         &self,
         link: &LinkHandle,
         host: &Identity,
@@ -191,7 +191,7 @@ impl FleetLogin {
     ) -> Result<(), String> {
         let previous = self.vault.previous_token();
         let mut refusal = String::new();
-        let mut may_have_obeyed = false;
+        let mut may_have_accepted = false;
 
         // While the token is being replaced, a server may have either. The previous one comes first, because
         // Choria logs each token that it refuses.
@@ -199,7 +199,7 @@ impl FleetLogin {
             let input = ShutdownInput { token: token.expose_secret().into() }.to_json();
             let request = call(host, "choria_provision", action, input, &route.addressee);
             let Ok(reply) = link.call_with_offset(request, route.clock_offset).await else {
-                may_have_obeyed = true;
+                may_have_accepted = true;
                 continue;
             };
 
@@ -209,7 +209,7 @@ impl FleetLogin {
             refusal = escape_bounded(&message, MAX_MESSAGE);
         }
 
-        if may_have_obeyed {
+        if may_have_accepted {
             return Ok(());
         }
         Err(format!("the server refused `{action}`: {refusal}; check its action policy and `token`"))
@@ -219,11 +219,11 @@ impl FleetLogin {
 /// Sends authorization checks, which ask running servers whether they would accept a reprovision request.
 ///
 /// Unlike [`FleetLogin`], this type doesn't have the provisioning token.
-pub struct Questioner {
+pub struct AuthorizationChecker {
     pub network: Arc<KnownNetwork>,
 }
 
-impl Questioner {
+impl AuthorizationChecker {
     /// A digest of everything in our client identity on which a server bases its answer.
     pub(super) fn login(&self) -> u64 {
         let logins = self.network.monitored().map(KnownNetwork::login);

@@ -72,7 +72,7 @@ impl RolloutSettings {
             recorder,
             clock: Arc::new(|| quartermaster_kit::time::WallClock::from_seconds(0)),
             once_steps: BTreeSet::new(),
-            questioner: None,
+            authorization_checker: None,
             fact_reader: None,
             rehearser: None,
             earlier_digests: Box::new(Vec::new),
@@ -104,6 +104,6 @@ impl Rollout {
 
     /// Runs only the loop that confirms restarted servers. It never returns.
     pub async fn follow_servers(self: Arc<Self>) {
-        self.census.confirm_servers().await;
+        self.fleet_scan.confirm_servers().await;
     }
 }

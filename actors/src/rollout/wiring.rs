@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quartermaster_runtime::clock::Clock;
 
-use super::servers::{FactReader, Questioner};
+use super::servers::{AuthorizationChecker, FactReader};
 use super::settings::{DuplicatePolicy, RenewalSettings, StagingSettings};
 use super::{InstancePort, RehearsalPort, RunningServers, SharedStore};
 use crate::admission::Admissions;
@@ -53,7 +53,7 @@ pub struct RolloutSettings {
     /// The names of the steps with `once: true`.
     pub once_steps: BTreeSet<String>,
     /// Sends authorization checks. `None` if they are off.
-    pub questioner: Option<Questioner>,
+    pub authorization_checker: Option<AuthorizationChecker>,
     /// Reads the current facts of servers. If `None`, preflight checks only use stored facts.
     pub fact_reader: Option<FactReader>,
     /// Runs preflight checks. If `None`, there are none, and records contain nothing that must be encrypted.

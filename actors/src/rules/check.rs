@@ -19,7 +19,7 @@ use quartermaster_runtime::suggest::near;
 use super::cells::EMPTY_PAGE;
 use super::evaluate::{ending, refers_to};
 use super::file::{Rule, RuleSet, report};
-use super::reply::{RulesSite, merge, tidy};
+use super::reply::{RulesSite, merge, normalize_reply};
 use super::{fleet, typos};
 
 /// The fields of `server`.
@@ -84,8 +84,9 @@ impl RuleSet {
         let mut scope = self.unknown_scope(&mut Faults::default());
         self.set_fleet(&mut scope, &site.network);
         let known = |rule: &Rule, scope: &Scope| {
-            let part =
-                |part: &StepTemplate| Some(known_parts(&with_open_policies(part.evaluate(scope).ok()?)));
+            let part = |part: &StepTemplate| {
+                Some(known_parts(&with_permissive_policies(part.evaluate(scope).ok()?)))
+            };
             part(&rule.shared).zip(part(&rule.own))
         };
 
@@ -102,7 +103,7 @@ impl RuleSet {
                 ("action_policies", RulesSite::default_policies(network)),
             ]);
             let written = merge(merge(defaults, shared), own);
-            let mut reply = reply_of_outputs(&tidy(&written)).ok()?;
+            let mut reply = reply_of_outputs(&normalize_reply(&written)).ok()?;
             if let Some(collective) = network.current().collectives.first() {
                 reply.configuration.entry("collectives".to_owned()).or_insert_with(|| collective.clone());
             }
@@ -267,7 +268,7 @@ fn check_reply(key: &str, reply: &StepTemplate, scope: &Scope, faults: &mut Faul
     typos::check_reply(key, reply, faults);
 
     let value = match reply.evaluate(scope) {
-        Ok(value) => tidy(&known_parts(&value)),
+        Ok(value) => normalize_reply(&known_parts(&value)),
         Err(errors) => return report(key, errors, faults),
     };
     if value.as_object().is_some()
@@ -332,7 +333,7 @@ fn uses_facts(template: &StepTemplate) -> bool {
 
 /// Replaces each policy whose text depends on the server with one that allows everything, so that checks report no
 /// false problem.
-pub(super) fn with_open_policies(mut reply: PartialValue) -> PartialValue {
+pub(super) fn with_permissive_policies(mut reply: PartialValue) -> PartialValue {
     let PartialValue::Object(members) = &mut reply else { return reply };
 
     for (key, open) in [("action_policies", "policy default allow"), ("opa_policies", OPEN_REGO)] {

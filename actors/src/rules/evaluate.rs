@@ -17,7 +17,7 @@ use quartermaster_providers::steps::{PartialValue, Scope, StepTemplate};
 use serde::Serialize;
 
 use super::file::{Rule, RuleSet};
-use super::reply::{RulesSite, merge, tidy};
+use super::reply::{RulesSite, merge, normalize_reply};
 use super::{RulesError, RulesFailure, fleet};
 use crate::vault::KnownNetwork;
 
@@ -94,7 +94,7 @@ impl RuleSet {
             }
 
             note(true, "matches");
-            if let Some(network) = rule.further_network(&scope, site) {
+            if let Some(network) = rule.destination_network(&scope, site) {
                 self.set_fleet(&mut scope, network);
             }
             let value = rule.value(&scope, |written| site.defaults(input, written))?;
@@ -161,7 +161,7 @@ impl Rule {
     }
 
     /// The network to which this rule sends the server, if the deployment has several and the rules read `fleet`.
-    fn further_network<'s>(&self, scope: &Scope, site: &'s RulesSite) -> Option<&'s KnownNetwork> {
+    fn destination_network<'s>(&self, scope: &Scope, site: &'s RulesSite) -> Option<&'s KnownNetwork> {
         if !site.network.directory().has_several() || !scope.roots.contains_key(fleet::ROOT) {
             return None;
         }
@@ -191,7 +191,7 @@ impl Rule {
         }
 
         // `normalize_reply` removes nulls, and turns the values that a helper would write as text into text.
-        Ok(tidy(&merge(defaults(&written), written)))
+        Ok(normalize_reply(&merge(defaults(&written), written)))
     }
 
     /// The reply that defers the server or shuts it down, if one of these applies.

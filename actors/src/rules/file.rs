@@ -21,7 +21,7 @@ use super::evaluate::refers_to;
 use super::lookup::{LookupKeys, RowLookup};
 use super::table::CellAudit;
 use super::text::read_text;
-use super::{RulesSources, SeenFiles, fleet, typos};
+use super::{RulesSources, TrackedFiles, fleet, typos};
 
 /// Maximum size of the file, in bytes.
 // limit: a rules file: {bytes}
@@ -144,14 +144,14 @@ impl SettingType for RuleKeys {
 impl RuleSet {
     /// Returns no rules if there are errors. The files that were read are returned in any case, so that the caller
     /// notices when they are corrected.
-    pub(super) fn read(path: &Path, sources: &RulesSources) -> (Option<Self>, Faults, SeenFiles) {
+    pub(super) fn read(path: &Path, sources: &RulesSources) -> (Option<Self>, Faults, TrackedFiles) {
         let schema = ConfigSchema {
             unknown_key_help: "remove it; docs/rules.md lists the keys",
             ..ConfigSchema::default()
         };
         let mut faults = Faults::of(schema, path, Path::new(""));
         faults.strict = true;
-        let mut seen = SeenFiles::default();
+        let mut seen = TrackedFiles::default();
         seen.add(path);
 
         let set = Self::parse(path, sources, &mut faults, &mut seen);
@@ -164,7 +164,12 @@ impl RuleSet {
         (set, faults, seen)
     }
 
-    fn parse(path: &Path, sources: &RulesSources, faults: &mut Faults, seen: &mut SeenFiles) -> Option<Self> {
+    fn parse(
+        path: &Path,
+        sources: &RulesSources,
+        faults: &mut Faults,
+        seen: &mut TrackedFiles,
+    ) -> Option<Self> {
         let RulesSources { table, steps, .. } = sources;
         let text = read_text(path, MAX_FILE, faults)?;
         let mut root = parse_yaml(path, &text, yaml::parse(&text), faults)?;
@@ -219,9 +224,9 @@ impl RuleSet {
             audit.check_insertions(reply);
         }
 
-        let folder = path.parent().unwrap_or(path);
+        let directory = path.parent().unwrap_or(path);
         let lookup = match lookup {
-            Some(keys) => Some(keys.open(folder, audit, sources.skips_secrets, faults, seen)?),
+            Some(keys) => Some(keys.open(directory, audit, sources.skips_secrets, faults, seen)?),
             None if steps.iter().any(|template| refers_to(template, "row")) => {
                 return faults.reject(
                     "lookup",
@@ -253,7 +258,7 @@ impl RuleKeys {
             names: names.unwrap_or_default(),
             when: when.map(|when| part("when", &when)),
             endings: endings.iter().map(|(name, value)| (*name, part(name, value))).collect(),
-            shared: remainder(all, &own).unwrap_or(StepTemplate::Literal(Value::Null)),
+            shared: without_overridden(all, &own).unwrap_or(StepTemplate::Literal(Value::Null)),
             own,
             key,
         }
@@ -273,12 +278,12 @@ impl Rule {
 
 /// The parts of `below` that still count when `above` is merged over it. Leaving out the others means that a
 /// value that is replaced is never evaluated, so it can't fail.
-fn remainder(below: &StepTemplate, above: &StepTemplate) -> Option<StepTemplate> {
+fn without_overridden(below: &StepTemplate, above: &StepTemplate) -> Option<StepTemplate> {
     match (below, above) {
         (StepTemplate::Object(below), StepTemplate::Object(above)) => {
             let left = below.iter().filter_map(|(name, part)| {
                 let kept = match above.get(name) {
-                    Some(replacement) => remainder(part, replacement)?,
+                    Some(replacement) => without_overridden(part, replacement)?,
                     None => part.clone(),
                 };
                 Some((name.clone(), kept))

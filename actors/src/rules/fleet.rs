@@ -11,7 +11,7 @@ use quartermaster_proto::helper::NetworkTrust;
 use quartermaster_providers::steps::StepTemplate;
 use quartermaster_runtime::config::Faults;
 
-use super::SeenFiles;
+use super::TrackedFiles;
 use super::file::Rule;
 use crate::vault::KnownNetwork;
 
@@ -39,7 +39,7 @@ pub(super) fn read_admins(
     rules: &[Rule],
     list: Option<&AdminList>,
     faults: &mut Faults,
-    seen: &mut SeenFiles,
+    seen: &mut TrackedFiles,
 ) -> Option<String> {
     let rule = rules.iter().find(|rule| rule.templates().any(refers_to_admins))?;
     let key = if refers_to_admins(&rule.shared) { "all" } else { &rule.key };

@@ -42,7 +42,7 @@ pub(crate) use self::cells::{EMPTY_PAGE, interpret_step};
 pub use self::evaluate::{RuleVerdict, RulesDecision, RulesReply};
 use self::file::RuleSet;
 use self::fleet::AdminList;
-pub(crate) use self::inputs::{comes_with_facts, is_in_inventory};
+pub(crate) use self::inputs::{comes_with_facts, needs_inventory_rpc};
 pub(crate) use self::pinned::PinnedRules;
 pub use self::reply::RulesSite;
 use crate::model::conditions::InventoryOutage;
@@ -84,9 +84,9 @@ impl From<RulesError> for RulesFailure {
 
 /// The files that an attempt to read the rules has used, each with its metadata from just before it was read.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct SeenFiles(Vec<(PathBuf, Option<Stamp>)>);
+struct TrackedFiles(Vec<(PathBuf, Option<Stamp>)>);
 
-impl SeenFiles {
+impl TrackedFiles {
     fn add(&mut self, path: &Path) {
         self.0.push((path.to_owned(), std::fs::metadata(path).ok().as_ref().map(Stamp::of)));
     }
@@ -127,10 +127,10 @@ pub struct Rules {
     sources: Arc<RulesSources>,
     site: RulesSite,
     /// The number of successful reloads.
-    readings: AtomicU64,
+    reload_count: AtomicU64,
     current: RwLock<ActiveRules>,
     /// The files as they were last read. Locked during a reload.
-    seen: Mutex<SeenFiles>,
+    seen: Mutex<TrackedFiles>,
 }
 
 impl Rules {
@@ -150,7 +150,7 @@ impl Rules {
             path: path.to_owned(),
             sources: Arc::new(sources),
             site,
-            readings: AtomicU64::new(0),
+            reload_count: AtomicU64::new(0),
             current: RwLock::new(ActiveRules { set: Arc::new(set), reload_error: None }),
             seen: Mutex::new(seen),
         });
@@ -185,9 +185,9 @@ impl Rules {
     }
 
     /// The number of successful reloads, which changes whenever the rules or their table do.
-    pub(crate) async fn readings(&self) -> u64 {
+    pub(crate) async fn reload_count(&self) -> u64 {
         self.refresh().await;
-        self.readings.load(Ordering::SeqCst)
+        self.reload_count.load(Ordering::SeqCst)
     }
 
     pub(crate) fn looks_up_over_http(&self) -> bool {
@@ -275,7 +275,7 @@ impl Rules {
             }
 
             *current = ActiveRules { set: Arc::new(set), reload_error: None };
-            self.readings.fetch_add(1, Ordering::SeqCst);
+            self.reload_count.fetch_add(1, Ordering::SeqCst);
         } else {
             let first = faults.errors().next().map(ToString::to_string).unwrap_or_default();
             let warning = format!("the changed rules have errors, so the previous ones stay in use: {first}");

@@ -13,7 +13,7 @@ use quartermaster_providers::steps::StepTemplate;
 
 use super::evaluate::refers_to;
 use super::file::RuleSet;
-use super::{RulesFailure, RulesSite, is_in_inventory};
+use super::{RulesFailure, RulesSite, needs_inventory_rpc};
 
 pub struct PinnedRules<'a> {
     set: Arc<RuleSet>,
@@ -30,7 +30,7 @@ impl<'a> PinnedRules<'a> {
     pub(super) fn new(set: Arc<RuleSet>, site: &'a RulesSite) -> Self {
         let references = || set.templates().flat_map(StepTemplate::references);
 
-        let reads_facts = references().any(is_in_inventory);
+        let reads_facts = references().any(needs_inventory_rpc);
         let needs_only_name = references()
             .filter_map(|reference| reference.below("server"))
             .all(|path| matches!(path.first(), Some(Segment::Key(name)) if name == "identity"));

@@ -117,7 +117,7 @@ pub(super) fn merge(below: Value, above: Value) -> Value {
 }
 
 /// Removes nulls, and turns the values that a helper would write as text into text.
-pub(super) fn tidy(reply: &Value) -> Value {
+pub(super) fn normalize_reply(reply: &Value) -> Value {
     let Value::Object(mut members) = without_nulls(reply) else { return reply.clone() };
     for (name, value) in &mut members {
         match (name.as_str(), value) {

@@ -17,11 +17,11 @@ use quartermaster_runtime::text::causes;
 use serde::Serialize;
 
 use super::cells::EMPTY_PAGE;
-use super::check::{SERVER, known_parts, with_open_policies};
+use super::check::{SERVER, known_parts, with_permissive_policies};
 use super::evaluate::{ending, refers_to};
 use super::file::{Rule, RuleSet};
 use super::fleet::{self, AdminList};
-use super::reply::{merge, tidy};
+use super::reply::{merge, normalize_reply};
 use super::{RulesError, RulesSources};
 
 /// Dummy values of `fleet`.
@@ -197,10 +197,10 @@ struct RuleProblem {
 impl Rule {
     /// Reports the mistakes that are the same for every server.
     fn validate_constants(&self, scope: &Scope, faults: &mut Faults) {
-        let known = |template: &StepTemplate| template.evaluate(scope).ok().map(with_open_policies);
+        let known = |template: &StepTemplate| template.evaluate(scope).ok().map(with_permissive_policies);
         let (Some(shared), Some(own)) = (known(&self.shared), known(&self.own)) else { return };
         let written = merge(known_parts(&shared), known_parts(&own));
-        let Ok(reply) = reply_of_outputs(&tidy(&written)) else { return };
+        let Ok(reply) = reply_of_outputs(&normalize_reply(&written)) else { return };
 
         // A list of which no item is known would look empty.
         if !self.has_computed_list(scope) {
@@ -208,9 +208,9 @@ impl Rule {
                 faults.error(&self.key, problem, "");
             }
         }
-        for finding in policy_findings(&reply) {
-            if !faults.warnings().any(|known| known.what == finding) {
-                faults.warning(&self.key, finding, "see docs/policies.md");
+        for policy_warning in policy_findings(&reply) {
+            if !faults.warnings().any(|known| known.what == policy_warning) {
+                faults.warning(&self.key, policy_warning, "see docs/policies.md");
             }
         }
     }
@@ -218,7 +218,7 @@ impl Rule {
     fn has_computed_list(&self, scope: &Scope) -> bool {
         [&self.shared, &self.own]
             .iter()
-            .any(|part| part.evaluate(scope).is_ok_and(|it| has_unknown_item(&it)))
+            .any(|part| part.evaluate(scope).is_ok_and(|it| has_wholly_unknown_list(&it)))
     }
 
     /// The value of `when`. `None` if it depends on the server.
@@ -247,7 +247,8 @@ impl Rule {
             None if may_end => Ok(RowResult::Undecided),
             None => Ok(RowResult::Configured),
             Some(problem) => {
-                let is_certain = !may_end && is_decided(&self.shared, name) && is_decided(&self.own, name);
+                let is_certain =
+                    !may_end && is_failure_certain(&self.shared, name) && is_failure_certain(&self.own, name);
                 Err(RuleProblem { problem, is_certain })
             }
         }
@@ -265,7 +266,7 @@ impl Rule {
             }
         }
 
-        match reply_of_outputs(&tidy(&written)) {
+        match reply_of_outputs(&normalize_reply(&written)) {
             Err(error) => Some(causes(&error)),
             Ok(_) if self.has_computed_list(scope) => None,
             Ok(reply) => problems_in_every_network(&reply).into_iter().next(),
@@ -281,10 +282,10 @@ fn problem_of(error: RulesError) -> String {
     }
 }
 
-fn has_unknown_item(value: &PartialValue) -> bool {
+fn has_wholly_unknown_list(value: &PartialValue) -> bool {
     match value {
         PartialValue::List(items) => items.iter().all(|item| item.known().is_none()),
-        PartialValue::Object(fields) => fields.values().any(has_unknown_item),
+        PartialValue::Object(fields) => fields.values().any(has_wholly_unknown_list),
         PartialValue::Known(_) | PartialValue::Unknown(_) => false,
     }
 }
@@ -300,10 +301,10 @@ fn is_known(template: &StepTemplate, name: Option<&Identity>) -> bool {
 
 /// Whether a failure of this value is certain. It is if no single expression mixes a row with unknown values: the
 /// unknown ones alone were checked when the rules were read.
-fn is_decided(template: &StepTemplate, name: Option<&Identity>) -> bool {
+fn is_failure_certain(template: &StepTemplate, name: Option<&Identity>) -> bool {
     match template {
         StepTemplate::Object(_) | StepTemplate::List(_) => {
-            template.parts().into_iter().all(|part| is_decided(part, name))
+            template.parts().into_iter().all(|part| is_failure_certain(part, name))
         }
         _ => is_known(template, name) || !refers_to(template, "row"),
     }

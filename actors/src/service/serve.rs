@@ -58,7 +58,7 @@ struct RequestQueues {
 }
 
 /// A service with the semaphores that limit its concurrent commands and queries.
-struct Server {
+struct RequestServer {
     service: Arc<ServiceShared>,
     commands: Arc<Semaphore>,
     queries: Arc<Semaphore>,
@@ -66,7 +66,7 @@ struct Server {
 
 /// Answers requests on every new connection. Returns only if the link has shut down.
 pub(super) async fn serve(service: Arc<ServiceShared>) -> Result<(), String> {
-    let server = Server {
+    let server = RequestServer {
         service,
         commands: Arc::new(Semaphore::new(MAX_COMMANDS)),
         queries: Arc::new(Semaphore::new(MAX_QUERIES)),
@@ -95,7 +95,7 @@ pub(super) async fn serve(service: Arc<ServiceShared>) -> Result<(), String> {
     Err("the connection to the broker was closed permanently".to_owned())
 }
 
-impl Server {
+impl RequestServer {
     async fn subscribe(&self, session: &dyn Session) -> Result<RequestQueues, PublishFault> {
         let mut commands = Requests::new();
         let mut queries = Requests::new();

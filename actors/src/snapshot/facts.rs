@@ -14,11 +14,11 @@ use flate2::bufread::DeflateDecoder;
 use quartermaster_proto::choria::Identity;
 use zeroize::Zeroizing;
 
-use super::keys::{MAX_OPEN, MAX_SEALED, deflate, encoded_size, seal_whole};
+use super::keys::{MAX_SEALED, MAX_UNCOMPRESSED, deflate, encoded_size, seal_whole};
 use super::{SealedSnapshot, ServerSnapshot};
 use crate::journal::Seal;
 
-/// The limits [`MAX_SEALED`] and [`MAX_OPEN`], as operators read them.
+/// The limits [`MAX_SEALED`] and [`MAX_UNCOMPRESSED`], as operators read them.
 pub const FACTS_LIMIT: &str = "the limit for one server (36 KiB compressed, 1 MiB uncompressed)";
 const LABEL: &str = "facts";
 
@@ -41,7 +41,7 @@ impl ServerSnapshot {
         let Some(compressed) = self.decrypt_facts(facts) else { return };
 
         let mut inventory = String::with_capacity(4 * compressed.len());
-        let mut decoder = DeflateDecoder::new(compressed.as_slice()).take(MAX_OPEN as u64);
+        let mut decoder = DeflateDecoder::new(compressed.as_slice()).take(MAX_UNCOMPRESSED as u64);
         if decoder.read_to_string(&mut inventory).is_ok() {
             self.input.inventory = inventory;
             self.forget_facts_key();

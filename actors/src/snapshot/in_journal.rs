@@ -19,39 +19,41 @@ use quartermaster_proto::choria::Identity;
 use super::keys::split;
 use super::{SealedFacts, SealedSnapshot, SnapshotKeys};
 use crate::journal::{
-    HistoryLimits, JournalHandle, RestoredState, SITE_KEYS, SNAPSHOT, Seal, ServerDetails, StateDirError,
+    DEPLOYMENT_KEYS, HistoryLimits, JournalHandle, RestoredState, SNAPSHOT, Seal, ServerDetails,
+    StateDirError,
 };
 
 /// Binds the encrypted keys to their purpose. No server's name has a space.
-const SITE_KEY_LABEL: &str = "site key";
+const DEPLOYMENT_KEY_LABEL: &str = "site key";
 /// A snapshot gets the latest key soon after a change, so few are in use at once.
-const MAX_SITE_KEYS: usize = 4;
+const MAX_DEPLOYMENT_KEYS: usize = 4;
 
-/// `text` is the value of [`SITE_KEYS`]: the keys, the latest first, each encrypted and in Base64.
-fn parse_site_keys(text: Option<&str>) -> Vec<String> {
+/// `text` is the value of [`DEPLOYMENT_KEYS`]: the keys, the latest first, each encrypted and in Base64.
+fn parse_deployment_keys(text: Option<&str>) -> Vec<String> {
     text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }
 
 /// The first result of `open`, with the deployment keys and then with `own`, the journal's key.
-fn try_keys<T>(own: &Seal, site_keys: &[String], open: impl Fn(&Seal) -> Option<T>) -> Option<T> {
-    let with_site_key = |text: &String| {
+fn try_keys<T>(own: &Seal, deployment_keys: &[String], open: impl Fn(&Seal) -> Option<T>) -> Option<T> {
+    let with_deployment_key = |text: &String| {
         let encrypted = STANDARD_NO_PAD.decode(text).ok()?;
-        let key = own.open_bytes(SITE_KEY_LABEL, &encrypted)?;
+        let key = own.open_bytes(DEPLOYMENT_KEY_LABEL, &encrypted)?;
         open(&Seal::new(&key)?)
     };
-    site_keys.iter().find_map(with_site_key).or_else(|| open(own))
+    deployment_keys.iter().find_map(with_deployment_key).or_else(|| open(own))
 }
 
 /// Converts a snapshot in the journal of an earlier release. The snapshot keeps its encryption key.
 fn split_stored(
     own: &Seal,
-    site_keys: Option<&str>,
+    deployment_keys: Option<&str>,
     host: &Identity,
     json: &str,
 ) -> Option<(Arc<str>, SealedFacts)> {
     let whole: SealedSnapshot = serde_json::from_str(json).ok()?;
-    let mut sealed =
-        try_keys(own, &parse_site_keys(site_keys), |key| split(key, host, whole.open(key, host)?))?;
+    let mut sealed = try_keys(own, &parse_deployment_keys(deployment_keys), |key| {
+        split(key, host, whole.open(key, host)?)
+    })?;
     Some((serde_json::to_string(&sealed).ok()?.into(), sealed.take_facts()?))
 }
 
@@ -97,31 +99,37 @@ impl JournalHandle {
 
     /// Stores the snapshot's key if necessary, so that [`Self::details`] can read its facts. Returns false if that
     /// key is not available.
-    pub(crate) fn learn_key(&self, host: &Identity, snapshot: &SealedSnapshot, keys: &SnapshotKeys) -> bool {
+    pub(crate) fn ensure_key_is_stored(
+        &self,
+        host: &Identity,
+        snapshot: &SealedSnapshot,
+        keys: &SnapshotKeys,
+    ) -> bool {
         let Some(own) = self.seal() else { return false };
         let is_known = self.try_keys(|key| snapshot.has_key(key, host).then_some(())).is_some();
         if is_known {
             return true;
         }
 
-        let site_key = keys.site_key_of(host, snapshot);
-        let Some(encrypted) = site_key.and_then(|key| own.close_bytes(SITE_KEY_LABEL, key)) else {
+        let deployment_key = keys.deployment_key_of(host, snapshot);
+        let Some(encrypted) = deployment_key.and_then(|key| own.close_bytes(DEPLOYMENT_KEY_LABEL, key))
+        else {
             return false;
         };
 
-        let mut site_keys = self.site_keys();
-        site_keys.insert(0, STANDARD_NO_PAD.encode(encrypted));
-        site_keys.truncate(MAX_SITE_KEYS);
-        self.put(SITE_KEYS.to_owned(), &site_keys);
+        let mut deployment_keys = self.deployment_keys();
+        deployment_keys.insert(0, STANDARD_NO_PAD.encode(encrypted));
+        deployment_keys.truncate(MAX_DEPLOYMENT_KEYS);
+        self.put(DEPLOYMENT_KEYS.to_owned(), &deployment_keys);
         true
     }
 
     fn try_keys<T>(&self, open: impl Fn(&Seal) -> Option<T>) -> Option<T> {
-        try_keys(self.seal()?, &self.site_keys(), open)
+        try_keys(self.seal()?, &self.deployment_keys(), open)
     }
 
-    fn site_keys(&self) -> Vec<String> {
-        parse_site_keys(self.text(SITE_KEYS).as_deref())
+    fn deployment_keys(&self) -> Vec<String> {
+        parse_deployment_keys(self.text(DEPLOYMENT_KEYS).as_deref())
     }
 
     /// The server's stored snapshot, which shares the journal's memory and has no facts attached.
@@ -164,7 +172,7 @@ impl JournalHandle {
         }
 
         let is_unchanged = self.snapshot(host).as_ref() == Some(snapshot);
-        if is_unchanged || self.learn_key(host, snapshot, keys) {
+        if is_unchanged || self.ensure_key_is_stored(host, snapshot, keys) {
             self.put_snapshot(host, snapshot);
         } else {
             self.delete_snapshot(host);
@@ -231,7 +239,7 @@ mod tests {
         assert_eq!(journal.details(&host).unwrap().facts, BTreeMap::new());
     }
 
-    fn site(secrets: &[&str]) -> SnapshotKeys {
+    fn deployment(secrets: &[&str]) -> SnapshotKeys {
         SnapshotKeys::new(secrets.iter().map(|secret| (*secret).into()).collect(), None, true)
     }
 
@@ -261,7 +269,7 @@ mod tests {
     #[test]
     fn cluster_has_one_copy_of_the_facts() {
         let (dir, host) = (tempfile::tempdir().unwrap(), Identity::parse("web1").unwrap());
-        let keys = site(&["secret"]);
+        let keys = deployment(&["secret"]);
         let (journal, sealed) = journal_of_cluster(dir.path(), &host, &keys);
         let writes = journal.queued().len();
 
@@ -281,10 +289,10 @@ mod tests {
     #[test]
     fn facts_of_another_instance_have_their_own_time() {
         let (dir, host) = (tempfile::tempdir().unwrap(), Identity::parse("web1").unwrap());
-        let (journal, _) = journal_of_cluster(dir.path(), &host, &site(&["old"]));
+        let (journal, _) = journal_of_cluster(dir.path(), &host, &deployment(&["old"]));
 
-        let moved = in_rack(&site(&["new"]), &host, "r18", 200);
-        journal.put_shared_snapshot(&host, &moved, &site(&["old", "new"]));
+        let moved = in_rack(&deployment(&["new"]), &host, "r18", 200);
+        journal.put_shared_snapshot(&host, &moved, &deployment(&["old", "new"]));
 
         let details = journal.details(&host).unwrap();
         assert_eq!((details.at, details.version.as_str(), details.sent_at), (200, "0.30.0", Some(101)));
@@ -294,10 +302,10 @@ mod tests {
     #[test]
     fn snapshot_with_an_unknown_key_leaves_the_facts() {
         let (dir, host) = (tempfile::tempdir().unwrap(), Identity::parse("web1").unwrap());
-        let keys = site(&["secret"]);
+        let keys = deployment(&["secret"]);
         let (journal, _) = journal_of_cluster(dir.path(), &host, &keys);
 
-        journal.put_shared_snapshot(&host, &in_rack(&site(&["other"]), &host, "r18", 200), &keys);
+        journal.put_shared_snapshot(&host, &in_rack(&deployment(&["other"]), &host, "r18", 200), &keys);
 
         assert!(!journal.has_snapshot(&host));
         assert_eq!(journal.details(&host).unwrap().facts["rack"], "r17");

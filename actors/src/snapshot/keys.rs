@@ -32,7 +32,7 @@ use crate::journal::{Seal, existing_key};
 /// bucket for values of 64 KiB.
 pub(super) const MAX_SEALED: usize = 48 << 10;
 /// Maximum size before compression, in bytes.
-pub(super) const MAX_OPEN: usize = 1 << 20;
+pub(super) const MAX_UNCOMPRESSED: usize = 1 << 20;
 /// 100,000 rounds, because the secret may be a password, and running servers may be able to read what was
 /// encrypted with it.
 const PBKDF2_ROUNDS: NonZeroU32 = NonZeroU32::MIN.saturating_add(99_999);
@@ -145,7 +145,7 @@ impl std::fmt::Debug for SealedSnapshot {
 }
 
 /// A key that is derived from a secret in the configuration. Derivation is slow, so it happens on first use.
-struct SiteKey {
+struct DeploymentKey {
     secret: SecretString,
     derived: OnceLock<Option<DerivedKey>>,
 }
@@ -155,7 +155,7 @@ struct DerivedKey {
     seal: Seal,
 }
 
-impl SiteKey {
+impl DeploymentKey {
     fn seal(&self) -> Option<&Seal> {
         Some(&self.derived()?.seal)
     }
@@ -180,7 +180,7 @@ impl SiteKey {
 
 pub struct SnapshotKeys {
     /// The deployment keys, with the preferred one first.
-    site: Vec<SiteKey>,
+    deployment: Vec<DeploymentKey>,
     /// The journal's key, or else a random key for the life of this process.
     own: Option<Seal>,
     /// Whether other instances read our records of servers. If not, they are sealed with our own key, which still
@@ -191,24 +191,25 @@ pub struct SnapshotKeys {
 impl SnapshotKeys {
     /// `secrets` are those that all instances have and no server has, the preferred one first.
     pub fn new(secrets: Vec<SecretString>, state_dir: Option<&Path>, is_shared: bool) -> Self {
-        let site = secrets.into_iter().map(|secret| SiteKey { secret, derived: OnceLock::new() }).collect();
+        let deployment =
+            secrets.into_iter().map(|secret| DeploymentKey { secret, derived: OnceLock::new() }).collect();
         let own = state_dir.and_then(existing_key).or_else(|| Seal::new(&Seal::make_key()?));
-        Self { site, own, is_shared }
+        Self { deployment, own, is_shared }
     }
 
     /// The key for data that other instances or commands have to read.
-    fn common(&self) -> Option<&Seal> {
-        self.site.first().and_then(SiteKey::seal).or(self.own.as_ref())
+    fn shared_key(&self) -> Option<&Seal> {
+        self.deployment.first().and_then(DeploymentKey::seal).or(self.own.as_ref())
     }
 
     /// The key for snapshots that are stored.
-    fn for_records(&self) -> Option<&Seal> {
-        if self.is_shared { self.common() } else { self.own.as_ref() }
+    fn storage_key(&self) -> Option<&Seal> {
+        if self.is_shared { self.shared_key() } else { self.own.as_ref() }
     }
 
     /// Seals the snapshot as one value, which is the only form that earlier releases read facts from.
     pub(crate) fn seal(&self, host: &Identity, snapshot: &mut ServerSnapshot) -> Option<SealedSnapshot> {
-        seal_whole(self.for_records()?, host, snapshot)
+        seal_whole(self.storage_key()?, host, snapshot)
     }
 
     /// Seals the snapshot without its facts, which are attached to the result instead.
@@ -217,13 +218,13 @@ impl SnapshotKeys {
         host: &Identity,
         snapshot: &mut ServerSnapshot,
     ) -> Option<SealedSnapshot> {
-        seal_apart(self.for_records()?, host, snapshot)
+        seal_apart(self.storage_key()?, host, snapshot)
     }
 
     /// Converts the result of [`Self::seal`] to that of [`Self::seal_apart`]. `None` if the snapshot contains no
     /// facts.
     pub(crate) fn split(&self, host: &Identity, whole: &SealedSnapshot) -> Option<SealedSnapshot> {
-        split(self.for_records()?, host, self.open(host, whole)?)
+        split(self.storage_key()?, host, self.open(host, whole)?)
     }
 
     /// The reverse of [`Self::split`]. `None` if no facts are attached.
@@ -247,15 +248,19 @@ impl SnapshotKeys {
 
     /// Encrypts the snapshot again for a command, which has the deployment's configuration but not our own key. No
     /// command needs the rollback configuration, which may have secrets.
-    pub(crate) fn for_command(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
+    pub(crate) fn reseal_for_command(
+        &self,
+        host: &Identity,
+        sealed: &SealedSnapshot,
+    ) -> Option<SealedSnapshot> {
         let mut snapshot = self.open(host, sealed)?;
         snapshot.reply = None;
-        seal_whole(self.common()?, host, &mut snapshot)
+        seal_whole(self.shared_key()?, host, &mut snapshot)
     }
 
     /// The deployment key that decrypts this snapshot.
-    pub(super) fn site_key_of(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<&[u8]> {
-        let mut keys = self.site.iter().filter_map(SiteKey::derived);
+    pub(super) fn deployment_key_of(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<&[u8]> {
+        let mut keys = self.deployment.iter().filter_map(DeploymentKey::derived);
         keys.find(|key| sealed.has_key(&key.seal, host)).map(|key| key.bytes.as_slice())
     }
 
@@ -267,7 +272,7 @@ impl SnapshotKeys {
     /// Encrypts the snapshot again with the current key. `None` if it has that key already, or can't be
     /// opened.
     pub(crate) fn rekeyed(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
-        let key = self.for_records()?;
+        let key = self.storage_key()?;
         if sealed.has_key(key, host) {
             return None;
         }
@@ -276,7 +281,7 @@ impl SnapshotKeys {
 
     /// Encrypts another part of a server's record, which can only be decrypted with the same `label`.
     pub(crate) fn seal_part(&self, label: &str, part: &impl Serialize) -> Option<String> {
-        Some(STANDARD_NO_PAD.encode(self.for_records()?.close_bytes(label, &compress(part)?)?))
+        Some(STANDARD_NO_PAD.encode(self.storage_key()?.close_bytes(label, &compress(part)?)?))
     }
 
     pub(crate) fn open_part<T: DeserializeOwned>(&self, label: &str, sealed: &str) -> Option<T> {
@@ -289,8 +294,8 @@ impl SnapshotKeys {
 
     /// All keys to try for decryption, with the likeliest first.
     fn all(&self) -> impl Iterator<Item = &Seal> {
-        let others = self.own.iter().chain(self.site.iter().filter_map(SiteKey::seal));
-        self.for_records().into_iter().chain(others)
+        let others = self.own.iter().chain(self.deployment.iter().filter_map(DeploymentKey::seal));
+        self.storage_key().into_iter().chain(others)
     }
 
     fn decrypt(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<Zeroizing<Vec<u8>>> {
@@ -340,9 +345,9 @@ fn compress(value: &impl Serialize) -> Option<Zeroizing<Vec<u8>>> {
     compressed
 }
 
-/// `None` if the text exceeds [`MAX_OPEN`].
+/// `None` if the text exceeds [`MAX_UNCOMPRESSED`].
 pub(super) fn deflate(text: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
-    if text.len() > MAX_OPEN {
+    if text.len() > MAX_UNCOMPRESSED {
         return None;
     }
 
@@ -354,7 +359,7 @@ pub(super) fn deflate(text: &[u8]) -> Option<Zeroizing<Vec<u8>>> {
 
 fn decompress<T: DeserializeOwned>(compressed: &[u8]) -> Option<T> {
     let mut text = Zeroizing::new(Vec::with_capacity(4 * compressed.len()));
-    DeflateDecoder::new(compressed).take(MAX_OPEN as u64).read_to_end(&mut text).ok()?;
+    DeflateDecoder::new(compressed).take(MAX_UNCOMPRESSED as u64).read_to_end(&mut text).ok()?;
     let value = serde_json::from_slice(&text).ok();
     wipe(text);
     value

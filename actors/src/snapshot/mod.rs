@@ -9,9 +9,9 @@
 mod facts;
 mod fingerprint;
 mod in_journal;
-mod rollback;
 mod keys;
 mod recent;
+mod rollback;
 mod sent;
 
 use quartermaster_kit::json;
@@ -25,9 +25,9 @@ use zeroize::Zeroize as _;
 
 pub(crate) use self::facts::{FACTS_LIMIT, SealedFacts};
 pub use self::fingerprint::{key_fingerprint, root_fingerprints, signer_fingerprint, token_fingerprint};
-pub(crate) use self::rollback::KeptReply;
 pub use self::keys::{SealedSnapshot, SnapshotKeys};
 pub(crate) use self::recent::RecentSnapshots;
+pub(crate) use self::rollback::RollbackConfiguration;
 pub(crate) use self::sent::{SentParts, Signer};
 pub(crate) use crate::digest::short_digest;
 
@@ -57,7 +57,7 @@ pub struct ServerSnapshot {
     /// The configuration for a rollback. Only set with `renewal.put_back`, and if we signed the server's
     /// credentials.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) reply: Option<KeptReply>,
+    pub(crate) reply: Option<RollbackConfiguration>,
     /// The encryption key of the facts in Base64, while they are not in `input`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     facts_key: Option<String>,

@@ -15,7 +15,7 @@ use zeroize::Zeroize as _;
 /// The reusable part of a response of the rules or helper. There is no field for a key, a certificate, an upgrade
 /// or the expiry of a token, so a rollback can't restore any of them.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct KeptReply {
+pub struct RollbackConfiguration {
     /// When the credentials that came with this configuration expire, in Unix seconds.
     pub expires: i64,
     /// A digest of our own brokers when the configuration was sent.
@@ -26,23 +26,23 @@ pub struct KeptReply {
     /// Empty if the server got our own root CAs. A rollback then sends the current ones.
     ca: String,
     ssldir: String,
-    claims: Option<KeptClaims>,
+    claims: Option<RollbackClaims>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-struct KeptClaims {
+struct RollbackClaims {
     collectives: Vec<String>,
     ou: Option<String>,
     permissions: Option<ServerPermissions>,
     pub_subjects: Vec<String>,
 }
 
-impl KeptReply {
+impl RollbackConfiguration {
     /// `reply` is what the rules or the helper have returned, before anything was signed.
     pub fn new(reply: &HelperReply, expires: i64, own_brokers: u64) -> Self {
         let claims = reply.server_claims.clone().map(|claims| {
             let ServerClaimsOrder { collectives, ou, permissions, pub_subjects, exp: _ } = claims;
-            KeptClaims { collectives, ou, permissions, pub_subjects }
+            RollbackClaims { collectives, ou, permissions, pub_subjects }
         });
 
         Self {
@@ -59,7 +59,7 @@ impl KeptReply {
 
     pub fn reply(&self) -> HelperReply {
         let server_claims =
-            self.claims.clone().map(|KeptClaims { collectives, ou, permissions, pub_subjects }| {
+            self.claims.clone().map(|RollbackClaims { collectives, ou, permissions, pub_subjects }| {
                 ServerClaimsOrder { exp: None, collectives, ou, permissions, pub_subjects }
             });
 
@@ -75,7 +75,7 @@ impl KeptReply {
     }
 }
 
-impl Drop for KeptReply {
+impl Drop for RollbackConfiguration {
     fn drop(&mut self) {
         for value in self.configuration.values_mut() {
             value.zeroize();

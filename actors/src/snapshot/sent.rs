@@ -13,7 +13,7 @@ use quartermaster_proto::helper::HelperReply;
 use serde::{Deserialize, Serialize};
 
 use super::{key_fingerprint, root_fingerprints, short_digest, signer_fingerprint};
-use crate::journal::{REDACTED, is_open_setting};
+use crate::journal::{REDACTED, is_displayable_setting};
 use crate::model::PartChange;
 
 const SIGNER: &str = "(signer)";
@@ -59,7 +59,7 @@ impl SentParts {
     pub fn of(reply: &HelperReply) -> Self {
         let mut parts = Self::default();
         for (name, value) in &reply.configuration {
-            if is_open_setting(name, value) {
+            if is_displayable_setting(name, value) {
                 parts.show(name, value.clone());
             } else {
                 parts.hide(name.clone(), value);
@@ -121,7 +121,8 @@ impl SentParts {
 
     /// A digest of the settings that hold no secrets, without the server's own name.
     pub fn open_settings(reply: &HelperReply, name: &Identity) -> u64 {
-        let open = reply.configuration.iter().filter(|(setting, value)| is_open_setting(setting, value));
+        let open =
+            reply.configuration.iter().filter(|(setting, value)| is_displayable_setting(setting, value));
         let lines: Vec<_> =
             open.map(|(setting, value)| format!("{setting}={}", without_name(value, name))).collect();
         short_digest(lines.join("\n").as_bytes())
@@ -164,7 +165,7 @@ impl SentParts {
     fn text(&self, name: &str) -> Option<String> {
         if let Some(value) = self.shown.get(name) {
             // An earlier release may have stored a value that now counts as secret.
-            let is_open = name.starts_with('(') || is_open_setting(name, value);
+            let is_open = name.starts_with('(') || is_displayable_setting(name, value);
             return Some(if is_open { value.clone() } else { REDACTED.to_owned() });
         }
         self.hidden.contains_key(name).then(|| REDACTED.to_owned())

@@ -24,10 +24,10 @@ use quartermaster_proto::choria::trust::{ChainDefect, ChainRefusal};
 use quartermaster_proto::helper::NetworkTrust;
 use quartermaster_runtime::text::causes;
 
-use super::certificates::{self, CA_CERTIFICATE, CA_KEY, LocalCa, SignerLimits};
-use super::files::{NatsCredentials, belongs, parse_key, parse_token, parse_verify_key};
+use super::certificates::{self, CA_CERTIFICATE, CA_KEY, CaLimits, LocalCa};
+use super::files::{NatsCredentials, key_matches_token, parse_key, parse_token, parse_verify_key};
 use super::{ClientTls, Security, TlsMode, VaultError, files, tls};
-use crate::model::{RENEW_LOGIN, expiry_remedy};
+use crate::model::{RENEW_CREDENTIALS_FIX, expiry_fix};
 use crate::vault::settings::VaultSettings;
 
 /// The severity of a problem.
@@ -224,7 +224,7 @@ impl VaultFaults {
                 .to_owned();
             self.refuse(seed_setting, seed_file, message);
         } else if let (Some(token), Some(seed)) = (&token, &seed)
-            && !belongs(seed, &token.claims)
+            && !key_matches_token(seed, &token.claims)
         {
             let message = format!("does not match the token in `{}`", token_file.display());
             self.refuse(seed_setting, seed_file, message);
@@ -240,7 +240,8 @@ impl VaultFaults {
         if let Some(exp) = claims.exp
             && now >= exp
         {
-            let message = format!("the token expired {} ago: {RENEW_LOGIN}", duration_text(now - exp));
+            let message =
+                format!("the token expired {} ago: {RENEW_CREDENTIALS_FIX}", duration_text(now - exp));
             self.warn(key, path, message);
         }
         if let Some(nbf) = claims.nbf
@@ -313,7 +314,7 @@ impl VaultFaults {
             let message = format!(
                 "the certificate expired {} ago: {}",
                 duration_text(now - not_after),
-                expiry_remedy(key)
+                expiry_fix(key)
             );
             self.warn(key, path, message);
         } else if now < not_before {
@@ -368,7 +369,7 @@ impl VaultFaults {
             && left.unsigned_abs() < settings.server_jwt_validity.as_secs()
         {
             let message = format!(
-                "the token expires in {}, and all new server tokens expire with it: {RENEW_LOGIN}, or shorten `server_jwt_validity`",
+                "the token expires in {}, and all new server tokens expire with it: {RENEW_CREDENTIALS_FIX}, or shorten `server_jwt_validity`",
                 duration_text(left)
             );
             self.warn(token_setting, token_file, message);
@@ -408,13 +409,13 @@ impl VaultFaults {
         }
 
         // Another key may be the issuer of another network, but our own client key certainly belongs to this network.
-        let is_own_login = match &settings.security {
+        let is_own_client_key = match &settings.security {
             Security::Choria { seed_file, .. } => {
                 try_read_key(seed_file).is_some_and(|seed| seed.ed25519_public() == public_key)
             }
             Security::Insecure | Security::File { .. } => false,
         };
-        let severity = if is_own_login { VaultSeverity::Refuse } else { severity };
+        let severity = if is_own_client_key { VaultSeverity::Refuse } else { severity };
 
         let message = format!(
             "the signing key is not the issuer's key, {effect}: set `jwt_signing_token` to the chain issuer \
@@ -439,13 +440,13 @@ impl VaultFaults {
         let now = self.now.seconds();
         let left = authority.expires().saturating_sub(now);
         if left <= 0 {
-            let message = format!("the CA expired {} ago: {RENEW_LOGIN}", duration_text(left));
+            let message = format!("the CA expired {} ago: {RENEW_CREDENTIALS_FIX}", duration_text(left));
             self.warn(CA_CERTIFICATE, path, message);
             return;
         }
         if left.unsigned_abs() < certificates.validity.as_secs() {
             let message = format!(
-                "the CA expires in {}, and all new certificates expire with it: {RENEW_LOGIN}",
+                "the CA expires in {}, and all new certificates expire with it: {RENEW_CREDENTIALS_FIX}",
                 duration_text(left)
             );
             self.warn(CA_CERTIFICATE, path, message);
@@ -481,10 +482,10 @@ fn try_read_key(path: &Path) -> Option<SigningKey> {
     SigningKey::from_text(&files::try_read(path)?).ok()
 }
 
-fn local_limits(settings: &VaultSettings, authority: &Authority, now: i64) -> SignerLimits {
+fn local_limits(settings: &VaultSettings, authority: &Authority, now: i64) -> CaLimits {
     // A file without certificates is reported under its own key.
     let trusted = settings.network().trusted_ca().filter(|pem| !blocks(pem, CERTIFICATE).is_empty());
-    SignerLimits::of_local(&authority.chain(), &trusted.unwrap_or_else(|| authority.anchor()), now)
+    CaLimits::of_local(&authority.chain(), &trusted.unwrap_or_else(|| authority.anchor()), now)
 }
 
 /// Why the local CA can't sign for this server. `examine_keys` reports what concerns all servers.
@@ -493,7 +494,7 @@ pub fn examine_name(settings: &VaultSettings, name: &Identity, now: WallClock) -
     let chain = files::try_read(&ca.certificate)?;
     let roots = settings.network().trusted_ca()?;
 
-    SignerLimits::of_local(&chain, &roots, now.seconds()).name_refusal(name)
+    CaLimits::of_local(&chain, &roots, now.seconds()).name_refusal(name)
 }
 
 /// The setting with the roots that this instance trusts, and that servers get with their certificates.

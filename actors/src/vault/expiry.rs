@@ -16,7 +16,7 @@ use crate::vault::settings::VaultSettings;
 
 /// What a file contains, which decides how its expiry is read.
 #[derive(Debug, Clone, Copy)]
-enum LoginKind {
+enum CredentialKind {
     Token,
     /// A chain expires as soon as one of its certificates does.
     Chain,
@@ -31,7 +31,7 @@ pub struct LoginFile {
     /// The setting that names the file.
     key: &'static str,
     path: PathBuf,
-    kind: LoginKind,
+    kind: CredentialKind,
 }
 
 impl VaultSettings {
@@ -45,10 +45,10 @@ impl VaultSettings {
             all.push(LoginFile::token("plugin.security.choria.token_file", token_file.clone()));
         }
         if let Some(path) = certificate {
-            all.push(LoginFile { key: certificate_key, path, kind: LoginKind::Chain });
+            all.push(LoginFile { key: certificate_key, path, kind: CredentialKind::Chain });
         }
         if let Some(path) = ca {
-            all.push(LoginFile { key: ca_key, path, kind: LoginKind::Authorities });
+            all.push(LoginFile { key: ca_key, path, kind: CredentialKind::Authorities });
         }
         if let Some(certificates) = &self.certificates
             && let Some(signer) = &certificates.ca
@@ -56,7 +56,7 @@ impl VaultSettings {
             all.push(LoginFile {
                 key: CA_CERTIFICATE,
                 path: signer.certificate.clone(),
-                kind: LoginKind::Chain,
+                kind: CredentialKind::Chain,
             });
         }
         all
@@ -65,20 +65,20 @@ impl VaultSettings {
 
 impl LoginFile {
     pub const fn token(key: &'static str, path: PathBuf) -> Self {
-        Self { key, path, kind: LoginKind::Token }
+        Self { key, path, kind: CredentialKind::Token }
     }
 
     /// Reads the expiry. `None` if there is none, or if the file can't be read, which the code that uses it reports.
     pub fn read(&self) -> Option<OwnCredential> {
         let text = files::try_read(&self.path)?;
         let expires = match self.kind {
-            LoginKind::Token => {
+            CredentialKind::Token => {
                 let claims = files::parse_token(self.key)(&text, &self.path).ok()?.claims.standard;
                 // A token also expires when its issuer does.
                 claims.exp.into_iter().chain(claims.issexp).min()
             }
-            LoginKind::Chain => certificate::expiry_dates(&text).min(),
-            LoginKind::Authorities => certificate::expiry_dates(&text).max(),
+            CredentialKind::Chain => certificate::expiry_dates(&text).min(),
+            CredentialKind::Authorities => certificate::expiry_dates(&text).max(),
         };
         Some(OwnCredential { key: self.key.to_owned(), expires: expires? })
     }
@@ -86,8 +86,10 @@ impl LoginFile {
 
 /// The latest expiry that a new certificate can have, in Unix seconds: that of the signing CA, or of the trusted
 /// roots if that is earlier. `None` without a signing CA.
-pub(crate) fn signing_ends(logins: &[OwnCredential]) -> Option<i64> {
-    let expiry_of = |key: &str| logins.iter().find(|login| login.key == key).map(|login| login.expires);
+pub(crate) fn latest_issuable_expiry(credentials: &[OwnCredential]) -> Option<i64> {
+    let expiry_of = |key: &str| {
+        credentials.iter().find(|credential| credential.key == key).map(|credential| credential.expires)
+    };
 
     let signer = expiry_of(CA_CERTIFICATE).or_else(|| expiry_of(VAULT_CA))?;
     let roots = expiry_of(TRUSTED_CA).unwrap_or(i64::MAX);
@@ -99,16 +101,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn signing_ends_with_signer_or_roots() {
-        let login = |key: &str, expires| OwnCredential { key: key.to_owned(), expires };
-        let roots = |expires| login("plugin.security.file.ca", expires);
+    fn issuable_expiry_is_limited_by_ca_or_roots() {
+        let credential = |key: &str, expires| OwnCredential { key: key.to_owned(), expires };
+        let roots = |expires| credential("plugin.security.file.ca", expires);
 
         for signer in ["certificates.ca.certificate", "certificates.vault.path"] {
-            assert_eq!(signing_ends(&[login(signer, 20), roots(30)]), Some(20));
-            assert_eq!(signing_ends(&[login(signer, 20), roots(10)]), Some(10));
-            assert_eq!(signing_ends(&[login(signer, 20), login("control.ca", 10)]), Some(20));
+            assert_eq!(latest_issuable_expiry(&[credential(signer, 20), roots(30)]), Some(20));
+            assert_eq!(latest_issuable_expiry(&[credential(signer, 20), roots(10)]), Some(10));
+            assert_eq!(
+                latest_issuable_expiry(&[credential(signer, 20), credential("control.ca", 10)]),
+                Some(20)
+            );
         }
-        assert_eq!(signing_ends(&[roots(10)]), None);
+        assert_eq!(latest_issuable_expiry(&[roots(10)]), None);
     }
 
     #[test]
@@ -122,6 +127,9 @@ mod tests {
         std::fs::write(&file, [certificate(2040), certificate(2030)].concat()).unwrap();
         let expires =
             |kind| LoginFile { key: "file", path: file.path().to_owned(), kind }.read().unwrap().expires;
-        assert_eq!([LoginKind::Chain, LoginKind::Authorities].map(expires), [1_893_456_000, 2_208_988_800]);
+        assert_eq!(
+            [CredentialKind::Chain, CredentialKind::Authorities].map(expires),
+            [1_893_456_000, 2_208_988_800]
+        );
     }
 }

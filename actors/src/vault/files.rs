@@ -170,7 +170,7 @@ pub(super) struct Token {
 }
 
 /// Whether the token was issued for this key or contains no key.
-pub(super) fn belongs(seed: &SigningKey, token: &ClientClaims) -> bool {
+pub(super) fn key_matches_token(seed: &SigningKey, token: &ClientClaims) -> bool {
     match (&token.standard.public_key, seed.ed25519_public()) {
         (None, _) => true,
         (Some(claimed), Some(public)) => *claimed == hex::encode(public),

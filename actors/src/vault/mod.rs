@@ -31,7 +31,7 @@ mod tests;
 pub(crate) use self::certificates::{CA_CERTIFICATE, TrialCertificate};
 pub use self::certificates::{IssuedCertificate, PkiReview, PkiWatch};
 pub use self::expiry::LoginFile;
-pub(crate) use self::expiry::signing_ends;
+pub(crate) use self::expiry::latest_issuable_expiry;
 pub(crate) use self::files::{Stamp, is_closed_to_others};
 pub use self::network::KnownNetwork;
 pub use self::presented::PresentedCertificate;

@@ -23,7 +23,7 @@ use quartermaster_proto::choria::token::{ProvisioningClaims, SignedProvisioning,
 use secrecy::{ExposeSecret as _, SecretString};
 
 use super::certificates::Certifier;
-use super::files::{NatsCredentials, Token, WatchedFile, belongs, parse_verify_key};
+use super::files::{NatsCredentials, Token, WatchedFile, key_matches_token, parse_verify_key};
 use super::server_tokens::{ServerTokenCache, ShownToken, VerifiedServerToken};
 use super::settings::PROVISIONER_USER;
 use super::{Login, SealedKey, Security, TlsMode, VaultEnvironment, VaultError, issued, tls};
@@ -51,7 +51,7 @@ impl ClientFiles {
         let seed = self.seed.key(now)?;
         let token = self.token.token(now)?;
 
-        if !belongs(&seed, &token.claims) {
+        if !key_matches_token(&seed, &token.claims) {
             return Err(VaultError::SeedMismatch {
                 seed: self.seed.path.clone(),
                 token: self.token.path.clone(),
@@ -169,8 +169,12 @@ impl Store {
 
     pub(super) fn caller(&self) -> Result<String, VaultError> {
         match &self.signer {
-            RequestSigner::Insecure | RequestSigner::File { .. } => Ok(format!("choria={}", self.settings.certname)),
-            RequestSigner::Choria(files) => Ok(files.token.token(self.environment.now())?.claims.callerid.clone()),
+            RequestSigner::Insecure | RequestSigner::File { .. } => {
+                Ok(format!("choria={}", self.settings.certname))
+            }
+            RequestSigner::Choria(files) => {
+                Ok(files.token.token(self.environment.now())?.claims.callerid.clone())
+            }
         }
     }
 

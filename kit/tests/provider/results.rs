@@ -121,7 +121,10 @@ fn a_lookup_finds_a_step_in_one_of_four_states() {
         matches!(found(r#"{"state":"failed"}"#), LookupResult::Failed(error) if !error.code.nothing_done())
     );
 
-    bad_frame(body(r#"{"state":"lost"}"#).lookup(), "`state` must be `absent`, `running`, `done` or `failed`");
+    bad_frame(
+        body(r#"{"state":"lost"}"#).lookup(),
+        "`state` must be `absent`, `running`, `done` or `failed`",
+    );
     bad_frame(body("{}").lookup(), "`state` must be `absent`, `running`, `done` or `failed`");
     bad_frame(body("[]").lookup(), "the result must be an object");
     bad_frame(body(r#"{"state":"failed","error":1}"#).lookup(), "`error` has the wrong type");

@@ -145,7 +145,7 @@ pub(super) async fn check_restored_secrets(
         match operator.check_restored_secrets(&names, is_deletion).await {
             result @ (Ok(()) | Err(MeshError::Refused(_))) => return result,
             Err(error) => {
-                tracing::debug!(component = "mesh", %error, "could not check whether a backup was restored")
+                tracing::debug!(component = "mesh", %error, "could not check whether a backup was restored");
             }
         }
     }

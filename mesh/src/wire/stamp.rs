@@ -2,14 +2,13 @@
 //!
 //! Fields use this module with `#[serde(with = "stamp")]`, or with `stamp::optional` for an `Option`.
 
-use jiff::civil::{DateTime, datetime, time};
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use quartermaster_kit::time::WallClock;
 use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 const NANOS_PER_MILLI: i64 = 1_000_000;
-const UNIX_EPOCH: DateTime = datetime(1970, 1, 1, 0, 0, 0, 0);
-const LAST_NANOSECOND: i32 = 999_999_999;
 
 /// Formats a time, rounded down to milliseconds. The fraction has no trailing zeros.
 pub fn text(moment: WallClock) -> String {
@@ -24,63 +23,10 @@ pub fn read(text: &str) -> Option<WallClock> {
 
 /// Parses an RFC 3339 time of any year into nanoseconds since 1970.
 ///
-/// The parser of jiff accepts other forms of ISO 8601 too, and refuses some valid times: the last day of 9999, and
-/// fractions with more than nine digits. All versions of the mesh must agree on which messages are valid.
+/// This uses `time`, because all versions of the mesh must agree on which messages are valid. The parser of `jiff`
+/// accepts other forms of ISO 8601 too, and rejects the last day of 9999 and fractions with more than nine digits.
 pub fn unix_nanos(text: &str) -> Option<i128> {
-    // Any character may separate the date from the time (RFC 3339, section 5.6).
-    let [y1, y2, y3, y4, b'-', m1, m2, b'-', d1, d2, _, ref rest @ ..] = *text.as_bytes() else {
-        return None;
-    };
-    let year = i16::from(two_digits(y1, y2)?) * 100 + i16::from(two_digits(y3, y4)?);
-    let (month, day) = (two_digits(m1, m2)?, two_digits(d1, d2)?);
-
-    let [h1, h2, b':', m1, m2, b':', s1, s2, ref rest @ ..] = *rest else { return None };
-    let (hour, minute, second) = (two_digits(h1, h2)?, two_digits(m1, m2)?, two_digits(s1, s2)?);
-    let (nanos, rest) = split_fraction(rest)?;
-    let offset = utc_offset(rest)?;
-
-    // A leap second counts as the nanosecond before it, and can only end a month in UTC.
-    let is_leap_second = second == 60;
-    let (second, nanos) = if is_leap_second { (59, LAST_NANOSECOND) } else { (second, nanos) };
-    let local = DateTime::new(year, month, day, hour, minute, second, nanos).ok()?;
-    if is_leap_second && !ends_month(local.checked_sub(offset).ok()?) {
-        return None;
-    }
-
-    Some(local.duration_since(UNIX_EPOCH).as_nanos() - offset.as_nanos())
-}
-
-fn two_digits(tens: u8, ones: u8) -> Option<i8> {
-    let value = char::from(tens).to_digit(10)? * 10 + char::from(ones).to_digit(10)?;
-    i8::try_from(value).ok()
-}
-
-/// Reads an optional fraction such as `.25` as nanoseconds, and returns what follows. Further digits are ignored.
-fn split_fraction(text: &[u8]) -> Option<(i32, &[u8])> {
-    let Some(text) = text.strip_prefix(b".") else { return Some((0, text)) };
-    let (digits, rest) = text.split_at(text.iter().take_while(|byte| byte.is_ascii_digit()).count());
-
-    let padded = digits.iter().chain(std::iter::repeat(&b'0')).take(9);
-    let nanos = padded.fold(0, |nanos, digit| nanos * 10 + i32::from(digit - b'0'));
-    (!digits.is_empty()).then_some((nanos, rest))
-}
-
-/// Parses `Z`, or an offset such as `+01:00`.
-fn utc_offset(text: &[u8]) -> Option<SignedDuration> {
-    match *text {
-        [b'Z' | b'z'] => Some(SignedDuration::ZERO),
-        [sign @ (b'+' | b'-'), h1, h2, b':', m1, m2] => {
-            let hours = two_digits(h1, h2).filter(|hours| *hours <= 23)?;
-            let minutes = two_digits(m1, m2).filter(|minutes| *minutes <= 59)?;
-            let offset = SignedDuration::from_mins(i64::from(hours) * 60 + i64::from(minutes));
-            Some(if sign == b'-' { -offset } else { offset })
-        }
-        _ => None,
-    }
-}
-
-fn ends_month(utc: DateTime) -> bool {
-    utc.day() == utc.days_in_month() && utc.time() == time(23, 59, 59, LAST_NANOSECOND)
+    OffsetDateTime::parse(text, &Rfc3339).ok().map(OffsetDateTime::unix_timestamp_nanos)
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "the form that serde's `with` asks for")]

@@ -29,7 +29,7 @@ async fn the_most_specific_value_wins() {
     assert!(fleet.run("group list").await.contains("@zone\t1\t2\t\n@web\t0\t3\t\n@all\tlast\t3\tapp"));
     fleet.fails("config why web2 app other", "not set for web2, @zone, @web, @all").await;
     fleet.fails("config set @wbe app title x", "there is no group @wbe").await;
-    fleet.fails("unassign web2 app", "web2 has app from @all").await;
+    fleet.fails("unassign web2 app", "web2 inherits app from the group @all").await;
 
     for line in [
         "config unset web1 app title",

@@ -86,7 +86,7 @@ async fn c43_waiting_ends_with_what_can_never_be() {
     );
     site.web1_mut().client = None;
     let (code, _, err) = status(&site, &["--applied-within", "1"]);
-    assert!(code == Some(1) && err.contains("no mesh client (`quartermaster-mesh node`) responds"), "{err}");
+    assert!(code == Some(1) && err.contains("no mesh client (the command `node`) responds"), "{err}");
 }
 
 /// A missing bucket, subject, permission or entry is reported by name.

@@ -54,7 +54,7 @@ pub(super) fn next_steps(config: &Config, faults: &Faults) -> Vec<String> {
         let fleet = if config.fleet.is_some() { "" } else { "`fleet`, " };
         lines.push(format!(
             "to renew server credentials, add {fleet}{jwt}`renewal: {{enabled: true}}`, and make the helper return \
-             the policy that `quartermaster helper test` prints"
+             the policy that `helper test` prints"
         ));
     }
 

@@ -104,7 +104,7 @@ fn schemas(config: &Config, faults: &mut Faults) -> BTreeMap<String, Arc<Schema>
         let key = format!("providers.{}.source", provider.name);
         let Some(result) = results.next() else {
             faults.with_kind(FaultKind::Files, |faults| {
-                faults.error(&key, "could not get the provider's schema", "")
+                faults.error(&key, "could not get the provider's schema", "");
             });
             continue;
         };

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quartermaster_actors::control::RunState;
 use quartermaster_actors::helper::{HelperHandle, HelperParts};
-use quartermaster_actors::internal::{HelperWords, HelperWrapper, SitePrograms};
+use quartermaster_actors::internal::{ExternalPrograms, HelperWords, HelperWrapper};
 use quartermaster_actors::metrics::Recorder;
 use quartermaster_actors::model::{Rehearsal, RehearsalReason};
 use quartermaster_actors::rules::Rules;
@@ -140,7 +140,7 @@ impl Candidate {
     pub fn decider(&self) -> SiteDecider {
         SiteDecider {
             rules: self.rules.clone(),
-            programs: SitePrograms::new(self.helper.clone(), Vec::new(), known_steps(&self.config)),
+            programs: ExternalPrograms::new(self.helper.clone(), Vec::new(), known_steps(&self.config)),
         }
     }
 

@@ -253,7 +253,7 @@ fn conditions(out: &mut String, report: &HostReport) {
         };
         let _ = writeln!(out, "{line}");
     }
-    if let Some(remedy) = report.remedy_of_conditions() {
+    if let Some(remedy) = report.fix_for_conditions() {
         let _ = writeln!(out, "    {}: {remedy}", fix_label());
     }
 }

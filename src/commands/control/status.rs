@@ -2,7 +2,7 @@
 //!
 //! A terminal gets one screen for each site, with the verdict at the top and as much detail as fits. Other
 //! programs get all lines of every instance, followed by the findings and the verdict. This file only renders
-//! verdicts; `operate::verdict` draws them.
+//! verdicts; `operate::health` draws them.
 
 use quartermaster_actors::fleet::{CANNOT_CONFIRM, Problem};
 use quartermaster_actors::internal::{FleetOverview, shown_cause};

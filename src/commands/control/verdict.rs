@@ -14,7 +14,9 @@ use serde_json::json;
 use super::ask::InstanceReplies;
 use super::show::{json_members, readable};
 use crate::operate::compat::json::with_exit;
-use crate::operate::{FindingKind, FindingLevel, FleetVerdict, SiteReports, StatusReply, joined_overview};
+use crate::operate::{
+    FindingKind, FindingLevel, FleetVerdict, InstanceReports, StatusReply, joined_overview,
+};
 
 /// The instances of one site, with the verdict on them.
 pub(super) struct JudgedSite {
@@ -46,7 +48,7 @@ pub(super) fn sites(replies: &InstanceReplies) -> Vec<JudgedSite> {
         // An instance that was too busy to send an overview of its servers counts as silent.
         let busy =
             replies.iter().filter(|reply| reply.overview.is_none()).map(|reply| &reply.status.instance);
-        let verdict = FleetVerdict::new(SiteReports {
+        let verdict = FleetVerdict::new(InstanceReports {
             instances: replies.iter().map(|reply| &reply.status).collect(),
             overview: &overview,
             silent: busy.chain(unanswered.iter().copied()).cloned().collect(),

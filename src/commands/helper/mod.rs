@@ -311,7 +311,9 @@ fn judge(
     let knows_callers = config.fleet.is_some() && config.choria_file != Path::new(NO_FILE);
     let callers = if knows_callers { network.fleet_callers() } else { vec![PolicyCaller::default()] };
     let checks_policy = config.fleet.is_some() || site.network.trust != NetworkTrust::Unknown;
-    if checks_policy && !networks.is_destination_unmonitored(reply) && outcome.decision != HelperDecision::Defer
+    if checks_policy
+        && !networks.is_destination_unmonitored(reply)
+        && outcome.decision != HelperDecision::Defer
     {
         outcome.warnings.extend(outcome::missing_policy(reply, &callers));
     }

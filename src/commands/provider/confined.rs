@@ -71,8 +71,9 @@ pub fn run(args: &ConfinedArgs) -> CommandResult {
     ];
     for (resource, limit, name) in limits {
         if let Some(limit) = limit {
-            set_limit(resource, limit)
-                .map_err(|error| format!("could not set the provider's resource limit for {name} to {limit}: {error}"))?;
+            set_limit(resource, limit).map_err(|error| {
+                format!("could not set the provider's resource limit for {name} to {limit}: {error}")
+            })?;
         }
     }
 

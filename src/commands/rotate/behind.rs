@@ -184,7 +184,7 @@ pub(super) fn servers(goal: &PhaseGoal, survey: &Survey) -> Vec<Behind> {
 
 /// A record only says what a server was sent. Its answer shows that it still gets in with that.
 fn silent(survey: &Survey, host: &HostKeys) -> Option<Behind> {
-    let why = "is not responding, so it may be locked out; start it, or run `quartermaster forget` if it was \
+    let why = "is not responding, so it may be locked out; start it, or run `forget` for it if it was \
          decommissioned";
     (survey.is_fresh && host.is_silent).then(|| Behind::new(MemberKind::Server, &host.name, why))
 }

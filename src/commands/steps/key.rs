@@ -46,7 +46,10 @@ pub fn read(given: Option<&Path>) -> Result<Option<Seal>, RecordError> {
         Ok(_) => match Seal::new(&key) {
             Some(seal) => return Ok(Some(seal)),
             None if is_default => return Ok(None),
-            None => io::Error::new(io::ErrorKind::InvalidData, "the encryption key of run files must be exactly 32 bytes"),
+            None => io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the encryption key of run files must be exactly 32 bytes",
+            ),
         },
         Err(error) if is_default && error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => error,

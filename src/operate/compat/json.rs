@@ -21,7 +21,7 @@ const FLEET_COUNTS: [Sum; 2] = [("queued", &["waiting"]), ("turned_away", &[])];
 
 /// The fields that a host had. `overview.failures` was a list of hosts, so each cause also gets these fields from
 /// its example.
-const HOST_MEMBERS: [&str; 15] = [
+const OLD_HOST_FIELDS: [&str; 15] = [
     "identity",
     "state",
     "in_state_ms",
@@ -82,13 +82,13 @@ fn extend_overview(overview: &mut Value) {
     for group in objects(overview, "failures") {
         let Some(Value::Object(example)) = group.get_mut("example") else { continue };
         extend_host(example);
-        let members = host_members(example);
+        let members = old_host_fields(example);
         group.extend(members);
     }
 }
 
-fn host_members(host: &Map<String, Value>) -> Vec<(String, Value)> {
-    HOST_MEMBERS.iter().filter_map(|name| Some(((*name).to_owned(), host.get(*name)?.clone()))).collect()
+fn old_host_fields(host: &Map<String, Value>) -> Vec<(String, Value)> {
+    OLD_HOST_FIELDS.iter().filter_map(|name| Some(((*name).to_owned(), host.get(*name)?.clone()))).collect()
 }
 
 fn extend_counts(counts: &mut Map<String, Value>) {
@@ -145,7 +145,7 @@ pub(crate) fn extend_schema(mut schema: TypeSchema) -> TypeSchema {
     ];
     add_properties(&mut schema, "HostView", host.map(|(name, property)| (name.to_owned(), property)));
 
-    let example = properties(&mut schema, "HostView").map(|host| host_members(host)).unwrap_or_default();
+    let example = properties(&mut schema, "HostView").map(|host| old_host_fields(host)).unwrap_or_default();
     add_properties(&mut schema, "FailureGroup", example);
     schema
 }

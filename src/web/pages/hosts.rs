@@ -409,7 +409,7 @@ mod tests {
         assert_eq!(page.matches("has no row").count(), 1, "{page}");
         assert_eq!(page.matches("Fix:").count(), 1, "{page}");
         let order =
-            [problem, "it has said so", "the site decides for it", "correct the rules", "Reprovision"];
+            [problem, "it has said so", "Rules produce a configuration", "correct the rules", "Reprovision"];
         assert!(order.map(|words| page.find(words).unwrap()).is_sorted(), "{page}");
     }
 

@@ -158,7 +158,7 @@ pub(super) fn remedies(report: &HostReport) -> Markup {
     } else if failure.is_none() {
         let update = format!("quartermaster reprovision {} --reason REASON", report.host);
         let update = rehearsal.is_some_and(Rehearsal::is_outdated).then_some(update);
-        all.extend(report.remedy_of_conditions().or(update).map(|text| (text, None)));
+        all.extend(report.fix_for_conditions().or(update).map(|text| (text, None)));
     }
     all.dedup_by(|(one, _), (other, _)| one == other);
 

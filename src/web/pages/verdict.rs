@@ -11,7 +11,7 @@ use quartermaster_runtime::page::{Text, count, in_url, span};
 
 use super::manual::{remedy, with_code};
 use super::overview::{PageData, host_link, upper_first};
-use crate::operate::{Finding, FindingKind, FindingLevel, FleetVerdict, SiteReports};
+use crate::operate::{Finding, FindingKind, FindingLevel, FleetVerdict, InstanceReports};
 
 pub(super) fn verdict(data: &PageData) -> FleetVerdict {
     // The overview, which lists the problems, is an earlier one if it didn't arrive in time. So the counts
@@ -19,7 +19,7 @@ pub(super) fn verdict(data: &PageData) -> FleetVerdict {
     let mut overview = data.overview.clone();
     overview.counts = data.status.fleet.counts;
 
-    FleetVerdict::new(SiteReports {
+    FleetVerdict::new(InstanceReports {
         instances: data.others.iter().chain([&data.status]).collect(),
         overview: &overview,
         silent: Vec::new(),

@@ -102,7 +102,7 @@ fn check_names_doubtful_cells() {
     site.table("h.ini", "a.net\n[all:vars]\nsite=ams # new", BY_SITE);
     site.check_says(0, "the comment in this line is a part of the value");
     site.table("h.yaml", "a.net: {site: }", BY_SITE);
-    site.check_says(0, "`row.site` is null here");
+    site.check_says(0, "`row.site` is null in this row");
 
     site.rules("file: h.csv", &all_hold(&[r#"contains(split(row.x, ","), "a")"#]));
     site.check_says(1, "write `split(SEPARATOR, TEXT)`");

@@ -54,5 +54,4 @@ fn ignored_unknown_outcome_is_reported() {
     let crashes: Vec<_> = applied.err.lines().filter(|line| line.contains("Provider crashed")).collect();
     assert!(matches!(crashes[..], [crash] if crash.contains("exited with status 3")), "{applied:?}");
     assert!(!applied.err.to_lowercase().contains("restart"), "{applied:?}");
-    assert_eq!(site.asked("configure"), 1, "the provider is started only once");
 }

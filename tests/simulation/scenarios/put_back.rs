@@ -118,7 +118,7 @@ async fn facts_grow(layout: Layout) {
         return stays_out(&fleet).await;
     }
     fleet.serves_after(TWO_MINUTES, 2).await;
-    until(SOON, "the cause", async || problem(&site).await.contains("too large")).await;
+    until(SOON, "the cause", async || problem(&site).await.contains("facts may exceed")).await;
 }
 
 #[test]

@@ -149,7 +149,11 @@ fn called_server_does_not_wait_for_an_owed_step() {
         sleep(SOON).await;
         let status = site.status(0).await;
         assert_eq!(status["verdict"]["headline"], "a provider step failed for 1 server");
-        assert!(status["overview"]["problems"][0]["detail"].to_string().contains("step entries is not done"));
+        assert!(
+            status["overview"]["problems"][0]["detail"]
+                .to_string()
+                .contains("step entries is still outstanding")
+        );
 
         site.restart(0).await;
         set_broken(&site.files, false);

@@ -207,7 +207,7 @@ async fn the_api_has_all_verbs_and_they_survive_a_kill() {
     );
     let _others = site.servers("web", 2, showing(2, Some(&secret))).await;
     is_pending(&process, "web1", "has a different host key").await;
-    is_pending(&process, "web2", "cancelled").await;
+    is_pending(&process, "web2", "canceled").await;
     assert_eq!([(); 2].map(|()| post(&process, "/hosts/db1.example.net/remove", json!({})).0), [200, 404]);
 
     let audit = std::fs::read_to_string(site.path("state/audit.log")).unwrap();

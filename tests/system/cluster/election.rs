@@ -167,7 +167,9 @@ async fn a_missing_bucket_is_said_on_readyz_and_taken_up_once_it_is_there() {
     })
     .await;
     assert!(
-        member.log().contains("leader election is failing: no response for bucket CHORIA_LEADER_ELECTION")
+        member
+            .log()
+            .contains("the leader election does not work: no response for bucket CHORIA_LEADER_ELECTION")
     );
     make_bucket(&site.broker, Duration::from_secs(10), 1).await;
     member.becomes("leading").await;

@@ -22,9 +22,14 @@ async fn cluster() -> (Vec<Member>, Vec<Fleet>, Site, TempDir) {
     let token = site.path("admin.token");
     write_private(&token, TOKEN);
     site.helper_also("case $identity in db*|DB*) exit 3;; esac");
+    // Either instance may provision a server, and `helper test` has to decrypt its stored input.
+    let facts_key = site.path("facts.key");
+    write_private(&facts_key, "a secret that all instances have");
     let yaml = format!(
-        "cluster: {{mode: shared, ttl: 10m}}\nretry: {{first: 10m}}\nweb: {{admin_token_file: {}}}\n{FLEET_LOGIN}",
-        token.display()
+        "cluster: {{mode: shared, ttl: 10m}}\nretry: {{first: 10m}}\nweb: {{admin_token_file: {}}}\n\
+         facts_key_file: {}\n{FLEET_LOGIN}",
+        token.display(),
+        facts_key.display()
     );
     let mut members = members(&site, &dir, 2, &yaml);
     share(&mut members).await;

@@ -233,7 +233,7 @@ fn checklist(site: &Site, host: &str, columns: usize, condition: &str) -> Vec<St
         shown(site, "diff", columns);
         let screen = shown(site, &format!("host {host}"), columns);
         let (_, list) = screen.split_once("  conditions for its renewal:\n")?;
-        let last = list.lines().position(|line| line.contains("Last provisioning succeeded"))?;
-        list.contains(condition).then(|| list.lines().take(last + 1).map(str::to_owned).collect::<Vec<_>>())
+        let end = list.lines().position(|line| line.contains("Last provisioning succeeded"))?;
+        list.contains(condition).then(|| list.lines().take(end + 1).map(str::to_owned).collect::<Vec<_>>())
     })
 }

@@ -64,7 +64,7 @@ async fn correct_rules(scene: &mut Scene, reason: &'static str, configuration: &
 }
 
 pub async fn rules_fail(scene: &mut Scene) {
-    let finding = "`server.facts.level`: it does not exist; `try(VALUE, DEFAULT)` allows";
+    let finding = "`server.facts.level`: this value does not exist; `try(VALUE, DEFAULT)` allows";
     correct_rules(scene, "rules_fail", "{loglevel: '${server.facts.level}'}", finding).await;
 }
 

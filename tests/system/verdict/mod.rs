@@ -45,7 +45,9 @@ fn line_of(verdict: &Value) -> String {
 fn of_api_and_page(process: &Process) -> Vec<String> {
     let (_, page) = process.get("/").unwrap();
     let (_, headline) = page.split_once("class=\"headline\">").unwrap();
-    let headline = headline.split('<').next().unwrap().replace("&gt;", ">").replace("&#39;", "'");
+    let headline = headline.split("</p>").next().unwrap().replace("<code>", "`").replace("</code>", "`");
+    let headline = regex::Regex::new("<[^>]*>").unwrap().replace_all(&headline, "");
+    let headline = headline.replace("&gt;", ">").replace("&#39;", "'");
     vec![line_of(&process.status()["verdict"]), headline]
 }
 

@@ -165,7 +165,8 @@ async fn broken_rule_is_shown_once() {
     let _new = site.servers("new", 1, |_| ()).await;
     eventually("the new one fails", || process.fleet("retrying") == 1).await;
     run(&site, "retry new1.example.net --reason again").await;
-    eventually("it fails again", || screen("host new1.example.net").contains("; 2 unsuccessful attempts"))
+    let unwrapped = |command| screen(command).split_whitespace().collect::<Vec<_>>().join(" ");
+    eventually("it fails again", || unwrapped("host new1.example.net").contains("; 2 unsuccessful attempts"))
         .await;
 
     let status = screen("status");

@@ -173,7 +173,7 @@ async fn an_admin_invites_accepts_and_removes_without_barriers() {
     browser.until("h1", "Remove node1.example.net?").await;
     browser.enter("#why", "retired").await;
     browser.click("main button.danger").await;
-    browser.until("main", "another machine can now use its name").await;
+    browser.until("main", "its name is free for another machine").await;
     browser.until("table", "retired").await;
     browser.enter("[name='confirm.remove']", "node*").await;
     browser.click("[name='field.revoke'] option[value=true]").await;

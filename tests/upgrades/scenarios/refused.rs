@@ -92,7 +92,7 @@ fn wrong_references_and_types_are_named() {
             "provider \"things\" {\ntoken = action.make.a.id\n}",
             "6: `action.make.a.id`: `action` cannot be used here",
         ),
-        ("variable \"v\" {\ntype = number\ndefault = \"x\"\n}", "7: the default of `v`: "),
+        ("variable \"v\" {\ntype = number\ndefault = \"x\"\n}", "7: the default of `v` is invalid: "),
     ]);
 }
 

@@ -79,7 +79,7 @@ fn incomplete_teardown_is_never_sent() {
         "action \"make\" \"a\" {\nname = \"a\"\nlifecycle {\nteardown \"silent\" { name = \"x${self.gone}\" }\n}\n}",
     );
     site.says("more", r#"{"actions":{"make":{"outputs":{"type":"object({id=string,size=number,gone=optional(string)})"}}}}"#);
-    site.run(&APPLY).ended(0).says(&["warning: the teardown of action.make.a, line 8: "]);
+    site.run(&APPLY).ended(0).says(&["warning: the teardown of action.make.a cannot be evaluated: line 8: "]);
     let undone = site.undo(&["--json"]).ended(1);
     assert_eq!(events(&undone).last().unwrap()["status"], "not all was taken back");
     assert_eq!(site.calls_of("execute").len(), 1);

@@ -96,7 +96,13 @@ impl Roster {
     }
 
     /// Handles the timeout of a server that has not returned to provisioning mode. Its provider steps become final.
-    pub(super) fn stays_away(&mut self, identity: &Identity, how: Departure, since: Instant, now: Instant) {
+    pub(super) fn handle_departure_timeout(
+        &mut self,
+        identity: &Identity,
+        how: Departure,
+        since: Instant,
+        now: Instant,
+    ) {
         if how == Departure::Told(LastCommand::ShutDown) || since + KEEP_DEPARTED <= now {
             return self.release(identity);
         }
@@ -117,7 +123,7 @@ impl Roster {
     /// this instance explains why the server is in service.
     pub(crate) fn confirm(&mut self, identity: &Identity, now: Instant) -> Option<Duration> {
         let entry = self.hosts.get_mut(identity)?;
-        if entry.may_owe_steps() && !matches!(entry.state, ServerState::Provisioning { .. }) {
+        if entry.may_have_outstanding_steps() && !matches!(entry.state, ServerState::Provisioning { .. }) {
             self.finish_steps_in_service(identity, now);
             return None;
         }
@@ -165,7 +171,7 @@ impl Roster {
     }
 
     /// Handles a running server that was sent a reprovision request.
-    pub(crate) fn called_back(&mut self, identity: &Identity, now: Instant) {
+    pub(crate) fn reprovision_requested(&mut self, identity: &Identity, now: Instant) {
         match self.hosts.get(identity).map(|entry| entry.state) {
             None => self.insert(identity, RosterEntry { answered: true, ..RosterEntry::new(now) }),
             Some(ServerState::Left { .. }) => {
@@ -183,7 +189,7 @@ impl Roster {
     /// The server is out of service, so a retry delay that began before the reprovision request is skipped. Later
     /// delays are short, and are observed.
     pub(crate) fn returned(&mut self, identity: &Identity, now: Instant) {
-        self.called_back(identity, now);
+        self.reprovision_requested(identity, now);
         let requested_ago = self.reprovisions.requested_ago(identity).unwrap_or_default();
         self.change(identity, |entry| {
             entry.history.last_seen = now;

@@ -16,7 +16,7 @@ impl RosterEntry {
     pub(crate) fn awaits_first_answer(&self) -> bool {
         let is_silent =
             matches!(self.state, ServerState::Provisioning { phase, .. } if phase != ContactPhase::Talking);
-        is_silent && self.has_nothing_open()
+        is_silent && self.has_no_unfinished_work()
     }
 
     /// Whether the server was told to restart or to reprovision, and this instance has no work left for it. The
@@ -34,7 +34,7 @@ impl RosterEntry {
     }
 
     /// Whether the server has no restart to finish, and no steps on other systems (such as DNS) to undo.
-    pub(crate) fn has_nothing_open(&self) -> bool {
+    pub(crate) fn has_no_unfinished_work(&self) -> bool {
         self.commitment.resume().is_none() && self.steps.is_none()
     }
 }
@@ -77,9 +77,9 @@ impl Roster {
 
             // `rechecking` counts pending machines whose admission is being checked again. Both counts are
             // subtracted from that of the state, so an entry must not be in both.
-            if entry.is_asked_again {
-                entry.is_asked_again = false;
-                *self.asked_again.of_mut(state) -= 1;
+            if entry.is_rechecking {
+                entry.is_rechecking = false;
+                *self.rechecking.of_mut(state) -= 1;
             }
         }
         true

@@ -160,7 +160,7 @@ pub struct RosterEntry {
     pub is_hidden: bool,
     /// The machine is pending, and is queued or in an attempt to recheck its admission. Operators still see it as
     /// pending.
-    pub is_asked_again: bool,
+    pub is_rechecking: bool,
     /// When the state's timeout expires.
     pub(super) due: Option<Instant>,
     /// True if the server has answered discovery or a call. Otherwise, only a startup event is known of it,
@@ -186,7 +186,7 @@ impl RosterEntry {
             steps: None,
             counted: false,
             is_hidden: false,
-            is_asked_again: false,
+            is_rechecking: false,
             due: None,
             answered: false,
             announced_return: None,
@@ -208,7 +208,8 @@ impl RosterEntry {
     /// Whether the server is in provisioning mode and between attempts. False if it waits for an operator because
     /// journal data that may concern it is unreadable.
     pub(crate) fn is_idle(&self) -> bool {
-        self.state.name().is_some_and(|name| name != HostState::Provisioning) && !self.is_in_doubt()
+        self.state.name().is_some_and(|name| name != HostState::Provisioning)
+            && !self.has_unreadable_journal_data()
     }
 
     /// True if this startup event is the newest one seen, or older than that by the server's clock. `event`
@@ -270,7 +271,7 @@ impl RosterEntry {
         if self.is_hidden {
             return None;
         }
-        if self.is_asked_again {
+        if self.is_rechecking {
             return self.refusal();
         }
 

@@ -32,13 +32,13 @@ use std::time::{Duration, Instant};
 use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperReply;
 
-pub(super) use self::reprovisions::OpenCalls;
 pub use self::departures::Standing;
 pub(crate) use self::entry::{ContactPhase, RosterEntry};
 pub use self::entry::{Departure, ServerState};
 pub(crate) use self::outcomes::{AfterCycle, FailureDetails};
 pub(crate) use self::provider_steps::AbandonedSteps;
 use self::queue::{Priority, Queue};
+pub(super) use self::reprovisions::OpenReprovisions;
 pub use self::sightings::Sighting;
 pub(crate) use self::sightings::SightingOutcome;
 use crate::host::Commitment;
@@ -89,7 +89,7 @@ pub enum RosterEvent {
 pub struct Roster {
     settings: RosterSettings,
     /// Looks up which servers are being reprovisioned.
-    pub(super) reprovisions: OpenCalls,
+    pub(super) reprovisions: OpenReprovisions,
     /// Boxed, because the table has up to twice as many places as entries, and is copied when it grows.
     hosts: HashMap<Identity, Box<RosterEntry>>,
     queue: Queue,
@@ -105,7 +105,7 @@ pub struct Roster {
     hidden: Counts,
     /// The part of `counts` that was not admitted and is being rechecked. Operators still see these machines as
     /// pending.
-    asked_again: Counts,
+    rechecking: Counts,
     /// Number of attempts that wait for the first answer of a server known only from its startup event.
     first_contacts: usize,
     /// The servers that have left provisioning mode, and when, oldest first.
@@ -121,7 +121,7 @@ impl Roster {
     pub(crate) fn empty(settings: RosterSettings) -> Self {
         Self {
             settings,
-            reprovisions: OpenCalls::default(),
+            reprovisions: OpenReprovisions::default(),
             hosts: HashMap::new(),
             queue: Queue::default(),
             due: BTreeSet::new(),
@@ -130,7 +130,7 @@ impl Roster {
             keepers: 0,
             counts: Counts::default(),
             hidden: Counts::default(),
-            asked_again: Counts::default(),
+            rechecking: Counts::default(),
             first_contacts: 0,
             departed: VecDeque::new(),
             removed: Vec::new(),
@@ -150,8 +150,8 @@ impl Roster {
     pub fn counts(&self) -> Counts {
         let mut counts = self.counts;
         for state in HostState::ALL {
-            *counts.of_mut(state) -= self.hidden.of(state) + self.asked_again.of(state);
-            counts.pending += self.asked_again.of(state);
+            *counts.of_mut(state) -= self.hidden.of(state) + self.rechecking.of(state);
+            counts.pending += self.rechecking.of(state);
         }
 
         counts.silent = counts.silent.min(counts.provisioning);
@@ -344,7 +344,7 @@ impl Roster {
             return false;
         }
 
-        let Some(least_important) = self.queue.least().cloned() else { return false };
+        let Some(least_important) = self.queue.eviction_candidate().cloned() else { return false };
         self.age_out(&least_important);
         true
     }
@@ -359,9 +359,9 @@ impl Roster {
         if matches!(state, ServerState::Provisioning { .. } | ServerState::Left { .. }) {
             entry.is_hidden = false;
         }
-        entry.is_asked_again = match state {
+        entry.is_rechecking = match state {
             ServerState::Waiting { position, .. } => position.is_pending() && !entry.is_hidden,
-            ServerState::Provisioning { .. } => entry.is_asked_again,
+            ServerState::Provisioning { .. } => entry.is_rechecking,
             _ => false,
         };
 
@@ -435,8 +435,8 @@ impl Roster {
         if entry.is_hidden {
             *self.hidden.of_mut(state) += 1;
         }
-        if entry.is_asked_again {
-            *self.asked_again.of_mut(state) += 1;
+        if entry.is_rechecking {
+            *self.rechecking.of_mut(state) += 1;
         }
 
         if entry.is_silent() {
@@ -467,8 +467,8 @@ impl Roster {
         if entry.is_hidden {
             *self.hidden.of_mut(state) -= 1;
         }
-        if entry.is_asked_again {
-            *self.asked_again.of_mut(state) -= 1;
+        if entry.is_rechecking {
+            *self.rechecking.of_mut(state) -= 1;
         }
 
         if entry.is_silent() {

@@ -13,7 +13,7 @@ use quartermaster_proto::choria::identity::Identity;
 use quartermaster_proto::helper::HelperReply;
 
 use super::queue::Priority;
-use super::timeouts::{CALLED_CAP, spread};
+use super::timeouts::{REPROVISION_RETRY_CAP, with_jitter};
 use super::{ContactPhase, Departure, RESTART_GRACE, Roster, ServerState};
 use crate::host::Resume;
 use crate::journal::{AttemptFailure, HelperRecord, LastCommand};
@@ -103,14 +103,14 @@ impl Roster {
         self.update_steps(&identity, &outcome, serves);
 
         let Some(entry) = self.hosts.get_mut(&identity) else { return AfterCycle::Unknown };
-        let is_called = self.reprovisions.has(&identity);
+        let is_reprovisioning = self.reprovisions.has(&identity);
         // The server has restarted by itself, but the attempt is not over until the steps after `configure` are
         // done.
-        let owes_steps = serves && entry.may_owe_steps();
-        let serves = serves && !owes_steps;
+        let has_outstanding_steps = serves && entry.may_have_outstanding_steps();
+        let serves = serves && !has_outstanding_steps;
 
         match outcome {
-            CycleOutcome::Failed(_) if owes_steps && !entry.has_steps_due() => {
+            CycleOutcome::Failed(_) if has_outstanding_steps && !entry.has_steps_due() => {
                 self.finish_steps_in_service(&identity, now);
                 AfterCycle::Requeued
             }
@@ -147,7 +147,7 @@ impl Roster {
             // Another instance is working on the server. This instance's provider steps wait until the other is
             // done.
             CycleOutcome::Elsewhere if entry.has_steps_due() => {
-                self.set_retrying(&identity, began, spread(self.settings.interval, random), now);
+                self.set_retrying(&identity, began, with_jitter(self.settings.interval, random), now);
                 self.retried_elsewhere(&identity);
                 AfterCycle::Requeued
             }
@@ -159,22 +159,22 @@ impl Roster {
                 let deferral = AttemptFailure::new(AttemptFailure::DEFERRED, None, message, now);
                 entry.note_failure(AttemptFailure { helper, ..deferral });
 
-                let retry_in =
-                    spread(if is_called { CALLED_CAP / 2 } else { self.settings.interval }, random);
+                let wait = if is_reprovisioning { REPROVISION_RETRY_CAP / 2 } else { self.settings.interval };
+                let retry_in = with_jitter(wait, random);
                 let until = now + retry_in;
                 let state = ServerState::Retrying { since: now, until, began, deferred: true };
                 self.set(&identity, state, Some(until));
                 AfterCycle::Retry { retry_in: Some(retry_in) }
             }
             // The machine was not admitted, and waits for an operator to accept it.
-            CycleOutcome::Pending(machine) => self.hold_pending(&identity, machine, helper, now, random),
+            CycleOutcome::Pending(machine) => self.keep_pending(&identity, machine, helper, now, random),
             CycleOutcome::Busy => {
                 let error = "another provisioner holds the server's lock".to_owned();
                 let failure = AttemptFailure::new("busy", Some(FailureReason::Busy), error, now);
                 entry.note_failure(AttemptFailure { helper, ..failure });
 
                 // Wait longer than the lock lasts, so that the next attempt isn't refused too.
-                let retry_in = self.settings.busy + spread(self.settings.busy / 8, random);
+                let retry_in = self.settings.busy + with_jitter(self.settings.busy / 8, random);
                 self.set_retrying(&identity, began, retry_in, now);
                 AfterCycle::Retry { retry_in: Some(retry_in) }
             }
@@ -182,7 +182,7 @@ impl Roster {
                 let failure = AttemptFailure { helper, ..AttemptFailure::with_parts(&error, parts, now) };
                 let retry_in = match error.retry() {
                     // A retry would fail in the same way. A renewal repeats its steps anyway.
-                    RetryRule::Operator if !is_called || entry.must_undo() => {
+                    RetryRule::Operator if !is_reprovisioning || entry.must_undo() => {
                         entry.fail(failure);
                         self.give_up(&identity, now);
                         None
@@ -213,7 +213,7 @@ impl Roster {
         let is_crowded = self.counts.retrying + self.counts.failed >= self.settings.queue;
         self.hosts
             .get(identity)
-            .is_some_and(|entry| (is_crowded || !entry.answered) && entry.has_nothing_open())
+            .is_some_and(|entry| (is_crowded || !entry.answered) && entry.has_no_unfinished_work())
     }
 
     /// Requeues all servers with a running attempt, and returns those attempts and servers. The keeper calls this
@@ -279,7 +279,7 @@ impl Roster {
         entry.fail(failure);
 
         let failing_for = now.duration_since(entry.history.failing_since.unwrap_or(now));
-        let policy = if is_urgent { self.settings.retry.for_called() } else { self.settings.retry };
+        let policy = if is_urgent { self.settings.retry.for_reprovisioning() } else { self.settings.retry };
         let retry_in = policy.delay(entry.history.failures, failing_for, random);
         if let Some(delay) = retry_in {
             self.set_retrying(identity, began, delay, now);

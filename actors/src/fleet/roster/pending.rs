@@ -12,7 +12,7 @@ use std::time::Instant;
 use quartermaster_proto::choria::identity::Identity;
 
 use super::queue::Priority;
-use super::timeouts::spread;
+use super::timeouts::with_jitter;
 use super::{AfterCycle, Roster, ServerState};
 use crate::journal::{AttemptFailure, HelperRecord};
 use crate::model::reason::FailureReason;
@@ -21,7 +21,7 @@ use crate::model::{CycleOutcome, PendingMachine};
 impl Roster {
     /// Schedules the next attempt of a machine that was not admitted, or drops it if too many are pending.
     /// `random`, from 0 to 1, adds jitter to the delay.
-    pub(super) fn hold_pending(
+    pub(super) fn keep_pending(
         &mut self,
         identity: &Identity,
         machine: PendingMachine,
@@ -31,8 +31,8 @@ impl Roster {
     ) -> AfterCycle {
         // A machine keeps its place in the list while it is rechecked. A known machine always gets a place: its
         // name belongs to one of our servers, so it can't be invented.
-        let is_listed = self.hosts.get(identity).is_some_and(|entry| entry.is_asked_again);
-        let listed = self.counts.pending + self.asked_again.waiting + self.asked_again.provisioning;
+        let is_listed = self.hosts.get(identity).is_some_and(|entry| entry.is_rechecking);
+        let listed = self.counts.pending + self.rechecking.waiting + self.rechecking.provisioning;
         if listed >= self.settings.max_pending && !machine.is_known && !is_listed {
             self.remove(identity);
             return AfterCycle::Unlisted;
@@ -47,7 +47,7 @@ impl Roster {
         let since = entry.refusal().map_or(now, |refusal| refusal.since);
         // The delay grows with the time for which the machine has been pending.
         let retry = self.settings.retry;
-        let delay = spread(now.saturating_duration_since(since).max(retry.first), random).min(retry.cap);
+        let delay = with_jitter(now.saturating_duration_since(since).max(retry.first), random).min(retry.cap);
         self.set_pending(identity, since, now + delay, now);
         AfterCycle::Retry { retry_in: Some(delay) }
     }
@@ -57,9 +57,9 @@ impl Roster {
         let Some(identity) = self.cycles.get(&cycle) else { return };
         let Some(entry) = self.hosts.get_mut(identity) else { return };
 
-        if entry.is_asked_again {
-            entry.is_asked_again = false;
-            self.asked_again.provisioning -= 1;
+        if entry.is_rechecking {
+            entry.is_rechecking = false;
+            self.rechecking.provisioning -= 1;
         }
     }
 
@@ -71,7 +71,7 @@ impl Roster {
     }
 
     /// Handles the timeout of a pending machine that still answers discovery.
-    pub(super) fn ask_pending_again(
+    pub(super) fn recheck_pending(
         &mut self,
         identity: &Identity,
         since: Instant,

@@ -37,7 +37,7 @@ impl RosterEntry {
     }
 
     /// The server may have its configuration, and the steps after `configure` are not known to be done.
-    pub(crate) fn may_owe_steps(&self) -> bool {
+    pub(crate) fn may_have_outstanding_steps(&self) -> bool {
         let is_open =
             matches!(self.commitment.resume(), Some(Resume::Configure(_) | Resume::Restart { sent: false }));
         is_open && self.steps.is_some()
@@ -62,7 +62,7 @@ impl RosterEntry {
 
     /// A row of the journal that may concern the server can't be read, so nothing but an operator's request
     /// starts its undo.
-    pub(super) fn is_in_doubt(&self) -> bool {
+    pub(super) fn has_unreadable_journal_data(&self) -> bool {
         self.needs_operator() && self.last_failure().is_some_and(|failure| failure.cause == UNREADABLE_CAUSE)
     }
 
@@ -131,7 +131,7 @@ impl Roster {
     /// Marks provider steps with an unknown outcome as checked, because an operator has retried the server.
     ///
     /// Such steps then count as not executed, and such undo calls are sent again. Returns false if there are none.
-    pub(crate) fn decide_steps(&self, identity: &Identity) -> bool {
+    pub(crate) fn mark_steps_checked(&self, identity: &Identity) -> bool {
         let Some(RosterEntry { state: ServerState::Failed { .. }, steps: Some(log), .. }) =
             self.get(identity)
         else {

@@ -141,7 +141,7 @@ impl Queue {
     ///
     /// That is the last pending server, or else the last one known only from a startup event, or else the last one
     /// that has waited since an earlier discovery.
-    pub fn least(&self) -> Option<&Identity> {
+    pub fn eviction_candidate(&self) -> Option<&Identity> {
         let last = |priority, below| {
             let positions = QueuePosition(priority, 0)..QueuePosition(priority, below);
             self.waiting.range(positions).next_back().map(|(_, identity)| identity)
@@ -221,9 +221,9 @@ mod tests {
         queue.push(Priority::Announced, id("heard"));
         answer(&mut queue, ["new".to_owned()].into_iter(), start + Duration::from_mins(1));
         let mut gone = Vec::new();
-        while let Some(least) = queue.least().cloned() {
-            gone.push(least.to_string());
-            queue.waiting.retain(|_, waiting| *waiting != least);
+        while let Some(eviction_candidate) = queue.eviction_candidate().cloned() {
+            gone.push(eviction_candidate.to_string());
+            queue.waiting.retain(|_, waiting| *waiting != eviction_candidate);
         }
         assert_eq!(gone, ["heard", "old2", "old1"]);
     }

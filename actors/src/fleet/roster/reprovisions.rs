@@ -14,9 +14,9 @@ type Lookup = dyn Fn(&Identity) -> Option<Duration> + Send + Sync;
 /// The servers that were sent a reprovision request and are not back in service. The default value contains no
 /// server.
 #[derive(Default)]
-pub struct OpenCalls(Option<Box<Lookup>>);
+pub struct OpenReprovisions(Option<Box<Lookup>>);
 
-impl OpenCalls {
+impl OpenReprovisions {
     pub fn new(lookup: impl Fn(&Identity) -> Option<Duration> + Send + Sync + 'static) -> Self {
         Self(Some(Box::new(lookup)))
     }
@@ -32,7 +32,7 @@ impl OpenCalls {
     }
 }
 
-impl fmt::Debug for OpenCalls {
+impl fmt::Debug for OpenReprovisions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("OpenReprovisions(..)")
     }

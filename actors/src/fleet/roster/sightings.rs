@@ -147,7 +147,9 @@ impl Roster {
             }
             // Retries have ended, so an event only counts after the longest retry delay. If the server's journal
             // data is unreadable, only an operator can retry it.
-            ServerState::Failed { .. } => state_for >= self.settings.retry.cap && !entry.is_in_doubt(),
+            ServerState::Failed { .. } => {
+                state_for >= self.settings.retry.cap && !entry.has_unreadable_journal_data()
+            }
         };
         if !should_requeue {
             return None;

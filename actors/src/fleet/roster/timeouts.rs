@@ -15,8 +15,8 @@ use super::{Departure, RetryPolicy, Roster, ServerState, UNFINISHED_GRACE};
 /// Relative jitter, in both directions.
 const JITTER: f64 = 0.25;
 /// The first and the maximum retry delay for a server that is being reprovisioned, and is therefore out of service.
-const CALLED_FIRST: Duration = Duration::from_secs(2);
-pub(super) const CALLED_CAP: Duration = Duration::from_secs(30);
+const REPROVISION_RETRY_FIRST: Duration = Duration::from_secs(2);
+pub(super) const REPROVISION_RETRY_CAP: Duration = Duration::from_secs(30);
 
 impl Roster {
     /// Handles up to `limit` expired timeouts, so that the actor can process other messages in between.
@@ -48,10 +48,10 @@ impl Roster {
             }
             // The machine was not admitted. That may change, so it is rechecked.
             ServerState::Pending { since, until } if is_there => {
-                self.ask_pending_again(identity, since, until, now);
+                self.recheck_pending(identity, since, until, now);
             }
             // The server has left provisioning mode, and has not returned to it.
-            ServerState::Left { how, since, .. } => self.stays_away(identity, how, since, now),
+            ServerState::Left { how, since, .. } => self.handle_departure_timeout(identity, how, since, now),
             // The server is no longer retried, but stays listed for as long as it is seen.
             ServerState::Failed { .. } => {
                 let when = entry.history.last_seen + self.gone_after();
@@ -98,8 +98,12 @@ impl Roster {
 impl RetryPolicy {
     /// The policy for a server that is being reprovisioned. That server is out of service, so it is retried often,
     /// and never given up.
-    pub(super) fn for_called(self) -> Self {
-        Self { first: self.first.min(CALLED_FIRST), cap: self.cap.min(CALLED_CAP), give_up_after: None }
+    pub(super) fn for_reprovisioning(self) -> Self {
+        Self {
+            first: self.first.min(REPROVISION_RETRY_FIRST),
+            cap: self.cap.min(REPROVISION_RETRY_CAP),
+            give_up_after: None,
+        }
     }
 
     /// The delay after failure number `failures` in a row (starting at 1), `failing_for` after the first one.
@@ -110,12 +114,12 @@ impl RetryPolicy {
         }
 
         let base = Backoff { first: self.first, cap: self.cap }.delay(failures.saturating_sub(1));
-        Some(spread(base, random).min(self.cap))
+        Some(with_jitter(base, random).min(self.cap))
     }
 }
 
 /// Applies a jitter of ±[`JITTER`] to `base`.
-pub fn spread(base: Duration, random: f64) -> Duration {
+pub fn with_jitter(base: Duration, random: f64) -> Duration {
     let random = if random.is_finite() { random.clamp(0.0, 1.0) } else { 0.5 };
     base.mul_f64(1.0 - JITTER + 2.0 * JITTER * random)
 }

@@ -65,7 +65,7 @@ fn a_server_that_still_answers_long_after_its_restart_has_not_restarted() {
 }
 
 #[test]
-fn a_serving_server_that_is_called_back_is_provisioned_anew_and_has_not_failed() {
+fn reprovisioned_server_starts_over_without_a_failure() {
     let mut b = bench();
     b.run("a", CycleOutcome::Provisioned, 0);
     assert!(b.confirm("a", 3));

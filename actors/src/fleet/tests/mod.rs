@@ -264,8 +264,8 @@ fn a_deferred_host_is_asked_about_again_every_interval() {
         b.answered("a", now);
         b.pass(now);
         let (_, cycle) = b.admit(now).unwrap();
-        let verdict = b.finish(cycle, CycleOutcome::Deferred { message: "not yet".into() }, now);
-        assert!(matches!(verdict, AfterCycle::Retry { retry_in: Some(MINUTE) }), "{verdict:?}");
+        let after_attempt = b.finish(cycle, CycleOutcome::Deferred { message: "not yet".into() }, now);
+        assert!(matches!(after_attempt, AfterCycle::Retry { retry_in: Some(MINUTE) }), "{after_attempt:?}");
     }
 }
 

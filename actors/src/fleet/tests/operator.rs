@@ -165,7 +165,7 @@ fn an_operators_retry_puts_a_retrying_host_and_one_given_up_into_the_queue() {
 }
 
 #[test]
-fn a_retry_of_a_stranger_says_so() {
+fn retry_of_unknown_server_returns_false() {
     let (mut roster, start) = waiting(&[]);
     assert!(!roster.retry(&id("a"), start));
 }
@@ -194,7 +194,7 @@ fn a_host_between_configure_and_restart_is_not_forgotten() {
 }
 
 #[test]
-fn a_server_that_somebody_calls_back_within_a_minute_has_not_failed() {
+fn server_reprovisioned_by_others_within_a_minute_has_not_failed() {
     for (after, state) in [(4, HostState::Retrying), (32, HostState::Waiting)] {
         let (mut roster, start) = waiting(&["web1"]);
         let cycle = roster.admit(start).unwrap().cycle;
@@ -207,10 +207,10 @@ fn a_server_that_somebody_calls_back_within_a_minute_has_not_failed() {
 }
 
 #[test]
-fn a_server_that_was_called_back_does_not_wait_for_new_ones() {
+fn reprovisioned_server_goes_before_new_ones() {
     let (mut roster, now) = waiting(&["new1", "new2"]);
     assert!(roster.admit(now).is_some() && roster.admit(now).is_none());
-    roster.called_back(&id("web1"), now);
+    roster.reprovision_requested(&id("web1"), now);
     roster.notice(
         &id("web1"),
         Sighting::Started { event: 1, stamp: 0, now: 0 },

@@ -276,8 +276,8 @@ fn what_nobody_knows_waits_for_an_operator_who_decides_or_drops_it() {
     let unknown = || {
         let (mut roster, now, cycle) = in_cycle();
         assert!(roster.step_log(&id()).write(cycle, &sent("b")));
-        let verdict = roster.finish(cycle, unknown_step(), now, 0.5);
-        assert_eq!(verdict, AfterCycle::Retry { retry_in: None });
+        let after_attempt = roster.finish(cycle, unknown_step(), now, 0.5);
+        assert_eq!(after_attempt, AfterCycle::Retry { retry_in: None });
         (roster, now)
     };
     let (mut roster, now) = unknown();
@@ -285,7 +285,7 @@ fn what_nobody_knows_waits_for_an_operator_who_decides_or_drops_it() {
     roster.handle_timeouts(much_later, 10);
     assert!(roster.get(&id()).is_some(), "it does not age out");
     assert!(roster.admit(much_later).is_none());
-    assert!(roster.decide_steps(&id()) && roster.retry(&id(), much_later));
+    assert!(roster.mark_steps_checked(&id()) && roster.retry(&id(), much_later));
     assert!(roster.step_log(&id()).look(|ledger| {
         !ledger.left().iter().any(quartermaster_providers::steps::UnresolvedStep::asks_operator)
     }));

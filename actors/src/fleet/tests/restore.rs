@@ -281,7 +281,7 @@ fn restart_is_confirmed_once() {
         let at_end = usize::from(after == AfterCycle::Done { serves: true });
         assert_eq!(early + at_end + late, 1, "{during_cycle} during the cycle");
 
-        b.roster.called_back(&id(), b.at(100));
+        b.roster.reprovision_requested(&id(), b.at(100));
         assert!(b.roster.confirm(&id(), b.at(101)).is_some(), "the next restart counts again");
     }
 }

@@ -47,7 +47,7 @@ fn written_facts_leave_memory_and_are_deleted_with_their_snapshot() {
 fn facts_outlast_a_stop_with_a_full_disk() {
     let home = tempfile::tempdir().unwrap();
     let journal = with_facts(home.path(), &["web1"]);
-    journal.folder.as_ref().unwrap().set_aside(0);
+    journal.directory.as_ref().unwrap().set_aside(0);
     drop(journal);
 
     let journal = with_facts(home.path(), &[]);
@@ -73,7 +73,7 @@ fn details_and_attempts_leave_memory_and_reach_a_new_file() {
     {
         let state = &mut *journal.lock();
         state.journal.reload(&state.reader);
-        journal.folder.as_ref().unwrap().renew(&state.journal.all(), &state.reader).unwrap();
+        journal.directory.as_ref().unwrap().rewrite(&state.journal.all(), &state.reader).unwrap();
     }
     drop(journal);
 

@@ -11,9 +11,9 @@ use redb::{Database, ReadableDatabase as _, StorageBackend, TableDefinition};
 
 use crate::journal::attempts::{AttemptRecord, HistoryLimits};
 use crate::journal::entry::{CycleStarted, SavedServer, SavedState, ServerHistory, Unfinished};
-use crate::journal::state_dir::{FILE, StateFolder};
 use crate::journal::journal::{Journal, RowChange};
 use crate::journal::secrets::Seal;
+use crate::journal::state_dir::{FILE, StateDirectory};
 use crate::journal::store::{JournalFile, StoreError};
 use crate::journal::{JournalHandle, StateDirError};
 use crate::model::{AttemptResult, PausedBy};
@@ -60,9 +60,9 @@ fn mode(path: &Path) -> u32 {
     std::fs::metadata(path).unwrap().permissions().mode() & 0o777
 }
 
-fn aside(folder: &Path) -> Vec<String> {
+fn aside(directory: &Path) -> Vec<String> {
     let names =
-        std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     names.filter(|name| name.contains("aside")).collect()
 }
 
@@ -70,10 +70,10 @@ fn aside(folder: &Path) -> Vec<String> {
 fn what_was_written_is_read() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("state");
-    let folder = StateFolder::acquire(&path).unwrap();
+    let directory = StateDirectory::acquire(&path).unwrap();
     let writes = some_writes();
-    folder.open().unwrap().write(&writes).unwrap();
-    let mut found = read(&folder.open().unwrap());
+    directory.open().unwrap().write(&writes).unwrap();
+    let mut found = read(&directory.open().unwrap());
     found.sort_by_key(|write| format!("{write:?}"));
     let mut expected = writes;
     expected.sort_by_key(|write| format!("{write:?}"));
@@ -85,22 +85,22 @@ fn what_was_written_is_read() {
 }
 
 #[test]
-fn a_second_instance_on_one_folder_is_refused() {
+fn a_second_instance_on_one_directory_is_refused() {
     let home = tempfile::tempdir().unwrap();
-    let first = StateFolder::acquire(home.path()).unwrap();
-    let refused = StateFolder::acquire(home.path()).unwrap_err();
+    let first = StateDirectory::acquire(home.path()).unwrap();
+    let refused = StateDirectory::acquire(home.path()).unwrap_err();
     assert!(matches!(refused, StateDirError::Taken { .. }), "{refused}");
     assert!(refused.to_string().contains("another instance"), "{refused}");
     drop(first);
-    StateFolder::acquire(home.path()).unwrap();
+    StateDirectory::acquire(home.path()).unwrap();
 }
 
 #[test]
-fn a_folder_that_cannot_be_made_is_refused() {
+fn a_directory_that_cannot_be_created_is_refused() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("file");
     std::fs::write(&file, "").unwrap();
-    let refused = StateFolder::acquire(&file.join("state")).unwrap_err();
+    let refused = StateDirectory::acquire(&file.join("state")).unwrap_err();
     assert!(matches!(refused, StateDirError::Unusable { .. }), "{refused}");
 }
 
@@ -109,8 +109,8 @@ fn a_folder_that_cannot_be_made_is_refused() {
 fn check_spoilt(spoil: impl FnOnce(&Path)) {
     let home = tempfile::tempdir().unwrap();
     {
-        let folder = StateFolder::acquire(home.path()).unwrap();
-        folder.open().unwrap().write(&some_writes()).unwrap();
+        let directory = StateDirectory::acquire(home.path()).unwrap();
+        directory.open().unwrap().write(&some_writes()).unwrap();
     }
     let file = home.path().join(FILE);
     spoil(&file);
@@ -160,12 +160,12 @@ fn a_database_of_something_else_is_kept_aside() {
 }
 
 /// Writes rows to the journal as a newer version might.
-fn write_future(folder: &Path) {
+fn write_future(directory: &Path) {
     const ROSTER: TableDefinition<'_, &str, &str> = TableDefinition::new("roster");
     const CYCLES: TableDefinition<'_, (u64, u32), &str> = TableDefinition::new("cycles");
     const STEPS: TableDefinition<'_, (&str, u32), &str> = TableDefinition::new("steps");
     const PAUSE: TableDefinition<'_, (), &str> = TableDefinition::new("pause");
-    let database = Database::open(folder.join(FILE)).unwrap();
+    let database = Database::open(directory.join(FILE)).unwrap();
     let transaction = database.begin_write().unwrap();
     for host in ["web8", "web9"] {
         transaction.open_table(ROSTER).unwrap().insert(host, r#"{"state":{"name":"renewing"}}"#).unwrap();
@@ -180,7 +180,7 @@ fn write_future(folder: &Path) {
 #[test]
 fn rows_of_a_newer_version_are_kept_and_count_as_unknown_and_the_rest_is_used() {
     let home = tempfile::tempdir().unwrap();
-    StateFolder::acquire(home.path()).unwrap().open().unwrap().write(&some_writes()).unwrap();
+    StateDirectory::acquire(home.path()).unwrap().open().unwrap().write(&some_writes()).unwrap();
     write_future(home.path());
     let (journal, found) = JournalHandle::open(home.path(), HistoryLimits::STANDARD, NOW).unwrap();
     assert!(journal.is_durable() && aside(home.path()).is_empty());
@@ -199,9 +199,9 @@ fn rows_of_a_newer_version_are_kept_and_count_as_unknown_and_the_rest_is_used() 
     assert_copied(home.path());
 }
 
-fn assert_copied(folder: &Path) {
+fn assert_copied(directory: &Path) {
     const UNREADABLE: TableDefinition<'_, (&str, &str), &str> = TableDefinition::new("unreadable");
-    let database = Database::open(folder.join(FILE)).unwrap();
+    let database = Database::open(directory.join(FILE)).unwrap();
     let transaction = database.begin_read().unwrap();
     let table = transaction.open_table(UNREADABLE).unwrap();
     for (name, key) in [("roster", "web8"), ("roster", "web9"), ("cycles", "4 1"), ("pause", "")] {
@@ -212,16 +212,16 @@ fn assert_copied(folder: &Path) {
 #[test]
 fn a_new_file_after_a_disk_error_has_the_rows_of_a_newer_version_too() {
     let home = tempfile::tempdir().unwrap();
-    let folder = StateFolder::acquire(home.path()).unwrap();
-    folder.open().unwrap().write(&some_writes()).unwrap();
+    let directory = StateDirectory::acquire(home.path()).unwrap();
+    directory.open().unwrap().write(&some_writes()).unwrap();
     write_future(home.path());
-    let store = folder.open().unwrap();
+    let store = directory.open().unwrap();
     let mut journal = Journal::new(HistoryLimits::STANDARD);
     store.read(&mut journal).unwrap();
     drop(store);
     // One of the servers is seen again, so its row is overwritten.
     journal.save(id("web8"), Some(saved()));
-    drop(folder.renew(&journal.all(), &folder.last_reader()).unwrap());
+    drop(directory.rewrite(&journal.all(), &directory.last_reader()).unwrap());
 
     let database = Database::open(home.path().join(FILE)).unwrap();
     let transaction = database.begin_read().unwrap();
@@ -237,10 +237,10 @@ fn a_new_file_after_a_disk_error_has_the_rows_of_a_newer_version_too() {
 #[test]
 fn only_the_newest_few_are_kept_aside() {
     let home = tempfile::tempdir().unwrap();
-    let folder = StateFolder::acquire(home.path()).unwrap();
+    let directory = StateDirectory::acquire(home.path()).unwrap();
     for second in 0..8 {
-        drop(folder.open().unwrap());
-        folder.rename(NOW + second * 1000).unwrap().unwrap();
+        drop(directory.open().unwrap());
+        directory.rename(NOW + second * 1000).unwrap().unwrap();
     }
     let mut aside = aside(home.path());
     aside.sort();
@@ -251,10 +251,10 @@ fn only_the_newest_few_are_kept_aside() {
 #[test]
 fn a_new_file_takes_the_place_of_whatever_is_there() {
     let home = tempfile::tempdir().unwrap();
-    let folder = StateFolder::acquire(home.path()).unwrap();
+    let directory = StateDirectory::acquire(home.path()).unwrap();
     std::fs::write(home.path().join(FILE), "no database").unwrap();
-    drop(folder.renew(&some_writes(), &folder.last_reader()).unwrap());
-    assert_eq!(read(&folder.open().unwrap()).len(), some_writes().len() + 1, "with the stamp of the file");
+    drop(directory.rewrite(&some_writes(), &directory.last_reader()).unwrap());
+    assert_eq!(read(&directory.open().unwrap()).len(), some_writes().len() + 1, "with the stamp of the file");
     assert!(!home.path().join("journal.redb.new").exists());
 }
 
@@ -317,11 +317,11 @@ fn a_full_disk_is_an_error_that_says_so() {
 #[test]
 fn a_file_that_sees_twenty_thousand_cycles_does_not_grow_for_ever_slow() {
     let home = tempfile::tempdir().unwrap();
-    let folder = StateFolder::acquire(home.path()).unwrap();
-    let store = folder.open().unwrap();
+    let directory = StateDirectory::acquire(home.path()).unwrap();
+    let store = directory.open().unwrap();
     let mut journal =
         Journal::new(HistoryLimits { of_one: 3, of_all: 500, bytes: usize::MAX, age_ms: i64::MAX });
-    let size = |folder: &Path| std::fs::metadata(folder.join(FILE)).unwrap().len();
+    let size = |directory: &Path| std::fs::metadata(directory.join(FILE)).unwrap().len();
     let mut round = |rounds: std::ops::Range<u64>| {
         for batch in rounds {
             for cycle in batch * 100..(batch + 1) * 100 {

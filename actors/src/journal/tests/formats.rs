@@ -7,7 +7,7 @@ use quartermaster_proto::choria::identity::Identity;
 use redb::{Database, ReadableDatabase as _, WriteTransaction};
 use serde_json::{Value, json};
 
-use crate::journal::state_dir::{FILE, StateFolder};
+use crate::journal::state_dir::{FILE, StateDirectory};
 use crate::journal::store::{ATTEMPTS, CYCLES, META, ROSTER, STEPS, UNREADABLE};
 use crate::journal::{
     HistoryLimits, JournalHandle, LastCommand, RestoredState, SavedState, StateDirError, Unfinished, examine,
@@ -18,9 +18,9 @@ use crate::model::reason::FailureReason;
 const NOW: i64 = 1000;
 
 /// A state directory whose journal has this format and these rows.
-pub(super) fn folder(format: u64, fill: impl FnOnce(&WriteTransaction)) -> tempfile::TempDir {
+pub(super) fn directory(format: u64, fill: impl FnOnce(&WriteTransaction)) -> tempfile::TempDir {
     let home = tempfile::tempdir().unwrap();
-    drop(StateFolder::acquire(home.path()).unwrap().open().unwrap());
+    drop(StateDirectory::acquire(home.path()).unwrap().open().unwrap());
     let database = Database::open(home.path().join(FILE)).unwrap();
     let transaction = database.begin_write().unwrap();
     transaction.open_table(META).unwrap().insert("format", format).unwrap();
@@ -29,12 +29,12 @@ pub(super) fn folder(format: u64, fill: impl FnOnce(&WriteTransaction)) -> tempf
     home
 }
 
-fn open(folder: &Path) -> (JournalHandle, RestoredState) {
-    JournalHandle::open(folder, HistoryLimits::STANDARD, NOW).unwrap()
+fn open(directory: &Path) -> (JournalHandle, RestoredState) {
+    JournalHandle::open(directory, HistoryLimits::STANDARD, NOW).unwrap()
 }
 
-fn stored_format(folder: &Path) -> u64 {
-    let database = Database::open(folder.join(FILE)).unwrap();
+fn stored_format(directory: &Path) -> u64 {
+    let database = Database::open(directory.join(FILE)).unwrap();
     database.begin_read().unwrap().open_table(META).unwrap().get("format").unwrap().unwrap().value()
 }
 
@@ -85,7 +85,7 @@ fn every_old_state_is_converted() {
             SavedState::Failed { since_ms: 6 },
         ),
     ];
-    let home = folder(1, |transaction| {
+    let home = directory(1, |transaction| {
         for (number, (stand, cause, _)) in cases.iter().enumerate() {
             let row = standing(stand, cause.map(|(old, _)| old)).to_string();
             transaction
@@ -125,7 +125,7 @@ fn every_old_ending_is_converted() {
         ("failed", Result::Failed),
         ("lost", Result::Lost),
     ];
-    let home = folder(1, |transaction| {
+    let home = directory(1, |transaction| {
         for (cycle, (ending, _)) in (1..).zip(endings) {
             let mut row = attempt(cycle, ending);
             row["cause"] = "take_back".into();
@@ -156,7 +156,7 @@ fn restored_reasons(format: u64, mut failure: Value) -> Vec<Option<FailureReason
     });
     let started = json!({"cycle": 1, "attempt": 2, "at_ms": 5, "server": server});
     let cycle = json!({"entry": "started", "host": "web2", "started": started});
-    let home = folder(format, |transaction| {
+    let home = directory(format, |transaction| {
         transaction.open_table(ROSTER).unwrap().insert("web1", server.to_string().as_str()).unwrap();
         transaction.open_table(CYCLES).unwrap().insert((1, 0), cycle.to_string().as_str()).unwrap();
     });
@@ -192,7 +192,7 @@ fn stored_reason_ignores_the_message() {
 #[test]
 fn row_of_neither_format_stays() {
     let row = standing(&json!({"state": "sleeping"}), None).to_string();
-    let home = folder(1, |transaction| {
+    let home = directory(1, |transaction| {
         transaction.open_table(ROSTER).unwrap().insert("web1", row.as_str()).unwrap();
     });
     assert!(open(home.path()).1.hosts.is_empty());
@@ -204,7 +204,7 @@ fn row_of_neither_format_stays() {
 /// The second release copied the attempts that it could not read, and went on without them.
 #[test]
 fn cycle_overtaken_by_second_release_is_not_continued() {
-    let home = folder(1, |transaction| {
+    let home = directory(1, |transaction| {
         for (cycle, host) in [(1, "web1"), (2, "web2"), (3, "web3")] {
             let (key, entry) = (format!("{cycle} 0"), began(host, cycle));
             transaction.open_table(CYCLES).unwrap().insert((cycle, 0), entry.as_str()).unwrap();
@@ -228,25 +228,26 @@ fn cycle_overtaken_by_second_release_is_not_continued() {
 }
 
 #[track_caller]
-fn check_refused(folder: &Path, words: &str) {
-    let before = std::fs::read(folder.join(FILE)).unwrap();
-    for error in
-        [examine(folder).unwrap_err(), JournalHandle::open(folder, HistoryLimits::STANDARD, NOW).unwrap_err()]
-    {
+fn check_refused(directory: &Path, words: &str) {
+    let before = std::fs::read(directory.join(FILE)).unwrap();
+    for error in [
+        examine(directory).unwrap_err(),
+        JournalHandle::open(directory, HistoryLimits::STANDARD, NOW).unwrap_err(),
+    ] {
         assert!(matches!(error, StateDirError::Newer { .. }) && error.to_string().contains(words), "{error}");
     }
-    assert!(std::fs::read(folder.join(FILE)).unwrap() == before, "the file has changed");
-    assert_eq!(std::fs::read_dir(folder).unwrap().count(), 3, "the journal, its key and the lock");
+    assert!(std::fs::read(directory.join(FILE)).unwrap() == before, "the file has changed");
+    assert_eq!(std::fs::read_dir(directory).unwrap().count(), 3, "the journal, its key and the lock");
 }
 
 #[test]
 fn newer_journal_is_refused_and_untouched() {
-    check_refused(folder(8, |_| {}).path(), "the file has format 8, and this version writes format 7");
+    check_refused(directory(8, |_| {}).path(), "the file has format 8, and this version writes format 7");
 }
 
 #[test]
 fn newer_journal_is_untouched_after_a_crash() {
-    let (home, crashed) = (folder(8, |_| {}), folder(5, |_| {}));
+    let (home, crashed) = (directory(8, |_| {}), directory(5, |_| {}));
     let database = Database::open(home.path().join(FILE)).unwrap();
     let transaction = database.begin_write().unwrap();
     transaction.open_table(STEPS).unwrap().insert(("web1", 0), "{}").unwrap();
@@ -259,7 +260,7 @@ fn newer_journal_is_untouched_after_a_crash() {
 
 #[test]
 fn newer_database_is_refused_and_untouched() {
-    let home = folder(3, |_| {});
+    let home = directory(3, |_| {});
     let mut bytes = std::fs::read(home.path().join(FILE)).unwrap();
     // Both commit slots of the header begin with the version of the file format.
     for slot in [64, 192] {
@@ -271,7 +272,7 @@ fn newer_database_is_refused_and_untouched() {
 
 #[test]
 fn journal_of_0_4_gets_a_number_that_0_3_refuses() {
-    let home = folder(5, |_| {});
+    let home = directory(5, |_| {});
 
     let (journal, found) = open(home.path());
     drop(journal);

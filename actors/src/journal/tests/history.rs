@@ -51,7 +51,7 @@ fn the_oldest_attempts_of_all_make_room() {
 }
 
 #[test]
-fn attempts_with_many_words_make_room_by_their_bytes() {
+fn history_is_limited_by_size() {
     let one = serde_json::to_string(&attempt(1, 0)).unwrap().len();
     let limits = HistoryLimits { of_one: 20, of_all: 100, bytes: 3 * one, age_ms: 1000 };
     let mut history = AttemptHistory::new(limits);
@@ -69,7 +69,7 @@ fn attempts_with_many_words_make_room_by_their_bytes() {
 }
 
 #[test]
-fn what_is_too_old_goes() {
+fn old_attempts_expire() {
     let mut history =
         AttemptHistory::new(HistoryLimits { of_one: 5, of_all: 9, bytes: usize::MAX, age_ms: 1000 });
     history.add(&id("a"), &attempt(1, 0).into(), 0);

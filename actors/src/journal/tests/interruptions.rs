@@ -177,7 +177,7 @@ fn check_cuts(entries: &[Entry], expected: &[&str]) {
 }
 
 #[test]
-fn a_good_cycle_cut_anywhere_is_taken_up_where_it_was() {
+fn interrupted_attempt_resumes_where_it_stopped() {
     check_cuts(
         &good("web1", 1),
         &[
@@ -240,7 +240,7 @@ fn a_lost_attempt_tells_whether_its_last_step_was_answered() {
 }
 
 #[test]
-fn a_cycle_that_its_keeper_lost_is_over_with_that() {
+fn attempt_lost_by_its_actor_is_ended() {
     let mut entries = good("web1", 1);
     entries.pop();
     entries.push(Box::new(|journal| journal.lose_cycle(id("web1"), 1, Some(retrying(1, None)), NOW)));
@@ -280,7 +280,7 @@ fn attempts_waits_and_giving_up_survive() {
 }
 
 #[test]
-fn a_shutdown_or_an_update_that_was_cut_off_leaves_nothing_to_make_good() {
+fn interrupted_shutdown_or_update_leaves_nothing_unfinished() {
     for name in ["shutdown", "update"] {
         let mut journal = reread(&[started("web1", 1, None), intended(1, name, None)]);
         let interrupted = journal.interrupt_cycles(NOW);
@@ -308,7 +308,7 @@ fn cycles_are_never_numbered_twice() {
 }
 
 #[test]
-fn what_is_over_leaves_one_attempt_and_one_standing() {
+fn finished_attempts_leave_only_history_and_server_state() {
     let entries: Vec<_> = (1..=500).flat_map(|cycle| good("web1", cycle)).collect();
     let rows = file(&entries);
     // Twenty attempts of one host and its state, but no entries of a running attempt.

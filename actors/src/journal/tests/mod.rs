@@ -1,8 +1,8 @@
 //! Tests of the journal, which is an instance's local database.
-mod interruptions;
-mod unreadable;
 mod facts;
 mod files;
 mod formats;
 mod history;
+mod interruptions;
 mod origin;
+mod unreadable;

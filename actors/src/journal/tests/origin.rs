@@ -7,15 +7,15 @@ use std::time::Duration;
 use crate::journal::{HistoryLimits, JournalHandle};
 
 /// Whether an instance starts paused with this directory.
-fn starts_paused(folder: &Path) -> bool {
-    let (_journal, restored) = JournalHandle::open(folder, HistoryLimits::STANDARD, 1000).unwrap();
+fn starts_paused(directory: &Path) -> bool {
+    let (_journal, restored) = JournalHandle::open(directory, HistoryLimits::STANDARD, 1000).unwrap();
     restored.paused.is_some()
 }
 
-fn used_folder() -> tempfile::TempDir {
-    let folder = tempfile::tempdir().unwrap();
-    assert!(!starts_paused(folder.path()));
-    folder
+fn used_directory() -> tempfile::TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    assert!(!starts_paused(directory.path()));
+    directory
 }
 
 fn copy_of(original: &Path) -> tempfile::TempDir {
@@ -31,34 +31,35 @@ fn copy_of(original: &Path) -> tempfile::TempDir {
 
 #[test]
 fn only_the_copy_starts_paused() {
-    let original = used_folder();
+    let original = used_directory();
     let copy = copy_of(original.path());
 
-    assert_eq!([&original, &copy].map(|folder| starts_paused(folder.path())), [false, true]);
+    assert_eq!([&original, &copy].map(|directory| starts_paused(directory.path())), [false, true]);
 }
 
 #[test]
 fn marker_says_what_the_file_cannot() {
-    let original = used_folder();
+    let original = used_directory();
 
-    for (folder, marker, is_paused) in
+    for (directory, marker, is_paused) in
         [(copy_of(original.path()), "moved", false), (original, "restored", true)]
     {
-        let marker = folder.path().join(marker);
+        let marker = directory.path().join(marker);
         fs::write(&marker, "").unwrap();
 
-        assert_eq!(starts_paused(folder.path()), is_paused);
+        assert_eq!(starts_paused(directory.path()), is_paused);
         assert!(!marker.exists());
-        assert_eq!(starts_paused(folder.path()), is_paused);
+        assert_eq!(starts_paused(directory.path()), is_paused);
     }
 }
 
 #[test]
 fn marker_that_an_earlier_release_has_left_causes_no_pause() {
     for has_run_since in [false, true] {
-        let folder = super::formats::folder(5, |_| {});
+        let directory = super::formats::directory(5, |_| {});
         let hours_later = |name: &str, hours: u64| {
-            let file = fs::File::options().create(true).append(true).open(folder.path().join(name)).unwrap();
+            let file =
+                fs::File::options().create(true).append(true).open(directory.path().join(name)).unwrap();
             let written = file.metadata().unwrap().modified().unwrap();
             file.set_modified(written + Duration::from_hours(hours)).unwrap();
         };
@@ -67,7 +68,7 @@ fn marker_that_an_earlier_release_has_left_causes_no_pause() {
             hours_later("journal.redb", 2);
         }
 
-        assert_eq!(starts_paused(folder.path()), !has_run_since);
-        assert!(!folder.path().join("restored").exists());
+        assert_eq!(starts_paused(directory.path()), !has_run_since);
+        assert!(!directory.path().join("restored").exists());
     }
 }

@@ -8,11 +8,11 @@ use quartermaster_proto::choria::identity::Identity;
 use quartermaster_providers::steps::LedgerRecord;
 use redb::{Database, ReadableDatabase as _, ReadableTable as _, WriteTransaction};
 
-use super::formats::folder;
+use super::formats::directory;
 use crate::fleet::{RetryPolicy, Roster, RosterSettings, Sighting};
 use crate::host::Resume;
-use crate::journal::state_dir::{FILE, StateFolder};
 use crate::journal::secrets::encode_record;
+use crate::journal::state_dir::{FILE, StateDirectory};
 use crate::journal::store::{CYCLES, FORMAT, ROSTER, STEPS, UNREADABLE};
 use crate::journal::{
     Clocks, CycleStarted, HistoryLimits, Journal, JournalHandle, SavedServer, SavedState, ServerHistory,
@@ -29,8 +29,8 @@ fn web1() -> Identity {
 /// A journal in which `web1` has done a step that can be undone, in an attempt or outside of one, and then these
 /// changes.
 fn journal(in_cycle: bool, spoil: impl FnOnce(&WriteTransaction)) -> tempfile::TempDir {
-    let home = folder(FORMAT, |_| {});
-    let state = StateFolder::acquire(home.path()).unwrap();
+    let home = directory(FORMAT, |_| {});
+    let state = StateDirectory::acquire(home.path()).unwrap();
     let mut journal = Journal::default();
     if in_cycle {
         let server =
@@ -68,8 +68,8 @@ fn write(journal: &JournalHandle) {
     state.file.as_ref().unwrap().write(&state.queue).unwrap();
 }
 
-fn start(folder: &Path, now: Instant) -> (JournalHandle, Roster) {
-    let (journal, found) = JournalHandle::open(folder, HistoryLimits::STANDARD, NOW).unwrap();
+fn start(directory: &Path, now: Instant) -> (JournalHandle, Roster) {
+    let (journal, found) = JournalHandle::open(directory, HistoryLimits::STANDARD, NOW).unwrap();
     let mut roster = Roster::new(RosterSettings {
         max_pending: 1000,
         queue: 10,
@@ -89,8 +89,8 @@ fn start(folder: &Path, now: Instant) -> (JournalHandle, Roster) {
     (journal, roster)
 }
 
-fn copies(folder: &Path) -> Vec<String> {
-    let database = Database::open(folder.join(FILE)).unwrap();
+fn copies(directory: &Path) -> Vec<String> {
+    let database = Database::open(directory.join(FILE)).unwrap();
     let table = database.begin_read().unwrap().open_table(UNREADABLE).unwrap();
     table.iter().unwrap().map(|row| row.unwrap().1.value().to_owned()).collect()
 }
@@ -98,10 +98,10 @@ fn copies(folder: &Path) -> Vec<String> {
 /// Checks that nothing but `retry` starts the undo, also after another start, and that the row outlives the
 /// server.
 #[track_caller]
-fn check_waits(folder: &Path, row: &str) {
+fn check_waits(directory: &Path, row: &str) {
     for _ in 0..2 {
         let mut now = Instant::now();
-        let (journal, mut roster) = start(folder, now);
+        let (journal, mut roster) = start(directory, now);
         write(&journal);
         assert_eq!(roster.counts().undecided, 1);
         for event in 0..3 {
@@ -122,11 +122,11 @@ fn check_waits(folder: &Path, row: &str) {
         assert!(roster.retry(&web1(), now));
         assert_eq!(roster.admit(now).unwrap().commitment.resume(), Some(Resume::Undo));
     }
-    let (journal, _) = start(folder, Instant::now());
+    let (journal, _) = start(directory, Instant::now());
     journal.forget(&web1());
     write(&journal);
     drop(journal);
-    assert_eq!(copies(folder), [row]);
+    assert_eq!(copies(directory), [row]);
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn readable_steps_are_undone() {
 }
 
 #[test]
-fn unreadable_server_holds_undo() {
+fn unreadable_server_blocks_undo() {
     for in_cycle in [false, true] {
         let home =
             journal(in_cycle, |rows| drop(rows.open_table(ROSTER).unwrap().insert("web1", GARBLED).unwrap()));
@@ -147,13 +147,13 @@ fn unreadable_server_holds_undo() {
 }
 
 #[test]
-fn unreadable_cycle_entry_holds_undo() {
+fn unreadable_attempt_entry_blocks_undo() {
     let home = journal(true, |rows| drop(rows.open_table(CYCLES).unwrap().insert((1, 1), GARBLED).unwrap()));
     check_waits(home.path(), GARBLED);
 }
 
 #[test]
-fn unreadable_cycle_start_holds_undo() {
+fn unreadable_attempt_start_blocks_undo() {
     for row in [GARBLED, r#"{"entry":"planned","host":"web1"}"#] {
         let home = journal(true, |rows| drop(rows.open_table(CYCLES).unwrap().insert((1, 0), row).unwrap()));
         check_waits(home.path(), row);
@@ -161,14 +161,14 @@ fn unreadable_cycle_start_holds_undo() {
 }
 
 #[test]
-fn unreadable_step_holds_undo_of_the_others() {
+fn unreadable_step_blocks_undo_of_the_others() {
     let home =
         journal(true, |rows| drop(rows.open_table(STEPS).unwrap().insert(("web1", 2), GARBLED).unwrap()));
     check_waits(home.path(), GARBLED);
 }
 
 #[test]
-fn unreadable_cycle_of_another_server_holds_nothing() {
+fn unreadable_attempt_of_another_server_blocks_nothing() {
     let row = r#"{"entry":"planned","host":"web2"}"#;
     let home = journal(false, |rows| drop(rows.open_table(CYCLES).unwrap().insert((2, 0), row).unwrap()));
     let now = Instant::now();
@@ -177,7 +177,7 @@ fn unreadable_cycle_of_another_server_holds_nothing() {
 
 #[test]
 fn copies_of_unreadable_values_are_never_replaced() {
-    let home = folder(FORMAT, |_| {});
+    let home = directory(FORMAT, |_| {});
     for text in ["one", "two", "one"] {
         let (journal, _) = start(home.path(), Instant::now());
         journal.put("number".to_owned(), &text);

@@ -19,7 +19,7 @@ fn refusal() -> ConnectFault {
 }
 
 #[actix::test]
-async fn connecting_is_retried_forever_with_growing_waits() {
+async fn connecting_is_retried_forever_with_backoff() {
     tokio::time::pause();
     let rig = Rig::start(|_| {});
     rig.broker.fail_next((0..12).map(|_| ConnectFault::Network("connection refused".to_owned())));
@@ -31,7 +31,7 @@ async fn connecting_is_retried_forever_with_growing_waits() {
 }
 
 #[actix::test]
-async fn a_refused_login_is_logged_once_a_minute_and_shown_until_it_works() {
+async fn refused_credentials_are_logged_once_a_minute_and_shown_until_they_work() {
     tokio::time::pause();
     let rig = Rig::start(|_| {});
     rig.broker.fail_next((0..60).map(|_| refusal()));

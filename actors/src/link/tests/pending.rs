@@ -7,7 +7,7 @@ use quartermaster_proto::choria::envelope::{Reply, seal_reply};
 use quartermaster_proto::choria::{Generation, Identity};
 
 use super::support::HOST;
-use crate::link::pending::{Expected, MAX_EXAMINED, PendingRequests, ReplyVerdict};
+use crate::link::pending::{Expected, MAX_EXAMINED, PendingRequests, ReplyOutcome};
 use crate::link::{ConflictFlag, LinkError};
 
 const ID: &str = "51255f1a19cb456fb666b4e55870a94b";
@@ -44,7 +44,7 @@ impl TableWithRequest {
         self.table.register(id, expected, self.start, DEADLINE).is_ok()
     }
 
-    fn hear(&mut self, bytes: &[u8], seconds: u64) -> ReplyVerdict<u8> {
+    fn hear(&mut self, bytes: &[u8], seconds: u64) -> ReplyOutcome<u8> {
         self.table.handle(ID, bytes, self.start + Duration::from_secs(seconds))
     }
 
@@ -75,13 +75,13 @@ fn bytes(change: impl FnOnce(&mut Reply)) -> Vec<u8> {
 fn check_rejected(bytes_of_it: &[u8], why: &str) {
     let mut bench = TableWithRequest::new();
     match bench.hear(bytes_of_it, 1) {
-        ReplyVerdict::Rejected { reason, .. } => {
+        ReplyOutcome::Rejected { reason, .. } => {
             assert!(reason.contains(why), "`{reason}` should say `{why}`");
         }
         other => panic!("it counted: {other:?}"),
     }
     assert!(
-        matches!(bench.hear(&bytes(|_| {}), 2), ReplyVerdict::Answered { .. }),
+        matches!(bench.hear(&bytes(|_| {}), 2), ReplyOutcome::Answered { .. }),
         "the true reply still counts"
     );
     assert!(!bench.flag.is_raised(), "rubbish raises no flag");
@@ -91,7 +91,7 @@ fn check_rejected(bytes_of_it: &[u8], why: &str) {
 fn a_valid_reply_is_accepted() {
     let mut bench = TableWithRequest::new();
     match bench.hear(&bytes(|_| {}), 3) {
-        ReplyVerdict::Answered { waiter, answer } => {
+        ReplyOutcome::Answered { waiter, answer } => {
             assert_eq!((waiter, answer.payload.as_slice()), (7, b"one".as_slice()));
             assert_eq!(answer.took, Duration::from_secs(3));
         }
@@ -178,14 +178,14 @@ fn a_request_without_reply_expires_at_its_deadline() {
     let mut bench = TableWithRequest::new();
     assert_eq!(bench.expire(21), []);
     assert_eq!(bench.expire(22), [(7, LinkError::TimedOut { after: DEADLINE })]);
-    assert!(matches!(bench.hear(&bytes(|_| {}), 23), ReplyVerdict::Late));
+    assert!(matches!(bench.hear(&bytes(|_| {}), 23), ReplyOutcome::Late));
 }
 
 #[test]
 fn the_same_reply_twice_is_no_conflict() {
     let mut bench = TableWithRequest::new();
     bench.hear(&bytes(|_| {}), 1);
-    assert_eq!(bench.hear(&bytes(|_| {}), 2), ReplyVerdict::Repeated);
+    assert_eq!(bench.hear(&bytes(|_| {}), 2), ReplyOutcome::Repeated);
     assert!(!bench.flag.is_raised());
 }
 
@@ -194,7 +194,7 @@ fn a_second_different_reply_is_a_conflict() {
     let mut bench = TableWithRequest::new();
     bench.hear(&bytes(|_| {}), 1);
     let heard = bench.hear(&bytes(|reply| reply.payload = b"two".to_vec()), 2);
-    assert!(matches!(heard, ReplyVerdict::Conflict { action: "jwt", .. }), "{heard:?}");
+    assert!(matches!(heard, ReplyOutcome::Conflict { action: "jwt", .. }), "{heard:?}");
     assert!(bench.flag.is_raised());
 }
 
@@ -204,7 +204,7 @@ fn answered_requests_are_removed_after_their_cycle() {
     bench.hear(&bytes(|_| {}), 1);
     assert_eq!(bench.table.remembered(), 1);
     bench.flag = ConflictFlag::new();
-    assert_eq!(bench.hear(&bytes(|reply| reply.payload = b"two".to_vec()), 2), ReplyVerdict::Late);
+    assert_eq!(bench.hear(&bytes(|reply| reply.payload = b"two".to_vec()), 2), ReplyOutcome::Late);
     bench.expire(3);
     assert_eq!(bench.table.remembered(), 0);
 }
@@ -233,10 +233,10 @@ fn a_late_reply_is_recorded_once() {
     let mut bench = TableWithRequest::new();
     assert_eq!(bench.expire(22).len(), 1);
     assert_eq!(bench.flag.late("jwt"), 0);
-    assert!(matches!(bench.hear(b"rubbish", 23), ReplyVerdict::Rejected { .. }));
-    assert_eq!(bench.hear(&bytes(|_| {}), 30), ReplyVerdict::Late);
+    assert!(matches!(bench.hear(b"rubbish", 23), ReplyOutcome::Rejected { .. }));
+    assert_eq!(bench.hear(&bytes(|_| {}), 30), ReplyOutcome::Late);
     assert_eq!((bench.flag.late("jwt"), bench.flag.late("gen25519")), (1, 0));
-    assert_eq!(bench.hear(&bytes(|_| {}), 31), ReplyVerdict::Late);
+    assert_eq!(bench.hear(&bytes(|_| {}), 31), ReplyOutcome::Late);
     assert_eq!(bench.flag.late("jwt"), 1, "the same one again");
     assert!(!bench.flag.is_raised());
     bench.flag = ConflictFlag::new();
@@ -248,9 +248,9 @@ fn a_late_reply_is_recorded_once() {
 fn the_number_of_decoded_replies_is_limited() {
     let mut bench = TableWithRequest::new();
     for _ in 0..MAX_EXAMINED {
-        assert!(matches!(bench.hear(b"rubbish", 1), ReplyVerdict::Rejected { .. }));
+        assert!(matches!(bench.hear(b"rubbish", 1), ReplyOutcome::Rejected { .. }));
     }
-    assert_eq!(bench.hear(b"rubbish", 1), ReplyVerdict::Excess);
+    assert_eq!(bench.hear(b"rubbish", 1), ReplyOutcome::Excess);
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn a_lost_connection_shortens_deadlines_but_replies_are_accepted() {
     let mut bench = TableWithRequest::new();
     assert!(bench.register(OTHER_ID));
     bench.table.shorten_deadlines(Duration::from_secs(8), bench.start + Duration::from_secs(1));
-    assert!(matches!(bench.hear(&bytes(|_| {}), 5), ReplyVerdict::Answered { .. }));
+    assert!(matches!(bench.hear(&bytes(|_| {}), 5), ReplyOutcome::Answered { .. }));
     assert_eq!(bench.expire(8), []);
     assert_eq!(bench.expire(9).len(), 1);
 }

@@ -60,7 +60,7 @@ fn invalid_addresses_are_explained() {
 }
 
 #[test]
-fn errors_hide_the_login() {
+fn errors_hide_credentials() {
     for login in ["nats://ann:hunter2", "http://ann:hunter2", "hunter2", "ann:a/b@hunter2"] {
         let error = ServerAddress::parse(&format!("{login}@broker:4222")).unwrap_err().to_string();
         assert!(error.starts_with("`[redacted]@broker:4222`") && !error.contains("hunter2"), "{error}");

@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Outlook;
 use super::fact_store::{CurrentFacts, FactEntry, FetchResult, LastFetch};
 use super::port::{RehearsalCase, RehearsalPort};
-use super::results::Occasion;
+use super::results::CheckTrigger;
 use crate::digest::short_digest;
 use crate::model::conditions::{ConditionKind, FactsVersion, InventoryOutage};
 use crate::model::{Rehearsal, RehearsalReason};
@@ -44,12 +44,12 @@ const REFETCH_AFTER: Duration = Duration::from_mins(1);
 const REFUSAL_LASTS: Duration = Duration::from_mins(10);
 
 /// The fields of a JSON object. Their values stay as text, so that numbers keep their digits.
-type RawMembers = BTreeMap<String, Box<RawValue>>;
+type RawFields = BTreeMap<String, Box<RawValue>>;
 
 /// Whether the result blocks the server's renewal, and other facts might change that.
 pub(super) fn is_blocked_by_facts(found: &Rehearsal) -> bool {
     let has_changed_facts = found.checks.facts_digest() != 0;
-    let mut reasons = found.checks.findings.iter().map(|(reason, _)| *reason);
+    let mut reasons = found.checks.problems.iter().map(|(reason, _)| *reason);
 
     reasons.any(|reason| found.checks.depends_on_facts(reason))
         || (found.shuts_down() && found.checks.reads_facts.contains(&ConditionKind::Decided))
@@ -58,7 +58,7 @@ pub(super) fn is_blocked_by_facts(found: &Rehearsal) -> bool {
 
 /// Why the rules or the helper produce no usable configuration for the server, if that reason can depend on facts.
 fn decision_failure(found: &Rehearsal) -> Option<RehearsalReason> {
-    let mut reasons = found.checks.findings.iter().map(|(reason, _)| *reason);
+    let mut reasons = found.checks.problems.iter().map(|(reason, _)| *reason);
     reasons
         .find(|reason| ConditionKind::of(*reason) == ConditionKind::Decided && reason.may_depend_on_facts())
 }
@@ -81,25 +81,25 @@ fn attribute_to_facts(host: &Identity, mut current: Rehearsal, stored: &Rehearsa
     if current.shuts_down() && !stored.shuts_down() {
         // Unlike a failure, an expected shutdown would prevent emergency renewal.
         current.changes.clear();
-        current.checks.findings.push(changed("would be shut down"));
-    } else if let Some(finding) =
-        current.checks.findings.iter_mut().find(|(reason, _)| Some(*reason) == failure)
+        current.checks.problems.push(changed("would be shut down"));
+    } else if let Some(problem) =
+        current.checks.problems.iter_mut().find(|(reason, _)| Some(*reason) == failure)
     {
-        *finding = changed(&finding.1);
+        *problem = changed(&problem.1);
         current.checks.outage = None;
     }
     Rehearsal::of_checks(current.checks, current.changes, host.as_str())
 }
 
 /// The facts in an `inventory` reply. `None` if the reply is invalid.
-fn facts_in(inventory: &str) -> Option<RawMembers> {
+fn facts_in(inventory: &str) -> Option<RawFields> {
     let outputs: BTreeMap<String, &RawValue> = serde_json::from_str(inventory).ok()?;
-    let facts: Option<RawMembers> = serde_json::from_str(outputs.get("facts")?.get()).ok()?;
+    let facts: Option<RawFields> = serde_json::from_str(outputs.get("facts")?.get()).ok()?;
     Some(facts.unwrap_or_default())
 }
 
 /// The facts that are new, or have another value than in the stored inventory.
-fn changed_facts(stored: &str, mut current: Box<RawValue>) -> Option<RawMembers> {
+fn changed_facts(stored: &str, mut current: Box<RawValue>) -> Option<RawFields> {
     // As during provisioning, only admission may see the host key attestation and the invitation.
     AdmissionFacts::take_from(&mut current);
 
@@ -111,11 +111,11 @@ fn changed_facts(stored: &str, mut current: Box<RawValue>) -> Option<RawMembers>
 
 /// Merges the changed facts into the stored `inventory` reply. Other facts stay, because a running server may read
 /// different fact files than one in provisioning mode.
-fn overlay(stored: &str, changed: RawMembers) -> Option<String> {
+fn overlay(stored: &str, changed: RawFields) -> Option<String> {
     let mut facts = facts_in(stored).unwrap_or_default();
     facts.extend(changed);
 
-    let mut outputs: RawMembers = serde_json::from_str(stored).ok()?;
+    let mut outputs: RawFields = serde_json::from_str(stored).ok()?;
     outputs.insert("facts".to_owned(), to_raw_value(&facts).ok()?);
     serde_json::to_string(&outputs).ok()
 }
@@ -165,25 +165,26 @@ impl Outlook {
     pub(super) async fn check_cases(
         &self,
         rehearser: &dyn RehearsalPort,
-        occasion: Occasion,
+        trigger: CheckTrigger,
         cases: &[RehearsalCase],
     ) -> Vec<Rehearsal> {
         let hosts: Vec<_> = cases.iter().map(|case| case.host.clone()).collect();
         let is_wanted = |host: &Identity, entry: Option<&FactEntry>| {
             let was_blocked =
-                self.records.read().records.rehearsals.get(host).is_some_and(is_blocked_by_facts);
-            let is_needed =
-                was_blocked || occasion == Occasion::BeforeReprovision || entry.is_some_and(|entry| entry.is_evicted);
-            is_needed && self.may_refetch(host, entry, occasion)
+                self.records.read().records.preflight_results.get(host).is_some_and(is_blocked_by_facts);
+            let is_needed = was_blocked
+                || trigger == CheckTrigger::BeforeReprovision
+                || entry.is_some_and(|entry| entry.is_evicted);
+            is_needed && self.may_refetch(host, entry, trigger)
         };
         self.fetch_where(&hosts, is_wanted).await;
-        let mut results = self.check_with_known_facts(rehearser, occasion, cases).await;
+        let mut results = self.check_with_known_facts(rehearser, trigger, cases).await;
 
         // Outdated facts must not block a server, so fetch the facts of those that have only just failed, and check
         // them again if the facts differ.
         let blocked = cases.iter().zip(&results).filter(|(_, found)| is_blocked_by_facts(found));
         let blocked: Vec<_> = blocked.map(|(case, _)| case.host.clone()).collect();
-        let asked = self.fetch_where(&blocked, |host, entry| self.may_refetch(host, entry, occasion)).await;
+        let asked = self.fetch_where(&blocked, |host, entry| self.may_refetch(host, entry, trigger)).await;
 
         let mut repeated = Vec::new();
         for (case, found) in cases.iter().zip(&mut results).filter(|(case, _)| asked.contains(&case.host)) {
@@ -197,7 +198,7 @@ impl Outlook {
         }
 
         let (cases, places): (Vec<_>, Vec<_>) = repeated.into_iter().unzip();
-        let repeated = self.check_with_known_facts(rehearser, occasion, &cases).await;
+        let repeated = self.check_with_known_facts(rehearser, trigger, &cases).await;
         for (place, found) in places.into_iter().zip(repeated) {
             *place = found;
         }
@@ -209,7 +210,7 @@ impl Outlook {
     async fn check_with_known_facts(
         &self,
         rehearser: &dyn RehearsalPort,
-        occasion: Occasion,
+        trigger: CheckTrigger,
         stored: &[RehearsalCase],
     ) -> Vec<Rehearsal> {
         if stored.is_empty() {
@@ -221,9 +222,9 @@ impl Outlook {
             None => (case.clone(), None),
         };
         let (cases, versions): (Vec<_>, Vec<_>) = stored.iter().map(overlaid).unzip();
-        let mut results = match occasion {
-            Occasion::BeforeReprovision => rehearser.rehearse_calls(&cases).await,
-            Occasion::Background | Occasion::OnDemand => rehearser.rehearse(&cases).await,
+        let mut results = match trigger {
+            CheckTrigger::BeforeReprovision => rehearser.rehearse_calls(&cases).await,
+            CheckTrigger::Background | CheckTrigger::OnDemand => rehearser.rehearse(&cases).await,
         };
 
         let mut in_doubt = Vec::new();
@@ -277,10 +278,10 @@ impl Outlook {
     }
 
     /// Whether a check may ask the server for its facts, without an operator having asked for that.
-    fn may_refetch(&self, host: &Identity, entry: Option<&FactEntry>, occasion: Occasion) -> bool {
+    fn may_refetch(&self, host: &Identity, entry: Option<&FactEntry>, trigger: CheckTrigger) -> bool {
         let is_due = entry.is_none_or(|entry| match entry.last_fetch {
             LastFetch::Answered if entry.is_evicted => true,
-            LastFetch::Answered if occasion == Occasion::OnDemand => {
+            LastFetch::Answered if trigger == CheckTrigger::OnDemand => {
                 self.is_older(entry, URGENT_REFETCH_AFTER)
             }
             LastFetch::Answered | LastFetch::NoAnswer => self.is_older(entry, REFETCH_AFTER),
@@ -338,7 +339,7 @@ impl Outlook {
             let digest = short_digest(&json::to_secret_bytes(&changed)).max(1);
             let sealed = keys.seal_part(&label(host), &changed)?;
             // Facts that can't be decrypted again exceed the size limit.
-            keys.open_part::<RawMembers>(&label(host), &sealed)?;
+            keys.open_part::<RawFields>(&label(host), &sealed)?;
             Some(CurrentFacts {
                 version: FactsVersion { fetched_ms: now.0, digest },
                 changed: Some(sealed.into()),
@@ -383,7 +384,7 @@ impl Outlook {
             };
 
             let state = self.records.read();
-            let checks = &state.records.rehearsals.get(host)?.checks;
+            let checks = &state.records.preflight_results.get(host)?.checks;
             let stored_at = checks.stored_at.filter(|_| checks.uses_stored_facts())?;
             let date = UnixSeconds(stored_at).date();
             Some(format!("{host} was checked with its stored facts of {date}, because {why}"))

@@ -16,15 +16,15 @@ use crate::snapshot::{SealedSnapshot, ServerSnapshot};
 impl Outlook {
     /// The decrypted snapshot of the server's last provisioning. An attempt that is still in progress is ignored.
     fn decided_snapshot(&self, host: &Identity) -> Option<ServerSnapshot> {
-        let (sealed, called_as) = {
+        let (sealed, reprovisioned_as) = {
             let state = self.records.read();
-            let record = state.records.get(host)?.before_cycle();
+            let record = state.records.get(host)?.before_attempt();
             (record.snapshot.clone()?, record.way_back().cloned())
         };
 
         // A renamed server may have returned under its other name.
         let keys = self.settings.rehearser.as_ref()?.keys();
-        keys.open(host, &sealed).or_else(|| keys.open(&called_as?, &sealed))
+        keys.open(host, &sealed).or_else(|| keys.open(&reprovisioned_as?, &sealed))
     }
 
     /// The host key that the server has attested, if any.
@@ -58,10 +58,12 @@ impl Outlook {
             return;
         }
 
-        let called = self.records.read().records.called().clone();
+        let reprovisioning = self.records.read().records.reprovisioning().clone();
         let has_its_key =
             |host: &&Identity| self.proven_key(host).is_some_and(|key| host_keys.contains(&key));
-        let Some(missing) = called.iter().filter(|host| *host != name).find(has_its_key) else { return };
+        let Some(missing) = reprovisioning.iter().filter(|host| *host != name).find(has_its_key) else {
+            return;
+        };
 
         let is_new = self.records.change().note_renaming(missing, name);
         if is_new {
@@ -73,7 +75,7 @@ impl Outlook {
     /// A sentence for operators that says in which cases this server can be rolled back. `None` without
     /// `renewal.put_back`, or if the server has no snapshot.
     pub(crate) fn protection(&self, host: &Identity) -> Option<String> {
-        if !self.records.puts_back() {
+        if !self.records.is_rollback_enabled() {
             return None;
         }
 

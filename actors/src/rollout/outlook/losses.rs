@@ -8,7 +8,7 @@
 use quartermaster_proto::choria::Identity;
 
 use super::Outlook;
-use crate::journal::is_open_setting;
+use crate::journal::is_displayable_setting;
 use crate::model::PartChange;
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::record::{LossInsight, RecordEvent, RecordPhase, ServerRecord};
@@ -21,14 +21,14 @@ const MAX_OPENED: usize = 256;
 fn is_lost_with_reply(record: &ServerRecord) -> bool {
     record.phase() == RecordPhase::Lost
         && record.change.as_ref().is_some_and(|change| !change.is_renewal)
-        && !record.is_called()
+        && !record.is_reprovisioning()
         && record.corrected_at().is_none()
 }
 
 impl Outlook {
     /// Marks lost machines as corrected if they would now get other values for Choria's own settings, such as their
     /// brokers. Other settings don't count, because a helper may put a timestamp into one.
-    pub(super) fn explain_corrected(&self) {
+    pub(super) fn mark_corrected_losses(&self) {
         if !self.records.is_responsible() {
             return;
         }
@@ -36,16 +36,17 @@ impl Outlook {
         let digest = self.records.digest();
         let state = &mut *self.records.change();
 
-        let rehearsals = &state.records.rehearsals;
+        let preflight_results = &state.records.preflight_results;
         let is_corrected = |(host, record): &(&Identity, &ServerRecord)| {
-            let found = rehearsals.get(host).filter(|_| rehearsals.current_at(host).is_some());
+            let found = preflight_results.get(host).filter(|_| preflight_results.current_at(host).is_some());
             let Some((found, change)) = found.filter(|found| !found.would_fail()).zip(record.change.as_ref())
             else {
                 return false;
             };
 
-            let is_correction =
-                |part: &PartChange| is_open_setting(&part.name, part.to.as_deref().unwrap_or_default());
+            let is_correction = |part: &PartChange| {
+                is_displayable_setting(&part.name, part.to.as_deref().unwrap_or_default())
+            };
             // Only losses of the current revision are corrected. The others must count again if operators revert to
             // theirs.
             change.revision.starts_with(&digest) && found.changes.iter().any(is_correction)
@@ -55,12 +56,12 @@ impl Outlook {
         let corrected: Vec<_> = lost.filter(is_corrected).map(|(host, _)| host.clone()).collect();
         for host in corrected {
             let insight = LossInsight::Corrected(self.records.now_ms());
-            self.records.apply(state, &host, RecordEvent::Explained(insight));
+            self.records.apply(state, &host, RecordEvent::LossExplained(insight));
         }
     }
 
     /// Marks the lost machines whose configuration, apart from name and credentials, works on another server.
-    pub(super) fn explain_blameless(&self) {
+    pub(super) fn mark_blameless_losses(&self) {
         let Some(rehearser) = self.settings.rehearser.as_ref().filter(|_| self.records.is_responsible())
         else {
             return;
@@ -81,7 +82,7 @@ impl Outlook {
             };
 
             if is_blameless && state.records.get(&host).is_some_and(is_unchanged) {
-                self.records.apply(state, &host, RecordEvent::Explained(LossInsight::ReplyWorks));
+                self.records.apply(state, &host, RecordEvent::LossExplained(LossInsight::ReplyWorks));
             }
         }
     }
@@ -98,7 +99,9 @@ fn snapshots_to_compare(state: &RolloutState) -> (Snapshots, Snapshots) {
         |(host, record): (&Identity, &ServerRecord)| Some((host.clone(), record.snapshot.clone()?));
 
     let unexplained = state.records.awaited_records().filter(|(host, record)| {
-        is_lost_with_reply(record) && record.insight().is_none() && state.records.brakes().counts_loss(host)
+        is_lost_with_reply(record)
+            && record.insight().is_none()
+            && state.records.canary_limits().counts_loss(host)
     });
     let mut lost: Snapshots = unexplained.filter_map(with_snapshot).collect();
     lost.sort_by(|(one, _), (other, _)| one.cmp(other));

@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use self::fact_store::FactStore;
 use self::facts::is_blocked_by_facts;
 use self::port::{Decider, RehearsalCase, RehearsalPort};
-use self::results::{FinishedBatch, Occasion};
+use self::results::{CheckTrigger, FinishedBatch};
 use self::stored_facts::ConversionPass;
 use self::summary::CachedOutlook;
 use self::sweep::{BatchTally, SweepPace};
@@ -56,7 +56,7 @@ const BATCH: usize = 128;
 /// The size of a batch if checks use an HTTP service or the helper, and while provisioning is busy.
 const SMALL_BATCH: usize = 8;
 /// With more record changes than this between two batches, provisioning is busy and needs the CPU.
-const RUSH: u64 = 300;
+const BUSY_RECORD_CHANGES: u64 = 300;
 /// The most threads that share a batch for which an operator waits.
 const MAX_THREADS: usize = 4;
 /// How often all servers are checked although no change is known.
@@ -89,42 +89,44 @@ impl Outlook {
         let Some(rehearser) = &self.settings.rehearser else { return };
         let sample_every = SAMPLE_EVERY.min(self.settings.staging.confirm_within / 4);
         let mut sampled_at = Instant::now();
-        let mut doubted_at = Instant::now();
+        let mut all_invalidated_at = Instant::now();
         let mut last_failing = None;
         let mut last_good = None;
         let mut generation = self.records.read().records.generation();
         let mut pace = SweepPace::new(sample_every, Instant::now());
         let mut position = None;
-        let mut owes_sample = false;
+        let mut is_sample_pending = false;
         let mut conversion = ConversionPass::default();
 
         loop {
-            self.follow_edition().await;
-            self.follow_bindings();
+            self.invalidate_if_inputs_changed().await;
+            self.invalidate_rebound_names();
 
             let allowed = pace.allowance(self.batch(), Instant::now());
             let stale = self.next_stale_batch(&mut generation, position.as_ref(), allowed);
             if allowed > 0 && stale.is_empty() {
                 pace.note_idle(Instant::now());
             }
-            let tally = self.rehearse_for(Occasion::Background, &stale).await;
+            let tally = self.run_preflight_batch(CheckTrigger::Background, &stale).await;
             pace.note_batch(tally, Instant::now());
             position = self.position_after(&stale).or(position);
             self.rekey(&stale);
             self.move_facts_out_of_records(&stale, &mut conversion);
 
             let is_time_to_sample = sampled_at.elapsed() >= sample_every;
-            owes_sample |= is_time_to_sample;
-            if owes_sample && allowed > 0 {
+            is_sample_pending |= is_time_to_sample;
+            if is_sample_pending && allowed > 0 {
                 let sample = {
-                    let rehearsals = &self.records.read().records.rehearsals;
-                    let failing = rehearsals.in_turn(&mut last_failing, allowed, is_blocked);
-                    let good = rehearsals.in_turn(&mut last_good, 1, |found| !is_blocked(found));
+                    let preflight_results = &self.records.read().records.preflight_results;
+                    let failing =
+                        preflight_results.select_round_robin(&mut last_failing, allowed, is_blocked);
+                    let good =
+                        preflight_results.select_round_robin(&mut last_good, 1, |found| !is_blocked(found));
                     [failing, good].concat()
                 };
-                let tally = self.rehearse_for(Occasion::Background, &sample).await;
+                let tally = self.run_preflight_batch(CheckTrigger::Background, &sample).await;
                 pace.note_batch(tally, Instant::now());
-                owes_sample = false;
+                is_sample_pending = false;
             }
 
             if is_time_to_sample {
@@ -132,22 +134,22 @@ impl Outlook {
                 // because samples would take long to reach the few servers of an older image that names other
                 // brokers.
                 if rehearser.have_routes_changed().await {
-                    self.records.change().records.rehearsals.doubt_all();
+                    self.records.change().records.preflight_results.mark_all_stale();
                 }
-                self.explain_corrected();
-                self.explain_blameless();
+                self.mark_corrected_losses();
+                self.mark_blameless_losses();
                 self.prune_facts();
                 sampled_at = Instant::now();
             }
 
-            if doubted_at.elapsed() >= ALL_EVERY {
-                self.records.change().records.rehearsals.doubt_all();
-                doubted_at = Instant::now();
+            if all_invalidated_at.elapsed() >= ALL_EVERY {
+                self.records.change().records.preflight_results.mark_all_stale();
+                all_invalidated_at = Instant::now();
             }
 
             // Each new machine holds a canary slot until it is confirmed in service.
             let is_provisioning = self.records.read().records.slots().len() > 0;
-            let may_hurry = !stale.is_empty() && !is_provisioning && !self.asks_another_program();
+            let may_hurry = !stale.is_empty() && !is_provisioning && !self.uses_helper_or_http();
             sleep(if may_hurry { PAUSE } else { LONG_PAUSE }).await;
         }
     }
@@ -161,20 +163,21 @@ impl Outlook {
         allowed: usize,
     ) -> Vec<Identity> {
         // An instance that doesn't renew needs its results less urgently, so it yields to provisioning sooner.
-        let rush = if self.records.is_responsible() { RUSH } else { RUSH / 10 };
+        let busy_threshold =
+            if self.records.is_responsible() { BUSY_RECORD_CHANGES } else { BUSY_RECORD_CHANGES / 10 };
 
         let records = &self.records.read().records;
-        let is_rush = records.generation() - *generation > rush;
+        let is_busy = records.generation() - *generation > busy_threshold;
         *generation = records.generation();
 
-        let count = if is_rush { SMALL_BATCH.min(allowed) } else { allowed };
-        records.rehearsals.stale_from(position, count)
+        let count = if is_busy { SMALL_BATCH.min(allowed) } else { allowed };
+        records.preflight_results.stale_from(position, count)
     }
 
     /// Where the next batch starts: at the first server of this batch that is still stale, or else at its end.
     fn position_after(&self, batch: &[Identity]) -> Option<Identity> {
-        let rehearsals = &self.records.read().records.rehearsals;
-        batch.iter().find(|host| rehearsals.stale().contains(*host)).or_else(|| batch.last()).cloned()
+        let preflight_results = &self.records.read().records.preflight_results;
+        batch.iter().find(|host| preflight_results.stale().contains(*host)).or_else(|| batch.last()).cloned()
     }
 
     fn decider(&self) -> Option<Decider> {
@@ -183,7 +186,7 @@ impl Outlook {
 
     /// Whether each preflight check queries an HTTP service or runs the helper. Their answers can change at any time.
     /// To limit their load, batches are then small.
-    pub(crate) fn asks_another_program(&self) -> bool {
+    pub(crate) fn uses_helper_or_http(&self) -> bool {
         matches!(self.decider(), Some(Decider::RulesOverHttp | Decider::HelperWithDryRuns(_)))
     }
 
@@ -197,7 +200,7 @@ impl Outlook {
     }
 
     /// Marks all results as stale if the rules, their table, our keys or our role have changed.
-    async fn follow_edition(&self) {
+    async fn invalidate_if_inputs_changed(&self) {
         let Some(rehearser) = &self.settings.rehearser else { return };
         let files = rehearser.edition().await + self.records.digest().as_str();
         let is_responsible = self.records.is_responsible();
@@ -209,30 +212,31 @@ impl Outlook {
             state.signer_error().is_some(),
             state.orders().restored
         );
-        state.records.rehearsals.set_edition(edition, self.records.now_ms());
+        state.records.preflight_results.set_edition(edition, self.records.now_ms());
     }
 
     /// Marks a server's result as stale if its name was bound to another machine, here or on another instance.
-    fn follow_bindings(&self) {
+    fn invalidate_rebound_names(&self) {
         let Some(admissions) = self.records.admissions() else { return };
         let names = admissions.take_rebound();
 
         let records = &mut self.records.change().records;
         for name in names {
             let host = records.recorded_name(&name).clone();
-            records.rehearsals.doubt(&host);
+            records.preflight_results.mark_stale(&host);
         }
     }
 
     /// Runs the preflight checks of these servers now, and keeps the results.
     pub(super) async fn rehearse(&self, hosts: &[Identity]) {
-        self.rehearse_for(Occasion::OnDemand, hosts).await;
+        self.run_preflight_batch(CheckTrigger::OnDemand, hosts).await;
     }
 
     /// Runs the final preflight check before a server is reprovisioned. Returns whether it hit the inventory's rate
     /// limit, or `None` if the stored facts could not be read.
-    pub(super) async fn rehearse_call(&self, host: &Identity) -> Option<bool> {
-        let tally = self.rehearse_for(Occasion::BeforeReprovision, std::slice::from_ref(host)).await;
+    pub(super) async fn preflight_before_reprovision(&self, host: &Identity) -> Option<bool> {
+        let tally =
+            self.run_preflight_batch(CheckTrigger::BeforeReprovision, std::slice::from_ref(host)).await;
         (!tally.has_unreadable_facts).then_some(tally.is_limited)
     }
 
@@ -240,38 +244,38 @@ impl Outlook {
     ///
     /// Each is checked again just before it is reprovisioned. So if checks use the helper or an HTTP service, a stale
     /// result is good enough here.
-    pub(super) async fn rehearse_candidates(&self, mut hosts: Vec<Identity>) {
-        let is_costly = self.asks_another_program();
+    pub(super) async fn preflight_candidates(&self, mut hosts: Vec<Identity>) {
+        let is_costly = self.uses_helper_or_http();
         hosts.retain(|host| {
-            let rehearsals = &self.records.read().records.rehearsals;
-            let rehearsed_at =
-                if is_costly { rehearsals.found_at(host) } else { rehearsals.current_at(host) };
-            rehearsed_at.is_none()
+            let preflight_results = &self.records.read().records.preflight_results;
+            let checked_at =
+                if is_costly { preflight_results.found_at(host) } else { preflight_results.current_at(host) };
+            checked_at.is_none()
         });
         self.rehearse(&hosts).await;
     }
 
     /// Loads the snapshots and facts of these servers, checks them as one batch, and keeps the results.
-    async fn rehearse_for(&self, occasion: Occasion, hosts: &[Identity]) -> BatchTally {
+    async fn run_preflight_batch(&self, trigger: CheckTrigger, hosts: &[Identity]) -> BatchTally {
         let Some(rehearser) = self.settings.rehearser.as_ref().filter(|_| !hosts.is_empty()) else {
             return BatchTally::default();
         };
 
-        let edition = self.records.read().records.rehearsals.edition().to_owned();
+        let edition = self.records.read().records.preflight_results.edition().to_owned();
         let began = self.records.now_ms();
         let cases: Vec<_> = hosts.iter().filter_map(|host| self.case(host)).collect();
         let digests: Vec<_> = hosts.iter().map(|host| self.records.shared_facts_digest(host)).collect();
         let (cases, unreadable) =
             if rehearser.needs_facts().await { self.load_facts(cases).await } else { (cases, Vec::new()) };
-        let found = self.check_cases(rehearser.as_ref(), occasion, &cases).await;
+        let found = self.check_cases(rehearser.as_ref(), trigger, &cases).await;
 
         let results = cases.into_iter().zip(found).collect();
-        let tally = self.keep_batch(FinishedBatch { occasion, edition, began, results, unreadable });
+        let tally = self.store_batch_results(FinishedBatch { trigger, edition, began, results, unreadable });
 
         // Facts reach the bucket after their record, and so may have arrived during the check.
         for (host, digest) in hosts.iter().zip(digests) {
             if self.records.shared_facts_digest(host) != digest {
-                self.records.change().records.rehearsals.doubt(host);
+                self.records.change().records.preflight_results.mark_stale(host);
             }
         }
         tally
@@ -310,13 +314,13 @@ impl Outlook {
     /// that is still running then finishes in the background.
     pub async fn refresh(self: &Arc<Self>, hosts: &[Identity], time: Duration) -> usize {
         let end = Instant::now() + time;
-        if timeout_at(end, self.follow_edition()).await.is_err() {
+        if timeout_at(end, self.invalidate_if_inputs_changed()).await.is_err() {
             return 0;
         }
 
         let mut done = 0;
         for batch in hosts.chunks(self.batch() * self.threads()) {
-            let running = spawn(Arc::clone(self).rehearse_on_threads(batch.to_vec()));
+            let running = spawn(Arc::clone(self).preflight_on_threads(batch.to_vec()));
             let is_finished = matches!(timeout_at(end, running).await, Ok(Ok(())));
             if !is_finished {
                 break;
@@ -331,14 +335,14 @@ impl Outlook {
     }
 
     fn threads(&self) -> usize {
-        if self.asks_another_program() {
+        if self.uses_helper_or_http() {
             return 1;
         }
         cores().min(MAX_THREADS)
     }
 
     /// Checks the first batch on this thread, and each further batch on a thread of its own.
-    async fn rehearse_on_threads(self: Arc<Self>, hosts: Vec<Identity>) {
+    async fn preflight_on_threads(self: Arc<Self>, hosts: Vec<Identity>) {
         let mut batches = hosts.chunks(self.batch());
         let first = batches.next().unwrap_or_default();
         let others: Vec<_> = batches.map(|batch| self.start_thread(batch.to_vec())).collect();
@@ -369,9 +373,10 @@ impl Outlook {
 
         // A change that no file shows may reveal itself here, and make the rest stale.
         self.refresh_older(hosts, now, time.saturating_sub(began.elapsed())).await;
-        let rehearsals = &self.records.read().records.rehearsals;
-        let is_behind =
-            |host: &&Identity| rehearsals.current_at(host).is_none() && rehearsals.get(host).is_some();
+        let preflight_results = &self.records.read().records.preflight_results;
+        let is_behind = |host: &&Identity| {
+            preflight_results.current_at(host).is_none() && preflight_results.get(host).is_some()
+        };
         hosts.iter().filter(is_behind).count()
     }
 
@@ -384,14 +389,14 @@ impl Outlook {
         time: Duration,
     ) -> usize {
         let began = Instant::now();
-        if timeout_at(began + time, self.follow_edition()).await.is_err() {
+        if timeout_at(began + time, self.invalidate_if_inputs_changed()).await.is_err() {
             return hosts.len();
         }
 
         let mut older = {
-            let rehearsals = &self.records.read().records.rehearsals;
-            let older = hosts.iter().filter(|host| !rehearsals.is_later(host, since));
-            older.map(|host| (rehearsals.current_at(host), host.clone())).collect::<Vec<_>>()
+            let preflight_results = &self.records.read().records.preflight_results;
+            let older = hosts.iter().filter(|host| !preflight_results.is_checked_since(host, since));
+            older.map(|host| (preflight_results.current_at(host), host.clone())).collect::<Vec<_>>()
         };
         older.sort();
 
@@ -405,7 +410,7 @@ impl Outlook {
 
     /// The preflight checker, if snapshots are worth storing in records. They aren't if there is no fleet connection,
     /// and the helper allows no dry runs.
-    pub(crate) fn rehearser_for_records(&self) -> Option<&dyn RehearsalPort> {
+    pub(crate) fn preflight_for_snapshots(&self) -> Option<&dyn RehearsalPort> {
         let rehearser = self.settings.rehearser.as_deref()?;
         (self.records.sees_servers() || rehearser.decider() != Decider::Helper).then_some(rehearser)
     }
@@ -414,19 +419,19 @@ impl Outlook {
     pub(crate) fn keep_recent(&self, host: &Identity, mut snapshot: ServerSnapshot) {
         let Some(rehearser) = &self.settings.rehearser else { return };
         if let Some(sealed) = rehearser.keys().seal(host, &mut snapshot) {
-            self.records.change().records.rehearsals.recent.insert(host, sealed);
+            self.records.change().records.preflight_results.recent.insert(host, sealed);
         }
     }
 
     /// Who may reprovision a server, according to the configuration that it was last sent.
     pub(crate) fn last_policy(&self, host: &Identity) -> Option<CallAuthority> {
-        let sealed = self.records.read().records.get(host)?.before_cycle().snapshot.clone()?;
+        let sealed = self.records.read().records.get(host)?.before_attempt().snapshot.clone()?;
         Some(self.settings.rehearser.as_ref()?.keys().open(host, &sealed)?.authority())
     }
 
     /// Deletes the stored configuration from a server's snapshot, so that the server can't be rolled back to it.
     pub(crate) fn discard_reply(&self, name: &Identity) {
-        self.records.close_way_back(name);
+        self.records.forbid_rollback(name);
 
         let Some(rehearser) = &self.settings.rehearser else { return };
         let state = &mut *self.records.change();
@@ -443,7 +448,7 @@ impl Outlook {
     pub fn snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
         let rehearser = self.settings.rehearser.as_ref()?;
         let sealed = self.sealed_snapshot(host)?.with_facts(self.settings.journal.facts(host).ok().flatten());
-        rehearser.keys().for_command(host, &sealed)
+        rehearser.keys().reseal_for_command(host, &sealed)
     }
 
     /// Like [`Self::snapshot`], but for the server's latest provisioning attempt, even if that has failed.
@@ -454,7 +459,7 @@ impl Outlook {
     /// The in-memory snapshot of the server's latest attempt, re-encrypted for a command. `None` once the record has
     /// it.
     pub(crate) fn recent_snapshot(&self, host: &Identity) -> Option<SealedSnapshot> {
-        let recent = self.records.read().records.rehearsals.recent.get(host).cloned()?;
-        self.rehearser()?.keys().for_command(host, &recent)
+        let recent = self.records.read().records.preflight_results.recent.get(host).cloned()?;
+        self.rehearser()?.keys().reseal_for_command(host, &recent)
     }
 }

@@ -22,14 +22,14 @@ use crate::rollout::time::UnixMillis;
 
 /// How long background checks keep a server's earlier result while the inventory is down, and while it is
 /// rate-limited.
-const DOWN_PATIENCE: Duration = Duration::from_secs(30);
-const LIMITED_PATIENCE: Duration = Duration::from_mins(10);
+const DOWN_TOLERANCE: Duration = Duration::from_secs(30);
+const RATE_LIMIT_TOLERANCE: Duration = Duration::from_mins(10);
 /// A rate limit that allows no lookup of a server for this long counts as an outage of the inventory.
 const LONGEST_QUOTA: Duration = Duration::from_hours(2);
 
 /// Why a preflight check runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Occasion {
+pub(super) enum CheckTrigger {
     Background,
     /// An operator has asked, or renewal is choosing its candidates.
     OnDemand,
@@ -39,7 +39,7 @@ pub(super) enum Occasion {
 
 /// A batch whose preflight checks have finished.
 pub(super) struct FinishedBatch {
-    pub occasion: Occasion,
+    pub trigger: CheckTrigger,
     /// The edition, which identifies the rules and keys in use, and the time when the batch started.
     pub edition: String,
     pub began: UnixMillis,
@@ -50,7 +50,7 @@ pub(super) struct FinishedBatch {
 
 /// What a new result says about the other servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum News {
+enum FleetImpact {
     None,
     /// The inventory or the helper works again, so the other servers for which it failed are checked again.
     Recovery,
@@ -58,7 +58,7 @@ enum News {
     Change,
 }
 
-impl News {
+impl FleetImpact {
     fn of(old: &Rehearsal, new: &Rehearsal) -> Self {
         let is_same = old.reason == new.reason && old.changes == new.changes;
         // What a server's own facts cause says nothing about the others.
@@ -67,7 +67,7 @@ impl News {
 
         if new.checks.outage.is_some() || is_caused_by_facts {
             Self::None
-        } else if old.has_failed_program() && !new.has_failed_program() {
+        } else if old.has_lookup_or_helper_failure() && !new.has_lookup_or_helper_failure() {
             Self::Recovery
         } else if is_same || has_other_facts {
             Self::None
@@ -78,27 +78,27 @@ impl News {
 }
 
 /// Whether `other` uses newer facts than `found`, which were fetched after the check of `found` started at `began`.
-fn has_overtaken(other: &Rehearsal, found: &Rehearsal, began: UnixMillis) -> bool {
+fn has_newer_facts(other: &Rehearsal, found: &Rehearsal, began: UnixMillis) -> bool {
     let fetched = |result: &Rehearsal| result.checks.current_facts.map(|facts| UnixMillis(facts.fetched_ms));
     fetched(other) > fetched(found) && fetched(other) >= Some(began)
 }
 
 /// How long background checks keep an earlier result during this kind of outage.
-const fn patience(outage: InventoryOutage) -> Duration {
+const fn outage_tolerance(outage: InventoryOutage) -> Duration {
     match outage {
-        InventoryOutage::Limited => LIMITED_PATIENCE,
-        InventoryOutage::Down => DOWN_PATIENCE,
+        InventoryOutage::Limited => RATE_LIMIT_TOLERANCE,
+        InventoryOutage::Down => DOWN_TOLERANCE,
     }
 }
 
 impl Outlook {
     /// Stores the results of a batch, and returns how its inventory lookups went.
-    pub(super) fn keep_batch(&self, batch: FinishedBatch) -> BatchTally {
+    pub(super) fn store_batch_results(&self, batch: FinishedBatch) -> BatchTally {
         let now = self.records.now_ms();
         let state = &mut *self.records.change();
-        let was_complete = state.records.rehearsals.stale().is_empty();
+        let was_complete = state.records.preflight_results.stale().is_empty();
         let mut tally = BatchTally::default();
-        let mut news = News::None;
+        let mut impact = FleetImpact::None;
         let mut settled = Vec::new();
 
         for (RehearsalCase { host, snapshot }, mut found) in batch.results {
@@ -107,30 +107,30 @@ impl Outlook {
                 continue;
             }
 
-            let rehearsals = &mut state.records.rehearsals;
-            if rehearsals.get(&host).is_some_and(|other| has_overtaken(other, &found, batch.began)) {
+            let preflight_results = &mut state.records.preflight_results;
+            if preflight_results.get(&host).is_some_and(|other| has_newer_facts(other, &found, batch.began)) {
                 continue;
             }
 
             if let Some(outage) = found.checks.outage {
-                let lasted = now.since(rehearsals.note_unasked(&host, now));
+                let lasted = now.since(preflight_results.note_failed_lookup(&host, now));
                 tally.unasked += 1;
                 tally.is_limited |= outage == InventoryOutage::Limited;
 
-                if batch.occasion == Occasion::Background && lasted < patience(outage) {
+                if batch.trigger == CheckTrigger::Background && lasted < outage_tolerance(outage) {
                     tally.has_postponed = true;
-                    rehearsals.doubt(&host);
+                    preflight_results.mark_stale(&host);
                     continue;
                 }
                 if lasted >= LONGEST_QUOTA {
                     found.checks.outage = Some(InventoryOutage::Down);
                 }
             } else {
-                rehearsals.note_asked(&host);
+                preflight_results.note_answered_lookup(&host);
                 tally.answered += 1;
             }
 
-            news = news.max(self.keep(state, &host, found, batch.began));
+            impact = impact.max(self.keep(state, &host, found, batch.began));
             settled.push(host);
         }
 
@@ -138,48 +138,61 @@ impl Outlook {
             tally.has_unreadable_facts = true;
             let is_current = state.records.get(&host).is_some_and(|record| record.snapshot == snapshot);
             // An operator must not take the earlier result for a new one.
-            if is_current && batch.occasion == Occasion::OnDemand {
+            if is_current && batch.trigger == CheckTrigger::OnDemand {
                 let unknown =
                     Rehearsal::new(Some((RehearsalReason::NotRehearsed, error.to_string())), Vec::new());
-                state.keep_rehearsal(&host, unknown, batch.began);
+                state.store_preflight_result(&host, unknown, batch.began);
             }
-            state.records.rehearsals.doubt(&host);
+            state.records.preflight_results.mark_stale(&host);
         }
 
         // While other results are stale, a changed result is expected, and doesn't trigger another pass.
-        let rehearsals = &mut state.records.rehearsals;
-        match news {
-            News::Change if was_complete => rehearsals.doubt_all(),
-            News::Recovery if was_complete => rehearsals.doubt_where(Rehearsal::has_failed_program),
+        let preflight_results = &mut state.records.preflight_results;
+        match impact {
+            FleetImpact::Change if was_complete => preflight_results.mark_all_stale(),
+            FleetImpact::Recovery if was_complete => {
+                preflight_results.mark_stale_where(Rehearsal::has_lookup_or_helper_failure);
+            }
             _ => {}
         }
 
         // If the edition has changed meanwhile, the new results are already stale.
         for host in &settled {
-            rehearsals.settle(host, &batch.edition);
+            preflight_results.mark_current(host, &batch.edition);
         }
         tally
     }
 
     /// Stores one result, after correcting it with what the record knows. Reports a new failure.
-    fn keep(&self, state: &mut RolloutState, host: &Identity, mut found: Rehearsal, at: UnixMillis) -> News {
-        let Some(record) = state.records.get(host) else { return News::None };
+    fn keep(
+        &self,
+        state: &mut RolloutState,
+        host: &Identity,
+        mut found: Rehearsal,
+        at: UnixMillis,
+    ) -> FleetImpact {
+        let Some(record) = state.records.get(host) else { return FleetImpact::None };
         if state.may_be_outdated(record) && !found.shuts_down() {
             found = without_comparison(found);
         }
 
-        if state.records.questions.answer(record).is_some_and(|answer| answer.says == CallAnswer::Allows) {
+        if state
+            .records
+            .authorization_checks
+            .answer(record)
+            .is_some_and(|answer| answer.says == CallAnswer::Allows)
+        {
             found = found.without(RehearsalReason::CallerDenied, host.as_str());
         }
 
-        let old = state.keep_rehearsal(host, found.clone(), at);
+        let old = state.store_preflight_result(host, found.clone(), at);
         let has_other_reason = old.as_ref().is_none_or(|old| old.reason != found.reason);
 
         // Without a fleet connection, no server is reprovisioned, so there is no failure to warn of.
         if has_other_reason && found.would_fail() && self.records.sees_servers() {
-            self.settings.recorder.call_would_fail(host.as_str(), &found.detail);
+            self.settings.recorder.preflight_failed(host.as_str(), &found.detail);
         }
-        old.map_or(News::None, |old| News::of(&old, &found))
+        old.map_or(FleetImpact::None, |old| FleetImpact::of(&old, &found))
     }
 }
 

@@ -84,7 +84,9 @@ impl Outlook {
         host: &Identity,
     ) -> Result<Option<SealedSnapshot>, FactsUnreadable> {
         let sealed = self.snapshot_with_facts(host).await?;
-        Ok(sealed.zip(self.rehearser()).and_then(|(sealed, port)| port.keys().for_command(host, &sealed)))
+        Ok(sealed
+            .zip(self.rehearser())
+            .and_then(|(sealed, port)| port.keys().reseal_for_command(host, &sealed)))
     }
 
     /// Puts the facts that are attached to `loaded` into the server's record, if that has this snapshot.

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::Outlook;
 use super::port::Decider;
 use crate::model::conditions::RenewalCondition;
-use crate::model::rehearsal::policy_warnings;
+use crate::model::preflight::policy_warnings;
 use crate::model::{FleetOutlook, Rehearsal, RehearsalGroup, RehearsalReason};
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::assessment::{Assessment, OutlookCounts};
@@ -49,7 +49,7 @@ impl Outlook {
     pub fn outdated(&self) -> BTreeSet<Identity> {
         let mut hosts = self.servers();
         let state = self.records.read();
-        hosts.retain(|host| state.records.rehearsals.get(host).is_some_and(Rehearsal::is_outdated));
+        hosts.retain(|host| state.records.preflight_results.get(host).is_some_and(Rehearsal::is_outdated));
         hosts
     }
 
@@ -62,7 +62,7 @@ impl Outlook {
         };
 
         let records = &self.records.read().records;
-        let failing = records.rehearsals.iter().filter(|(_, found)| has_no_reply(found));
+        let failing = records.preflight_results.iter().filter(|(_, found)| has_no_reply(found));
         let hosts = failing.map(|(host, _)| host);
         hosts.filter(|host| records.phase(host) == Some(RecordPhase::Serving)).cloned().collect()
     }
@@ -70,7 +70,7 @@ impl Outlook {
     /// The servers whose preflight result has this reason.
     pub(crate) fn with_reason(&self, reason: RehearsalReason) -> Vec<Identity> {
         let records = &self.records.read().records;
-        let matching = records.rehearsals.iter().filter(|(_, found)| found.reason == Some(reason));
+        let matching = records.preflight_results.iter().filter(|(_, found)| found.reason == Some(reason));
         let hosts = matching.map(|(host, _)| host);
         hosts.filter(|host| records.get(host).is_some_and(ServerRecord::is_configured)).cloned().collect()
     }
@@ -94,7 +94,8 @@ impl Outlook {
         let mut hosts = self.servers();
         hosts.retain(|host| {
             self.of(host).is_some_and(|found| {
-                found.reason == Some(reason) || found.for_promise(host.as_str()).reason == Some(reason)
+                found.reason == Some(reason)
+                    || found.for_renewal_forecast(host.as_str()).reason == Some(reason)
             })
         });
         hosts
@@ -113,8 +114,10 @@ impl Outlook {
     }
 
     pub(crate) fn policy_warnings<'a>(&self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {
-        let rehearsals = &self.records.read().records.rehearsals;
-        policy_warnings(hosts.into_iter().filter_map(|host| Some((host.as_str(), rehearsals.get(host)?))))
+        let preflight_results = &self.records.read().records.preflight_results;
+        policy_warnings(
+            hosts.into_iter().filter_map(|host| Some((host.as_str(), preflight_results.get(host)?))),
+        )
     }
 
     /// Groups the latest preflight results of these servers, with at most `named` names in each group.
@@ -130,7 +133,7 @@ impl Outlook {
     /// The counts for the whole fleet.
     pub fn summary(&self) -> FleetOutlook {
         let state = self.records.read();
-        let generation = [state.records.generation(), state.records.rehearsals.generation()];
+        let generation = [state.records.generation(), state.records.preflight_results.generation()];
         let mut last = self.summary.lock();
         if let Some(cached) = &*last
             && cached.is_usable(generation, state.records.all().len())
@@ -146,7 +149,7 @@ impl Outlook {
     /// Adds the figures that can change while all records stay the same.
     fn with_present_figures(&self, state: &RolloutState, summary: FleetOutlook) -> FleetOutlook {
         FleetOutlook {
-            has_census: state.census.was_taken(),
+            has_census: state.fleet_scan.was_taken(),
             failed: state.renewal_tally().failed(),
             is_stopped: state.reported_stop().is_some(),
             awaiting_canary: state.queue.waiting_longer_than(self.settings.staging.confirm_within),

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The first backoff. Each further one is twice as long.
-const FIRST_REST: Duration = Duration::from_secs(1);
+const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 /// The slowest pace: one server in this time.
 const MAX_GAP: Duration = Duration::from_mins(1);
 /// The smallest quota that is assumed. With fewer answers before a refusal, other clients have used up the quota, and
@@ -36,7 +36,7 @@ pub(super) struct BatchTally {
 
 impl BatchTally {
     /// Whether to back off. Servers whose lookup is known to keep failing don't slow down the others.
-    const fn needs_rest(self) -> bool {
+    const fn needs_backoff(self) -> bool {
         self.has_postponed || self.is_limited || self.answered == 0
     }
 }
@@ -45,8 +45,8 @@ impl BatchTally {
 pub(super) struct SweepPace {
     next_batch: Instant,
     /// The latest backoff. Zero after a good batch.
-    rest: Duration,
-    longest_rest: Duration,
+    backoff: Duration,
+    max_backoff: Duration,
     /// The minimum time per server, and when it was set. Zero until a quota has been hit.
     gap: Duration,
     gap_set: Instant,
@@ -58,11 +58,11 @@ pub(super) struct SweepPace {
 }
 
 impl SweepPace {
-    pub const fn new(longest_rest: Duration, now: Instant) -> Self {
+    pub const fn new(max_backoff: Duration, now: Instant) -> Self {
         Self {
             next_batch: now,
-            rest: Duration::ZERO,
-            longest_rest,
+            backoff: Duration::ZERO,
+            max_backoff,
             gap: Duration::ZERO,
             gap_set: now,
             answers: 0,
@@ -108,10 +108,10 @@ impl SweepPace {
         }
         self.answers = self.answers.saturating_add(tally.answered);
 
-        let longer_rest = (self.rest * 2).max(FIRST_REST).min(self.longest_rest);
-        self.rest = if tally.needs_rest() { longer_rest } else { Duration::ZERO };
+        let next_backoff = (self.backoff * 2).max(FIRST_BACKOFF).min(self.max_backoff);
+        self.backoff = if tally.needs_backoff() { next_backoff } else { Duration::ZERO };
         let paid_at = self.next_batch.max(now) + self.gap * tally.answered;
-        self.next_batch = paid_at.max(now + self.rest);
+        self.next_batch = paid_at.max(now + self.backoff);
     }
 
     /// Sets the rate once the inventory answers again. Its quota is estimated as `answers` in the time since

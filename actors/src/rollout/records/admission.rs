@@ -25,7 +25,8 @@ impl Records {
     /// Whether we have reprovisioned this server, and it is either still unconfigured or did not come back.
     pub fn is_called_back(&self, host: &Identity) -> bool {
         // The server was configured after its reprovision request, but has not come up.
-        let has_failed = |record: &ServerRecord| record.is_in_renewal() && record.phase().is_stranded();
+        let has_failed =
+            |record: &ServerRecord| record.is_in_renewal() && record.phase().is_stuck_out_of_service();
         self.expects(host) || self.read().records.get(host).is_some_and(has_failed)
     }
 
@@ -38,10 +39,10 @@ impl Records {
     /// *ambiguous*, and are scheduled for renewal again once that ends.
     pub fn note_clones(&self, state: &mut RolloutState, names: BTreeSet<Identity>) {
         let ambiguous: BTreeSet<_> = names.iter().filter(|name| !self.is_bound(name)).cloned().collect();
-        state.census.cloned = names;
+        state.fleet_scan.cloned = names;
 
-        let earlier = std::mem::replace(&mut state.census.ambiguous, ambiguous);
-        let resolved: Vec<_> = earlier.difference(&state.census.ambiguous).cloned().collect();
+        let earlier = std::mem::replace(&mut state.fleet_scan.ambiguous, ambiguous);
+        let resolved: Vec<_> = earlier.difference(&state.fleet_scan.ambiguous).cloned().collect();
         for name in resolved {
             let host = state.records.recorded_name(&name).clone();
             state.plan_again(&host);
@@ -55,7 +56,7 @@ impl Records {
         mut names: BTreeSet<Identity>,
         coverage: &ScanCoverage,
     ) {
-        names.extend(state.uncovered(&state.census.cloned, coverage));
+        names.extend(state.uncovered(&state.fleet_scan.cloned, coverage));
         self.note_clones(state, names);
     }
 
@@ -87,7 +88,7 @@ impl Records {
     pub fn machine_pending(&self, state: &mut RolloutState, host: &Identity, machine: &PendingMachine) {
         // `doubted` has the names that answered in provisioning mode after their restart, until the machine attests
         // its key. A machine that was refused doesn't show that the real server is still in provisioning mode.
-        state.census.doubted.remove(host);
+        state.fleet_scan.doubted.remove(host);
 
         let is_barred = match (self.admissions(), &machine.key) {
             (Some(admissions), Some(key)) => admissions.is_barred(key),
@@ -95,11 +96,15 @@ impl Records {
         };
         // This may not be the machine that we reprovisioned: its key was removed, or a second machine is known to be
         // in provisioning mode under this name.
-        if is_barred || state.census.contested.contains(host) {
+        if is_barred || state.fleet_scan.contested.contains(host) {
             return;
         }
 
-        if state.records.get(host).is_some_and(|record| record.is_called() && !record.is_refused_its_name()) {
+        if state
+            .records
+            .get(host)
+            .is_some_and(|record| record.is_reprovisioning() && !record.is_pending_admission())
+        {
             self.apply(state, host, RecordEvent::Returned(RecordFailure::pending(&machine.reason)));
         }
     }
@@ -107,8 +112,8 @@ impl Records {
     /// Why the server must not be reprovisioned, if a removed machine could return in its place.
     pub fn removal_obstacle(&self, running: &Identity) -> Option<String> {
         // `ousted` has the names under which a removed or replaced machine was found still running.
-        let both_answer = self.read().census.ousted.contains(running);
-        if !self.admissions()?.may_call_removed(running, both_answer) {
+        let both_answer = self.read().fleet_scan.ousted.contains(running);
+        if !self.admissions()?.reprovision_may_admit_removed(running, both_answer) {
             return None;
         }
 
@@ -123,12 +128,12 @@ impl Records {
     ///
     /// `running` is the name under which it answers, which differs from `host` if its configuration has renamed it.
     /// It may return under either name.
-    pub async fn note_call(&self, host: &Identity, running: &Identity) -> Result<(), String> {
+    pub async fn note_reprovision_request(&self, host: &Identity, running: &Identity) -> Result<(), String> {
         let Some(admissions) = self.admissions() else { return Ok(()) };
 
         let new_name = (running != host).then_some(running);
         for name in std::iter::once(host).chain(new_name) {
-            admissions.note_call(name).await.map_err(|error| error.to_string())?;
+            admissions.note_reprovision_request(name).await.map_err(|error| error.to_string())?;
             if admissions.is_removed(name) {
                 return Err(format!("{name} was removed"));
             }

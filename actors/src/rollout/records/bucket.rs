@@ -30,7 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::Records;
 use super::once::{keep_later_steps, steps_version};
 use super::shared_facts::FACTS;
-use super::store::{CENSUS, OLD_STAGES, ORDERS, OldStages};
+use super::store::{LEGACY_PAUSE_KEY, LegacyPause, ORDERS, SCAN_REPORT_KEY};
 use crate::link::{BucketSpec, GovernorSpec, GovernorUsage, LinkHandle};
 use crate::mirror::{BucketCopy, BucketError, MirroredBucket, QUIET, in_batches, write_back};
 use crate::rollout::state::RolloutState;
@@ -129,7 +129,7 @@ impl BucketCopy for Records {
         // A broker that has lost its disk serves watches while it replays the bucket's history. It can
         // deliver the record of a forgotten server, and skip the removal because that was purged.
         if is_replayed && let Some(host) = state.added_or_removed(key, value) {
-            state.doubt_value(host, sequence);
+            state.mark_for_reread(host, sequence);
             return;
         }
 
@@ -166,7 +166,7 @@ impl Records {
             self.follow_pause_order().await;
 
             if written.is_ok() {
-                written = self.read_doubted(shared).await;
+                written = self.reread_from_stream_leader(shared).await;
             }
             // `forget` must not wait for orders that can't be read.
             if written.is_ok() || self.read().bucket.has_removals() {
@@ -196,13 +196,13 @@ impl Records {
     }
 
     /// Rereads the records for which the watch may be behind from the stream's leader, which is always current.
-    async fn read_doubted(&self, shared: &SharedStore) -> Result<(), String> {
+    async fn reread_from_stream_leader(&self, shared: &SharedStore) -> Result<(), String> {
         let doubted: Vec<_> = self.read().bucket.doubted().clone().into_iter().collect();
 
         in_batches(&doubted, |(host, delivered)| async move {
             let read = shared.mirrored().read(&format!("{RECORD}{host}")).await;
             let (sequence, value) = read.map_err(|BucketError(error)| error)?;
-            self.settle_doubt(host, *delivered, sequence, &value);
+            self.note_reread(host, *delivered, sequence, &value);
             Ok(())
         })
         .await
@@ -210,7 +210,7 @@ impl Records {
 
     /// Applies the stream leader's `value` instead of the doubted one, which had the sequence number `delivered`.
     /// Schedules a write if our record is newer.
-    pub(in crate::rollout) fn settle_doubt(
+    pub(in crate::rollout) fn note_reread(
         &self,
         host: &Identity,
         delivered: u64,
@@ -220,7 +220,7 @@ impl Records {
         let state = &mut *self.change();
         let key = format!("{RECORD}{host}");
 
-        state.bucket.settle_doubt(host, delivered);
+        state.bucket.note_reread(host, delivered);
 
         let is_in_bucket = sequence > 0;
         if is_in_bucket && !state.bucket.knows(&key, sequence) {
@@ -246,7 +246,7 @@ impl Records {
     async fn purge_removed(&self, shared: &SharedStore) {
         loop {
             let removed = self.read().bucket.empty_values();
-            sleep(self.census_interval()).await;
+            sleep(self.scan_interval()).await;
 
             for (host, stamp) in removed {
                 // One instance purges for all.
@@ -304,7 +304,7 @@ impl Records {
     /// single instance, whose journal writes the record at its next flush.
     pub async fn write_record(&self, host: &Identity) -> Result<(), String> {
         let Some(shared) = &self.settings.shared else { return Ok(()) };
-        let _turn = self.write_turns.take(host).await;
+        let _turn = self.write_locks.take(host).await;
 
         let own;
         let known;
@@ -327,11 +327,11 @@ impl Records {
             newer = None;
             if let Ok(found) = decode::<ServerRecord>(stored) {
                 let state = &mut *self.change();
-                if state.bucket.prevails(host, &found, own.as_ref()) {
+                if state.bucket.stored_record_wins(host, &found, own.as_ref()) {
                     newer = Some(stored.to_vec());
                 }
                 // If our change is abandoned, the record falls back to this one.
-                state.records.follows(host, self.upgraded(host, found));
+                state.records.note_predecessor(host, self.upgraded(host, found));
             }
 
             if newer.is_some() {
@@ -387,7 +387,7 @@ impl Records {
         shared.update::<OperatorOrders>(ORDERS, None, merge).await?;
 
         if has_resumed {
-            shared.update::<IgnoredAny>(OLD_STAGES, None, resumed_old_stages).await?;
+            shared.update::<IgnoredAny>(LEGACY_PAUSE_KEY, None, cleared_legacy_pause).await?;
         }
         Ok(())
     }
@@ -418,13 +418,15 @@ impl Records {
     fn changed_elsewhere(&self, state: &mut RolloutState, key: &str, sequence: u64, value: &[u8]) {
         match key {
             ORDERS => state.change_orders(|orders| orders.merge(decode(value).unwrap_or_default())),
-            CENSUS => {
-                state.census.report = decode(value).ok();
+            SCAN_REPORT_KEY => {
+                state.fleet_scan.report = decode(value).ok();
                 let is_earlier =
-                    state.census.report.as_ref().is_some_and(|report| !report.reads_separate_facts);
+                    state.fleet_scan.report.as_ref().is_some_and(|report| !report.reads_separate_facts);
                 self.shared_facts.note_renewer(is_earlier);
             }
-            OLD_STAGES => state.inherit_pause(decode::<OldStages>(value).ok().and_then(|old| old.paused)),
+            LEGACY_PAUSE_KEY => {
+                state.inherit_pause(decode::<LegacyPause>(value).ok().and_then(|old| old.paused));
+            }
             _ => {
                 let Some(Ok(host)) = key.strip_prefix(RECORD).map(Identity::parse) else { return };
                 if value.is_empty() {
@@ -489,7 +491,7 @@ impl Records {
             self.adopt(state, host, Some(record));
         } else {
             // If our own change is abandoned, the record falls back to this one.
-            state.records.follows(host, record);
+            state.records.note_predecessor(host, record);
         }
         if let Some(steps) = missed_steps {
             self.apply(state, host, RecordEvent::Steps(steps));
@@ -498,8 +500,8 @@ impl Records {
 }
 
 /// The value of `LEGACY_PAUSE_KEY` that ends the pause of earlier releases. `None` if `stored` has no pause.
-fn resumed_old_stages(stored: &[u8]) -> Option<Vec<u8>> {
-    let Ok(OldStages { paused: Some(_), resumes }) = decode::<OldStages>(stored) else { return None };
+fn cleared_legacy_pause(stored: &[u8]) -> Option<Vec<u8>> {
+    let Ok(LegacyPause { paused: Some(_), resumes }) = decode::<LegacyPause>(stored) else { return None };
 
     let stages = json!({"revisions": [], "bad": [], "last_good": 0, "paused": null, "resumes": resumes + 1});
     encode(&stages).ok()

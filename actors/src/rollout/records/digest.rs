@@ -37,7 +37,7 @@ impl Records {
         // In a cluster, an instance of an earlier release may have started using the old digest after we lost servers
         // under the new one. Those losses must still count.
         let has_losses =
-            self.read().records.brakes().of_digest(&own).any(|brake| brake.lost().next().is_some());
+            self.read().records.canary_limits().of_digest(&own).any(|brake| brake.lost().next().is_some());
         if has_losses { own } else { earlier }
     }
 
@@ -48,7 +48,8 @@ impl Records {
             return Some(known.clone());
         }
 
-        let is_in_use = |digest: &String| self.read().records.brakes().of_digest(digest).next().is_some();
+        let is_in_use =
+            |digest: &String| self.read().records.canary_limits().of_digest(digest).next().is_some();
         let earlier = (self.settings.earlier_digests)().into_iter().find(is_in_use)?;
 
         self.settings.journal.put(format!("{CONTINUED}{own}"), &earlier);

@@ -82,7 +82,7 @@ impl Records {
     /// The facts that the server had before its current provisioning attempt. `None` unless they are stored
     /// separately and can be read.
     pub async fn earlier_facts(&self, host: &Identity) -> Option<SealedFacts> {
-        let sealed = self.read().records.get(host).map(ServerRecord::before_cycle)?.snapshot.clone()?;
+        let sealed = self.read().records.get(host).map(ServerRecord::before_attempt)?.snapshot.clone()?;
         self.attach_facts(host, sealed).await.ok()?.take_facts()
     }
 

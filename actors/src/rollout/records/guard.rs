@@ -16,7 +16,7 @@ use crate::rollout::state::{RolloutState, Waiter};
 /// The state, and one notification for each [`Waiter`].
 pub(super) struct SharedState {
     state: Mutex<RolloutState>,
-    staging: Notify,
+    canary: Notify,
     confirmation: Notify,
     renewal: Notify,
     authorization: Notify,
@@ -28,7 +28,7 @@ impl SharedState {
     pub fn new(state: RolloutState) -> Self {
         Self {
             state: Mutex::new(state),
-            staging: Notify::new(),
+            canary: Notify::new(),
             confirmation: Notify::new(),
             renewal: Notify::new(),
             authorization: Notify::new(),
@@ -83,7 +83,7 @@ impl Drop for StateWriter<'_> {
     fn drop(&mut self) {
         for waiter in self.state.take_waiters() {
             match waiter {
-                Waiter::Staging => self.shared.staging.notify_one(),
+                Waiter::Canary => self.shared.canary.notify_one(),
                 Waiter::Confirmation => self.shared.confirmation.notify_one(),
                 Waiter::Renewal => self.shared.renewal.notify_one(),
                 Waiter::Authorization => self.shared.authorization.notify_one(),
@@ -106,7 +106,7 @@ impl Records {
     /// Wakes the loop that grants canary slots. Like the next three methods, this supports one waiter, and returns at
     /// once if there was a change since it last returned.
     pub async fn slots_changed(&self) {
-        self.shared.staging.notified().await;
+        self.shared.canary.notified().await;
     }
 
     /// Wakes the loop that pings unconfirmed servers.

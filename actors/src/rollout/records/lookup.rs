@@ -15,8 +15,8 @@ use quartermaster_proto::choria::Identity;
 use super::Records;
 use crate::model::{CredentialView, HostState};
 use crate::rollout::state::RolloutState;
-use crate::rollout::state::away::Away;
 use crate::rollout::state::failure::{NOT_SEEN, RecordFailureKind};
+use crate::rollout::state::out_of_service::OutOfService;
 use crate::rollout::state::record::{LossInsight, RecordPhase, ServerRecord};
 use crate::rollout::time::UnixSeconds;
 
@@ -28,7 +28,7 @@ pub struct RecordView {
     pub seen: i64,
     pub note: Option<String>,
     /// A `once` step that is still outstanding, although the server is in service.
-    pub owed_step: Option<String>,
+    pub outstanding_step: Option<String>,
     pub credential: Option<CredentialView>,
 }
 
@@ -75,7 +75,8 @@ impl Records {
     /// The caller compares that with its own last sighting, to tell whether the server still waits to be provisioned.
     pub fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
         let state = self.read();
-        let record = state.records.get(host).filter(|record| !self.is_own(record) && !record.is_called())?;
+        let record =
+            state.records.get(host).filter(|record| !self.is_own(record) && !record.is_reprovisioning())?;
         // Until the server restarts, it still answers in provisioning mode, so it doesn't count as gone yet.
         (record.phase() != RecordPhase::Configuring).then_some(record.seen.0)
     }
@@ -84,14 +85,14 @@ impl Records {
     /// has forgotten it since.
     pub fn is_forgotten(&self, host: &Identity) -> bool {
         let state = self.read();
-        let knows_all = state.bucket.is_read() && state.census.was_taken() && !state.records.is_full();
+        let knows_all = state.bucket.is_read() && state.fleet_scan.was_taken() && !state.records.is_full();
         knows_all && state.records.get(host).is_none()
     }
 
     /// Whether servers can be seen after their restart: through the fleet connection, or because a startup event has
     /// confirmed one before.
     pub fn sees_restarts(&self) -> bool {
-        self.sees_servers() || self.read().census.has_seen_restart
+        self.sees_servers() || self.read().fleet_scan.has_seen_restart
     }
 
     /// Whether this instance has made the server's latest change, or none is known.
@@ -121,11 +122,11 @@ impl Records {
 
     /// The time since a server in renewal was sent its reprovision request. `None` for other servers, and if it was
     /// lost after its restart.
-    pub fn called_for(&self, host: &Identity) -> Option<Duration> {
+    pub fn time_since_reprovision(&self, host: &Identity) -> Option<Duration> {
         let state = self.read();
         let record = state.records.get(host).filter(|record| record.is_in_renewal())?;
-        let last = record.before_cycle();
-        let was_restarted = !last.is_called() && last.insight() != Some(LossInsight::NotRestarted);
+        let last = record.before_attempt();
+        let was_restarted = !last.is_reprovisioning() && last.insight() != Some(LossInsight::NotRestarted);
         if was_restarted && last.phase() == RecordPhase::Lost {
             return None;
         }
@@ -157,8 +158,8 @@ impl Records {
     }
 
     /// Whether the server is out of service after a change of ours, or its credentials are known to have expired.
-    pub fn is_stranded(state: &RolloutState, record: &ServerRecord, now: UnixSeconds) -> bool {
-        record.is_stranded(now) && !state.may_be_outdated(record)
+    pub fn is_stuck_out_of_service(state: &RolloutState, record: &ServerRecord, now: UnixSeconds) -> bool {
+        record.is_stuck_out_of_service(now) && !state.may_be_outdated(record)
     }
 
     /// What operators see of a server's record.
@@ -179,7 +180,7 @@ impl Records {
                     .renews(host, &record.credential)
                     .filter(|_| !record.is_unmonitored())
                     .map(|due| in_window(due).0),
-                stranded: record.is_stranded(now.seconds()),
+                stranded: record.is_stuck_out_of_service(now.seconds()),
                 problem: state.assess(host, record, now).problem().map(|problem| problem.to_string()),
             }
         });
@@ -188,7 +189,7 @@ impl Records {
             state: record.phase().state(),
             since: record.since.0,
             seen: record.seen.0,
-            owed_step: self.owed_step(&state, host).cloned(),
+            outstanding_step: self.outstanding_step(&state, host).cloned(),
             note: self.state_note(&state, host, record),
             credential,
         })
@@ -225,7 +226,7 @@ impl Records {
         if record.is_out_of_sight() {
             return Some(format!("the server's network `{network}` is not monitored"));
         }
-        let is_waiting = record.phase().is_under_way() && self.is_cut_off(record);
+        let is_waiting = record.phase().is_under_way() && self.is_network_unreachable(record);
         is_waiting.then(|| {
             format!(
                 "the server cannot be confirmed as in service while its network `{network}` is \
@@ -242,7 +243,7 @@ impl Records {
         if let Some(note) = self.network_note(record) {
             return Some(note);
         }
-        if record.phase() == RecordPhase::Serving && state.census.silent.contains(host) {
+        if record.phase() == RecordPhase::Serving && state.fleet_scan.silent.contains(host) {
             return Some("the server did not answer the last fleet scan or ping".to_owned());
         }
 
@@ -252,7 +253,7 @@ impl Records {
             }
             (_, Some(RecordFailureKind::Retired)) => record.failure.as_deref(),
             (RecordPhase::Absent, _) => Some("the server has not responded for a long time"),
-            (RecordPhase::Expected, _) if record.is_called() => Some(
+            (RecordPhase::Expected, _) if record.is_reprovisioning() => Some(
                 "sent back to provisioning mode by a \
                 reprovision request",
             ),
@@ -261,14 +262,16 @@ impl Records {
             }
             (RecordPhase::Restarting, _) => Some("configured and restarting"),
             (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer)) => Some(NOT_SEEN),
-            (RecordPhase::Lost, Some(RecordFailureKind::NoReturn)) if record.away != Away::Updating => {
+            (RecordPhase::Lost, Some(RecordFailureKind::NoReturn))
+                if record.away != OutOfService::Updating =>
+            {
                 Some("not seen since the reprovision request: check the server's provisioning.jwt")
             }
             (RecordPhase::Lost, Some(RecordFailureKind::NoReturn)) => {
                 Some("not seen since its Choria upgrade started")
             }
             (RecordPhase::Lost | RecordPhase::Returned, _) => record.failure.as_deref(),
-            _ if record.is_put_back() => return record.put_back_failure(),
+            _ if record.is_rolled_back() => return record.rollback_message(),
             _ if self.has_unknown_expiry(state, record) => {
                 Some("the server is running, but the expiry of its credentials is unknown")
             }

@@ -13,18 +13,18 @@
 
 mod admission;
 pub(super) mod bucket;
-mod calls;
 mod digest;
 pub(super) mod facts;
 mod guard;
 mod lookup;
 mod networks;
 mod once;
-pub(super) mod put_back;
+mod reprovision;
+pub(super) mod rollback;
 mod seal;
 mod shared_facts;
 pub(super) mod store;
-mod turns;
+mod write_locks;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,11 +38,11 @@ use self::digest::EarlierRevisions;
 use self::facts::FactsUnreadable;
 use self::guard::SharedState;
 use self::shared_facts::SharedFacts;
-use self::turns::WriteTurns;
+use self::write_locks::RecordWriteLocks;
 use crate::discovery::SeenHost;
 use crate::rollout::state::RolloutState;
-use crate::rollout::state::brake::Brakes;
 use crate::rollout::state::bucket::RECORD;
+use crate::rollout::state::canary_limit::CanaryLimits;
 use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::rollout::state::schedule::RenewalSchedule;
 use crate::rollout::state::table::RecordTable;
@@ -50,15 +50,15 @@ use crate::rollout::time::{UnixMillis, UnixSeconds};
 use crate::rollout::wiring::RolloutSettings;
 
 /// The interval between fleet scans is this multiple of `confirm_within`, up to `MAX_SCAN_INTERVAL`.
-const CENSUS_INTERVAL_FACTOR: u32 = 5;
-const MAX_CENSUS_INTERVAL: Duration = Duration::from_hours(1);
+const SCAN_INTERVAL_FACTOR: u32 = 5;
+const MAX_SCAN_INTERVAL: Duration = Duration::from_hours(1);
 
 /// The records of all servers and the rest of the rollout's state, with the means to persist them.
 pub struct Records {
     settings: Arc<RolloutSettings>,
     /// The state behind its lock. This is shared between tasks, whereas `settings.shared` is a cluster's storage.
     shared: SharedState,
-    write_turns: WriteTurns,
+    write_locks: RecordWriteLocks,
     earlier: EarlierRevisions,
     opened_at: Instant,
     shared_facts: SharedFacts,
@@ -71,10 +71,10 @@ impl Records {
     pub fn open(settings: Arc<RolloutSettings>) -> Self {
         let RolloutSettings { staging, token_validity, .. } = *settings;
         let schedule = RenewalSchedule::new(settings.renewal.clone(), token_validity, staging.confirm_within);
-        let mut table = RecordTable::new(Brakes::new(staging), schedule, settings.servers.is_none());
+        let mut table = RecordTable::new(CanaryLimits::new(staging), schedule, settings.servers.is_none());
 
-        if let Some(questioner) = &settings.questioner {
-            table.ask_as(questioner.login());
+        if let Some(authorization_checker) = &settings.authorization_checker {
+            table.check_as(authorization_checker.login());
         }
         let mut state = RolloutState::new(table, staging);
         state.networks.directory = Arc::clone(&settings.directory);
@@ -84,7 +84,7 @@ impl Records {
         let records = Self {
             settings,
             shared,
-            write_turns: WriteTurns::default(),
+            write_locks: RecordWriteLocks::default(),
             earlier,
             opened_at: Instant::now(),
             shared_facts: SharedFacts::default(),
@@ -152,15 +152,15 @@ impl Records {
         // While a reprovisioned server is expected, admission may give a machine its name without host key
         // attestation. That exception ends when the server is in service or is forgotten.
         let was_expected = old.as_ref().is_some_and(|old| {
-            old.is_called()
+            old.is_reprovisioning()
                 || old.phase() == RecordPhase::Restarting
-                || (old.is_unmonitored() && old.is_in_cycle())
+                || (old.is_unmonitored() && old.is_in_attempt())
         });
         if is_over
             && was_expected
             && let Some(admissions) = self.admissions()
         {
-            admissions.close(host);
+            admissions.end_keyless_admission(host);
         }
 
         // In a cluster, slots come from a shared semaphore, the governor, and have to be given back.
@@ -186,7 +186,7 @@ impl Records {
         host: &Identity,
         record: Option<ServerRecord>,
     ) -> Option<ServerRecord> {
-        let record = record.map(|record| self.placed(host, record));
+        let record = record.map(|record| self.with_current_network(host, record));
         if self.is_shared() {
             self.share_snapshot(host, state.records.get(host), record.as_ref());
         }
@@ -220,7 +220,7 @@ impl Records {
         }
 
         let state = &mut *self.change();
-        match state.records.get(host).filter(|record| !record.is_in_cycle()) {
+        match state.records.get(host).filter(|record| !record.is_in_attempt()) {
             Some(record) if record.credential.expires.is_none() => {
                 state.discard_record(host);
                 self.settings.journal.delete(&format!("{RECORD}{host}"));
@@ -239,7 +239,7 @@ impl Records {
     /// Removes a server's record and frees its slot. Returns false if it has none.
     pub fn forget(&self, host: &Identity) -> bool {
         let state = &mut *self.change();
-        state.records.rehearsals.recent.remove(host);
+        state.records.preflight_results.recent.remove(host);
         let is_known = state.records.get(host).is_some();
         self.replace(state, host, None);
         // An instance that has left a cluster has snapshots without a record.
@@ -259,8 +259,8 @@ impl Records {
     }
 
     /// The time between two regular fleet scans. Several other timeouts are derived from it.
-    pub fn census_interval(&self) -> Duration {
-        (self.settings.staging.confirm_within * CENSUS_INTERVAL_FACTOR).min(MAX_CENSUS_INTERVAL)
+    pub fn scan_interval(&self) -> Duration {
+        (self.settings.staging.confirm_within * SCAN_INTERVAL_FACTOR).min(MAX_SCAN_INTERVAL)
     }
 
     /// Whether this instance started the server's latest change.

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use super::Records;
 use crate::link::Addressee;
-use crate::model::network::{BrokerSettings, NetworkFinding, NetworkName, Placement};
+use crate::model::network::{BrokerSettings, NetworkName, NetworkProblem, Placement};
 use crate::rollout::servers::{PingResult, RunningServers};
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::credential::token_digest;
@@ -67,7 +67,7 @@ impl Records {
     }
 
     /// Whether the server's network is unreachable or no longer declared, while other networks may work.
-    pub fn is_cut_off(&self, record: &ServerRecord) -> bool {
+    pub fn is_network_unreachable(&self, record: &ServerRecord) -> bool {
         match &record.placement.network {
             Some(network) => {
                 !self.settings.directory.is_declared(network) || self.network_problem(network).is_some()
@@ -107,7 +107,7 @@ impl Records {
     ///
     /// Releases up to 0.5.0 drop the network when they write a record, but keep its snapshot, whose broker addresses
     /// restore it.
-    pub(super) fn placed(&self, host: &Identity, mut record: ServerRecord) -> ServerRecord {
+    pub(super) fn with_current_network(&self, host: &Identity, mut record: ServerRecord) -> ServerRecord {
         let directory = &self.settings.directory;
         let sent = || {
             let snapshot = self.keys()?.open(host, record.snapshot.as_ref()?)?;
@@ -147,7 +147,7 @@ impl Records {
             let record = records.get(records.recorded_name(name));
             // Until it is configured, a server that is being moved can only answer in its old network.
             let record =
-                record.map(|record| if record.is_in_cycle() { record.before_cycle() } else { record });
+                record.map(|record| if record.is_in_attempt() { record.before_attempt() } else { record });
             record.map(|record| record.placement.clone()).unwrap_or_default()
         };
         match self.settings.directory.network_of(&placement) {
@@ -212,7 +212,7 @@ impl Records {
 
             let state = &mut *self.change();
             // Until then, no server is reprovisioned anyway.
-            if state.census.is_first_pending {
+            if state.fleet_scan.is_first_pending {
                 continue;
             }
 
@@ -228,7 +228,7 @@ impl Records {
     }
 
     /// The problems with networks, for the health summary.
-    pub fn network_findings(&self) -> Vec<NetworkFinding> {
+    pub fn network_health_problems(&self) -> Vec<NetworkProblem> {
         let directory = &self.settings.directory;
         let state = self.read();
         let mut problems = Vec::new();
@@ -236,18 +236,18 @@ impl Records {
         for (network, _) in self.connections().filter(|_| directory.has_several()) {
             let network = network.clone();
             if let Some(error) = self.network_problem(&network) {
-                problems.push(NetworkFinding::Unreachable { network, error });
+                problems.push(NetworkProblem::Unreachable { network, error });
             } else if let Some(error) = state.networks.scan_errors.get(&network).cloned() {
-                problems.push(NetworkFinding::ScanFailed { network, error });
+                problems.push(NetworkProblem::ScanFailed { network, error });
             }
         }
 
         for (network, &servers) in state.records.servers_by_network() {
             let network = network.clone();
             if !directory.is_declared(&network) {
-                problems.push(NetworkFinding::Removed { network, servers });
+                problems.push(NetworkProblem::Removed { network, servers });
             } else if directory.is_unmonitored(&network) {
-                problems.push(NetworkFinding::Unmonitored { network, servers });
+                problems.push(NetworkProblem::Unmonitored { network, servers });
             }
         }
 
@@ -259,24 +259,24 @@ impl Records {
 
 /// For each network, one name that replied there although its record names another network. This is checked again,
 /// because the record may have been forgotten or moved since the scan.
-fn foreign_names(state: &RolloutState) -> impl Iterator<Item = NetworkFinding> {
+fn foreign_names(state: &RolloutState) -> impl Iterator<Item = NetworkProblem> {
     state.networks.foreign_names.iter().filter_map(|(found_in, names)| {
         names.iter().find_map(|name| {
             let Placement { network, .. } = &state.records.get(state.records.recorded_name(name))?.placement;
             let recorded_in = network.clone().filter(|network| network != found_in)?;
-            Some(NetworkFinding::ForeignName { host: name.clone(), found_in: found_in.clone(), recorded_in })
+            Some(NetworkProblem::ForeignName { host: name.clone(), found_in: found_in.clone(), recorded_in })
         })
     })
 }
 
 /// The broker addresses that belong to no declared network, and whose servers are lost. Without losses, such an
 /// address may just be an alias.
-fn undeclared(state: &RolloutState) -> Vec<NetworkFinding> {
+fn undeclared(state: &RolloutState) -> Vec<NetworkProblem> {
     let mut by_brokers = BTreeMap::new();
     for (host, record) in state.records.awaited_records() {
         if let Some(brokers) = &record.placement.undeclared_brokers
             && record.phase() == RecordPhase::Lost
-            && !record.is_called()
+            && !record.is_reprovisioning()
             && record.change.is_some()
         {
             let (servers, example) = by_brokers.entry(brokers).or_insert((0, host));
@@ -285,10 +285,8 @@ fn undeclared(state: &RolloutState) -> Vec<NetworkFinding> {
         }
     }
 
-    let to_problem = |(brokers, (servers, example)): (&String, (usize, &Identity))| NetworkFinding::Undeclared {
-        brokers: brokers.clone(),
-        servers,
-        example: example.clone(),
+    let to_problem = |(brokers, (servers, example)): (&String, (usize, &Identity))| {
+        NetworkProblem::Undeclared { brokers: brokers.clone(), servers, example: example.clone() }
     };
     by_brokers.into_iter().take(MAX_UNDECLARED).map(to_problem).collect()
 }

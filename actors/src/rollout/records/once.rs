@@ -37,7 +37,7 @@ impl Records {
         let record = state.records.get(host)?;
         match &record.once {
             Some(once) => Some(once.owed_since),
-            None => Some(record.before_cycle().change.as_ref()?.started),
+            None => Some(record.before_attempt().change.as_ref()?.started),
         }
     }
 
@@ -62,15 +62,25 @@ impl Records {
 
     /// The first step that is outstanding for this server although it is in service. Steps that are no longer
     /// configured don't count.
-    pub(super) fn owed_step<'a>(&self, state: &'a RolloutState, host: &Identity) -> Option<&'a String> {
-        let record = state.records.get(state.records.owing().get(host)?)?;
+    pub(super) fn outstanding_step<'a>(
+        &self,
+        state: &'a RolloutState,
+        host: &Identity,
+    ) -> Option<&'a String> {
+        let record = state.records.get(state.records.with_outstanding_steps().get(host)?)?;
         record.once.as_ref()?.owed().iter().find(|step| self.runs_once(step))
     }
 
     /// The servers in service that have an outstanding step, sorted by name.
-    pub fn owing(&self) -> Vec<Identity> {
+    pub fn with_outstanding_steps(&self) -> Vec<Identity> {
         let state = self.read();
-        state.records.owing().iter().filter(|host| self.owed_step(&state, host).is_some()).cloned().collect()
+        state
+            .records
+            .with_outstanding_steps()
+            .iter()
+            .filter(|host| self.outstanding_step(&state, host).is_some())
+            .cloned()
+            .collect()
     }
 }
 
@@ -90,13 +100,13 @@ pub(super) fn keep_later_steps(own: &ServerRecord, other: &mut ServerRecord) -> 
         return None;
     }
 
-    let debts =
+    let outstanding_steps =
         |record: &ServerRecord| record.once.as_ref().map(|once| once.owed().clone()).unwrap_or_default();
-    let has_wrong_debts = debts(other) != debts(own);
+    let has_other_outstanding = outstanding_steps(other) != outstanding_steps(own);
     other.once.clone_from(&own.once);
 
     // A write must not interfere with a running attempt, or replace a private part that is encrypted with another
     // key.
     let is_at_rest = !other.phase().is_under_way() && other.sealed.is_none();
-    own.once.clone().filter(|_| has_wrong_debts && is_at_rest)
+    own.once.clone().filter(|_| has_other_outstanding && is_at_rest)
 }

@@ -33,12 +33,12 @@ impl Records {
         // Keep a ciphertext that we couldn't decrypt. It may hold `once` steps, which matter more than our error
         // text.
         let keeps_other_seal =
-            record.has_unreadable_debt() || (record.sealed.is_some() && record.once.is_none());
-        let debt = record.owes_steps().then_some(record.credential.issued);
+            record.has_unreadable_steps() || (record.sealed.is_some() && record.once.is_none());
+        let outstanding_since = record.has_outstanding_steps().then_some(record.credential.issued);
         if let Some(part) = record.take_private()
             && !keeps_other_seal
         {
-            record.sealed_debt = debt;
+            record.sealed_debt = outstanding_since;
             record.sealed = self.keys().and_then(|keys| keys.seal_part(&label(host, &record), &part));
         }
         record

@@ -171,7 +171,7 @@ impl Records {
             return;
         }
 
-        state.records.rehearsals.doubt(&host);
+        state.records.preflight_results.mark_stale(&host);
         if is_current && (!has_snapshot || self.settings.journal.has_snapshot(&host)) {
             self.shared_facts.enqueue(&host);
         }
@@ -404,7 +404,7 @@ impl Records {
                 let deleted = stored.iter().filter(|(_, stamp)| stamp.digest.is_none());
                 deleted.map(|(host, stamp)| (host.clone(), *stamp)).collect()
             };
-            sleep(self.census_interval()).await;
+            sleep(self.scan_interval()).await;
 
             for (host, stamp) in deleted {
                 let key = format!("{FACTS}{host}");

@@ -28,16 +28,16 @@ pub const REQUESTED: &str = "requested.";
 /// The key of the operators' orders to pause or resume.
 pub const ORDERS: &str = "orders";
 /// The key of the latest fleet scan's report. It only exists in the bucket.
-pub const CENSUS: &str = "census";
+pub const SCAN_REPORT_KEY: &str = "census";
 /// The key under which earlier releases stored the automatic pause of the canary rollout.
-pub const OLD_STAGES: &str = "staging";
+pub const LEGACY_PAUSE_KEY: &str = "staging";
 /// The timeout for writing orders to the bucket. It is shorter than that of the command line.
 const SHARE_WITHIN: Duration = Duration::from_secs(4);
 
 /// The fields that are still needed from the value of `LEGACY_PAUSE_KEY`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct OldStages {
+pub struct LegacyPause {
     pub paused: Option<String>,
     pub resumes: u64,
 }
@@ -55,9 +55,9 @@ impl Records {
             orders.restored = orders.restored.max(self.restored_at());
         });
         state.inherit_pause(
-            journal.values::<OldStages>(OLD_STAGES).pop().and_then(|(_, stages)| stages.paused),
+            journal.values::<LegacyPause>(LEGACY_PAUSE_KEY).pop().and_then(|(_, stages)| stages.paused),
         );
-        state.census.silent = SilentServers::restored(self.by_host(SILENT).collect(), journal.clone());
+        state.fleet_scan.silent = SilentServers::restored(self.by_host(SILENT).collect(), journal.clone());
 
         for (host, mut record) in self.by_host::<ServerRecord>(RECORD) {
             if let Some(snapshot) = journal.snapshot(&host) {
@@ -65,11 +65,11 @@ impl Records {
             }
             // No change counts as recent here, so no record of an earlier release is taken as restarting.
             let record = self.opened(&host, record).upgraded(UnixMillis(i64::MAX), self.settled_phase());
-            let record = self.placed(&host, record);
+            let record = self.with_current_network(&host, record);
 
             // A server that was confirmed after a change shows that this instance can see servers come up.
             let was_confirmed = record.phase() == RecordPhase::Serving && record.change.is_some();
-            state.census.has_seen_restart |= was_confirmed;
+            state.fleet_scan.has_seen_restart |= was_confirmed;
             state.set_record(&host, Some(record));
             // The instance may have run alone before, so the bucket may lack this record.
             if self.is_shared() {
@@ -104,7 +104,7 @@ impl Records {
         let phase = state.records.phase(host);
         let (event, at) = match (row, phase) {
             (SavedState::Serving { since_ms, by_event }, None | Some(RecordPhase::Unverified)) => {
-                state.census.has_seen_restart |= by_event;
+                state.fleet_scan.has_seen_restart |= by_event;
                 (RecordEvent::Answered, since_ms)
             }
             (SavedState::Restarting { command: LastCommand::Restart, since_ms, .. }, None) => {
@@ -186,7 +186,7 @@ impl Records {
     ) {
         let journal = &self.settings.journal;
         let [old_snapshot, snapshot] = [old, new].map(|record| record?.snapshot.as_ref());
-        let is_ours = new.is_some_and(ServerRecord::is_in_cycle) || journal.has_snapshot(host);
+        let is_ours = new.is_some_and(ServerRecord::is_in_attempt) || journal.has_snapshot(host);
 
         match snapshot.zip(self.keys()) {
             Some((snapshot, keys)) if is_ours => journal.put_shared_snapshot(host, snapshot, keys),
@@ -210,7 +210,7 @@ impl Records {
 
     /// Prepares the journal to read facts from this snapshot. Returns false if it won't be able to.
     pub(crate) fn prepare_journal(&self, host: &Identity, snapshot: &SealedSnapshot) -> bool {
-        self.keys().is_some_and(|keys| self.settings.journal.learn_key(host, snapshot, keys))
+        self.keys().is_some_and(|keys| self.settings.journal.ensure_key_is_stored(host, snapshot, keys))
     }
 
     /// Orders all instances to pause, or with `None` to resume.

@@ -12,7 +12,7 @@ use quartermaster_proto::choria::Identity;
 use super::Renewal;
 use crate::rollout::state::RolloutState;
 use crate::rollout::state::credential::ServerCredential;
-use crate::rollout::state::decision::{CallDecision, FleetState, WaitReason};
+use crate::rollout::state::decision::{FleetState, RenewalDecision, WaitReason};
 use crate::rollout::time::UnixSeconds;
 
 /// A list has enough candidates for ten seconds at `renewal.rate`.
@@ -39,11 +39,12 @@ impl Renewal {
         let Some(record) = records.get(host) else { return false };
 
         let schedule = records.schedule();
-        let had_last_call = record.is_called() && schedule.is_about_to_expire(&record.credential, now);
+        let is_emergency_renewal =
+            record.is_reprovisioning() && schedule.is_about_to_expire(&record.credential, now);
         let is_forced = record.request.is_some_and(|request| request.forces(now));
         let ends_no_later = new.expires.zip(record.credential.expires).is_some_and(|(new, old)| new <= old);
 
-        had_last_call && schedule.may_lock_out(new) && ends_no_later && !is_forced
+        is_emergency_renewal && schedule.may_lock_out(new) && ends_no_later && !is_forced
     }
 
     /// The state of the fleet, with this many candidates on the list.
@@ -142,11 +143,13 @@ impl Renewal {
         let mut is_another_waiting = false;
         for (position, host) in candidates.iter().enumerate() {
             match state.decision(host, &fleet, now) {
-                Some(CallDecision::Wait { because: WaitReason::Turn | WaitReason::Paused, .. }) => {
+                Some(RenewalDecision::Wait { because: WaitReason::Turn | WaitReason::Paused, .. }) => {
                     is_another_waiting = true;
                 }
-                Some(CallDecision::Wait { because: WaitReason::UnknownIsAway, .. }) => {}
-                Some(CallDecision::Call { urgency }) if urgency.is_emergency() => return Some(position),
+                Some(RenewalDecision::Wait { because: WaitReason::UnpredictableInProgress, .. }) => {}
+                Some(RenewalDecision::Reprovision { urgency }) if urgency.is_emergency() => {
+                    return Some(position);
+                }
                 // Only an emergency may overtake, or bulk renewal would keep all other servers waiting.
                 _ if is_another_waiting => {}
                 // The caller either reprovisions this server, or drops it from the list.

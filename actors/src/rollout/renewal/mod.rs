@@ -15,8 +15,8 @@
 //! single server. While `jwt_signing_token` is unusable, preflight checks fail and block everything but emergency
 //! renewals. An instance without preflight checks then reprovisions no server at all.
 
+mod authorization;
 mod choice;
-mod questions;
 pub(super) mod requests;
 pub(super) mod returned;
 
@@ -30,11 +30,11 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::internal::spawn;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::census::{CensusTaker, ScanScope};
+use super::fleet_scan::{FleetScanner, ScanScope};
 use super::outlook::Outlook;
 use super::records::Records;
 use super::servers::{PingResult, RunningServers};
-use super::state::decision::{CallDecision, decide};
+use super::state::decision::{RenewalDecision, decide};
 use super::state::pace::Urgency;
 use super::time::UnixSeconds;
 use crate::discovery::SeenHost;
@@ -42,17 +42,17 @@ use crate::model::{Rehearsal, RenewalResult};
 use crate::rollout::state::record::{RecordEvent, ServerChange};
 use crate::rollout::wiring::RolloutSettings;
 use crate::snapshot::SealedSnapshot;
-use crate::vault::signing_ends;
+use crate::vault::latest_issuable_expiry;
 
 /// Candidates that have waited this long are chosen and checked again.
 const RECHECK_AFTER: Duration = Duration::from_secs(20);
 /// If `MANY_SILENT` candidates stop responding together, a fleet scan looks for others, but at most once per
 /// `MIN_SCAN_GAP`.
 const MANY_SILENT: usize = 16;
-const CENSUS_EVERY: Duration = Duration::from_secs(30);
+const MIN_SCAN_GAP: Duration = Duration::from_secs(30);
 /// The shortest and the longest time between two pings of a silent server.
-const MIN_REST: Duration = Duration::from_secs(5);
-const MAX_REST: Duration = Duration::from_mins(10);
+const MIN_BACKOFF: Duration = Duration::from_secs(5);
+const MAX_BACKOFF: Duration = Duration::from_mins(10);
 /// How often to check again while no server may be reprovisioned.
 const POLL: Duration = Duration::from_secs(1);
 /// The shortest and the longest time between two searches for candidates while there are none.
@@ -65,14 +65,14 @@ const MAX_DUPLICATE_LAG: Duration = Duration::from_millis(100);
 pub struct Renewal {
     pub settings: Arc<RolloutSettings>,
     pub records: Arc<Records>,
-    pub census: Arc<CensusTaker>,
+    pub fleet_scan: Arc<FleetScanner>,
     pub outlook: Arc<Outlook>,
     /// When silent candidates last triggered a fleet scan.
-    pub counted_at: Mutex<Option<Instant>>,
+    pub last_scan_at: Mutex<Option<Instant>>,
 }
 
 /// What the attempt to reprovision one candidate means for the pace of the loop.
-enum CallAttempt {
+enum ReprovisionAttempt {
     /// The attempt counts against the rate, even if nothing was sent. It counts from this time, so that waiting for
     /// the disk doesn't lower the rate.
     Made(Instant),
@@ -89,19 +89,19 @@ impl Renewal {
 
         // The monotonic clock sets the pace, so a jump of the wall clock doesn't cause a burst.
         let gap = Duration::from_mins(1) / self.settings.renewal.rate.max(1);
-        let mut next_call = Instant::now() + gap;
+        let mut next_request_at = Instant::now() + gap;
         let mut chosen_at = Instant::now();
         let mut checked_at = None::<Instant>;
         let mut candidates = VecDeque::new();
 
         loop {
-            sleep_until(next_call).await;
+            sleep_until(next_request_at).await;
 
             // Preflight checks notice an unusable signing key too, but still allow an emergency renewal: a server
             // that is about to expire is better off waiting in provisioning mode.
-            let signer = self.read_signer().await;
+            let signer = self.refresh_signer_expiry().await;
             let lacks_signer = signer.is_err() && self.settings.rehearser.is_none();
-            if !self.may_call() || self.records.fleet_problem().is_some() || lacks_signer {
+            if !self.may_reprovision() || self.records.fleet_problem().is_some() || lacks_signer {
                 // After the interruption, begin with a single server again.
                 self.records.change().restart_slow_start(self.records.now_ms());
                 checked_at = None;
@@ -122,7 +122,7 @@ impl Renewal {
 
             if candidates.is_empty() {
                 // Every change of a record wakes this loop.
-                next_call = Instant::now() + MIN_IDLE;
+                next_request_at = Instant::now() + MIN_IDLE;
                 let _ = timeout(self.idle_time(), self.records.schedule_changed()).await;
                 continue;
             }
@@ -136,31 +136,31 @@ impl Renewal {
                 candidates = self.check_candidates(servers, candidates.into()).await;
                 checked_at = Some(Instant::now());
                 if candidates.is_empty() {
-                    next_call = Instant::now() + gap.min(POLL);
+                    next_request_at = Instant::now() + gap.min(POLL);
                 }
             } else if let Some(host) = candidates.remove(position) {
-                match self.call_back(servers, host, candidates.len() + 1).await {
-                    CallAttempt::Made(at) => next_call = at + gap,
-                    CallAttempt::Silent => checked_at = None,
-                    CallAttempt::Skipped => {}
+                match self.reprovision_candidate(servers, host, candidates.len() + 1).await {
+                    ReprovisionAttempt::Made(at) => next_request_at = at + gap,
+                    ReprovisionAttempt::Silent => checked_at = None,
+                    ReprovisionAttempt::Skipped => {}
                 }
             }
         }
     }
 
     /// Whether this instance may reprovision any server now.
-    fn may_call(&self) -> bool {
+    fn may_reprovision(&self) -> bool {
         // In a cluster, this needs the current records, and a fleet scan that this instance has run itself, because
         // another instance's report could be forged.
         if self.records.is_shared() {
             let state = self.records.read();
-            if !state.is_current() || state.census.is_reported() {
+            if !state.is_current() || state.fleet_scan.is_reported() {
                 return false;
             }
         }
 
         // Only a fleet scan shows the names to which several machines answer.
-        if self.records.read().census.is_first_pending {
+        if self.records.read().fleet_scan.is_first_pending {
             return false;
         }
 
@@ -171,7 +171,7 @@ impl Renewal {
     }
 
     /// Updates the state with the expiry of `jwt_signing_token`, or with the reason why no token can be issued.
-    pub async fn read_signer(&self) -> Result<(), String> {
+    pub async fn refresh_signer_expiry(&self) -> Result<(), String> {
         let expires = self.settings.instance.signer_expires().await;
 
         let result = expires.clone().map(drop);
@@ -180,10 +180,10 @@ impl Renewal {
     }
 
     /// Updates the state with the expiry of this instance's own credentials, and of the CA with which it signs.
-    pub fn read_logins(&self) {
+    pub fn refresh_own_credentials(&self) {
         let logins = self.settings.instance.logins();
-        let own_ca = signing_ends(&logins).map(UnixSeconds);
-        self.records.change().note_logins(logins, own_ca, self.records.now());
+        let own_ca = latest_issuable_expiry(&logins).map(UnixSeconds);
+        self.records.change().note_own_credentials(logins, own_ca, self.records.now());
     }
 
     /// How long to wait while there are no candidates.
@@ -202,22 +202,22 @@ impl Renewal {
         servers: &Arc<dyn RunningServers>,
         hosts: Vec<Identity>,
     ) -> VecDeque<Identity> {
-        let count_silent = || self.records.read().census.silent.all().len();
+        let count_silent = || self.records.read().fleet_scan.silent.all().len();
         let silent_before = count_silent();
         let checks = join_all(hosts.iter().map(|host| self.check_candidate(servers, host.clone())));
         // The checks wait for duplicates to answer anyway, so fetching facts meanwhile takes no extra time.
         let (checks, ()) = tokio::join!(checks, self.outlook.fetch_candidate_facts(&hosts));
 
-        let counted_at = || self.counted_at.lock();
-        let may_count = counted_at().is_none_or(|at| at.elapsed() >= CENSUS_EVERY);
-        if may_count && count_silent() >= silent_before + MANY_SILENT {
-            let counted = self.census.count_running(ScanScope::AllNetworks).await;
-            self.records.change().census.error = counted.err();
-            *counted_at() = Some(Instant::now());
+        let last_scan_at = || self.last_scan_at.lock();
+        let may_scan = last_scan_at().is_none_or(|at| at.elapsed() >= MIN_SCAN_GAP);
+        if may_scan && count_silent() >= silent_before + MANY_SILENT {
+            let counted = self.fleet_scan.count_running(ScanScope::AllNetworks).await;
+            self.records.change().fleet_scan.error = counted.err();
+            *last_scan_at() = Some(Instant::now());
         }
 
         let running: Vec<_> = checks.into_iter().flatten().collect();
-        self.outlook.rehearse_candidates(running.clone()).await;
+        self.outlook.preflight_candidates(running.clone()).await;
         self.in_line(running).into()
     }
 
@@ -231,17 +231,17 @@ impl Renewal {
         // `running` differs from `host` if the server's configuration has renamed it. The server isn't reprovisioned
         // if a machine that an operator has removed could return in its place.
         if let Some(why) = self.records.removal_obstacle(&running) {
-            self.records.call_failed(&mut self.records.change(), &host, RenewalResult::Refused, &why);
+            self.records.reprovision_failed(&mut self.records.change(), &host, RenewalResult::Refused, &why);
             return None;
         }
 
         let original = self.records.ping(&running);
-        let duplicate = self.census.ping_duplicate(servers.as_ref(), &host);
+        let duplicate = self.fleet_scan.ping_duplicate(servers.as_ref(), &host);
         match tokio::join!(original, duplicate) {
             (PingResult::Answered { .. }, PingResult::Silent) => {
                 let state = &mut *self.records.change();
-                state.census.silent.remove(&host);
-                state.end_rest(&host);
+                state.fleet_scan.silent.remove(&host);
+                state.end_backoff(&host);
                 return Some(host);
             }
             (PingResult::Answered { .. }, PingResult::Answered { .. }) => {
@@ -256,12 +256,14 @@ impl Renewal {
 
     /// Removes the other machine with this server's name, and then makes the server a candidate again.
     async fn retry_without_duplicate(self: Arc<Self>, host: Identity) {
-        let removed = self.census.remove_duplicate(&host).await;
+        let removed = self.fleet_scan.remove_duplicate(&host).await;
 
         let state = &mut *self.records.change();
         match removed {
             Ok(()) => state.plan_again(&host),
-            Err(error) => self.records.call_failed(state, &host, RenewalResult::Refused, &error.to_string()),
+            Err(error) => {
+                self.records.reprovision_failed(state, &host, RenewalResult::Refused, &error.to_string());
+            }
         }
     }
 
@@ -273,89 +275,103 @@ impl Renewal {
         if state.records.get(host).is_none() {
             return;
         }
-        self.records.call_failed(state, host, RenewalResult::Unreachable, "the server is not responding");
+        self.records.reprovision_failed(
+            state,
+            host,
+            RenewalResult::Unreachable,
+            "the server is not responding",
+        );
 
-        let since = state.census.silent.note(host, now);
-        state.rest(host, now.seconds(), (now.since(since) / 4).clamp(MIN_REST, MAX_REST));
+        let since = state.fleet_scan.silent.note(host, now);
+        state.back_off(host, now.seconds(), (now.since(since) / 4).clamp(MIN_BACKOFF, MAX_BACKOFF));
     }
 
     /// Runs a final preflight check and ping, and then stores and sends the reprovision request. `candidates` is the
     /// length of the candidate list.
-    async fn call_back(
+    async fn reprovision_candidate(
         self: &Arc<Self>,
         servers: &Arc<dyn RunningServers>,
         host: Identity,
         candidates: usize,
-    ) -> CallAttempt {
+    ) -> ReprovisionAttempt {
         // The table in which the rules look the server up may have changed while the server was on the list.
-        let checked = self.outlook.rehearse_call(&host).await;
-        let for_rollback =
-            if self.records.puts_back() { self.outlook.snapshot_with_facts(&host).await } else { Ok(None) };
+        let checked = self.outlook.preflight_before_reprovision(&host).await;
+        let for_rollback = if self.records.is_rollback_enabled() {
+            self.outlook.snapshot_with_facts(&host).await
+        } else {
+            Ok(None)
+        };
         let (Some(has_met_quota), Ok(for_rollback)) = (checked, for_rollback) else {
             // The stored facts can't be read, so the preflight check or a rollback would lack them.
             self.records.change().plan_again(&host);
-            return CallAttempt::Made(Instant::now());
+            return ReprovisionAttempt::Made(Instant::now());
         };
         if self.in_line([host.clone()]).is_empty() {
             // If the inventory's rate limit was hit, wait, or all other candidates would hit it too.
-            return if has_met_quota { CallAttempt::Made(Instant::now()) } else { CallAttempt::Skipped };
+            return if has_met_quota {
+                ReprovisionAttempt::Made(Instant::now())
+            } else {
+                ReprovisionAttempt::Skipped
+            };
         }
 
         let running = self.records.read().records.running_name(&host);
-        let (route, token) = match ping_original(&self.census, servers.as_ref(), &host, &running).await {
+        let (route, token) = match ping_original(&self.fleet_scan, servers.as_ref(), &host, &running).await {
             PingResult::Answered { route, token } => (route, token),
             PingResult::Silent => {
                 self.found_silent(&host);
-                return CallAttempt::Silent;
+                return ReprovisionAttempt::Silent;
             }
             PingResult::Unknown => {
                 self.records.change().plan_again(&host);
-                return CallAttempt::Skipped;
+                return ReprovisionAttempt::Skipped;
             }
         };
 
         // The answer has shown the server's network, if that was not known before.
-        let Some(network) = self.records.connection_to(&host) else { return CallAttempt::Skipped };
-        let is_recorded = self.record_call(&host, token.as_deref(), candidates, for_rollback.as_ref());
+        let Some(network) = self.records.connection_to(&host) else { return ReprovisionAttempt::Skipped };
+        let is_recorded = self.record_reprovision(&host, token.as_deref(), candidates, for_rollback.as_ref());
         if !is_recorded {
-            return CallAttempt::Skipped;
+            return ReprovisionAttempt::Skipped;
         }
         let recorded_at = Instant::now();
 
         // The request is stored before it is sent, so that the server is still expected after a crash or a failover.
         // Admission stores it too, so that the server is admitted under its name when it returns.
         self.settings.journal.flushed().await;
-        let noted = self.records.note_call(&host, &running).await;
+        let noted = self.records.note_reprovision_request(&host, &running).await;
         let written = self.records.write_record(&host).await;
         let stored = noted.and(written);
         if let Err(error) = &stored {
-            self.settings.recorder.call_skipped(host.as_str(), error);
+            self.settings.recorder.reprovision_skipped(host.as_str(), error);
         }
         // A pause may have started during the writes. `Unchanged` reverts the record.
         if stored.is_err() || !self.settings.control.state().admits() {
             self.records.apply(&mut self.records.change(), &host, RecordEvent::Unchanged);
-            return CallAttempt::Made(Instant::now());
+            return ReprovisionAttempt::Made(Instant::now());
         }
 
-        self.settings.recorder.calling_back(host.as_str());
+        self.settings.recorder.reprovision_started(host.as_str());
         // From now on, not even a pause keeps the server from being provisioned.
-        self.settings.control.finish_called(true);
+        self.settings.control.set_reprovision_in_progress(true);
 
         let records = Arc::clone(&self.records);
         spawn(async move {
             match network.reprovision(&running, route).await {
                 Ok(()) => records.tell_fleet(SeenHost::CalledBack(host)),
-                Err(why) => records.reprovision_refused(&mut records.change(), &host, RenewalResult::Refused, &why),
+                Err(why) => {
+                    records.reprovision_refused(&mut records.change(), &host, RenewalResult::Refused, &why);
+                }
             }
         });
-        CallAttempt::Made(recorded_at)
+        ReprovisionAttempt::Made(recorded_at)
     }
 
     /// Records the reprovision request of a server that has just answered with `token`. Returns false if the server
     /// may not be reprovisioned now after all.
     ///
     /// `for_rollback` is the server's snapshot with its facts attached.
-    fn record_call(
+    fn record_reprovision(
         &self,
         host: &Identity,
         token: Option<&str>,
@@ -369,20 +385,20 @@ impl Renewal {
 
         let server = state.subject(host, record, now);
         let fleet = self.fleet_state(state, &digest, candidates);
-        let CallDecision::Call { urgency } = decide(&server, &fleet, now) else {
+        let RenewalDecision::Reprovision { urgency } = decide(&server, &fleet, now) else {
             state.plan_again(host);
             return false;
         };
 
         let is_expected_to_wait = urgency == Urgency::Emergency { is_expected_to_wait: true };
         if is_expected_to_wait {
-            self.settings.recorder.last_call(host.as_str());
+            self.settings.recorder.emergency_renewal_started(host.as_str());
         }
         let is_forced = server.is_forced(now.seconds());
-        let has_way_back = fleet.schedule.puts_back()
+        let can_roll_back = fleet.schedule.is_rollback_enabled()
             && !urgency.is_emergency()
             && !is_forced
-            && state.holds_its_reply(host, record, token);
+            && state.runs_recorded_configuration(host, record, token);
 
         let diff = server.diff();
         let change = ServerChange {
@@ -393,11 +409,11 @@ impl Renewal {
             by: self.settings.identity.clone(),
             is_renewal: true,
             is_foreseen: is_expected_to_wait || server.is_meant_to_shut_down(),
-            way_back: has_way_back.then(|| host.clone()),
+            way_back: can_roll_back.then(|| host.clone()),
             ..ServerChange::default()
         };
-        self.records.apply(state, host, RecordEvent::Calling(change));
-        if let Some(loaded) = for_rollback.filter(|_| has_way_back) {
+        self.records.apply(state, host, RecordEvent::Reprovisioning(change));
+        if let Some(loaded) = for_rollback.filter(|_| can_roll_back) {
             self.outlook.move_facts_into_record(state, host, loaded);
         }
         true
@@ -406,7 +422,7 @@ impl Renewal {
 
 /// Pings a running server. The result is unknown if a duplicate has started since its check.
 async fn ping_original(
-    census: &CensusTaker,
+    fleet_scan: &FleetScanner,
     servers: &dyn RunningServers,
     host: &Identity,
     running: &Identity,
@@ -414,12 +430,12 @@ async fn ping_original(
     // A duplicate answers about as quickly as the original.
     let original = async {
         let began = Instant::now();
-        let answer = census.records.ping(running).await;
+        let answer = fleet_scan.records.ping(running).await;
         sleep(began.elapsed().min(MAX_DUPLICATE_LAG)).await;
         answer
     };
     let duplicate = async {
-        if !matches!(census.ping_duplicate(servers, host).await, PingResult::Answered { .. }) {
+        if !matches!(fleet_scan.ping_duplicate(servers, host).await, PingResult::Answered { .. }) {
             std::future::pending::<()>().await;
         }
     };

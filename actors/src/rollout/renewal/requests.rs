@@ -20,9 +20,9 @@ use super::Renewal;
 use crate::model::RehearsalGroup;
 use crate::rollout::servers::PingResult;
 use crate::rollout::state::assessment::RequestOutcome;
-use crate::rollout::state::decision::{CallDecision, WaitReason};
+use crate::rollout::state::decision::{RenewalDecision, WaitReason};
 use crate::rollout::state::pace::RenewalHold;
-use crate::rollout::state::record::{CallRequest, RecordPhase, ServerRecord};
+use crate::rollout::state::record::{RecordPhase, ReprovisionRequest, ServerRecord};
 use crate::rollout::time::UnixMillis;
 
 /// Number of servers that a group names.
@@ -33,7 +33,7 @@ const MAX_GROUPS: usize = 50;
 const MAX_PINGED: usize = 2048;
 /// The timeout for each of a request's two slow steps, pinging and storing. Together they are shorter than the
 /// timeout of the command line.
-const PART_WITHIN: Duration = Duration::from_millis(1200);
+const SLOW_STEP_TIMEOUT: Duration = Duration::from_millis(1200);
 
 /// Hosts that `reprovision` selects.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -164,46 +164,47 @@ impl Renewal {
         }
 
         self.records.wait_until_read().await?;
-        self.read_signer().await.map_err(|error| format!("unable to issue tokens: {error}"))?;
-        self.read_logins();
+        self.refresh_signer_expiry().await.map_err(|error| format!("unable to issue tokens: {error}"))?;
+        self.refresh_own_credentials();
         Ok(true)
     }
 
     /// Returns what would happen to each server and, except in a dry run, stores the request.
     pub async fn request_calls(&self, hosts: &BTreeSet<Identity>, options: CallOptions) -> CallPlan {
-        let mut calls = self.plan_calls(hosts, options);
-        calls.plan.dry_run = options.dry_run;
-        calls.policy_warnings = self.outlook.policy_warnings(hosts);
+        let mut response = self.plan_reprovision(hosts, options);
+        response.plan.dry_run = options.dry_run;
+        response.policy_warnings = self.outlook.policy_warnings(hosts);
 
         let per_minute = u64::from(self.settings.renewal.rate.max(1));
-        calls.plan.seconds = (calls.plan.hosts as u64 * 60).div_ceil(per_minute);
+        response.plan.seconds = (response.plan.hosts as u64 * 60).div_ceil(per_minute);
 
         if !options.dry_run {
-            calls.unshared = self.store_requests().await.err();
+            response.unshared = self.store_requests().await.err();
         }
-        calls
+        response
     }
 
     /// Sorts the servers into planned, blocked and refused ones. Except in a dry run, also writes the request into
     /// the records of the first two kinds.
-    fn plan_calls(
+    fn plan_reprovision(
         &self,
         hosts: &BTreeSet<Identity>,
         CallOptions { dry_run, is_forced }: CallOptions,
     ) -> CallPlan {
-        let mut calls = CallPlan { rehearsal: self.outlook.groups(hosts, EXAMPLES), ..CallPlan::default() };
-        RehearsalGroup::keep_most_important(&mut calls.rehearsal, MAX_GROUPS);
+        let mut response =
+            CallPlan { rehearsal: self.outlook.groups(hosts, EXAMPLES), ..CallPlan::default() };
+        RehearsalGroup::keep_most_important(&mut response.rehearsal, MAX_GROUPS);
 
         let digest = self.records.digest();
         let now = self.records.now_ms();
-        let request = CallRequest { at: now, is_forced, expects_shutdown: false };
+        let request = ReprovisionRequest { at: now, is_forced, expects_shutdown: false };
         let mut left_out = LeftOutGroups::default();
         let state = &mut *self.records.change();
 
         // A server whose provisioning.jwt or facts are unknown may be unable to return. Such servers are
         // reprovisioned one at a time until one has returned, and each new request starts that test again.
         if !dry_run {
-            state.set_unknown_returned(false);
+            state.set_unpredictable_returned(false);
         }
 
         let fleet = self.fleet_state(state, &digest, 0);
@@ -212,25 +213,26 @@ impl Renewal {
         for host in hosts {
             let record = state.records.get(host).unwrap_or(&unrecorded);
             let assessment = state.assess(host, record, now);
-            let request = CallRequest { expects_shutdown: assessment.server.would_shut_down(), ..request };
+            let request =
+                ReprovisionRequest { expects_shutdown: assessment.server.would_shut_down(), ..request };
 
             match assessment.request_outcome(request, &fleet, now) {
                 RequestOutcome::Planned => {
-                    calls.plan.hosts += 1;
-                    calls.plan.unknown += usize::from(state.has_unknown_token(host));
+                    response.plan.hosts += 1;
+                    response.plan.unknown += usize::from(state.has_unknown_token(host));
                 }
                 RequestOutcome::Held(why) => {
-                    calls.held += 1;
+                    response.held += 1;
                     left_out.add(host, &why);
                 }
                 RequestOutcome::InProgress => {
                     // The configuration of such a server was produced before this request.
-                    calls.refused += usize::from(record.phase() == RecordPhase::Configuring);
+                    response.refused += usize::from(record.phase() == RecordPhase::Configuring);
                     left_out.add(host, &WaitReason::InProgress.to_string());
                     continue;
                 }
                 RequestOutcome::Refused(why) => {
-                    calls.refused += 1;
+                    response.refused += 1;
                     left_out.add(host, &why);
                     continue;
                 }
@@ -244,15 +246,15 @@ impl Renewal {
             }
         }
 
-        calls.request = (!dry_run).then_some(request.at.0);
-        calls.plan.left_out = left_out.into_list();
-        calls
+        response.request = (!dry_run).then_some(request.at.0);
+        response.plan.left_out = left_out.into_list();
+        response
     }
 
     /// Waits a moment until requests and cancellations would survive a failover.
     pub async fn store_requests(&self) -> Result<(), String> {
         self.settings.journal.flushed().await;
-        let written = timeout(PART_WITHIN, self.records.write_records()).await;
+        let written = timeout(SLOW_STEP_TIMEOUT, self.records.write_records()).await;
         written.unwrap_or_else(|_| Err("JetStream has not stored all changes yet".to_owned()))
     }
 
@@ -267,7 +269,8 @@ impl Renewal {
 
         let asked = self.records.now_ms();
         let unknown = names.iter().filter(|name| recorded(name).is_none()).take(MAX_PINGED);
-        let pings: Vec<_> = unknown.map(|name| timeout(PART_WITHIN, self.look_for(name, asked))).collect();
+        let pings: Vec<_> =
+            unknown.map(|name| timeout(SLOW_STEP_TIMEOUT, self.ping_unrecorded(name, asked))).collect();
         join_all(pings).await;
 
         names.iter().map(recorded).collect()
@@ -275,10 +278,10 @@ impl Renewal {
 
     /// Pings a name, and creates a record if it answers. A server that somebody else has provisioned would otherwise
     /// have none until the next fleet scan.
-    async fn look_for(&self, name: &Identity, asked: UnixMillis) {
+    async fn ping_unrecorded(&self, name: &Identity, asked: UnixMillis) {
         let result = self.records.ping(name).await;
         if matches!(result, PingResult::Answered { .. }) {
-            self.census.found_running(&mut self.records.change(), name, None, asked);
+            self.fleet_scan.found_running(&mut self.records.change(), name, None, asked);
         }
     }
 
@@ -290,9 +293,9 @@ impl Renewal {
         let now = self.records.now_ms();
         let is_connected = self.records.sees_servers() && self.records.fleet_problem().is_none();
         let mut progress =
-            CallProgress { is_blocked: !is_connected || !self.may_call(), ..CallProgress::default() };
+            CallProgress { is_blocked: !is_connected || !self.may_reprovision(), ..CallProgress::default() };
 
-        let may_ask = self.may_ask();
+        let may_send_routine_checks = self.may_send_routine_checks();
         let state = self.records.read();
         let fleet = self.fleet_state(&state, &digest, 0);
         let mut stuck = LeftOutGroups::default();
@@ -306,18 +309,20 @@ impl Renewal {
             }
 
             let failure = record.failure.as_deref().unwrap_or_default();
-            let must_agree = is_met && record.change.as_ref().is_some_and(|change| !change.is_forced);
-            let says = state.records.questions.answer(record).map(|answer| answer.says);
-            let owes_answer =
-                must_agree && may_ask && says.is_none() && state.records.questions.is_awaited(host);
+            let must_accept = is_met && record.change.as_ref().is_some_and(|change| !change.is_forced);
+            let says = state.records.authorization_checks.answer(record).map(|answer| answer.says);
+            let awaits_authorization = must_accept
+                && may_send_routine_checks
+                && says.is_none()
+                && state.records.authorization_checks.is_awaited(host);
 
-            if record.phase().is_under_way() || owes_answer {
+            if record.phase().is_under_way() || awaits_authorization {
                 progress.away += 1;
-            } else if record.phase().is_stranded() {
+            } else if record.phase().is_stuck_out_of_service() {
                 stuck.add(host, &format!("the server is out of service: {failure}"));
             } else if is_met && record.is_retired() {
                 progress.retired += 1;
-            } else if must_agree && says == Some(CallAnswer::Refuses) {
+            } else if must_accept && says == Some(CallAnswer::Refuses) {
                 stuck.add(
                     host,
                     "the server is back in service, but would refuse the next reprovision request; see \
@@ -332,7 +337,7 @@ impl Renewal {
                 let decision = state.decision(host, &fleet, now);
                 stopped += usize::from(matches!(
                     decision,
-                    Some(CallDecision::Wait { because: WaitReason::Hold(hold), .. }) if hold.needs_operator()
+                    Some(RenewalDecision::Wait { because: WaitReason::Hold(hold), .. }) if hold.needs_operator()
                 ));
             }
         }

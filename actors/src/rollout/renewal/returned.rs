@@ -27,10 +27,10 @@ pub enum ChangeRefusal {
 impl Renewal {
     /// How the configuration `new` differs from the server's previous one. `None` unless the server is being renewed.
     pub(crate) fn diff_of(&self, host: &Identity, new: impl FnOnce() -> SentParts) -> Option<ReplyDiff> {
-        let (sealed, earlier, is_called) = {
+        let (sealed, earlier, is_reprovisioning) = {
             let records = &self.records.read().records;
-            let record = records.get(host).filter(|record| record.is_in_renewal())?.before_cycle();
-            (record.snapshot.clone(), record.change.as_ref()?.diff.clone(), record.is_called())
+            let record = records.get(host).filter(|record| record.is_in_renewal())?.before_attempt();
+            (record.snapshot.clone(), record.change.as_ref()?.diff.clone(), record.is_reprovisioning())
         };
 
         let old = sealed.and_then(|sealed| self.settings.rehearser.as_ref()?.keys().open(host, &sealed));
@@ -39,7 +39,7 @@ impl Renewal {
 
         // A server that never came into service with the configuration in its snapshot is getting the same change
         // again.
-        if diff.is_empty() && !is_called { earlier } else { Some(diff) }
+        if diff.is_empty() && !is_reprovisioning { earlier } else { Some(diff) }
     }
 
     /// Fails if the server must not get this change now, and then marks the change as withheld in its record.
@@ -51,7 +51,9 @@ impl Renewal {
     ) -> Result<(), ChangeRefusal> {
         let now = self.records.now();
         let state = &mut *self.records.change();
-        let Some(record) = state.records.get(host).filter(|record| record.is_called()) else { return Ok(()) };
+        let Some(record) = state.records.get(host).filter(|record| record.is_reprovisioning()) else {
+            return Ok(());
+        };
 
         let is_emergency = state.records.schedule().is_about_to_expire(&record.credential, now);
         let is_forced = record.request.is_some_and(|request| request.forces(now));

@@ -32,7 +32,7 @@ const BUSY_DELAY: Duration = Duration::from_millis(500);
 
 /// The servers that have answered a fleet scan.
 #[derive(Default)]
-pub struct Census {
+pub struct ScanReplies {
     /// Each server's name, with its token's dates and ID if the token was verified.
     pub running: Vec<(Identity, Option<ServerCredential>)>,
     /// The names that several machines answer to.
@@ -101,7 +101,7 @@ impl ReplyQueue {
 pub(super) async fn scan_collective(
     link: &LinkHandle,
     vault: &VaultHandle,
-    found: &mut Census,
+    found: &mut ScanReplies,
 ) -> Result<(), LinkError> {
     let queue = Arc::new(ReplyQueue::default());
     let sink = Arc::clone(&queue);
@@ -124,7 +124,11 @@ pub(super) async fn scan_collective(
 }
 
 /// Adds each reply to `found`, until the scan has ended. Returns why some tokens were not verified.
-async fn verify_replies(queue: &ReplyQueue, vault: &VaultHandle, found: &mut Census) -> Option<ScanLoss> {
+async fn verify_replies(
+    queue: &ReplyQueue,
+    vault: &VaultHandle,
+    found: &mut ScanReplies,
+) -> Option<ScanLoss> {
     let mut loss = None;
 
     while let Some(batch) = queue.next_batch().await {

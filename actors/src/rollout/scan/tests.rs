@@ -147,7 +147,7 @@ async fn scan_fleet(servers: usize) {
 
     // Returns the number of running servers, that of those with a known expiry, and the loss.
     let scan = async || {
-        let mut found = Census::default();
+        let mut found = ScanReplies::default();
         scan_collective(&link, &vault, &mut found).await.unwrap();
 
         let expiry = Some(UnixSeconds(ISSUED + VALIDITY));

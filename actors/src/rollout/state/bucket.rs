@@ -90,7 +90,12 @@ impl BucketState {
     ///
     /// An attempt that ends without a change removes its record, and meanwhile another instance may have configured
     /// the server. So our unwritten removal loses against any version that it didn't know.
-    pub fn prevails(&self, host: &Identity, found: &ServerRecord, own: Option<&ServerRecord>) -> bool {
+    pub fn stored_record_wins(
+        &self,
+        host: &Identity,
+        found: &ServerRecord,
+        own: Option<&ServerRecord>,
+    ) -> bool {
         match own {
             Some(own) => found.version >= own.version,
             None => self.removed.get(host).is_some_and(|known| !known.contains(&found.version)),
@@ -121,7 +126,7 @@ impl BucketState {
 
     /// Notes that a possibly stale value was read again. If the watch has delivered another meanwhile, that needs a
     /// read of its own.
-    pub fn settle_doubt(&mut self, host: &Identity, delivered: u64) {
+    pub fn note_reread(&mut self, host: &Identity, delivered: u64) {
         if self.doubted.get(host) == Some(&delivered) {
             self.doubted.remove(host);
         }
@@ -162,12 +167,12 @@ impl RolloutState {
         let delivered = self.bucket.stored.insert(host.clone(), written);
         let later = delivered.filter(|delivered| delivered.sequence > written.sequence);
         if let Some(later) = later.filter(|_| self.records.get(host).is_none()) {
-            self.doubt_value(host.clone(), later.sequence);
+            self.mark_for_reread(host.clone(), later.sequence);
         }
     }
 
     /// Schedules a read of the server's record from the stream's leader, because the watch may lag.
-    pub fn doubt_value(&mut self, host: Identity, delivered: u64) {
+    pub fn mark_for_reread(&mut self, host: Identity, delivered: u64) {
         self.bucket.doubted.insert(host, delivered);
         self.wake(&[Waiter::Sharing]);
     }
@@ -182,7 +187,7 @@ impl RolloutState {
         }
 
         self.bucket.is_read = true;
-        self.wake(&[Waiter::Sharing, Waiter::Staging]);
+        self.wake(&[Waiter::Sharing, Waiter::Canary]);
     }
 
     pub fn note_forgotten(&mut self, host: &Identity) {
@@ -192,7 +197,7 @@ impl RolloutState {
 
     pub fn note_followed_pause(&mut self, pause_changed: UnixMillis) {
         self.bucket.followed_pause = pause_changed;
-        self.wake(&[Waiter::Staging]);
+        self.wake(&[Waiter::Canary]);
     }
 
     /// Sets or clears the error of one resource. Returns whether [`BucketState::error`] has changed.
@@ -205,7 +210,7 @@ impl RolloutState {
 
         let has_changed = self.bucket.error() != before.as_ref();
         if has_changed {
-            self.wake(&[Waiter::Staging]);
+            self.wake(&[Waiter::Canary]);
         }
         has_changed
     }
@@ -241,11 +246,11 @@ mod tests {
         let (mut bucket, host) = (BucketState::default(), Identity::parse("web1").unwrap());
         bucket.stored.insert(host.clone(), RecordStamp { sequence: 1, version: 10 });
         bucket.note_removal(&host, 20);
-        let prevails = |version| {
+        let stored_record_wins = |version| {
             let mut found = ServerRecord::default();
             found.version = version;
-            bucket.prevails(&host, &found, None)
+            bucket.stored_record_wins(&host, &found, None)
         };
-        assert_eq!([10, 15, 20, 25].map(prevails), [false, true, false, true]);
+        assert_eq!([10, 15, 20, 25].map(stored_record_wins), [false, true, false, true]);
     }
 }

@@ -10,16 +10,16 @@ use super::assessment::Obstacle;
 use super::diffs::ReplyDiff;
 use super::failure_limit::RenewalTally;
 use super::pace::{Pace, RenewalHold, Urgency};
-use super::put_back::SiteChanges;
-use super::record::{CallRequest, RecordPhase, ServerRecord};
+use super::record::{RecordPhase, ReprovisionRequest, ServerRecord};
+use super::rollback::RetryTriggers;
 use super::schedule::RenewalSchedule;
 use crate::model::{Rehearsal, RehearsalReason};
 use crate::rollout::time::{UnixMillis, UnixSeconds};
 
 /// Whether to reprovision a server now, later, or only after an obstacle is removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CallDecision<'a> {
-    Call {
+pub enum RenewalDecision<'a> {
+    Reprovision {
         urgency: Urgency,
     },
     Wait {
@@ -39,7 +39,7 @@ pub enum WaitReason {
     #[error("the server's renewal is not due")]
     NotDue,
     #[error("the server was rolled back, and its renewal will be retried later")]
-    PutBack,
+    Rollback,
     #[error("the server is waiting for the maintenance window (`renewal.window`)")]
     Window,
     #[error("the server is not responding, and will be reprovisioned when it is back")]
@@ -52,18 +52,21 @@ pub enum WaitReason {
         "servers with an inconclusive preflight check are reprovisioned one at a time, and another one is in \
         progress"
     )]
-    UnknownIsAway,
+    UnpredictableInProgress,
     #[error(transparent)]
     Hold(RenewalHold),
     #[error("the server is queued for reprovisioning")]
     Turn,
 }
 
-impl CallDecision<'_> {
+impl RenewalDecision<'_> {
     /// Whether the server is reprovisioned as soon as it is its turn.
     pub const fn is_in_line(&self) -> bool {
-        use WaitReason::{Paused, Turn, UnknownIsAway};
-        matches!(self, Self::Call { .. } | Self::Wait { because: Paused | UnknownIsAway | Turn, .. })
+        use WaitReason::{Paused, Turn, UnpredictableInProgress};
+        matches!(
+            self,
+            Self::Reprovision { .. } | Self::Wait { because: Paused | UnpredictableInProgress | Turn, .. }
+        )
     }
 
     /// Whether the decision changes when a fleet-wide [`RenewalHold`] ends.
@@ -78,12 +81,12 @@ impl CallDecision<'_> {
 
 /// The inputs of [`decide`] that concern one server.
 #[derive(Debug, Clone, Copy)]
-pub struct CallSubject<'a> {
+pub struct RenewalSubject<'a> {
     pub record: &'a ServerRecord,
     /// The result of the server's latest preflight check.
     pub rehearsal: Option<&'a Rehearsal>,
     /// An operator's reprovision request that has not been sent yet.
-    pub request: Option<CallRequest>,
+    pub request: Option<ReprovisionRequest>,
     /// The server's network, or the one to which it would move, is unreachable or not monitored.
     pub network_obstacle: Option<Obstacle<'a>>,
     /// When the server's renewal is due. `None` if it is not renewed automatically.
@@ -95,29 +98,32 @@ pub struct CallSubject<'a> {
     /// Several machines answer to the server's name, and admission can't tell them apart.
     pub is_ambiguous: bool,
     /// The end of the backoff after a reprovision request that did not reach the server, or that it refused.
-    pub rests_until: Option<UnixSeconds>,
+    pub backoff_until: Option<UnixSeconds>,
 }
 
-impl CallSubject<'_> {
+impl RenewalSubject<'_> {
     /// Whether too little is known to predict if the server would come back from reprovisioning.
-    pub fn is_unknown(&self) -> bool {
-        self.record.is_unknown(self.rehearsal)
+    pub fn is_unpredictable(&self) -> bool {
+        self.record.is_unpredictable(self.rehearsal)
     }
 
     /// Whether reprovisioning would change the server, tell us more about it, or clear a problem. The fixes that we
     /// show to operators recommend it in these cases.
     fn gains_more_than_time(&self) -> bool {
         let record = self.record;
-        let has_problem = record.put_back.is_some() || record.refusal.is_some() || record.owes_steps();
+        let has_problem =
+            record.put_back.is_some() || record.refusal.is_some() || record.has_outstanding_steps();
         has_problem
-            || self.is_unknown()
+            || self.is_unpredictable()
             || self.may_be_outdated
             || self.rehearsal.is_some_and(Rehearsal::is_outdated)
     }
 
     /// What a renewal would change. `None` if no preflight check has shown that.
     pub fn diff(&self) -> Option<ReplyDiff> {
-        self.rehearsal.filter(|found| !found.lacks_reply()).map(|found| ReplyDiff::of(&found.changes))
+        self.rehearsal
+            .filter(|found| !found.is_configuration_unknown())
+            .map(|found| ReplyDiff::of(&found.changes))
     }
 
     pub fn has_known_bad_change(&self, tally: &RenewalTally) -> bool {
@@ -161,31 +167,35 @@ pub struct FleetState<'a> {
     pub is_paused: bool,
     pub pace: Pace,
     /// A server with an unpredictable outcome is being reprovisioned, and has not come back yet.
-    pub is_unknown_away: bool,
+    pub is_unpredictable_in_progress: bool,
     /// Such a server has come back since an operator's last request.
-    pub has_unknown_returned: bool,
+    pub has_unpredictable_returned: bool,
 }
 
 impl FleetState<'_> {
-    pub fn changes(&self) -> SiteChanges<'_> {
-        SiteChanges { revision: &self.revision, resumed: self.resumed, data_changed: self.data_changed }
+    pub fn changes(&self) -> RetryTriggers<'_> {
+        RetryTriggers { revision: &self.revision, resumed: self.resumed, data_changed: self.data_changed }
     }
 }
 
 /// Decides whether to reprovision this server now.
-pub fn decide<'a>(server: &CallSubject<'a>, fleet: &FleetState<'_>, now: UnixMillis) -> CallDecision<'a> {
+pub fn decide<'a>(
+    server: &RenewalSubject<'a>,
+    fleet: &FleetState<'_>,
+    now: UnixMillis,
+) -> RenewalDecision<'a> {
     let phase = server.record.phase();
     if phase.is_under_way() || phase == RecordPhase::Returned {
-        return CallDecision::Wait { until: None, because: WaitReason::InProgress };
+        return RenewalDecision::Wait { until: None, because: WaitReason::InProgress };
     }
     if server.request.is_none() && !server.is_due(now.seconds()) {
-        return CallDecision::Wait { until: server.renews, because: WaitReason::NotDue };
+        return RenewalDecision::Wait { until: server.renews, because: WaitReason::NotDue };
     }
 
     let now = now.seconds();
     let urgency = match check_obstacles(server, fleet, now) {
         Ok(urgency) => urgency,
-        Err(because) => return CallDecision::Blocked { because },
+        Err(because) => return RenewalDecision::Blocked { because },
     };
 
     if !urgency.is_emergency()
@@ -193,24 +203,24 @@ pub fn decide<'a>(server: &CallSubject<'a>, fleet: &FleetState<'_>, now: UnixMil
     {
         let is_stopped = matches!(hold, RenewalHold::Stopped(_));
         return if is_stopped && server.has_known_bad_change(&fleet.pace.tally) {
-            CallDecision::Blocked { because: Obstacle::ChangeIsKnownBad }
+            RenewalDecision::Blocked { because: Obstacle::ChangeIsKnownBad }
         } else {
-            CallDecision::Wait { until: None, because: WaitReason::Hold(hold.clone()) }
+            RenewalDecision::Wait { until: None, because: WaitReason::Hold(hold.clone()) }
         };
     }
 
     if let Some((until, because)) = own_delay(server, fleet, urgency, now) {
-        return CallDecision::Wait { until: Some(until), because };
+        return RenewalDecision::Wait { until: Some(until), because };
     }
     match fleet_delay(server, fleet, urgency, now) {
-        Some(because) => CallDecision::Wait { until: None, because },
-        None => CallDecision::Call { urgency },
+        Some(because) => RenewalDecision::Wait { until: None, because },
+        None => RenewalDecision::Reprovision { urgency },
     }
 }
 
 /// Returns the urgency of a due or requested renewal, or the obstacle that blocks it.
 fn check_obstacles<'a>(
-    server: &CallSubject<'a>,
+    server: &RenewalSubject<'a>,
     fleet: &FleetState<'_>,
     now: UnixSeconds,
 ) -> Result<Urgency, Obstacle<'a>> {
@@ -268,7 +278,7 @@ fn check_obstacles<'a>(
             && server.is_due(now)
             && schedule.is_short_of_time(credential, now);
 
-        return if is_emergency && !reason.forbids_last_call() {
+        return if is_emergency && !reason.forbids_emergency_renewal() {
             Ok(urgency)
         } else if is_worth_a_try {
             Ok(Urgency::Bulk)
@@ -277,7 +287,7 @@ fn check_obstacles<'a>(
         };
     }
 
-    if schedule.puts_back() && server.would_shut_down() && !server.is_meant_to_shut_down() {
+    if schedule.is_rollback_enabled() && server.would_shut_down() && !server.is_meant_to_shut_down() {
         return Err(Obstacle::WouldShutDown);
     }
 
@@ -291,7 +301,7 @@ fn check_obstacles<'a>(
 }
 
 /// Whether the backlog would take more than half of the time that this server has left.
-fn is_behind(server: &CallSubject<'_>, fleet: &FleetState<'_>, now: UnixSeconds) -> bool {
+fn is_behind(server: &RenewalSubject<'_>, fleet: &FleetState<'_>, now: UnixSeconds) -> bool {
     let expires = server.record.credential.expires;
     expires.is_some_and(|expires| expires < now || expires.since(now) / 2 < fleet.pace.backlog_takes)
 }
@@ -309,9 +319,9 @@ fn date_obstacle(
     }
 
     // Such a server may be unable to return, so only an operator can take that risk.
-    let is_unknown = record.credential.provisioning_expires.is_none() && !is_requested;
+    let is_unpredictable = record.credential.provisioning_expires.is_none() && !is_requested;
     why_no_time_is_gained(record, schedule, is_requested, now)
-        .or_else(|| is_unknown.then_some(Obstacle::ProvisioningJwtUnknown))
+        .or_else(|| is_unpredictable.then_some(Obstacle::ProvisioningJwtUnknown))
 }
 
 /// Whether the server's provisioning.jwt would outlast a reprovisioning at this time, as far as we know.
@@ -349,7 +359,7 @@ pub(super) fn why_no_time_is_gained(
 
 /// Until when and why this server waits, independently of all other servers.
 fn own_delay(
-    server: &CallSubject<'_>,
+    server: &RenewalSubject<'_>,
     fleet: &FleetState<'_>,
     urgency: Urgency,
     now: UnixSeconds,
@@ -361,19 +371,19 @@ fn own_delay(
     let due = server.renews.filter(|_| server.request.is_none());
     let window = due.and_then(|due| schedule.wait_for_window(&server.record.credential, due, now));
     // The schedule spaces the attempts of a due server that answers, and more closely as its time runs out.
-    let rests_until = server.rests_until.filter(|_| server.is_silent || !server.is_due(now));
+    let backoff_until = server.backoff_until.filter(|_| server.is_silent || !server.is_due(now));
 
     let delays = [
-        (retry_at.map(UnixMillis::seconds), WaitReason::PutBack),
+        (retry_at.map(UnixMillis::seconds), WaitReason::Rollback),
         (window, WaitReason::Window),
-        (rests_until, if server.is_silent { WaitReason::Silent } else { WaitReason::Refused }),
+        (backoff_until, if server.is_silent { WaitReason::Silent } else { WaitReason::Refused }),
     ];
     delays.into_iter().find_map(|(until, because)| Some((until.filter(|until| now < *until)?, because)))
 }
 
 /// Why this server can't be the next one, although no [`RenewalHold`] applies to it.
 fn fleet_delay(
-    server: &CallSubject<'_>,
+    server: &RenewalSubject<'_>,
     fleet: &FleetState<'_>,
     urgency: Urgency,
     now: UnixSeconds,
@@ -386,11 +396,11 @@ fn fleet_delay(
     // take the others together.
     let goes_alone = match urgency {
         Urgency::Due => true,
-        Urgency::Bulk => !fleet.has_unknown_returned,
+        Urgency::Bulk => !fleet.has_unpredictable_returned,
         Urgency::Emergency { .. } => false,
     };
-    if server.is_unknown() && fleet.is_unknown_away && goes_alone {
-        return Some(WaitReason::UnknownIsAway);
+    if server.is_unpredictable() && fleet.is_unpredictable_in_progress && goes_alone {
+        return Some(WaitReason::UnpredictableInProgress);
     }
 
     let is_late =

@@ -35,7 +35,7 @@ pub struct ReplyDiff {
 
 impl ReplyDiff {
     pub fn of(changes: &[PartChange]) -> Self {
-        let parts = changes.iter().filter(|change| change.is_of_reply());
+        let parts = changes.iter().filter(|change| change.is_configuration_change());
         let names: Vec<_> = parts.clone().map(|change| change.name.as_str()).collect();
         let brokers: Vec<_> = parts
             .filter(|change| BROKER_SETTINGS.contains(&change.name.as_str()))

@@ -112,14 +112,14 @@ impl fmt::Display for RenewalStop {
 impl ServerRecord {
     /// Whether we have reprovisioned the server, and the result is still open.
     fn is_renewal_in_progress(&self, sends_checks: bool) -> bool {
-        let is_away = self.is_in_renewal() && self.phase().is_under_way() && !self.is_suspended();
-        (is_away && !self.is_handed_over()) || (sends_checks && self.awaits_check())
+        let is_out_of_service = self.is_in_renewal() && self.phase().is_under_way() && !self.is_suspended();
+        (is_out_of_service && !self.is_handed_over()) || (sends_checks && self.awaits_check())
     }
 
     /// The change that the server is known to have received in its latest renewal. `None` if nothing changed.
     fn received_change(&self) -> Option<&ReplyDiff> {
         let renewal = self.change.as_ref().filter(|change| change.is_renewal)?;
-        let was_applied = !self.is_called()
+        let was_applied = !self.is_reprovisioning()
             && !self.is_retired()
             && self.put_back.is_none()
             && renewal.insight != Some(LossInsight::NotRestarted);
@@ -144,7 +144,7 @@ impl RolloutState {
     }
 
     fn count_renewals(&self) -> RenewalTally {
-        let sends_checks = self.records.questions.asks_as().is_some();
+        let sends_checks = self.records.authorization_checks.checks_as().is_some();
         let mut tally = RenewalTally::default();
         let mut failed = Vec::new();
 

@@ -10,30 +10,30 @@
 //! and the guard of `Records::change` wakes those loops when it is dropped. So no caller can forget to wake one.
 
 pub(super) mod assessment;
-pub(super) mod away;
-pub(super) mod brake;
+pub(super) mod authorization;
 pub(super) mod bucket;
-pub(super) mod census;
+pub(super) mod canary_limit;
 pub(super) mod credential;
 pub(super) mod decision;
 pub(super) mod diffs;
 pub(super) mod failure;
 pub(super) mod failure_limit;
+pub(super) mod fleet_scan;
 pub(super) mod governor;
 pub(super) mod networks;
 pub(super) mod once;
 pub(super) mod orders;
+pub(super) mod out_of_service;
 pub(super) mod pace;
+pub(super) mod preflight;
 pub(super) mod private;
-pub(super) mod put_back;
-pub(super) mod questions;
 pub(super) mod queue;
 pub(super) mod record;
-pub(super) mod rehearsals;
 mod renamed;
 mod renewal;
 pub(super) mod rescue;
 pub(super) mod results;
+pub(super) mod rollback;
 pub(super) mod schedule;
 pub(super) mod silence;
 pub(super) mod table;
@@ -41,10 +41,10 @@ pub(super) mod table;
 use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
-use self::brake::AppliedBrake;
 use self::bucket::BucketState;
-use self::census::CensusState;
+use self::canary_limit::CanaryPause;
 use self::failure_limit::TallyCache;
+use self::fleet_scan::FleetScanState;
 use self::governor::GovernorState;
 use self::networks::NetworkState;
 use self::orders::OperatorOrders;
@@ -59,7 +59,7 @@ use super::time::{UnixMillis, UnixSeconds};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Waiter {
     /// The canary rollout, which grants slots and reports the automatic pause.
-    Staging,
+    Canary,
     /// Pings the servers that are expected to answer.
     Confirmation,
     Renewal,
@@ -79,7 +79,7 @@ pub struct RolloutState {
     pub bucket: BucketState,
     pub governor: GovernorState,
     /// What the latest fleet scan has found.
-    pub census: CensusState,
+    pub fleet_scan: FleetScanState,
     pub networks: NetworkState,
     /// The provisioning attempts that wait for a slot of the canary rollout.
     pub queue: SlotQueue,
@@ -120,20 +120,20 @@ impl RolloutState {
             .as_ref()
             .is_some_and(|old| Some(phase_and_start(old)) != self.records.get(host).map(phase_and_start));
         if has_new_phase {
-            self.census.silent.remove(host);
+            self.fleet_scan.silent.remove(host);
         }
-        self.renewal.resting.remove(host);
-        self.census.doubted.remove(host);
+        self.renewal.backoffs.remove(host);
+        self.fleet_scan.doubted.remove(host);
         // A second machine with its name is only tolerated while the server is on its way back to
         // provisioning mode.
         if self.records.phase(host) != Some(RecordPhase::Expected) {
-            self.census.contested.remove(host);
+            self.fleet_scan.contested.remove(host);
         }
 
         if self.records.get(host).is_some_and(ServerRecord::awaits_check) {
             self.wake(&[Waiter::Authorization]);
         }
-        self.wake(&[Waiter::Staging, Waiter::Confirmation, Waiter::Renewal, Waiter::Readers]);
+        self.wake(&[Waiter::Canary, Waiter::Confirmation, Waiter::Renewal, Waiter::Readers]);
         old
     }
 
@@ -153,7 +153,7 @@ impl RolloutState {
 
     /// Schedules an early authorization check. `is_urgent` means that an operator is waiting for the answer.
     pub fn request_authorization_check(&mut self, host: &Identity, is_urgent: bool) {
-        self.records.questions.request(host, is_urgent);
+        self.records.authorization_checks.request(host, is_urgent);
         self.wake(&[Waiter::Authorization]);
     }
 
@@ -164,16 +164,16 @@ impl RolloutState {
     }
 
     /// Notes that a fleet scan has ended: our own, or with `is_reported` one that another instance has reported.
-    pub fn note_census(&mut self, is_reported: bool) {
-        self.census.was_taken |= !is_reported;
-        self.census.is_reported = is_reported;
+    pub fn note_fleet_scan(&mut self, is_reported: bool) {
+        self.fleet_scan.was_taken |= !is_reported;
+        self.fleet_scan.is_reported = is_reported;
         self.wake(&[Waiter::Readers]);
     }
 
     /// Notes that our own fleet scan has lost replies. It replaces another instance's report, so that renewal
     /// continues, but a name without a record may still be that of a running server.
     pub fn note_incomplete_scan(&mut self) {
-        self.census.is_reported = false;
+        self.fleet_scan.is_reported = false;
         self.wake(&[Waiter::Readers]);
     }
 
@@ -187,7 +187,7 @@ impl RolloutState {
         change(&mut self.orders);
 
         if self.orders != before {
-            self.wake(&[Waiter::Staging, Waiter::Renewal, Waiter::Sharing]);
+            self.wake(&[Waiter::Canary, Waiter::Renewal, Waiter::Sharing]);
         }
     }
 
@@ -197,12 +197,12 @@ impl RolloutState {
 
     pub fn inherit_pause(&mut self, reason: Option<String>) {
         self.inherited_pause = reason;
-        self.wake(&[Waiter::Staging]);
+        self.wake(&[Waiter::Canary]);
     }
 
     /// Implements `resume`: clears all present failures of renewal, and lets the canary rollout disregard all changes
     /// so far.
-    pub fn release_brakes(&mut self, now: UnixMillis) {
+    pub fn clear_failures(&mut self, now: UnixMillis) {
         // Changes that began in this very millisecond no longer count either.
         self.change_orders(|orders| orders.resumed = UnixMillis(now.0 + 1));
         self.inherit_pause(None);
@@ -211,30 +211,30 @@ impl RolloutState {
 
     /// Updates the canary limits and slow start for the results so far, and for the time that has passed.
     pub fn advance(&mut self, now: UnixMillis) {
-        self.records.brakes.advance(now, self.orders.resumed);
+        self.records.canary_limits.advance(now, self.orders.resumed);
         self.records.pace.advance(now, self.orders.resumed, &self.staging);
     }
 
     /// Notes that the helper and our signing keys have worked for a server. `revision` becomes the latest revision.
-    pub fn note_decision(&mut self, host: &Identity, revision: &str) {
+    pub fn note_configuration_produced(&mut self, host: &Identity, revision: &str) {
         self.records.pace.cycle_succeeded(host);
-        self.records.brakes.using(revision);
-        self.wake(&[Waiter::Staging, Waiter::Renewal]);
+        self.records.canary_limits.set_latest(revision);
+        self.wake(&[Waiter::Canary, Waiter::Renewal]);
     }
 
     pub fn wait_for_slot(&mut self, request: SlotRequest) {
         self.queue.push(request);
-        self.wake(&[Waiter::Staging]);
+        self.wake(&[Waiter::Canary]);
     }
 
     /// The automatic pause of new servers, if the latest revision or one for which attempts wait has too many
     /// failures.
-    pub fn applied_brake(&self, digest: &str, now: UnixMillis) -> Option<AppliedBrake<'_>> {
-        let latest = self.records.brakes.latest(digest);
+    pub fn canary_pause(&self, digest: &str, now: UnixMillis) -> Option<CanaryPause<'_>> {
+        let latest = self.records.canary_limits.latest(digest);
 
         std::iter::once(latest.as_str()).chain(self.queue.revisions(digest)).find_map(|revision| {
-            let brake = self.records.brakes.get(revision)?;
-            Some(AppliedBrake { brake, finding: brake.finding(now, &self.staging)? })
+            let brake = self.records.canary_limits.get(revision)?;
+            Some(CanaryPause { brake, pause_cause: brake.pause_cause(now, &self.staging)? })
         })
     }
 

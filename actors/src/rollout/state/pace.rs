@@ -17,7 +17,7 @@ use quartermaster_runtime::backoff::Backoff;
 use super::RolloutState;
 use super::diffs::{ReplyDiff, WorkingChanges};
 use super::failure_limit::{RenewalStop, RenewalTally};
-use super::record::CallRequest;
+use super::record::ReprovisionRequest;
 use super::results::{ChangeOutcome, ChangeResult, ChangeResults};
 use crate::rollout::settings::StagingSettings;
 use crate::rollout::time::{UnixMillis, UnixSeconds};
@@ -86,7 +86,7 @@ pub struct Pace {
 impl Pace {
     /// The number of failed renewals that limit a server with this request. `--force` overrides the failures from
     /// before the request.
-    fn failures_for(&self, request: Option<CallRequest>, now: UnixSeconds) -> usize {
+    fn failures_for(&self, request: Option<ReprovisionRequest>, now: UnixSeconds) -> usize {
         match request.filter(|request| request.forces(now)) {
             Some(forced) => self.tally.failed_since(forced.at),
             None => self.tally.failed(),
@@ -94,7 +94,7 @@ impl Pace {
     }
 
     /// The hold that applies to a server with this request, outside of an emergency.
-    pub fn hold_for(&self, request: Option<CallRequest>, now: UnixSeconds) -> Option<&RenewalHold> {
+    pub fn hold_for(&self, request: Option<ReprovisionRequest>, now: UnixSeconds) -> Option<&RenewalHold> {
         self.holds.iter().find(|hold| match hold {
             RenewalHold::Stopped(_) => self.failures_for(request, now) >= self.max_failures,
             // A rollback only costs a restart, so an operator may try again at once.
@@ -108,7 +108,7 @@ impl Pace {
     }
 
     /// Whether few enough servers are in progress to add one.
-    pub fn has_room(&self, urgency: Urgency, request: Option<CallRequest>, now: UnixSeconds) -> bool {
+    pub fn has_room(&self, urgency: Urgency, request: Option<ReprovisionRequest>, now: UnixSeconds) -> bool {
         let tally = &self.tally;
         let within_slow_start = tally.in_slow_start < self.concurrency;
         let within_limit = |in_progress| self.failures_for(request, now) + in_progress < self.max_failures;
@@ -278,7 +278,7 @@ impl RenewalPace {
 
 fn rollback_cause(result: &ChangeResult) -> Option<&str> {
     match &result.outcome {
-        ChangeOutcome::PutBack(cause) => Some(cause),
+        ChangeOutcome::Rollback(cause) => Some(cause),
         _ => None,
     }
 }
@@ -290,8 +290,7 @@ impl RolloutState {
         let tally = self.renewal_tally();
         let max_failures = self.max_failures();
         // A revision that has worked before is paused because of its machines, which says nothing about renewals.
-        let is_revision_paused =
-            self.applied_brake(digest, now).is_some_and(|pause| !pause.brake.may_probe());
+        let is_revision_paused = self.canary_pause(digest, now).is_some_and(|pause| !pause.brake.may_probe());
 
         let holds = [
             tally.stop.clone().map(RenewalHold::Stopped),

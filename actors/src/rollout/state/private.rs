@@ -7,9 +7,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::away::Away;
 use super::failure::{RecordFailure, RecordFailureKind};
 use super::once::OnceSteps;
+use super::out_of_service::OutOfService;
 use super::record::{RecordPhase, ServerRecord};
 
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,12 +31,12 @@ struct ForeignTexts {
 }
 
 impl ServerRecord {
-    pub fn owes_steps(&self) -> bool {
+    pub fn has_outstanding_steps(&self) -> bool {
         self.once.as_ref().is_some_and(|once| !once.owed().is_empty())
     }
 
     /// Whether the record has an outstanding step in a private part that this instance can't decrypt.
-    pub const fn has_unreadable_debt(&self) -> bool {
+    pub const fn has_unreadable_steps(&self) -> bool {
         self.sealed.is_some() && self.sealed_debt.is_some()
     }
 
@@ -45,7 +45,7 @@ impl ServerRecord {
         self.away = self.away.as_stored();
         let mut part =
             PrivatePart { texts: self.take_texts(), once: self.once.take(), ..PrivatePart::default() };
-        if let Away::Reconfigured { call: Some(call) } = &mut self.away {
+        if let OutOfService::Reconfigured { call: Some(call) } = &mut self.away {
             part.texts_of_call = call.take_texts();
             call.sealed = None;
         }
@@ -63,7 +63,7 @@ impl ServerRecord {
             return;
         }
         self.restore_texts(part.texts);
-        if let Away::Reconfigured { call: Some(call) } = &mut self.away {
+        if let OutOfService::Reconfigured { call: Some(call) } = &mut self.away {
             call.restore_texts(part.texts_of_call);
         }
     }

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::RolloutState;
-use super::brake::Clearance;
+use super::canary_limit::Clearance;
 use super::record::PlannedChange;
 use crate::rollout::time::{UnixMillis, UnixSeconds};
 
@@ -134,7 +134,7 @@ impl SlotQueue {
 
 impl RolloutState {
     /// Refreshes the outdated requests whose turn has come, and returns the clearance of each revision in the queue.
-    pub fn sort_out_requests(
+    pub fn refresh_outdated_requests(
         &mut self,
         digest: &str,
         is_draining: bool,
@@ -142,23 +142,23 @@ impl RolloutState {
     ) -> BTreeMap<String, Clearance> {
         let Self { records, queue, inherited_pause, staging, .. } = self;
         let SlotQueue { waiting, last_refresh, refreshing, earlier_settings } = queue;
-        let clearance_of = |revision: &str| match records.brakes.get(revision) {
+        let clearance_of = |revision: &str| match records.canary_limits.get(revision) {
             _ if inherited_pause.is_some() => Clearance::Paused,
             Some(brake) => brake.clearance(now, staging),
             None => Clearance::Open(staging.canary),
         };
 
-        let latest = records.brakes.latest(digest);
+        let latest = records.canary_limits.latest(digest);
         let is_latest_open = matches!(clearance_of(&latest), Clearance::Open(_));
         let is_refresh_due = last_refresh.is_none_or(|last| last.elapsed() >= PROBE_REFRESH_EVERY);
 
         // The best probe is the machine that is least like the lost ones: if those had a fault of their own,
         // it is the least likely to share it.
         if is_refresh_due
-            && let Some(brake) = records.brakes.get(&latest)
+            && let Some(brake) = records.canary_limits.get(&latest)
             && clearance_of(&latest) == Clearance::Probe
         {
-            waiting.make_contiguous().sort_by_cached_key(|request| brake.likeness(&request.host));
+            waiting.make_contiguous().sort_by_cached_key(|request| brake.name_similarity(&request.host));
         }
 
         // Dropping a request makes its attempt start over, and so run the helper again.

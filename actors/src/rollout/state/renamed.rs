@@ -15,7 +15,7 @@ pub struct Renaming {
     old: Identity,
     new: Identity,
     /// When the reprovision request was sent that the machine has followed.
-    called_at: UnixMillis,
+    reprovisioned_at: UnixMillis,
 }
 
 impl Renaming {
@@ -32,13 +32,14 @@ impl RolloutState {
     /// Notes that the server `old` has come back as `new`. Returns false if that was known already, or if `old` is
     /// not being reprovisioned.
     pub fn note_renaming(&mut self, old: &Identity, new: &Identity) -> bool {
-        let Some(called_at) = self.called_at(old) else { return false };
-        let renaming = Renaming { old: old.clone(), new: new.clone(), called_at };
-        let is_new = !self.census.renamings.contains(&renaming);
+        let Some(reprovisioned_at) = self.reprovisioned_at(old) else { return false };
+        let renaming = Renaming { old: old.clone(), new: new.clone(), reprovisioned_at };
+        let is_new = !self.fleet_scan.renamings.contains(&renaming);
 
         // Keeps at most one entry for each server that is being reprovisioned.
-        self.census.renamings = self.open_renamings().filter(|other| other.old != *old).cloned().collect();
-        self.census.renamings.push(renaming);
+        self.fleet_scan.renamings =
+            self.open_renamings().filter(|other| other.old != *old).cloned().collect();
+        self.fleet_scan.renamings.push(renaming);
         is_new
     }
 
@@ -59,14 +60,14 @@ impl RolloutState {
     }
 
     fn open_renamings(&self) -> impl Iterator<Item = &Renaming> {
-        self.census
+        self.fleet_scan
             .renamings
             .iter()
-            .filter(|renaming| self.called_at(&renaming.old) == Some(renaming.called_at))
+            .filter(|renaming| self.reprovisioned_at(&renaming.old) == Some(renaming.reprovisioned_at))
     }
 
-    fn called_at(&self, host: &Identity) -> Option<UnixMillis> {
-        let record = self.records.get(host).filter(|record| record.is_called())?;
+    fn reprovisioned_at(&self, host: &Identity) -> Option<UnixMillis> {
+        let record = self.records.get(host).filter(|record| record.is_reprovisioning())?;
         Some(record.change.as_ref()?.started)
     }
 }

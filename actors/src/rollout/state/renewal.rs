@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use quartermaster_proto::choria::Identity;
 
-use super::decision::{CallDecision, CallSubject, FleetState, WaitReason, decide};
+use super::decision::{FleetState, RenewalDecision, RenewalSubject, WaitReason, decide};
 use super::diffs::ReplyDiff;
 use super::failure::RecordFailureKind;
-use super::put_back::SiteChanges;
 use super::record::{RecordPhase, ServerRecord};
-use super::schedule::NextLook;
+use super::rollback::RetryTriggers;
+use super::schedule::NextEvaluation;
 use super::{RolloutState, Waiter};
 use crate::model::{OwnCredential, Rehearsal, RehearsalReason};
 use crate::rollout::time::{DAY, UnixMillis, UnixSeconds};
@@ -26,15 +26,15 @@ const MAX_OBSTACLE_DELAY: Duration = Duration::from_mins(5);
 pub(super) struct RenewalState {
     /// Servers that did not respond or refused their reprovision request: when that was, and the length of their
     /// backoff.
-    pub resting: HashMap<Identity, (UnixSeconds, Duration)>,
-    has_unknown_returned: bool,
+    pub backoffs: HashMap<Identity, (UnixSeconds, Duration)>,
+    has_unpredictable_returned: bool,
     signer_error: Option<String>,
     logins: Vec<OwnCredential>,
 }
 
 impl ServerRecord {
     /// Whether too little is known to predict if the server would come back from reprovisioning.
-    pub(super) fn is_unknown(&self, rehearsal: Option<&Rehearsal>) -> bool {
+    pub(super) fn is_unpredictable(&self, rehearsal: Option<&Rehearsal>) -> bool {
         let reason = rehearsal.and_then(|found| found.reason);
         self.credential.provisioning_expires.is_none()
             || matches!(reason, Some(RehearsalReason::FactsUnknown | RehearsalReason::RouteUnknown))
@@ -42,23 +42,26 @@ impl ServerRecord {
 
     /// Whether the server has entered provisioning mode after a reprovision request, and admission has not accepted
     /// its machine.
-    pub fn is_refused_its_name(&self) -> bool {
+    pub fn is_pending_admission(&self) -> bool {
         self.phase() == RecordPhase::Returned && self.failure_kind == Some(RecordFailureKind::Pending)
     }
 }
 
 /// When to evaluate a due server again after this decision. Emergency renewal begins at `emergency_from`.
-const fn next_look(decision: &CallDecision<'_>, emergency_from: Option<UnixSeconds>) -> NextLook {
+const fn next_evaluation(
+    decision: &RenewalDecision<'_>,
+    emergency_from: Option<UnixSeconds>,
+) -> NextEvaluation {
     let (longest, until, is_held) = match decision {
         _ if decision.is_held() => (MAX_OBSTACLE_DELAY, emergency_from, true),
-        CallDecision::Blocked { .. } => (MAX_OBSTACLE_DELAY, emergency_from, false),
-        CallDecision::Wait { because: WaitReason::PutBack | WaitReason::Window, until } => {
+        RenewalDecision::Blocked { .. } => (MAX_OBSTACLE_DELAY, emergency_from, false),
+        RenewalDecision::Wait { because: WaitReason::Rollback | WaitReason::Window, until } => {
             (MAX_OBSTACLE_DELAY, *until, false)
         }
         // A server that is not responding is scheduled again when it answers.
-        CallDecision::Wait { .. } | CallDecision::Call { .. } => (DAY, None, false),
+        RenewalDecision::Wait { .. } | RenewalDecision::Reprovision { .. } => (DAY, None, false),
     };
-    NextLook { longest, until, is_held }
+    NextEvaluation { longest, until, is_held }
 }
 
 impl RolloutState {
@@ -68,17 +71,17 @@ impl RolloutState {
         host: &Identity,
         record: &'a ServerRecord,
         now: UnixMillis,
-    ) -> CallSubject<'a> {
+    ) -> RenewalSubject<'a> {
         // A backoff that seems to begin in the future is from before the clock was set back.
-        let rest = self.renewal.resting.get(host).filter(|(since, _)| *since <= now.seconds());
+        let back_off = self.renewal.backoffs.get(host).filter(|(since, _)| *since <= now.seconds());
 
-        let rehearsal = self.records.rehearsals.get(host);
+        let rehearsal = self.records.preflight_results.get(host);
 
-        CallSubject {
+        RenewalSubject {
             record,
             rehearsal,
             network_obstacle: self.networks.obstacle(record, rehearsal),
-            request: record.request.filter(|_| !record.is_called()),
+            request: record.request.filter(|_| !record.is_reprovisioning()),
             renews: self.records.schedule.renews(host, &record.credential),
             may_be_outdated: self.may_be_outdated(record),
             is_silent: self.is_silent(host),
@@ -86,8 +89,8 @@ impl RolloutState {
                 .serves_as
                 .iter()
                 .chain([host])
-                .any(|name| self.census.ambiguous.contains(name)),
-            rests_until: rest.map(|(since, rest)| *since + *rest),
+                .any(|name| self.fleet_scan.ambiguous.contains(name)),
+            backoff_until: back_off.map(|(since, back_off)| *since + *back_off),
         }
     }
 
@@ -100,13 +103,13 @@ impl RolloutState {
         in_line: usize,
         now: UnixMillis,
     ) -> FleetState<'_> {
-        let revision = self.records.brakes.latest(digest);
-        let SiteChanges { resumed, data_changed, .. } = self.site_changes(&revision);
-        let is_unknown_away = self.records.called().iter().any(|host| {
+        let revision = self.records.canary_limits.latest(digest);
+        let RetryTriggers { resumed, data_changed, .. } = self.retry_triggers(&revision);
+        let is_unpredictable_in_progress = self.records.reprovisioning().iter().any(|host| {
             self.records.get(host).is_some_and(|record| {
                 record.phase().is_under_way()
                     && !record.is_suspended()
-                    && record.is_unknown(self.records.rehearsals.get(host))
+                    && record.is_unpredictable(self.records.preflight_results.get(host))
             })
         });
 
@@ -117,14 +120,14 @@ impl RolloutState {
             resumed,
             data_changed,
             is_paused,
-            is_unknown_away,
-            has_unknown_returned: self.renewal.has_unknown_returned,
+            is_unpredictable_in_progress,
+            has_unpredictable_returned: self.renewal.has_unpredictable_returned,
         }
     }
 
-    pub const fn site_changes<'a>(&self, revision: &'a str) -> SiteChanges<'a> {
-        let data_changed = self.records.rehearsals.edition_changed();
-        SiteChanges { revision, resumed: self.orders.resumed, data_changed }
+    pub const fn retry_triggers<'a>(&self, revision: &'a str) -> RetryTriggers<'a> {
+        let data_changed = self.records.preflight_results.edition_changed();
+        RetryTriggers { revision, resumed: self.orders.resumed, data_changed }
     }
 
     /// Decides whether to reprovision this server now. `None` if it has no record.
@@ -133,13 +136,13 @@ impl RolloutState {
         host: &Identity,
         fleet: &FleetState<'_>,
         now: UnixMillis,
-    ) -> Option<CallDecision<'_>> {
+    ) -> Option<RenewalDecision<'_>> {
         Some(decide(&self.subject(host, self.records.get(host)?, now), fleet, now))
     }
 
     /// Whether the server did not answer the last ping or fleet scan.
     pub fn is_silent(&self, host: &Identity) -> bool {
-        self.census.silent.contains(host)
+        self.fleet_scan.silent.contains(host)
             || matches!(self.records.phase(host), Some(RecordPhase::Absent | RecordPhase::Lost))
     }
 
@@ -159,14 +162,14 @@ impl RolloutState {
             self.records.schedule.release_held();
         }
 
-        let revision = self.records.brakes.latest(digest);
+        let revision = self.records.canary_limits.latest(digest);
         let mut taken = Vec::new();
         let mut answering = 0;
         while answering < count
             && let Some((host, expires)) = self.records.pop_due(now.seconds())
         {
             // Taking a server changes the schedule, which the state of the fleet borrows.
-            let SiteChanges { resumed, data_changed, .. } = self.site_changes(&revision);
+            let RetryTriggers { resumed, data_changed, .. } = self.retry_triggers(&revision);
             let fleet = FleetState {
                 schedule: &self.records.schedule,
                 revision: revision.clone(),
@@ -174,15 +177,15 @@ impl RolloutState {
                 data_changed,
                 is_paused: false,
                 pace: pace.clone(),
-                is_unknown_away: false,
-                has_unknown_returned: false,
+                is_unpredictable_in_progress: false,
+                has_unpredictable_returned: false,
             };
             let Some(record) = self.records.get(&host) else { continue };
             let decision = decide(&self.subject(&host, record, now), &fleet, now);
             let is_in_line = decision.is_in_line();
 
-            let next = next_look(&decision, self.records.schedule.emergency_from(&record.credential));
-            self.records.schedule.look_again(&host, expires, now.seconds(), next);
+            let next = next_evaluation(&decision, self.records.schedule.emergency_from(&record.credential));
+            self.records.schedule.schedule_evaluation(&host, expires, now.seconds(), next);
 
             if is_in_line {
                 answering += usize::from(!self.is_silent(&host));
@@ -204,19 +207,19 @@ impl RolloutState {
     }
 
     /// Starts a backoff, during which a server that is not responding or has refused a request is left alone.
-    pub fn rest(&mut self, host: &Identity, now: UnixSeconds, time: Duration) {
+    pub fn back_off(&mut self, host: &Identity, now: UnixSeconds, time: Duration) {
         if self.records.get(host).is_some() {
-            self.renewal.resting.insert(host.clone(), (now, time));
+            self.renewal.backoffs.insert(host.clone(), (now, time));
         }
     }
 
     /// Ends a server's backoff. Returns false if it had none.
-    pub fn end_rest(&mut self, host: &Identity) -> bool {
-        self.renewal.resting.remove(host).is_some()
+    pub fn end_backoff(&mut self, host: &Identity) -> bool {
+        self.renewal.backoffs.remove(host).is_some()
     }
 
-    pub fn set_unknown_returned(&mut self, has_returned: bool) {
-        self.renewal.has_unknown_returned = has_returned;
+    pub fn set_unpredictable_returned(&mut self, has_returned: bool) {
+        self.renewal.has_unpredictable_returned = has_returned;
         self.wake(&[Waiter::Renewal]);
     }
 
@@ -238,10 +241,15 @@ impl RolloutState {
     }
 
     /// Stores the result of a preflight check, and returns the previous one.
-    pub fn keep_rehearsal(&mut self, host: &Identity, found: Rehearsal, at: UnixMillis) -> Option<Rehearsal> {
+    pub fn store_preflight_result(
+        &mut self,
+        host: &Identity,
+        found: Rehearsal,
+        at: UnixMillis,
+    ) -> Option<Rehearsal> {
         let standing = |found: &Rehearsal| (found.reason, found.changes.clone());
         let new = standing(&found);
-        let old = self.records.rehearsals.insert(host, found, at);
+        let old = self.records.preflight_results.insert(host, found, at);
 
         // The renewal loop may have skipped the server because of the old result.
         if old.as_ref().is_some_and(|old| (old.would_fail() || old.is_outdated()) && standing(old) != new) {
@@ -269,7 +277,12 @@ impl RolloutState {
     }
 
     /// Stores this instance's own credentials. `own_ca` is the expiry of the CA with which this instance signs.
-    pub fn note_logins(&mut self, logins: Vec<OwnCredential>, own_ca: Option<UnixSeconds>, now: UnixSeconds) {
+    pub fn note_own_credentials(
+        &mut self,
+        logins: Vec<OwnCredential>,
+        own_ca: Option<UnixSeconds>,
+        now: UnixSeconds,
+    ) {
         if let Some(expires) = own_ca {
             self.records.schedule.note_own_ca(expires, now);
         }

@@ -18,7 +18,7 @@ use crate::rollout::time::UnixMillis;
 
 /// The shortest time that a rescue takes. A server that is back sooner, and was not missed meanwhile, was not locked
 /// out.
-const AWAY_FOR: Duration = Duration::from_mins(5);
+const MIN_RESCUE_TIME: Duration = Duration::from_mins(5);
 /// A server that was last seen this soon after its change began may have crashed on its configuration.
 const CRASHES_WITHIN: Duration = Duration::from_mins(2);
 /// The script has rescued such a server by then, even with its longest backoff.
@@ -63,7 +63,7 @@ impl ServerRecord {
     /// answer the last fleet scan.
     pub fn rescue_cause(&self, is_silent: bool, now: UnixMillis) -> Option<RescueCause> {
         // We have sent it into provisioning mode or shut it down ourselves, so it was not locked out.
-        if self.is_called() || self.is_retired() {
+        if self.is_reprovisioning() || self.is_retired() {
             return None;
         }
 
@@ -73,8 +73,10 @@ impl ServerRecord {
             // If `confirm_within` gives servers a long time to come up, the script can act before we miss
             // the server. Its record then still says `Restarting`, or became `Lost` only through its return.
             // In both cases, the length of its silence tells whether it had left.
-            (RecordPhase::Restarting, _) => now.since(self.seen) >= AWAY_FOR,
-            (RecordPhase::Lost, Some(RecordFailureKind::Other)) => self.since.since(self.seen) >= AWAY_FOR,
+            (RecordPhase::Restarting, _) => now.since(self.seen) >= MIN_RESCUE_TIME,
+            (RecordPhase::Lost, Some(RecordFailureKind::Other)) => {
+                self.since.since(self.seen) >= MIN_RESCUE_TIME
+            }
             // The server came into service, and has not responded since: for a short time, or for long (`Absent`).
             (RecordPhase::Serving, _) => is_silent && self.has_served_briefly(now),
             (RecordPhase::Absent, _) => self.has_served_briefly(now),
@@ -95,8 +97,8 @@ impl ServerRecord {
 
         let has_expired = self.credential.has_expired(now.seconds());
         let ended_at_once = self.seen.since(change.started) < CRASHES_WITHIN;
-        let away_for = now.since(self.seen);
-        ended_at_once && !has_expired && (AWAY_FOR..RETURNS_WITHIN).contains(&away_for)
+        let missing_for = now.since(self.seen);
+        ended_at_once && !has_expired && (MIN_RESCUE_TIME..RETURNS_WITHIN).contains(&missing_for)
     }
 
     /// The rescue that has led to the server's latest change.

@@ -28,7 +28,7 @@ pub enum ChangeOutcome {
     /// The rules or the helper have shut the server down.
     Retired,
     /// The server got no new configuration, for this reason, and was rolled back.
-    PutBack(String),
+    Rollback(String),
 }
 
 #[derive(Debug, Clone)]
@@ -39,7 +39,7 @@ pub struct ChangeResult {
     pub at: UnixMillis,
     /// For the canary rollout: the server was lost before it could use its new configuration, or with one that works
     /// elsewhere.
-    pub is_reply_blameless: bool,
+    pub is_configuration_blameless: bool,
 }
 
 impl ChangeResult {
@@ -74,7 +74,7 @@ impl ChangeResult {
             // An `Absent` server was in service, and stopped responding through no change of ours. An `Unverified`
             // one was not seen by an instance that can't ping servers, which is no sign of a failure.
             RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => match &record.put_back {
-                Some(put_back) => ChangeOutcome::PutBack(put_back.cause.clone()),
+                Some(put_back) => ChangeOutcome::Rollback(put_back.cause.clone()),
                 None if record.awaits_check() => ChangeOutcome::UnderWay,
                 None if record.failed_at().is_some() => {
                     ChangeOutcome::Lost("the server refuses reprovision requests".to_owned())
@@ -89,9 +89,9 @@ impl ChangeResult {
         };
 
         let change = record.change.clone()?;
-        let is_reply_blameless = record.failure_kind == Some(RecordFailureKind::NoReturn)
+        let is_configuration_blameless = record.failure_kind == Some(RecordFailureKind::NoReturn)
             || matches!(change.insight, Some(LossInsight::ReplyWorks | LossInsight::NotRestarted));
-        Some(Self { change, outcome, at: record.since, is_reply_blameless })
+        Some(Self { change, outcome, at: record.since, is_configuration_blameless })
     }
 
     /// The result of a server's first provisioning, which counts for the canary limit. It still counts after a
@@ -104,7 +104,7 @@ impl ChangeResult {
         }
 
         let (change, at) = *record.admitted.clone()?;
-        Some(Self { change, outcome: ChangeOutcome::Confirmed, at, is_reply_blameless: false })
+        Some(Self { change, outcome: ChangeOutcome::Confirmed, at, is_configuration_blameless: false })
     }
 
     pub const fn is_lost(&self) -> bool {

@@ -43,7 +43,7 @@ struct OwnCa {
 
 /// When to evaluate a due server again.
 #[derive(Debug, Clone, Copy)]
-pub struct NextLook {
+pub struct NextEvaluation {
     /// The longest delay.
     pub longest: Duration,
     /// A time at which the decision changes.
@@ -88,7 +88,7 @@ impl RenewalSchedule {
         Self { settings, token_validity, confirm_within, ..Self::default() }
     }
 
-    pub const fn puts_back(&self) -> bool {
+    pub const fn is_rollback_enabled(&self) -> bool {
         self.settings.put_back
     }
 
@@ -235,7 +235,7 @@ impl RenewalSchedule {
     fn update_lead_times(&mut self, servers: &BTreeMap<Identity, Box<ServerRecord>>, now: UnixSeconds) {
         // Servers that wait in provisioning mode after an emergency renewal still count, so that their emergency
         // doesn't end.
-        let counted = servers.values().filter(|record| is_running(record) || record.is_called());
+        let counted = servers.values().filter(|record| is_running(record) || record.is_reprovisioning());
         let mut counts = BTreeMap::<UnixSeconds, usize>::new();
         for expires in counted.filter_map(|record| record.credential.expires) {
             *counts.entry(expires).or_default() += 1;
@@ -288,7 +288,7 @@ impl RenewalSchedule {
         }
     }
 
-    /// Removes and returns the due server that expires first, with its expiry. [`Self::look_again`] schedules it
+    /// Removes and returns the due server that expires first, with its expiry. [`Self::schedule_evaluation`] schedules it
     /// again.
     pub fn pop_due(
         &mut self,
@@ -337,12 +337,12 @@ impl RenewalSchedule {
     }
 
     /// Schedules the next evaluation of a due server.
-    pub fn look_again(
+    pub fn schedule_evaluation(
         &mut self,
         host: &Identity,
         expires: UnixSeconds,
         now: UnixSeconds,
-        NextLook { longest, until, is_held }: NextLook,
+        NextEvaluation { longest, until, is_held }: NextEvaluation,
     ) {
         let until = until.filter(|until| *until > now).unwrap_or(UnixSeconds::END);
         let at = (now + retry_delay(expires, now, longest)).min(until);

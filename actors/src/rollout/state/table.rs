@@ -10,11 +10,11 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use quartermaster_proto::choria::Identity;
 use tokio::time::Instant;
 
-use super::brake::Brakes;
+use super::authorization::AuthorizationSchedule;
+use super::canary_limit::CanaryLimits;
 use super::pace::RenewalPace;
-use super::questions::QuestionSchedule;
+use super::preflight::PreflightResults;
 use super::record::{RecordPhase, ServerRecord};
-use super::rehearsals::Rehearsals;
 use super::results::{ChangeOutcome, ChangeResult};
 use super::schedule::RenewalSchedule;
 use crate::model::RehearsalReason;
@@ -44,22 +44,22 @@ pub struct RecordTable {
     slots: HashMap<Identity, u64>,
     /// This instance has no fleet connection, so a change counts as good unless its server comes back in provisioning
     /// mode.
-    is_blind: bool,
-    pub(super) brakes: Brakes,
+    lacks_fleet_connection: bool,
+    pub(super) canary_limits: CanaryLimits,
     pub(super) pace: RenewalPace,
     pub(super) schedule: RenewalSchedule,
     /// The latest preflight check of each server, which predicts what reprovisioning would lead to.
-    pub rehearsals: Rehearsals,
+    pub preflight_results: PreflightResults,
     /// When each server gets its next authorization check.
-    pub questions: QuestionSchedule,
+    pub authorization_checks: AuthorizationSchedule,
     /// Servers with an operator's reprovision request that has not been sent yet.
     pub(super) requested: BTreeSet<Identity>,
     /// Servers that were sent a reprovision request, and have not been configured since.
-    called: BTreeSet<Identity>,
+    reprovisioning: BTreeSet<Identity>,
     /// Servers whose renewal is in progress or has failed.
     open_renewals: BTreeSet<Identity>,
     /// Servers in service with an outstanding `once` step.
-    owing: BTreeSet<Identity>,
+    with_outstanding_steps: BTreeSet<Identity>,
     /// The number of records that name each network.
     servers_by_network: BTreeMap<NetworkName, usize>,
     /// Servers whose record has changed here, and is not yet in the NATS bucket that instances share.
@@ -69,12 +69,12 @@ pub struct RecordTable {
 }
 
 impl RecordTable {
-    pub fn new(brakes: Brakes, schedule: RenewalSchedule, is_blind: bool) -> Self {
-        Self { is_blind, brakes, schedule, ..Self::default() }
+    pub fn new(canary_limits: CanaryLimits, schedule: RenewalSchedule, lacks_fleet_connection: bool) -> Self {
+        Self { lacks_fleet_connection, canary_limits, schedule, ..Self::default() }
     }
 
-    pub const fn brakes(&self) -> &Brakes {
-        &self.brakes
+    pub const fn canary_limits(&self) -> &CanaryLimits {
+        &self.canary_limits
     }
 
     pub const fn schedule(&self) -> &RenewalSchedule {
@@ -85,12 +85,12 @@ impl RecordTable {
         &self.requested
     }
 
-    pub(crate) const fn called(&self) -> &BTreeSet<Identity> {
-        &self.called
+    pub(crate) const fn reprovisioning(&self) -> &BTreeSet<Identity> {
+        &self.reprovisioning
     }
 
-    pub const fn owing(&self) -> &BTreeSet<Identity> {
-        &self.owing
+    pub const fn with_outstanding_steps(&self) -> &BTreeSet<Identity> {
+        &self.with_outstanding_steps
     }
 
     pub const fn servers_by_network(&self) -> &BTreeMap<NetworkName, usize> {
@@ -181,14 +181,14 @@ impl RecordTable {
 
     /// Sets the digest of the client identity that sends authorization checks. Answers to another identity don't
     /// count, so a new one reschedules all checks.
-    pub fn ask_as(&mut self, login: u64) {
-        if self.questions.login.replace(login) == Some(login) {
+    pub fn check_as(&mut self, login: u64) {
+        if self.authorization_checks.login.replace(login) == Some(login) {
             return;
         }
 
         self.generation += 1;
         for (host, record) in &self.servers {
-            self.questions.note(host, Some(record));
+            self.authorization_checks.note(host, Some(record));
         }
     }
 
@@ -220,7 +220,7 @@ impl RecordTable {
     }
 
     /// Notes in memory why a server in service could not be reprovisioned. This is not worth a write either.
-    pub fn note_failed_call(&mut self, host: &Identity, reason: &str) {
+    pub fn note_failed_reprovision(&mut self, host: &Identity, reason: &str) {
         if let Some(record) = self.serving_mut(host) {
             record.failure = Some(reason.to_owned());
         }
@@ -256,16 +256,16 @@ impl RecordTable {
 
     /// Takes in a record that another instance wrote just before our attempt to provision the server. If that attempt
     /// changes nothing, that record is restored. See [`ServerRecord::note_predecessor`].
-    pub fn follows(&mut self, host: &Identity, other: ServerRecord) {
+    pub fn note_predecessor(&mut self, host: &Identity, other: ServerRecord) {
         if let Some(record) = self.servers.get_mut(host) {
-            record.follows(other);
+            record.note_predecessor(other);
         }
     }
 
     /// Replaces or removes a server's record, and returns the previous one.
     pub(super) fn set(&mut self, host: &Identity, new: Option<ServerRecord>) -> Option<ServerRecord> {
         self.generation += 1;
-        self.index_calls(host, new.as_ref());
+        self.update_indexes(host, new.as_ref());
 
         let old = self.servers.remove(host).map(|old| *old);
         if let Some(name) = old.as_ref().and_then(|old| old.serves_as.as_ref()) {
@@ -275,10 +275,10 @@ impl RecordTable {
 
         let corrected_at = |record: Option<&ServerRecord>| record.and_then(ServerRecord::corrected_at);
         if corrected_at(old.as_ref()).is_none() && corrected_at(new.as_ref()).is_some() {
-            self.brakes.note_correction(host);
+            self.canary_limits.note_correction(host);
         }
 
-        self.update_brakes(host, new.as_ref());
+        self.update_canary_limits(host, new.as_ref());
         self.update_pace(host, new.as_ref());
         match new.as_ref().and_then(|new| new.slot) {
             Some(slot) => self.slots.insert(host.clone(), slot.number),
@@ -295,7 +295,7 @@ impl RecordTable {
             self.renamed.insert(name.clone(), host.clone());
         }
 
-        if new.phase().is_under_way() || new.phase().is_stranded() {
+        if new.phase().is_under_way() || new.phase().is_stuck_out_of_service() {
             // An update within the same phase must not restart the wait.
             let is_same_phase =
                 old.as_ref().is_some_and(|old| old.phase == new.phase && old.since == new.since);
@@ -312,19 +312,19 @@ impl RecordTable {
     }
 
     /// Passes the result of the server's first provisioning to the canary limits.
-    fn update_brakes(&mut self, host: &Identity, new: Option<&ServerRecord>) {
+    fn update_canary_limits(&mut self, host: &Identity, new: Option<&ServerRecord>) {
         let result = new.and_then(ChangeResult::of_admission);
         let result = match new.map(ServerRecord::phase) {
-            Some(RecordPhase::Restarting) if self.is_blind => {
+            Some(RecordPhase::Restarting) if self.lacks_fleet_connection => {
                 result.map(|result| ChangeResult { outcome: ChangeOutcome::Confirmed, ..result })
             }
             // Without the fleet connection, no server is reprovisioned, so this one is upgrading Choria. That says
             // nothing about its configuration.
-            Some(RecordPhase::Expected) if self.is_blind => None,
+            Some(RecordPhase::Expected) if self.lacks_fleet_connection => None,
             _ => result,
         };
 
-        self.brakes.set(host, result);
+        self.canary_limits.set(host, result);
     }
 
     /// Passes the result of the server's renewal to slow start. The canary limits get it too, because it may show
@@ -336,7 +336,7 @@ impl RecordTable {
 
         let result = new.and_then(ChangeResult::of);
         if let Some(result) = &result {
-            self.brakes.note(&result.change);
+            self.canary_limits.note(&result.change);
         }
 
         let renewal = result.filter(|result| result.change.is_renewal);
@@ -347,48 +347,49 @@ impl RecordTable {
 
         self.pace.set(host, renewal);
         if let Some(revision) = renewed_with {
-            self.brakes.note_renewals(&revision, self.pace.results());
+            self.canary_limits.note_renewals(&revision, self.pace.results());
         }
     }
 
     /// Updates the indexes and the preflight results for a record that is about to be replaced.
-    fn index_calls(&mut self, host: &Identity, new: Option<&ServerRecord>) {
+    fn update_indexes(&mut self, host: &Identity, new: Option<&ServerRecord>) {
         self.count_network(host, new.and_then(|new| new.placement.network.as_ref()));
 
         let old = self.servers.get(host);
 
         match (old, new) {
-            (_, None) => self.rehearsals.remove(host),
-            (_, Some(new)) if new.is_unmonitored() => self.rehearsals.remove(host),
+            (_, None) => self.preflight_results.remove(host),
+            (_, Some(new)) if new.is_unmonitored() => self.preflight_results.remove(host),
             (Some(old), Some(new)) if old.snapshot == new.snapshot => {
                 // An authorization check can refute what the preflight check concluded from the action policy.
                 let is_in_doubt = self
-                    .rehearsals
+                    .preflight_results
                     .get(host)
                     .is_some_and(|found| found.reason == Some(RehearsalReason::CallerDenied));
                 if old.verified != new.verified || (is_in_doubt && old.answer != new.answer) {
-                    self.rehearsals.doubt(host);
+                    self.preflight_results.mark_stale(host);
                 }
             }
             // A reprovision request moves the facts into the record, which changes the snapshot. The result is kept,
             // because the request needs it.
             (Some(old), Some(new))
-                if (old.is_called() || new.is_called()) && old.credential.issued == new.credential.issued =>
+                if (old.is_reprovisioning() || new.is_reprovisioning())
+                    && old.credential.issued == new.credential.issued =>
             {
-                self.rehearsals.doubt(host);
+                self.preflight_results.mark_stale(host);
             }
-            (_, Some(_)) => self.rehearsals.reset(host),
+            (_, Some(_)) => self.preflight_results.reset(host),
         }
 
-        self.questions.note(host, new);
+        self.authorization_checks.note(host, new);
 
         let in_service = new.filter(|new| {
             (new.is_configured() || new.is_out_of_sight()) && new.has_served() && !new.is_in_renewal()
         });
-        if in_service.is_some_and(|new| new.owes_steps() || new.has_unreadable_debt()) {
-            self.owing.insert(host.clone());
+        if in_service.is_some_and(|new| new.has_outstanding_steps() || new.has_unreadable_steps()) {
+            self.with_outstanding_steps.insert(host.clone());
         } else {
-            self.owing.remove(host);
+            self.with_outstanding_steps.remove(host);
         }
 
         if new.is_some_and(|new| new.is_in_renewal() || new.awaits_check() || new.failed_at().is_some()) {
@@ -397,13 +398,13 @@ impl RecordTable {
             self.open_renewals.remove(host);
         }
 
-        if new.is_some_and(ServerRecord::is_called) {
-            self.called.insert(host.clone());
+        if new.is_some_and(ServerRecord::is_reprovisioning) {
+            self.reprovisioning.insert(host.clone());
         } else {
-            self.called.remove(host);
+            self.reprovisioning.remove(host);
         }
 
-        if new.is_some_and(|new| new.request.is_some() && !new.is_called()) {
+        if new.is_some_and(|new| new.request.is_some() && !new.is_reprovisioning()) {
             self.requested.insert(host.clone());
         } else {
             self.requested.remove(host);
@@ -413,7 +414,7 @@ impl RecordTable {
     /// Removes a record, but lets its result keep counting for the canary limits and for slow start.
     pub(super) fn discard(&mut self, host: &Identity) {
         self.generation += 1;
-        self.index_calls(host, None);
+        self.update_indexes(host, None);
 
         if let Some(name) = self.servers.remove(host).and_then(|old| old.serves_as) {
             self.renamed.remove(&name);

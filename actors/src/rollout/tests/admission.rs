@@ -45,11 +45,11 @@ fn only_the_machine_itself_can_say_that_its_restart_failed() {
         let (rollout, name) = (site.rollout(), host(1));
         let impostor =
             CycleOutcome::Pending(PendingMachine { reason: String::new(), key: None, is_known: true });
-        rollout.census.came_back(&name);
-        rollout.census.cycle_ended(&name, &impostor, false);
+        rollout.fleet_scan.came_back(&name);
+        rollout.fleet_scan.cycle_ended(&name, &impostor, false);
         assert_eq!(rollout.state(&name), Some(HostState::Restarting));
-        rollout.census.came_back(&name);
-        rollout.census.machine_admitted(&name);
+        rollout.fleet_scan.came_back(&name);
+        rollout.fleet_scan.machine_admitted(&name);
         assert_eq!(rollout.state(&name), Some(HostState::Unconfirmed));
     });
 }
@@ -102,14 +102,14 @@ fn a_decision_of_a_replaced_helper_gets_no_slot() {
         let site = SimulatedRollout::start(|_| ());
         for (revision, expected) in [("0bad", false), ("0bad+4f2a", false), ("4f2a", true)] {
             let change = PlannedChange::new(revision.to_owned(), credential(START), None);
-            assert_eq!(site.rollout().staging.take_slot(&host(1), change).await, expected, "{revision}");
+            assert_eq!(site.rollout().canary.take_slot(&host(1), change).await, expected, "{revision}");
         }
     });
 }
 
 /// The server's name may not be bound yet, so only our reprovision request shows that it is ours.
 #[test]
-fn a_server_counts_as_called_back_until_it_serves_again() {
+fn a_server_counts_as_reprovisioned_until_it_is_in_service() {
     simulate(async {
         let site = SimulatedRollout::renewing(1);
         let (rollout, name) = (site.rollout(), host(0));
@@ -151,8 +151,8 @@ fn ephemeral_server_outlasts_an_outage() {
         };
         admissions.admit(&machine, &Labels::new(), None, None).await.unwrap();
         site.knows(&host(1), credential(START));
-        let census = Arc::clone(&site.rollout().census);
-        tokio::task::spawn_local(async move { census.follow_ephemeral().await });
+        let fleet_scan = Arc::clone(&site.rollout().fleet_scan);
+        tokio::task::spawn_local(async move { fleet_scan.monitor_ephemeral_machines().await });
 
         site.world().is_disconnected = true;
         sleep(600 * MINUTE).await;

@@ -3,13 +3,13 @@
 use quartermaster_proto::internal::CallAnswer;
 
 use super::*;
-use crate::model::conditions::{CONDITION_REASONS, ConditionKind as Kind, ConditionStatus, RehearsalChecks};
-use crate::model::rehearsal::Variants as _;
+use crate::model::conditions::{CONDITION_REASONS, ConditionKind as Kind, ConditionStatus, PreflightChecks};
+use crate::model::preflight::Variants as _;
 use crate::model::{OwnCredential, PartChange, Rehearsal};
 use crate::rollout::state::assessment::{Condition, Observations, conditions};
-use crate::rollout::state::decision::CallSubject;
-use crate::rollout::state::put_back::PutBack;
-use crate::rollout::state::questions::ServerAnswer;
+use crate::rollout::state::authorization::ServerAnswer;
+use crate::rollout::state::decision::RenewalSubject;
+use crate::rollout::state::rollback::Rollback;
 use crate::rollout::state::schedule::RenewalSchedule;
 
 const NOW: i64 = START + 10 * DAY;
@@ -23,10 +23,10 @@ struct Case {
     record: ServerRecord,
     schedule: RenewalSchedule,
     /// `None` if the server has had no preflight check.
-    checks: Option<RehearsalChecks>,
+    checks: Option<PreflightChecks>,
     changes: Vec<PartChange>,
     is_superseded: bool,
-    asks_as: Option<u64>,
+    checks_as: Option<u64>,
     logins: Vec<OwnCredential>,
 }
 
@@ -34,11 +34,11 @@ impl Case {
     fn new() -> Self {
         let settings = RenewalSettings { enabled: true, ..RenewalSettings::default() };
         let discovered = RecordEvent::Discovered(credential(START));
-        let checks = RehearsalChecks {
+        let checks = PreflightChecks {
             observed: REHEARSED.to_vec(),
             is_allowed: true,
-            is_askable: true,
-            ..RehearsalChecks::default()
+            supports_authorization_check: true,
+            ..PreflightChecks::default()
         };
 
         let mut case = Self {
@@ -47,7 +47,7 @@ impl Case {
             checks: Some(checks),
             changes: Vec::new(),
             is_superseded: false,
-            asks_as: Some(OUR_LOGIN),
+            checks_as: Some(OUR_LOGIN),
             logins: Vec::new(),
         };
         case.answer(CallAnswer::Allows, 1, OUR_LOGIN);
@@ -58,7 +58,7 @@ impl Case {
         self.record.answer = Some(ServerAnswer { says, at: at(NOW - days_ago * DAY), login });
     }
 
-    fn checks(&mut self) -> &mut RehearsalChecks {
+    fn checks(&mut self) -> &mut PreflightChecks {
         self.checks.as_mut().unwrap()
     }
 
@@ -67,7 +67,7 @@ impl Case {
         let rehearsal =
             self.checks.clone().map(|checks| Rehearsal::of_checks(checks, self.changes.clone(), "web1"));
         let known = Observations {
-            server: CallSubject {
+            server: RenewalSubject {
                 record: &self.record,
                 rehearsal: rehearsal.as_ref(),
                 request: None,
@@ -75,13 +75,13 @@ impl Case {
                 may_be_outdated: false,
                 is_silent: false,
                 is_ambiguous: false,
-                rests_until: None,
+                backoff_until: None,
                 network_obstacle: None,
             },
             checked_at: Some(at(NOW)),
             is_superseded: self.is_superseded,
             is_change_stopped: false,
-            asks_as: self.asks_as,
+            checks_as: self.checks_as,
             logins: &self.logins,
             schedule: &self.schedule,
         };
@@ -118,14 +118,14 @@ fn each_condition_needs_its_own_evidence() {
 }
 
 #[test]
-fn every_finding_removes_the_promise() {
+fn every_preflight_problem_affects_a_condition() {
     for reason in RehearsalReason::VARIANTS.iter().copied() {
         // Only the record has these.
         if matches!(reason, ROLLED_BACK | RehearsalReason::CallRefused) {
             continue;
         }
 
-        let gaps = gaps_after(|case| case.checks().findings.push((reason, "the cause".to_owned())));
+        let gaps = gaps_after(|case| case.checks().problems.push((reason, "the cause".to_owned())));
         let reasons: Vec<_> = gaps.iter().map(|(_, _, reason)| *reason).collect();
         assert_eq!(reasons, [reason.name()]);
     }
@@ -155,7 +155,7 @@ fn obstacle_counts_however_far_away() {
         |case| {
             let at = at(START).millis();
             case.record.put_back =
-                Some(PutBack { cause: String::new(), at, revision: String::new(), times: 1 });
+                Some(Rollback { cause: String::new(), at, revision: String::new(), times: 1 });
         },
         Kind::LastAttempt,
         "put_back",
@@ -167,7 +167,7 @@ fn answer_outweighs_the_policy_that_was_sent() {
     use CallAnswer::{Allows, Refuses, Unclear};
     use ConditionStatus::{False, Unknown};
 
-    for (asks_as, says, days_ago, login, expected) in [
+    for (checks_as, says, days_ago, login, expected) in [
         (Some(OUR_LOGIN), Allows, 2, OUR_LOGIN, None),
         (Some(OUR_LOGIN), Allows, 4, OUR_LOGIN, Some((Unknown, "not_asked"))),
         (Some(OUR_LOGIN), Refuses, 9, OUR_LOGIN, Some((False, "would_refuse"))),
@@ -180,10 +180,10 @@ fn answer_outweighs_the_policy_that_was_sent() {
         (None, Unclear, 1, OUR_LOGIN, Some((Unknown, "did_not_agree"))),
     ] {
         let gaps = gaps_after(|case| {
-            case.asks_as = asks_as;
+            case.checks_as = checks_as;
             case.answer(says, days_ago, login);
         });
         let expected = expected.map(|(status, reason)| (Kind::Obeys, status, reason));
-        assert_eq!(gaps, expected.as_slice(), "{asks_as:?} {says:?} {days_ago} {login}");
+        assert_eq!(gaps, expected.as_slice(), "{checks_as:?} {says:?} {days_ago} {login}");
     }
 }

@@ -3,10 +3,10 @@
 use super::*;
 use crate::model::{PartChange, Rehearsal};
 use crate::rollout::state::assessment::Obstacle;
-use crate::rollout::state::decision::{CallDecision, CallSubject, FleetState, WaitReason, decide};
+use crate::rollout::state::decision::{FleetState, RenewalDecision, RenewalSubject, WaitReason, decide};
 use crate::rollout::state::pace::{Pace, Urgency};
-use crate::rollout::state::put_back::PutBack;
-use crate::rollout::state::record::CallRequest;
+use crate::rollout::state::record::ReprovisionRequest;
+use crate::rollout::state::rollback::Rollback;
 use crate::rollout::state::schedule::RenewalSchedule;
 use crate::rollout::window::RenewalWindow;
 
@@ -28,7 +28,7 @@ struct Case {
     record: ServerRecord,
     schedule: RenewalSchedule,
     rehearsal: Option<Rehearsal>,
-    request: Option<CallRequest>,
+    request: Option<ReprovisionRequest>,
     may_be_outdated: bool,
     is_ambiguous: bool,
     is_paused: bool,
@@ -65,7 +65,7 @@ impl Case {
         let mut case =
             Self::new(RenewalSettings { put_back: true, window: None, ..RenewalSettings::default() });
         case.record.put_back =
-            Some(PutBack { cause: String::new(), at: at(DUE).millis(), revision: "4f2a".to_owned(), times });
+            Some(Rollback { cause: String::new(), at: at(DUE).millis(), revision: "4f2a".to_owned(), times });
         case
     }
 
@@ -76,13 +76,13 @@ impl Case {
 
     fn requested(self, is_forced: bool) -> Self {
         Self {
-            request: Some(CallRequest { at: at(DUE).millis(), is_forced, expects_shutdown: false }),
+            request: Some(ReprovisionRequest { at: at(DUE).millis(), is_forced, expects_shutdown: false }),
             ..self
         }
     }
 
-    fn on(&self, now: i64) -> CallDecision<'_> {
-        let server = CallSubject {
+    fn on(&self, now: i64) -> RenewalDecision<'_> {
+        let server = RenewalSubject {
             record: &self.record,
             rehearsal: self.rehearsal.as_ref(),
             request: self.request,
@@ -90,7 +90,7 @@ impl Case {
             may_be_outdated: self.may_be_outdated,
             is_silent: false,
             is_ambiguous: self.is_ambiguous,
-            rests_until: None,
+            backoff_until: None,
             network_obstacle: None,
         };
         let fleet = FleetState {
@@ -107,31 +107,31 @@ impl Case {
                 concurrency: 1,
                 max_concurrency: 2000,
             },
-            is_unknown_away: false,
-            has_unknown_returned: false,
+            is_unpredictable_in_progress: false,
+            has_unpredictable_returned: false,
         };
         decide(&server, &fleet, at(now).millis())
     }
 }
 
-const fn call(urgency: Urgency) -> CallDecision<'static> {
-    CallDecision::Call { urgency }
+const fn call(urgency: Urgency) -> RenewalDecision<'static> {
+    RenewalDecision::Reprovision { urgency }
 }
 
-const fn obstacle<'a>(decision: &CallDecision<'a>) -> Option<Obstacle<'a>> {
-    if let CallDecision::Blocked { because } = decision { Some(*because) } else { None }
+const fn obstacle<'a>(decision: &RenewalDecision<'a>) -> Option<Obstacle<'a>> {
+    if let RenewalDecision::Blocked { because } = decision { Some(*because) } else { None }
 }
 
-const fn wait(until: i64, because: WaitReason) -> CallDecision<'static> {
-    CallDecision::Wait { until: Some(at(until)), because }
+const fn wait(until: i64, because: WaitReason) -> RenewalDecision<'static> {
+    RenewalDecision::Wait { until: Some(at(until)), because }
 }
 
-const fn blocked(because: Obstacle<'static>) -> CallDecision<'static> {
-    CallDecision::Blocked { because }
+const fn blocked(because: Obstacle<'static>) -> RenewalDecision<'static> {
+    RenewalDecision::Blocked { because }
 }
 
 #[test]
-fn server_is_called_when_it_is_due_or_requested() {
+fn server_is_reprovisioned_when_it_is_due_or_requested() {
     assert_eq!(Case::plain().on(DUE - 1), wait(DUE, WaitReason::NotDue));
     assert_eq!(Case::plain().on(DUE), call(Urgency::Due));
     assert_eq!(Case::plain().on(LAST_DAY), call(EMERGENCY));
@@ -139,14 +139,14 @@ fn server_is_called_when_it_is_due_or_requested() {
 }
 
 #[test]
-fn pause_holds_even_a_forced_call() {
+fn pause_delays_even_a_forced_request() {
     let paused = Case { is_paused: true, ..Case::plain().requested(true) };
 
-    assert_eq!(paused.on(DUE), CallDecision::Wait { until: None, because: WaitReason::Paused });
+    assert_eq!(paused.on(DUE), RenewalDecision::Wait { until: None, because: WaitReason::Paused });
 }
 
 #[test]
-fn server_is_only_called_if_it_can_return_with_better_credentials() {
+fn server_is_only_renewed_if_it_can_return_with_better_credentials() {
     use Obstacle::*;
     let jwt_ends = ProvisioningJwtEnds { is_now: true };
     let old = credential(START);
@@ -194,7 +194,7 @@ fn new_signer_is_tried_once_below_ending_root() {
 }
 
 #[test]
-fn call_that_would_fail_needs_force_or_the_last_moment() {
+fn renewal_that_would_fail_needs_force_or_an_emergency() {
     let failure = Obstacle::Preflight(RehearsalReason::WouldDefer, "the cause");
     let deferred = || Case::finding(RehearsalReason::WouldDefer);
 
@@ -223,7 +223,7 @@ fn cloned_name_needs_force_or_an_emergency() {
 }
 
 #[test]
-fn token_gets_a_last_call_unless_its_server_returns_by_itself() {
+fn token_gets_an_emergency_renewal_unless_its_server_returns_by_itself() {
     let obstacle = Obstacle::SignerEndsFirst;
     for (returns, expected) in [
         (Some(true), blocked(obstacle)),
@@ -239,12 +239,13 @@ fn token_gets_a_last_call_unless_its_server_returns_by_itself() {
 }
 
 #[test]
-fn shutdown_waits_for_a_request_with_put_back() {
+fn shutdown_waits_for_a_request_if_rollback_is_enabled() {
     let case = |put_back| Case {
         rehearsal: Some(Rehearsal::new(None, vec![PartChange::shutdown()])),
         ..Case::new(RenewalSettings { put_back, window: None, ..RenewalSettings::default() })
     };
-    let informed = Some(CallRequest { at: at(DUE).millis(), is_forced: false, expects_shutdown: true });
+    let informed =
+        Some(ReprovisionRequest { at: at(DUE).millis(), is_forced: false, expects_shutdown: true });
 
     assert_eq!(case(false).on(DUE), call(Urgency::Due));
     assert_eq!(case(true).on(DUE), blocked(Obstacle::WouldShutDown));
@@ -253,10 +254,10 @@ fn shutdown_waits_for_a_request_with_put_back() {
 }
 
 #[test]
-fn put_back_server_gets_three_more_attempts() {
+fn rolled_back_server_gets_three_more_attempts() {
     for (times, minutes) in [(1, 2), (2, 8), (3, 32)] {
         let retry = DUE + minutes * 60;
-        assert_eq!(Case::put_back(times).on(retry - 1), wait(retry, WaitReason::PutBack));
+        assert_eq!(Case::put_back(times).on(retry - 1), wait(retry, WaitReason::Rollback));
         assert_eq!(Case::put_back(times).on(retry), call(Urgency::Due));
     }
 
@@ -282,7 +283,7 @@ fn only_due_servers_with_time_left_wait_for_the_window() {
 }
 
 #[test]
-fn server_that_misses_its_windows_is_called_in_the_last_tenth_of_its_life() {
+fn server_that_misses_its_windows_is_renewed_in_the_last_tenth_of_its_life() {
     let case = Case::with_window(&[]);
     let last_tenth = START + YEAR / 10 * 9;
 

@@ -19,7 +19,7 @@ impl SeenPort for Confirmations {
 async fn configuring() -> SimulatedRollout {
     let site = SimulatedRollout::start(|settings| settings.servers = None);
     let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);
-    assert!(site.rollout().staging.take_slot(&host(1), change).await);
+    assert!(site.rollout().canary.take_slot(&host(1), change).await);
     site
 }
 
@@ -45,8 +45,8 @@ fn refused_call_is_no_confirmation() {
 fn event_before_lost_reply_keeps_the_expiry() {
     simulate(async {
         let site = configuring().await;
-        site.rollout().census.announced(&host(1), true);
-        site.rollout().census.cycle_ended(&host(1), &no_reply(), false);
+        site.rollout().fleet_scan.announced(&host(1), true);
+        site.rollout().fleet_scan.cycle_ended(&host(1), &no_reply(), false);
         let record = site.rollout().records.record(&host(1)).unwrap();
         assert_eq!((record.state, record.credential.unwrap().expires), (HostState::Serving, START + YEAR));
     });
@@ -56,10 +56,10 @@ fn event_before_lost_reply_keeps_the_expiry() {
 fn late_restart_is_awaited_again() {
     simulate(async {
         let site = configuring().await;
-        site.rollout().census.cycle_ended(&host(1), &no_reply(), true);
+        site.rollout().fleet_scan.cycle_ended(&host(1), &no_reply(), true);
         sleep(3 * MINUTE).await;
         assert_eq!(site.rollout().state(&host(1)), Some(HostState::Unconfirmed));
-        site.rollout().census.cycle_ended(&host(1), &CycleOutcome::Provisioned, false);
+        site.rollout().fleet_scan.cycle_ended(&host(1), &CycleOutcome::Provisioned, false);
         assert_eq!(site.rollout().state(&host(1)), Some(HostState::Restarting));
     });
 }
@@ -68,14 +68,14 @@ fn late_restart_is_awaited_again() {
 fn events_confirm_neither_update_nor_loss() {
     simulate(async {
         let site = configuring().await;
-        site.rollout().census.cycle_ended(&host(1), &CycleOutcome::Updating, false);
-        site.rollout().census.announced(&host(1), false);
+        site.rollout().fleet_scan.cycle_ended(&host(1), &CycleOutcome::Updating, false);
+        site.rollout().fleet_scan.announced(&host(1), false);
         assert_eq!(site.rollout().state(&host(1)), Some(HostState::Restarting));
 
         let site = configuring().await;
-        site.rollout().census.cycle_ended(&host(1), &CycleOutcome::Provisioned, false);
-        site.rollout().census.came_back(&host(1));
-        site.rollout().census.announced(&host(1), true);
+        site.rollout().fleet_scan.cycle_ended(&host(1), &CycleOutcome::Provisioned, false);
+        site.rollout().fleet_scan.came_back(&host(1));
+        site.rollout().fleet_scan.announced(&host(1), true);
         assert_eq!(site.rollout().state(&host(1)), Some(HostState::Unconfirmed));
     });
 }
@@ -85,9 +85,9 @@ fn updated_server_is_not_missed_while_it_waits() {
     for (returns, missed) in [(true, 0), (false, 1)] {
         simulate(async {
             let site = configuring().await;
-            site.rollout().census.cycle_ended(&host(1), &CycleOutcome::Updating, false);
+            site.rollout().fleet_scan.cycle_ended(&host(1), &CycleOutcome::Updating, false);
             if returns {
-                site.rollout().census.queued(&host(1));
+                site.rollout().fleet_scan.queued(&host(1));
             }
             sleep(3 * MINUTE).await;
             let metrics = String::from_utf8(site.rollout().settings.recorder.render().unwrap()).unwrap();
@@ -106,7 +106,7 @@ fn released_server_keeps_only_its_expiry() {
         let site = configuring().await;
         assert!(
             site.rollout()
-                .staging
+                .canary
                 .take_slot(
                     &host(2),
                     PlannedChange { revision: "4f2a".to_owned(), ..PlannedChange::default() }
@@ -114,8 +114,8 @@ fn released_server_keeps_only_its_expiry() {
                 .await
         );
         for host in [host(1), host(2)] {
-            site.rollout().census.cycle_ended(&host, &CycleOutcome::Provisioned, false);
-            site.rollout().census.announced(&host, false);
+            site.rollout().fleet_scan.cycle_ended(&host, &CycleOutcome::Provisioned, false);
+            site.rollout().fleet_scan.announced(&host, false);
             assert_eq!(site.rollout().state(&host), Some(HostState::Serving));
             site.rollout().records.release(&host);
         }
@@ -134,12 +134,12 @@ fn only_its_own_token_shows_that_a_server_has_its_reply() {
         let own = site.world().serving[&host(0)].clone();
         let holds_reply = |token| {
             let state = site.rollout().records.read();
-            state.holds_its_reply(&host(0), state.records.get(&host(0)).unwrap(), token)
+            state.runs_recorded_configuration(&host(0), state.records.get(&host(0)).unwrap(), token)
         };
 
         assert_eq!([Some(own.as_str()), Some("another"), None].map(holds_reply), [true, false, false]);
 
-        site.rollout().records.change().census.cloned.insert(host(0));
+        site.rollout().records.change().fleet_scan.cloned.insert(host(0));
         assert!(!holds_reply(Some(&own)));
     });
 }

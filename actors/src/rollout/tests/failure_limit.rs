@@ -4,9 +4,9 @@ use quartermaster_proto::internal::CallAnswer;
 
 use super::*;
 use crate::model::PartChange;
+use crate::rollout::state::authorization::ServerAnswer;
 use crate::rollout::state::failure::RecordFailure;
-use crate::rollout::state::questions::ServerAnswer;
-use crate::rollout::state::record::{CallRequest, LossInsight, ServerChange};
+use crate::rollout::state::record::{LossInsight, ReprovisionRequest, ServerChange};
 
 const HOUR: Duration = Duration::from_hours(1);
 /// All servers of [`SimulatedRollout::renewing`] are due by then, and none is near its expiry.
@@ -23,7 +23,7 @@ fn wrong_broker() -> PartChange {
 impl SimulatedRollout {
     /// Servers that are all due, and that don't come back with their new broker.
     pub(super) async fn stopped(servers: usize) -> Self {
-        let site = Self::rehearsing(servers);
+        let site = Self::with_preflight_checks(servers);
         site.world().changes = vec![wrong_broker()];
         site.world().broken = Some("web");
         site.world().clock_jump = ALL_DUE;
@@ -90,7 +90,7 @@ fn each_cleared_failure_makes_room_for_one_server() {
 #[test]
 fn resume_clears_present_failures_but_not_servers_in_progress() {
     simulate(async {
-        let site = SimulatedRollout::rehearsing(30);
+        let site = SimulatedRollout::with_preflight_checks(30);
         site.world().broken = Some("web");
         site.world().clock_jump = ALL_DUE;
         sleep(5 * MINUTE).await;
@@ -129,7 +129,7 @@ fn servers_in_progress_count_except_in_proven_bulk_work() {
         [(false, None, 5..=5), (true, Some(HelperDecides), 5..=5), (true, None, 100..=125)]
     {
         simulate(async {
-            let site = SimulatedRollout::rehearsing(300);
+            let site = SimulatedRollout::with_preflight_checks(300);
             site.world().changes = vec![setting("loglevel", "warn")];
             site.world().findings = (0..300).filter_map(|number| Some((host(number), finding?))).collect();
             if is_requested {
@@ -238,25 +238,26 @@ fn failure_begins_and_ends_with_the_server_itself() {
     use RecordEvent::{Answered, CheckTimedOut, Configured, Expired, Retired, Silent};
 
     let renewal = ServerChange { is_renewal: true, ..ServerChange::default() };
-    let called = || RecordEvent::Calling(renewal.clone());
+    let called = || RecordEvent::Reprovisioning(renewal.clone());
     let configuring = |change: ServerChange| RecordEvent::Configuring(change, Box::default(), None);
     let unchecked = || configuring(renewal.clone());
     let checked = || configuring(ServerChange { needs_check: true, ..renewal.clone() });
     let foreseen = ServerChange { is_foreseen: true, ..renewal.clone() };
-    let forced = || RecordEvent::Requested(CallRequest { is_forced: true, ..CallRequest::default() });
-    let says = |says| RecordEvent::Asked(ServerAnswer { says, at: at(START), login: 1 });
+    let forced =
+        || RecordEvent::Requested(ReprovisionRequest { is_forced: true, ..ReprovisionRequest::default() });
+    let says = |says| RecordEvent::AuthorizationChecked(ServerAnswer { says, at: at(START), login: 1 });
     let (allows, refuses) = (|| says(CallAnswer::Allows), || says(CallAnswer::Refuses));
     let lost = || RecordEvent::Lost(RecordFailure::no_answer());
     let stuck = || RecordEvent::Returned(RecordFailure::other("deferred"));
     let withheld = RecordEvent::Withheld(ReplyDiff::of(&[wrong_broker()]));
-    let corrected = RecordEvent::Explained(LossInsight::Corrected(at(START).millis()));
+    let corrected = RecordEvent::LossExplained(LossInsight::Corrected(at(START).millis()));
 
     for (events, expected) in [
         (vec![called(), lost()], true),
         (vec![called(), stuck()], true),
         (vec![called(), RecordEvent::Returned(RecordFailure::pending("no key"))], true),
         (vec![called(), Retired], true),
-        (vec![RecordEvent::Calling(foreseen.clone()), Retired], false),
+        (vec![RecordEvent::Reprovisioning(foreseen.clone()), Retired], false),
         (vec![called(), withheld, stuck()], false),
         (vec![called(), unchecked(), Configured, lost()], true),
         (vec![called(), unchecked(), Configured, lost(), corrected], true),

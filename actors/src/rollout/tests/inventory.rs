@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::model::Rehearsal;
-use crate::model::conditions::{ConditionKind, ConditionStatus, InventoryOutage, RehearsalChecks};
+use crate::model::conditions::{ConditionKind, ConditionStatus, InventoryOutage, PreflightChecks};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// The time for which the quota counts.
@@ -32,8 +32,8 @@ impl Inventory {
         };
 
         self.refused += 1;
-        let findings = vec![(RehearsalReason::LookupFailed, "no answer".to_owned())];
-        let checks = RehearsalChecks { findings, outage: Some(outage), ..RehearsalChecks::default() };
+        let problems = vec![(RehearsalReason::LookupFailed, "no answer".to_owned())];
+        let checks = PreflightChecks { problems, outage: Some(outage), ..PreflightChecks::default() };
         Some(Rehearsal::of_checks(checks, Vec::new(), host.as_str()))
     }
 
@@ -44,7 +44,7 @@ impl Inventory {
 
 /// All servers have a good result, and the inventory has counted nothing yet.
 async fn rehearsed(servers: usize) -> SimulatedRollout {
-    let site = SimulatedRollout::rehearsing(servers);
+    let site = SimulatedRollout::with_preflight_checks(servers);
     sleep(MINUTE + 10 * SECOND).await;
     assert_eq!(site.rollout().outlook.summary().same, servers);
 
@@ -133,7 +133,7 @@ fn endless_quota_is_unknown_and_then_a_failure() {
 }
 
 #[test]
-fn calls_wait_for_the_quota() {
+fn renewals_wait_for_the_quota() {
     simulate(async {
         let site = rehearsed(20).await;
         site.world().inventory.quota = Some(0);

@@ -6,15 +6,15 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 mod admission;
-mod brakes;
+mod canary_limits;
 mod conditions;
 mod decision;
 mod events;
 mod failure_limit;
 mod inventory;
 mod networks;
+mod preflight;
 mod recovery;
-mod rehearsed;
 mod replayed;
 mod rescue;
 mod screens;
@@ -25,7 +25,7 @@ use quartermaster_proto::choria::Identity;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::servers::{Census, PingResult, ServerRoute};
+use super::servers::{PingResult, ScanReplies, ServerRoute};
 use super::*;
 use crate::control::{ControlHandle, RunState};
 use crate::journal::JournalHandle;
@@ -95,7 +95,7 @@ struct World {
     /// `CallerDenied`, which only concerns the reprovision request.
     findings: HashMap<Identity, RehearsalReason>,
     changes: Vec<crate::model::PartChange>,
-    rehearsals: usize,
+    preflight_results: usize,
     inventory: inventory::Inventory,
     ping_timeout: Duration,
     /// Why fleet scans are incomplete.
@@ -136,13 +136,13 @@ impl SimulatedRollout {
         };
         change(&mut settings);
         let rehearser =
-            Arc::new(rehearsed::Predictions(site.clone(), SnapshotKeys::new(Vec::new(), None, false)));
+            Arc::new(preflight::Predictions(site.clone(), SnapshotKeys::new(Vec::new(), None, false)));
         settings.rehearser = Some(rehearser);
         let rollout = Arc::clone(site.rollout.get_or_init(|| settings.open()));
         tokio::task::spawn_local(async move {
             tokio::join!(
-                rollout.staging.manage_slots(),
-                rollout.census.confirm_servers(),
+                rollout.canary.manage_slots(),
+                rollout.fleet_scan.confirm_servers(),
                 rollout.renewal.renew_servers()
             );
         });
@@ -169,7 +169,7 @@ impl SimulatedRollout {
 
     fn count_servers(&self) {
         let rollout = Arc::clone(self.rollout.get().unwrap());
-        tokio::task::spawn_local(async move { rollout.census.take_censuses().await });
+        tokio::task::spawn_local(async move { rollout.fleet_scan.scan_periodically().await });
     }
 
     /// Another process, which knows only the stored records.
@@ -213,7 +213,7 @@ impl SimulatedRollout {
             outcome = Some(CycleOutcome::Deferred { message: String::new() });
         }
         if let Some(outcome) = outcome {
-            return rollout.census.cycle_ended(&host, &outcome, false);
+            return rollout.fleet_scan.cycle_ended(&host, &outcome, false);
         }
         let token = format!("{host} {}", rollout.records.now().0);
         let (credential, ca_expires) = (credential(rollout.records.now().0), self.world().ca_expires);
@@ -229,17 +229,17 @@ impl SimulatedRollout {
             .directory
             .place(BrokerSettings { brokers: brokers.as_deref(), srv_domain: None });
         if self.world().has_rescue {
-            match rollout.staging.examine_return(&host, &change, |_, _| false) {
+            match rollout.canary.check_for_rescue(&host, &change, |_, _| false) {
                 Ok(rescue) => change.rescue = rescue,
                 Err(withheld) => {
                     let outcome = CycleOutcome::Failed(CycleError::UnfitReply(withheld.to_string()));
-                    return rollout.census.cycle_ended(&host, &outcome, false);
+                    return rollout.fleet_scan.cycle_ended(&host, &outcome, false);
                 }
             }
         }
         self.world().waiting.insert(host.clone());
         if rollout.renewal.should_keep_waiting(&host, &change.credential) {
-            return rollout.census.cycle_ended(
+            return rollout.fleet_scan.cycle_ended(
                 &host,
                 &CycleOutcome::Deferred { message: String::new() },
                 false,
@@ -249,16 +249,16 @@ impl SimulatedRollout {
             let diff = ReplyDiff::of(&self.world().changes);
             if let Err(refusal) = rollout.renewal.admit_change(&host, &diff, &change.revision) {
                 let outcome = CycleOutcome::Failed(CycleError::UnfitReply(refusal.to_string()));
-                rollout.census.cycle_ended(&host, &outcome, false);
+                rollout.fleet_scan.cycle_ended(&host, &outcome, false);
                 sleep(Duration::from_secs(30)).await;
                 return self.retry(host);
             }
             change.diff = Some(diff);
         }
-        let is_granted = rollout.staging.take_slot(&host, change).await;
+        let is_granted = rollout.canary.take_slot(&host, change).await;
         self.world().waiting.remove(&host);
         if !is_granted {
-            rollout.census.cycle_ended(&host, &CycleOutcome::Interrupted, false);
+            rollout.fleet_scan.cycle_ended(&host, &CycleOutcome::Interrupted, false);
             return self.retry(host);
         }
         let network = brokers.map(|brokers| (host.clone(), brokers.replace(":4222", "")));
@@ -267,7 +267,7 @@ impl SimulatedRollout {
         self.world().configured.push(Instant::now());
         // Servers are not equally fast, so their results arrive one by one.
         sleep(Duration::from_millis(150 * (position as u64 % 5))).await;
-        rollout.census.cycle_ended(&host, &CycleOutcome::Provisioned, false);
+        rollout.fleet_scan.cycle_ended(&host, &CycleOutcome::Provisioned, false);
         sleep(Duration::from_secs(2)).await;
         let is_broken = self.world().broken.is_some_and(|prefix| host.as_str().starts_with(prefix));
         if !is_broken && !self.world().bad.contains(&position) {
@@ -275,7 +275,7 @@ impl SimulatedRollout {
         }
         // Where a ping can tell, the event is forged for servers that don't come into service.
         if rollout.records.sees_servers() || self.world().serving.contains_key(&host) {
-            rollout.census.announced(&host, false);
+            rollout.fleet_scan.announced(&host, false);
         }
     }
 
@@ -284,7 +284,7 @@ impl SimulatedRollout {
         tokio::spawn(cycle);
     }
 
-    fn most_calls_in_a_minute(&self) -> usize {
+    fn most_reprovisions_in_a_minute(&self) -> usize {
         let calls = &self.world().calls;
         let within = |(first, (at, _)): (usize, &(Instant, _))| {
             calls.partition_point(|(next, _)| *next < *at + MINUTE) - first
@@ -337,12 +337,12 @@ impl RunningServers for SimulatedRollout {
         Box::pin(async { Ok(()) })
     }
 
-    fn census(&self) -> BoxFuture<'_, Result<Census, LinkError>> {
+    fn census(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>> {
         Box::pin(async {
             let world = self.world();
             let running = world.serving.keys().map(|host| (host.clone(), None)).collect();
             let loss = world.scan_loss.clone().filter(|_| !world.is_loss_late);
-            Ok(Census { running, twice: world.answering_twice.clone(), loss })
+            Ok(ScanReplies { running, twice: world.answering_twice.clone(), loss })
         })
     }
 

@@ -5,7 +5,7 @@ use quartermaster_proto::helper::HelperReply;
 
 use super::*;
 use crate::model::PartChange;
-use crate::model::network::{BROKERS, NetworkDirectory, NetworkFinding, NetworkName};
+use crate::model::network::{BROKERS, NetworkDirectory, NetworkName, NetworkProblem};
 use crate::snapshot::{SentParts, ServerSnapshot};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -76,7 +76,7 @@ impl RunningServers for SimulatedNetwork {
         self.site.shut_down_waiting(host)
     }
 
-    fn census(&self) -> BoxFuture<'_, Result<Census, LinkError>> {
+    fn census(&self) -> BoxFuture<'_, Result<ScanReplies, LinkError>> {
         Box::pin(async {
             let mut found = self.site.census().await?;
             found.running.retain(|(host, _)| self.has_server(host));
@@ -115,7 +115,7 @@ fn deployment() -> SimulatedRollout {
     });
     let rollout = Arc::clone(site.rollout.get().unwrap());
     tokio::task::spawn_local(async move {
-        tokio::join!(rollout.census.take_censuses(), rollout.records.watch_networks());
+        tokio::join!(rollout.fleet_scan.scan_periodically(), rollout.records.watch_networks());
     });
     site
 }
@@ -146,8 +146,8 @@ impl SimulatedRollout {
         self.rollout().request_calls(&hosts.map(host).collect(), CallOptions::default()).await
     }
 
-    fn findings(&self) -> Vec<NetworkFinding> {
-        self.rollout().records.network_findings()
+    fn findings(&self) -> Vec<NetworkProblem> {
+        self.rollout().records.network_health_problems()
     }
 }
 
@@ -185,7 +185,7 @@ fn answer_from_another_network_counts_for_nothing() {
 
         assert_eq!(site.place_of(0), (RecordPhase::Absent, "default".to_owned()));
         assert_eq!(site.world().networks.requests, []);
-        let foreign = NetworkFinding::ForeignName {
+        let foreign = NetworkProblem::ForeignName {
             host: host(0),
             found_in: name("east"),
             recorded_in: name("default"),
@@ -205,7 +205,7 @@ fn incomplete_scan_only_affects_its_network() {
         sleep(40 * MINUTE).await;
 
         assert_eq!([site.place_of(0).0, site.place_of(2).0], [RecordPhase::Absent, RecordPhase::Serving]);
-        assert!(!site.rollout().records.read().census.silent.contains(&host(2)));
+        assert!(!site.rollout().records.read().fleet_scan.silent.contains(&host(2)));
         let warnings = site.rollout().warnings().join("\n");
         assert!(warnings.contains("scan of the network `east` is incomplete"), "{warnings}");
         assert!(site.rollout().count_running().await.is_err());
@@ -256,7 +256,7 @@ fn outage_suspends_new_servers_and_frees_their_slots() {
         assert!(!site.is_paused() && site.rollout().obstacles().is_empty());
         assert_eq!(
             site.findings(),
-            [NetworkFinding::Unreachable { network: name("east"), error: "refused".to_owned() }]
+            [NetworkProblem::Unreachable { network: name("east"), error: "refused".to_owned() }]
         );
 
         // The broken server gets its whole time after the outage.
@@ -329,7 +329,7 @@ fn expiring_credentials_of_a_network_only_block_its_servers() {
 
         let records = &site.rollout().records;
         let token = OwnCredential { key: "fleet.networks.east.token_file".to_owned(), expires: START + DAY };
-        records.change().note_logins(vec![token], None, records.now());
+        records.change().note_own_credentials(vec![token], None, records.now());
 
         assert_eq!(site.rollout().outlook.with_condition("login_ends"), [host(0)].into());
     });
@@ -350,7 +350,7 @@ fn unmonitored_servers_count_for_nothing() {
         assert_eq!((view.limit, view.unconfirmed), (Some(5), 0));
         assert_eq!((view.credentials.known, view.credentials.stranded), (0, 0));
         assert!(!site.is_paused());
-        assert_eq!(site.findings(), [NetworkFinding::Unmonitored { network: name("customer"), servers: 30 }]);
+        assert_eq!(site.findings(), [NetworkProblem::Unmonitored { network: name("customer"), servers: 30 }]);
 
         let forced = CallOptions { is_forced: true, dry_run: false };
         assert_eq!(site.rollout().request_calls(&[host(0)].into(), forced).await.refused, 1);
@@ -365,7 +365,7 @@ fn undeclared_broker_pauses_and_is_named() {
 
         assert!(site.is_paused());
         let undeclared =
-            NetworkFinding::Undeclared { brokers: "typo:4222".to_owned(), servers: 5, example: host(0) };
+            NetworkProblem::Undeclared { brokers: "typo:4222".to_owned(), servers: 5, example: host(0) };
         assert_eq!(site.findings(), [undeclared]);
     });
 }
@@ -393,7 +393,7 @@ fn servers_of_a_removed_network_are_reported_and_left_alone() {
         sleep(40 * MINUTE).await;
 
         assert_eq!(site.place_of(0), serving("asia"));
-        assert_eq!(site.findings(), [NetworkFinding::Removed { network: name("asia"), servers: 1 }]);
+        assert_eq!(site.findings(), [NetworkProblem::Removed { network: name("asia"), servers: 1 }]);
     });
 }
 

@@ -108,7 +108,7 @@ fn renewal_continues_during_pause_of_new_machines() {
 }
 
 #[test]
-fn census_finds_unknown_and_absent_servers() {
+fn fleet_scan_finds_unknown_and_absent_servers() {
     simulate(async {
         let site = SimulatedRollout::renewing(10);
         site.world().serving.insert(host(77), String::new());
@@ -141,7 +141,7 @@ fn incomplete_scan_marks_no_server_as_absent() {
             assert!(
                 warnings().contains("scan is incomplete, so no server is marked as absent: the queue was")
             );
-            assert_eq!(site.rollout().records.read().census.silent.contains(&host(3)), is_loss_late);
+            assert_eq!(site.rollout().records.read().fleet_scan.silent.contains(&host(3)), is_loss_late);
 
             site.world().scan_loss = None;
             sleep(60 * MINUTE).await;
@@ -155,7 +155,7 @@ fn incomplete_scan_marks_no_server_as_absent() {
 fn incomplete_scan_is_repeated_soon_and_keeps_known_clones() {
     simulate(async {
         let site = SimulatedRollout::renewing(3);
-        let cloned = || site.rollout().records.read().census.cloned.clone();
+        let cloned = || site.rollout().records.read().fleet_scan.cloned.clone();
         site.world().answering_twice.insert(host(1));
         site.count_servers();
         sleep(MINUTE).await;
@@ -224,7 +224,7 @@ fn cycle_of_an_earlier_process_confirms_nothing() {
         let rollout = site.rollout();
         assert!(
             rollout
-                .staging
+                .canary
                 .take_slot(&host(1), PlannedChange::new("4f2a".to_owned(), credential(START), None))
                 .await
         );
@@ -234,7 +234,7 @@ fn cycle_of_an_earlier_process_confirms_nothing() {
             &host(1),
             serde_json::from_str(&stored).unwrap(),
         );
-        rollout.census.cycle_ended(&host(1), &CycleOutcome::Elsewhere, false);
+        rollout.fleet_scan.cycle_ended(&host(1), &CycleOutcome::Elsewhere, false);
         sleep(5 * MINUTE).await;
         assert_eq!(rollout.records.read().records.phase(&host(1)), Some(RecordPhase::Lost));
     });
@@ -255,7 +255,7 @@ fn unknown_tokens_go_alone_after_other_renewals() {
 }
 
 #[test]
-fn refused_call_changes_nothing() {
+fn refused_reprovision_request_changes_nothing() {
     simulate(async {
         let site = SimulatedRollout::renewing(1);
         site.world().serving.insert(host(7), String::new());
@@ -333,7 +333,7 @@ fn overtaken_cycle_gets_no_slot() {
         let change = PlannedChange::new("4f2a".to_owned(), credential(START), None);
         let elsewhere = async { site.knows(&name, credential(START + 1)) };
         let (is_granted, ()) =
-            tokio::join!(biased; site.rollout().staging.take_slot(&name, change), elsewhere);
+            tokio::join!(biased; site.rollout().canary.take_slot(&name, change), elsewhere);
 
         assert!(!is_granted);
         assert_eq!(

@@ -37,7 +37,7 @@ async fn forgotten_server_stays_forgotten() {
     deliver(&site, 1, 5, &record());
     assert!(!is_listed(&site, 1));
 
-    site.rollout().records.settle_doubt(&host(1), 5, 0, b"");
+    site.rollout().records.note_reread(&host(1), 5, 0, b"");
     assert!(!is_listed(&site, 1));
 }
 
@@ -48,7 +48,7 @@ async fn old_removal_is_ignored() {
     deliver(&site, 2, 7, b"");
     assert!(is_listed(&site, 2));
 
-    site.rollout().records.settle_doubt(&host(2), 7, 8, &record());
+    site.rollout().records.note_reread(&host(2), 7, 8, &record());
     assert!(is_listed(&site, 2));
 }
 
@@ -57,7 +57,7 @@ async fn new_bucket_is_followed() {
     let site = reconnected();
 
     deliver(&site, 3, 1, &record());
-    site.rollout().records.settle_doubt(&host(3), 1, 1, &record());
+    site.rollout().records.note_reread(&host(3), 1, 1, &record());
     assert!(is_listed(&site, 3));
 
     deliver(&site, 4, 2, &record());
@@ -70,7 +70,7 @@ async fn write_back_respects_removal() {
     let records = &site.rollout().records;
 
     records.compare(&[].into());
-    records.settle_doubt(&host(2), 0, 9, b"");
+    records.note_reread(&host(2), 0, 9, b"");
 
     assert!(!is_listed(&site, 2));
     assert!(records.read().records.unwritten().is_empty());
@@ -82,7 +82,7 @@ async fn lost_record_is_written_back() {
     let records = &site.rollout().records;
 
     records.compare(&[].into());
-    records.settle_doubt(&host(2), 0, 0, b"");
+    records.note_reread(&host(2), 0, 0, b"");
 
     assert!(records.read().records.unwritten().contains(&host(2)));
 }
@@ -100,6 +100,6 @@ async fn record_that_overtakes_our_removal_is_read_again() {
     records.change().mark_written(&host(1));
     assert_eq!(records.read().bucket.doubted().get(&host(1)), Some(&7));
 
-    records.settle_doubt(&host(1), 7, 7, &record());
+    records.note_reread(&host(1), 7, 7, &record());
     assert!(is_listed(&site, 1));
 }

@@ -5,10 +5,10 @@ use quartermaster_proto::internal::CallAnswer;
 use super::*;
 use crate::model::conditions::ConditionStatus;
 use crate::model::{OwnCredential, PartChange};
+use crate::rollout::state::authorization::ServerAnswer;
 use crate::rollout::state::failure::RecordFailure;
-use crate::rollout::state::put_back::PutBack;
-use crate::rollout::state::questions::ServerAnswer;
 use crate::rollout::state::record::ServerChange;
+use crate::rollout::state::rollback::Rollback;
 
 /// What the screens say about one server.
 #[derive(Debug, PartialEq)]
@@ -138,7 +138,7 @@ fn obstacles_of_dates() {
     check(&blocked("gains_no_time", None, "planned", false), with_credential(|old| old.not_extended = true));
     check(&blocked("login_ends", None, "planned", false), |site, _| {
         let login = OwnCredential { key: "fleet".to_owned(), expires: START + DAY };
-        site.rollout().records.change().note_logins(vec![login], None, at(START));
+        site.rollout().records.change().note_own_credentials(vec![login], None, at(START));
     });
 
     simulate(async {
@@ -159,27 +159,35 @@ fn obstacles_of_the_last_attempt() {
         || ServerChange { is_renewal: true, revision: "4f2a".to_owned(), ..ServerChange::default() };
 
     check(&blocked("would_refuse", Some(WouldRefuse), "planned", false), |site, name| {
-        site.rollout().records.change().records.ask_as(1);
+        site.rollout().records.change().records.check_as(1);
         site.happens(
             name,
-            RecordEvent::Asked(ServerAnswer { says: CallAnswer::Refuses, at: at(START), login: 1 }),
+            RecordEvent::AuthorizationChecked(ServerAnswer {
+                says: CallAnswer::Refuses,
+                at: at(START),
+                login: 1,
+            }),
         );
     });
     check(&blocked("call_refused", Some(CallRefused), "planned", false), |site, name| {
         site.happens(name, RecordEvent::Refused("denied".to_owned()));
     });
     check(&blocked("failed", None, "planned", false), |site, name| {
-        site.rollout().records.change().records.note_failed_call(name, "a removed machine has its name");
+        site.rollout()
+            .records
+            .change()
+            .records
+            .note_failed_reprovision(name, "a removed machine has its name");
     });
     check(&blocked("put_back", Some(ROLLED_BACK), "planned", true), |site, name| {
-        let put_back = PutBack { times: 1, ..PutBack::default() };
+        let put_back = Rollback { times: 1, ..Rollback::default() };
         let planned =
             PlannedChange { put_back: Some(put_back), credential: credential(START), ..Default::default() };
         site.happens(name, RecordEvent::Configuring(renewal(), Box::new(planned), None));
         site.happens(name, RecordEvent::Answered);
     });
     check(&blocked("", None, "in progress", true), |site, name| {
-        site.happens(name, RecordEvent::Calling(renewal()));
+        site.happens(name, RecordEvent::Reprovisioning(renewal()));
         site.happens(name, RecordEvent::Returned(RecordFailure::other("deferred")));
     });
     check(&blocked("", None, "planned", false), |site, name| {

@@ -28,7 +28,7 @@ pub(super) fn check(reply: &StepTemplate, scope: &Scope) -> Result<(), Insertion
         let key = key.as_str();
         match key {
             "certificate" | "ca" | "key" => value.check(key, check_pem)?,
-            "ssldir" => value.check(key, check_folder)?,
+            "ssldir" => value.check(key, check_directory)?,
             "upgrade" => value.check(key, check_version)?,
             _ => check_members(key, value)?,
         }
@@ -62,16 +62,16 @@ fn check_members(key: &str, map: &TracedValue<'_>) -> Result<(), InsertionError>
 /// A line break could begin a further PEM block, and so make the server trust another CA.
 fn check_pem(pem: Insertion<'_>) -> InsertionResult {
     let line = pem.between(&['\n']);
-    let is_own_line_of_site = pem.is_from_site() && line.before.trim().is_empty();
-    if pem.is_whole() || is_own_line_of_site {
+    let is_trusted_own_line = pem.is_from_site() && line.before.trim().is_empty();
+    if pem.is_whole() || is_trusted_own_line {
         return Ok(());
     }
 
     pem.refuse("PEM", char::is_control)
 }
 
-fn check_folder(folder: Insertion<'_>) -> InsertionResult {
-    folder.without_final_break().check_path()
+fn check_directory(directory: Insertion<'_>) -> InsertionResult {
+    directory.without_final_break().check_path()
 }
 
 fn check_file_name(name: Insertion<'_>) -> InsertionResult {

@@ -12,7 +12,7 @@
 
 use quartermaster_providers::steps::{Insertion, InsertionProblem, InsertionResult};
 
-use super::syntax::{check_line_length, check_pattern, is_lines_of_site};
+use super::syntax::{check_line_length, check_pattern, is_trusted_lines};
 
 const POLICY: &str = "an action policy";
 /// The position of the facts among the fields. They and the classes are *conditions*, such as `site=ams`.
@@ -72,7 +72,7 @@ pub(super) fn check_groups(groups: Insertion<'_>) -> InsertionResult {
 fn statement(file: Insertion<'_>) -> Result<Option<Insertion<'_>>, InsertionProblem> {
     let line = file.between(&['\n']).without_final_break();
     // Whole lines from a trusted value are policy that an operator has written.
-    if is_lines_of_site(file) || line.text().is_empty() {
+    if is_trusted_lines(file) || line.text().is_empty() {
         return Ok(None);
     }
     check_line_length(line.text().len())?;

@@ -118,7 +118,7 @@ pub(super) fn check(place: &str, name: &str, value: &TracedValue<'_>) -> Result<
             if is_setting && item.value.is_empty() {
                 return Ok(());
             }
-            return check_items_of_site(kind, item);
+            return check_trusted_items(kind, item);
         }
 
         item.refuse("a list", |c| separators.contains(&c))?;
@@ -128,7 +128,7 @@ pub(super) fn check(place: &str, name: &str, value: &TracedValue<'_>) -> Result<
 
 /// A trusted value may have several items, such as a list of brokers in one inventory cell. So separators are
 /// allowed, but wildcards in a collective and patterns that are empty are still refused.
-fn check_items_of_site(kind: ItemKind, items: Insertion<'_>) -> InsertionResult {
+fn check_trusted_items(kind: ItemKind, items: Insertion<'_>) -> InsertionResult {
     match kind {
         ItemKind::Collective => items.refuse("a NATS subject", |c| c == '*' || c == '>'),
         ItemKind::Pattern => check_pattern(items),

@@ -21,7 +21,7 @@ pub(super) const fn check_line_length(bytes: usize) -> InsertionResult {
 }
 
 /// Whether the value is trusted, and consists of whole lines.
-pub(super) fn is_lines_of_site(text: Insertion<'_>) -> bool {
+pub(super) fn is_trusted_lines(text: Insertion<'_>) -> bool {
     let line = text.between(&['\n']);
     let is_complete = line.value.is_empty() || line.value.ends_with('\n');
     line.is_meant_as_syntax() || (line.is_from_site() && line.before.is_empty() && is_complete)

@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 use super::search::{RowSearchError, Search};
 use super::{FoundRow, LookupKeys};
 use crate::model::conditions::InventoryOutage;
-use crate::rules::SeenFiles;
+use crate::rules::TrackedFiles;
 use crate::rules::table::{Table, TableError, TableFormat, TableLayout};
 use crate::rules::text::decode_text;
 use crate::vault::is_closed_to_others;
@@ -86,9 +86,9 @@ impl HttpRows {
     pub fn open(
         keys: &LookupKeys,
         layout: TableLayout,
-        folder: &Path,
+        directory: &Path,
         faults: &mut Faults,
-        seen: &mut SeenFiles,
+        seen: &mut TrackedFiles,
     ) -> Option<Self> {
         let url = keys.url.clone()?;
         let Some((example, other)) = example_addresses(&url) else {
@@ -96,8 +96,8 @@ impl HttpRows {
             return faults.reject("lookup.url", what, "for example https://cmdb.example.net/hosts/{key}");
         };
 
-        let token_file = keys.token_file.as_ref().map(|path| folder.join(path));
-        let ca = keys.ca.as_ref().map(|path| folder.join(path));
+        let token_file = keys.token_file.as_ref().map(|path| directory.join(path));
+        let ca = keys.ca.as_ref().map(|path| directory.join(path));
         for path in token_file.iter().chain(&ca) {
             seen.add(path);
         }
@@ -239,9 +239,9 @@ fn example_addresses(url: &str) -> Option<(Url, Url)> {
     // A server chooses its own name, so the key must not decide where the token is sent.
     let has_fixed_origin = one.origin() == other.origin();
     let sends_key = one.path() != other.path() || one.query() != other.query();
-    let has_login = !one.username().is_empty() || one.password().is_some();
+    let has_userinfo = !one.username().is_empty() || one.password().is_some();
 
-    (is_http && has_fixed_origin && sends_key && !has_login).then_some((one, other))
+    (is_http && has_fixed_origin && sends_key && !has_userinfo).then_some((one, other))
 }
 
 /// The address of the page after `url`, or `None` after the last one. `link` comes from the response's

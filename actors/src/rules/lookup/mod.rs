@@ -22,8 +22,8 @@ use self::http::HttpRows;
 use super::cells::EMPTY_PAGE;
 use super::file::template;
 use super::reply::scalar_text;
-use super::table::{CellAudit, TableFile, TableFormat, TableLayout, normal};
-use super::{RulesError, RulesFailure, SeenFiles};
+use super::table::{CellAudit, TableFile, TableFormat, TableLayout, normalize_key};
+use super::{RulesError, RulesFailure, TrackedFiles};
 
 /// Maximum length of a key, in bytes.
 const MAX_KEY: usize = 1024;
@@ -80,16 +80,16 @@ impl LookupKeys {
     /// their values. `seen` collects the files to watch for changes.
     pub(super) fn open(
         mut self,
-        folder: &Path,
+        directory: &Path,
         audit: CellAudit,
         skips_secrets: bool,
         faults: &mut Faults,
-        seen: &mut SeenFiles,
+        seen: &mut TrackedFiles,
     ) -> Option<RowLookup> {
         let key = template("lookup.key", &self.key.as_str().into(), &["server", "machine"], faults);
 
         let suffix =
-            self.domain.as_ref().map(|domain| format!(".{}", normal(domain).trim_start_matches('.')));
+            self.domain.as_ref().map(|domain| format!(".{}", normalize_key(domain).trim_start_matches('.')));
         if let Some(suffix) = &suffix
             && !is_domain_suffix(suffix)
         {
@@ -107,7 +107,7 @@ impl LookupKeys {
         };
         let source = match (&self.file, &self.url) {
             (Some(file), None) => {
-                let file = TableFile::read(&folder.join(file), &layout, audit, faults, seen)?;
+                let file = TableFile::read(&directory.join(file), &layout, audit, faults, seen)?;
                 let for_http = ["lookup.token_file", "lookup.scheme", "lookup.ca", "lookup.timeout"];
                 for key in for_http.iter().chain(file.unused_keys()) {
                     if faults.is_set(key) {
@@ -120,7 +120,7 @@ impl LookupKeys {
                 if skips_secrets {
                     self.ca = None;
                 }
-                let rows = HttpRows::open(&self, layout, folder, faults, seen)?;
+                let rows = HttpRows::open(&self, layout, directory, faults, seen)?;
                 if !skips_secrets && let Err(what) = rows.authorization() {
                     return faults.reject("lookup.token_file", what, "");
                 }
@@ -179,7 +179,7 @@ impl RowLookup {
 
     /// The name of the server that gets the row with this key. `None` if the keys are not names.
     pub(super) fn name_of(&self, key: &str) -> Option<String> {
-        let key = normal(key);
+        let key = normalize_key(key);
         self.is_by_name().then(|| match &self.suffix {
             Some(suffix) if !key.contains('.') => key + suffix,
             _ => key,
@@ -189,7 +189,7 @@ impl RowLookup {
     /// Each key of an inventory file once, with its row or the reason why that can't be read.
     pub(super) fn rows(&self) -> Option<impl Iterator<Item = (String, Result<Value, String>)>> {
         let file = self.file()?;
-        let keys: BTreeSet<String> = file.table.keys().map(normal).collect();
+        let keys: BTreeSet<String> = file.table.keys().map(normalize_key).collect();
 
         Some(keys.into_iter().filter_map(|key| {
             let row = file.row(&[&key]).transpose()?;
@@ -219,7 +219,7 @@ impl RowLookup {
 
         // The short name must be one label, or `db1.example.org.example.net` would get the row of
         // `db1.example.org`.
-        let full = normal(&key);
+        let full = normalize_key(&key);
         let short = self.suffix.as_deref().and_then(|suffix| full.strip_suffix(suffix));
         let mut keys = vec![key.as_str()];
         if let Some(short) = short
@@ -229,7 +229,7 @@ impl RowLookup {
         }
 
         // No row has a key that is empty or only dots, and in an address it would mean another path.
-        keys.retain(|key| !normal(key).is_empty() && key.len() <= MAX_KEY);
+        keys.retain(|key| !normalize_key(key).is_empty() && key.len() <= MAX_KEY);
 
         match &self.source {
             RowSource::File(file) => {

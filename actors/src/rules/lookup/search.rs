@@ -8,7 +8,7 @@
 use quartermaster_kit::provider::Value;
 
 use super::FoundRow;
-use crate::rules::table::{Page, Table, TableError, TableLayout, Unmatched, is_total, normal};
+use crate::rules::table::{Page, Table, TableError, TableLayout, Unmatched, is_total, normalize_key};
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RowSearchError {
@@ -45,7 +45,7 @@ pub(super) struct Search<'a> {
     /// The first response as a whole, if it counts as the server's row when no row in it matches.
     own_row: Option<Value>,
     /// A part of a response that was not understood, and may be about the server.
-    doubt: Option<TableError>,
+    unread_error: Option<TableError>,
 }
 
 struct FirstPage {
@@ -68,7 +68,7 @@ impl<'a> Search<'a> {
             first_page: None,
             without_match: Unmatched::UnknownServer,
             own_row: None,
-            doubt: None,
+            unread_error: None,
         }
     }
 
@@ -80,8 +80,8 @@ impl<'a> Search<'a> {
             self.found = Some(row);
         }
 
-        if self.doubt.is_none() {
-            self.doubt = table.rule_out(&[self.key]).err();
+        if self.unread_error.is_none() {
+            self.unread_error = table.confirm_absent(&[self.key]).err();
         }
 
         if self.count == 0 {
@@ -89,7 +89,7 @@ impl<'a> Search<'a> {
             let is_unclear_list =
                 self.layout.has_key_in_path && self.layout.column.is_none() && table.is_json_list();
             self.without_match = match &table.page {
-                _ if table.has_loose_values() && !table.is_json_list() => Unmatched::Unclear,
+                _ if table.has_non_object_rows() && !table.is_json_list() => Unmatched::Unclear,
                 Some(page) => page.without_match,
                 None if is_unclear_list && table.count > 0 => Unmatched::Unclear,
                 None => Unmatched::UnknownServer,
@@ -109,7 +109,7 @@ impl<'a> Search<'a> {
         }
 
         if self.example.is_none() {
-            self.example = table.keys().next().map(normal);
+            self.example = table.keys().next().map(normalize_key);
         }
         self.count += table.count;
         Ok(())
@@ -146,8 +146,8 @@ impl<'a> Search<'a> {
             return Err(RowSearchError::Unclear);
         }
 
-        if let (None, Some(doubt)) = (&self.found, self.doubt) {
-            return Err(RowSearchError::Row(doubt));
+        if let (None, Some(unread_error)) = (&self.found, self.unread_error) {
+            return Err(RowSearchError::Row(unread_error));
         }
 
         Ok(match (self.first_page, self.found) {
@@ -159,7 +159,7 @@ impl<'a> Search<'a> {
 
     /// Whether the only row has the key in any field, or its name with or without a domain.
     fn resembles(&self, row: &Value) -> bool {
-        let key = normal(self.key);
+        let key = normalize_key(self.key);
         let name = self.example.as_deref().unwrap_or_default();
         let is_short_for = |short: &str, full: &str| full.split('.').next() == Some(short);
 
@@ -169,7 +169,7 @@ impl<'a> Search<'a> {
 
 fn mentions(value: &Value, key: &str) -> bool {
     match value {
-        Value::String(text) => normal(text) == key,
+        Value::String(text) => normalize_key(text) == key,
         Value::List(items) => items.iter().any(|item| mentions(item, key)),
         Value::Object(members) => members.values().any(|member| mentions(member, key)),
         _ => false,

@@ -22,13 +22,13 @@ use crate::rules::reply::scalar_text;
 const MAX_REMEMBERED: usize = 256;
 
 /// What is wrong, and what to do.
-type Finding = (String, &'static str);
+type CellProblem = (String, &'static str);
 
 #[derive(Default)]
 pub(in crate::rules) struct CellAudit {
     columns: BTreeMap<String, ColumnAudit>,
     /// The problems found, each with the first row that has it.
-    findings: BTreeMap<Finding, Span>,
+    problems: BTreeMap<CellProblem, Span>,
     /// An expression uses all of `row`, and doesn't only compare it with null.
     pub reads_whole_row: bool,
 }
@@ -66,7 +66,7 @@ impl CellAudit {
     /// Also audits for cells that would become syntax when they are inserted into this output of a rule.
     pub fn check_insertions(&mut self, reply: &StepTemplate) {
         for (name, column) in &mut self.columns {
-            if let Some(part) = with_only(reply, name)
+            if let Some(part) = parts_reading_column(reply, name)
                 && !column.insertions.contains(&part)
             {
                 column.insertions.push(part);
@@ -103,16 +103,16 @@ impl CellAudit {
     }
 
     /// Runs the probes on the cells of a row, except on those that it shares with an earlier one.
-    pub(super) fn see_row(&mut self, cells: &DecodedCells, row: Span, layout: &TableLayout) {
+    pub(super) fn audit_row(&mut self, cells: &DecodedCells, row: Span, layout: &TableLayout) {
         for (name, cell) in cells {
             if cell.begin_audit(name, layout) {
-                self.see(name, &cell.value, row);
+                self.audit_cell(name, &cell.value, row);
             }
         }
     }
 
     /// Runs the probes of the column `name` on one of its cells.
-    pub(super) fn see(&mut self, name: &str, cell: &Value, row: Span) {
+    pub(super) fn audit_cell(&mut self, name: &str, cell: &Value, row: Span) {
         let Some(column) = self.columns.get_mut(name) else { return };
         column.exists = true;
 
@@ -126,8 +126,8 @@ impl CellAudit {
         let scope = Scope::known(Members::from([("row".to_owned(), Value::object([(name, cell.clone())]))]));
         let misread = column.probes.iter().filter_map(|probe| examine(probe, &scope));
         let refused = column.insertions.iter().filter_map(|reply| refusal(reply, &scope));
-        for finding in misread.chain(refused) {
-            self.findings.entry(finding).or_insert(row);
+        for cell_problem in misread.chain(refused) {
+            self.problems.entry(cell_problem).or_insert(row);
         }
     }
 
@@ -136,7 +136,7 @@ impl CellAudit {
             TableError::new(1, format!("no row has `{name}`, which the rules read"), "check its spelling")
         });
         let found =
-            self.findings.into_iter().map(|((what, help), row)| TableError::new(row.line(text), what, help));
+            self.problems.into_iter().map(|((what, help), row)| TableError::new(row.line(text), what, help));
         missing.chain(found)
     }
 }
@@ -150,7 +150,7 @@ fn reads_whole_row(template: &StepTemplate) -> bool {
 }
 
 /// The parts of a reply that read this column, with a plain word for all other values. `None` if there are none.
-fn with_only(template: &StepTemplate, column: &str) -> Option<StepTemplate> {
+fn parts_reading_column(template: &StepTemplate, column: &str) -> Option<StepTemplate> {
     let references = template.references();
     let own = references.iter().filter(|reference| column_of(reference) == Some(column)).count();
     if own == 0 {
@@ -160,15 +160,16 @@ fn with_only(template: &StepTemplate, column: &str) -> Option<StepTemplate> {
         return Some(template.clone());
     }
 
-    let or_word = |part: &StepTemplate| match with_only(part, column) {
+    let or_word = |part: &StepTemplate| match parts_reading_column(part, column) {
         Some(part) => part,
         None if part.references().is_empty() => part.clone(),
         None => StepTemplate::Literal("x".into()),
     };
     match template {
         StepTemplate::Object(members) => {
-            let kept =
-                members.iter().filter_map(|(name, part)| Some((name.clone(), with_only(part, column)?)));
+            let kept = members
+                .iter()
+                .filter_map(|(name, part)| Some((name.clone(), parts_reading_column(part, column)?)));
             Some(StepTemplate::Object(kept.collect()))
         }
         StepTemplate::Text(parts) => Some(StepTemplate::Text(parts.iter().map(or_word).collect())),
@@ -178,7 +179,7 @@ fn with_only(template: &StepTemplate, column: &str) -> Option<StepTemplate> {
 }
 
 /// Why the one cell that `scope` has may not be inserted into this reply.
-fn refusal(reply: &StepTemplate, scope: &Scope) -> Option<Finding> {
+fn refusal(reply: &StepTemplate, scope: &Scope) -> Option<CellProblem> {
     // A probe reports a cell that can't be evaluated.
     reply.evaluate(scope).ok()?;
 
@@ -212,7 +213,7 @@ fn is_empty(value: &Value) -> bool {
 }
 
 /// Runs a probe on the one cell that `scope` has.
-fn examine(probe: &StepTemplate, scope: &Scope) -> Option<Finding> {
+fn examine(probe: &StepTemplate, scope: &Scope) -> Option<CellProblem> {
     let reference = *probe.references().first()?;
     let cell = known(&StepTemplate::Reference(reference.clone()), scope)?;
 

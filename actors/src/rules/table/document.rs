@@ -16,11 +16,11 @@ use super::index::{EntryKind, RowDefect, Span};
 use super::json::{self, Member, Repeats};
 use super::page::{self, Page};
 use super::spreadsheet::is_host_name;
-use super::{KEY_COLUMNS, Reading, TableError, TableFormat, TableLayout};
+use super::{KEY_COLUMNS, TableError, TableFormat, TableLayout, TableReader};
 
 const SHAPES: &str = "write a map from names to rows or a list of rows, or set `lookup.rows` to their path";
 
-impl<'t> Reading<'t> {
+impl<'t> TableReader<'t> {
     /// Adds the rows of one top-level value. The text has `count` of these: several for JSON Lines or for
     /// pages that were appended to each other.
     pub(super) fn add_document(&mut self, document: &'t str, count: usize) -> Result<(), TableError> {
@@ -74,7 +74,7 @@ impl<'t> Reading<'t> {
         document: &'t str,
         object: &[Member<'t>],
     ) -> Result<(), TableError> {
-        if self.layout.format != Some(TableFormat::Row) && page::may_mean_nothing(object, self.layout) {
+        if self.layout.format != Some(TableFormat::Row) && page::may_mean_not_found(object, self.layout) {
             let help = "set `lookup.rows` to the path of the rows, or `lookup.format: row` if this is a row";
             return Err(self.error(
                 document,
@@ -132,7 +132,7 @@ impl<'t> Reading<'t> {
         let kind = match wanted_cells(&object, self.layout, &mut self.recent) {
             Ok(cells) => {
                 // Collect warnings about values that the rules may misread.
-                self.audit.see_row(&cells, self.last_row, self.layout);
+                self.audit.audit_row(&cells, self.last_row, self.layout);
                 EntryKind::Row
             }
             Err(defect) => EntryKind::Defect(defect),

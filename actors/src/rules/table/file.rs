@@ -14,10 +14,10 @@ use quartermaster_proto::choria::Identity;
 use quartermaster_runtime::config::{Faults, Severity};
 
 use super::ansible::HostRows;
-use super::index::{EntryKind, RowDefect, normal};
+use super::index::{EntryKind, RowDefect, normalize_key};
 use super::{CellAudit, NO_NAME, RowDecoder, Table, TableError, TableFormat, TableLayout};
 use super::{ansible, invalid_json, json, yaml};
-use crate::rules::SeenFiles;
+use crate::rules::TrackedFiles;
 use crate::rules::text::{line_start, read_text};
 
 /// Maximum size of the file, in bytes.
@@ -41,7 +41,7 @@ impl TableFile {
         layout: &TableLayout,
         mut audit: CellAudit,
         faults: &mut Faults,
-        seen: &mut SeenFiles,
+        seen: &mut TrackedFiles,
     ) -> Option<Self> {
         seen.add(path);
         let text = read_text(path, MAX_FILE, faults)?;
@@ -68,7 +68,7 @@ impl TableFile {
             }
         };
         if let RowDecoder::Ansible(inventory) = &mut table.decoder {
-            inventory.read_folders(path, &table.index, layout, faults, seen);
+            inventory.read_vars_directories(path, &table.index, layout, faults, seen);
         }
 
         let mut warnings = table.defects(&mut audit);
@@ -157,7 +157,8 @@ impl Table {
     /// The rows that fail their servers.
     fn defects(&self, audit: &mut CellAudit) -> Vec<TableError> {
         // Inventories also list things such as patch panels, whose names no server can have.
-        let may_be_asked = |key: &&str| !self.layout.is_by_name || Identity::parse(&normal(key)).is_ok();
+        let may_be_asked =
+            |key: &&str| !self.layout.is_by_name || Identity::parse(&normalize_key(key)).is_ok();
         // A key is doubtful unless the index has exactly one plain row for it.
         let keys = self.index.doubtful_keys().filter(may_be_asked);
 
@@ -191,7 +192,7 @@ impl Table {
         // The variables of a host are only known when all of its groups have been read.
         if let (Some(hosts), Some(first)) = (hosts, entries.first()) {
             let cells = hosts.cells(first, &entries)?;
-            audit.see_row(&cells, first.row, &self.layout);
+            audit.audit_row(&cells, first.row, &self.layout);
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ impl Span {
     /// `part` must be a slice of `text`.
     pub fn of(part: &str, text: &str) -> Self {
         let start = part.as_ptr().addr().saturating_sub(text.as_ptr().addr());
-        Self { start: narrow(start), length: narrow(part.len()) }
+        Self { start: saturating_u32(start), length: saturating_u32(part.len()) }
     }
 
     pub fn within(self, text: &str) -> &str {
@@ -34,7 +34,7 @@ impl Span {
     }
 }
 
-pub(super) fn narrow(number: usize) -> u32 {
+pub(super) fn saturating_u32(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
@@ -127,7 +127,7 @@ impl RowIndex {
     }
 
     pub fn add(&mut self, key: &str, row: Span, kind: EntryKind) {
-        let span = Span { start: narrow(self.keys.len()), length: narrow(key.len()) };
+        let span = Span { start: saturating_u32(self.keys.len()), length: saturating_u32(key.len()) };
         self.keys.push_str(key);
         self.entries.push(Entry { key: span, row, kind });
     }
@@ -138,7 +138,7 @@ impl RowIndex {
             .entries
             .iter()
             .zip(0..)
-            .map(|(entry, position)| HashedEntry { hash: hash(&normal(self.key(entry))), position });
+            .map(|(entry, position)| HashedEntry { hash: hash(&normalize_key(self.key(entry))), position });
         self.hashes = hashes.collect();
         self.hashes.sort_unstable();
     }
@@ -157,14 +157,14 @@ impl RowIndex {
 
     /// The entries of a key, in the order of the text.
     pub fn find(&self, key: &str) -> impl Iterator<Item = &Entry> + use<'_> {
-        let key = normal(key);
+        let key = normalize_key(key);
         let wanted = hash(&key);
         let first = self.hashes.partition_point(|hashed| hashed.hash < wanted);
 
         let candidates = self.hashes.iter().skip(first).take_while(move |hashed| hashed.hash == wanted);
         candidates
             .filter_map(|hashed| self.entry_at(hashed.position))
-            .filter(move |entry| normal(self.key(entry)) == key)
+            .filter(move |entry| normalize_key(self.key(entry)) == key)
     }
 
     /// The keys to check for errors, in the order of the text: all except those that certainly have exactly
@@ -180,7 +180,7 @@ impl RowIndex {
                     continue;
                 }
 
-                let key = normal(self.key(found));
+                let key = normalize_key(self.key(found));
                 if !keys.contains(&key) {
                     keys.push(key);
                     positions.push(position);
@@ -195,7 +195,7 @@ impl RowIndex {
 
 /// The form in which keys are compared: in lower case, without the final dot of DNS, and without the
 /// invisible characters that come with pasted text.
-pub(in crate::rules) fn normal(key: &str) -> String {
+pub(in crate::rules) fn normalize_key(key: &str) -> String {
     let is_blank = |next: char| next.is_whitespace() || matches!(next, '\u{200b}'..='\u{200f}' | '\u{feff}');
     key.trim_matches(is_blank).trim_end_matches('.').to_lowercase()
 }

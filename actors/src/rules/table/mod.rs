@@ -33,7 +33,7 @@ pub(super) use self::audit::CellAudit;
 use self::decoded::RecentCells;
 pub(super) use self::file::TableFile;
 pub use self::fuzzing::fuzz_inventory;
-pub(super) use self::index::normal;
+pub(super) use self::index::normalize_key;
 use self::index::{Entry, EntryKind, RowDefect, RowIndex, Span};
 pub(super) use self::page::{Page, Unmatched, is_total};
 use self::spreadsheet::Spreadsheet;
@@ -109,7 +109,7 @@ struct RemarkedRows {
 }
 
 /// The state of the one pass over a table's text. The reader of each format adds its rows here.
-struct Reading<'t> {
+struct TableReader<'t> {
     text: &'t str,
     layout: &'t TableLayout,
     /// The lookup key, if the text is an HTTP response. `None` for a file.
@@ -125,7 +125,7 @@ struct Reading<'t> {
     last_row: Span,
 }
 
-impl Reading<'_> {
+impl TableReader<'_> {
     /// Indexes a row under this key. Here and below, `row` is a slice of the text.
     fn add(&mut self, key: &str, row: &str, kind: EntryKind) {
         if key.trim().is_empty() {
@@ -204,7 +204,7 @@ impl Table {
             return Err(TableError::new(1, what, "see docs/inventories.md"));
         }
 
-        let mut reading = Reading {
+        let mut reader = TableReader {
             text: &text,
             layout,
             requested,
@@ -218,19 +218,19 @@ impl Table {
             last_row: Span::default(),
         };
         let decoder = match syntax {
-            Syntax::Csv => RowDecoder::Csv(Spreadsheet::read(&mut reading)?),
-            Syntax::AnsibleIni => RowDecoder::Ansible(AnsibleInventory::read_ini(&mut reading)?),
-            Syntax::AnsibleJson => RowDecoder::Ansible(AnsibleInventory::read_json(&mut reading)?),
+            Syntax::Csv => RowDecoder::Csv(Spreadsheet::read(&mut reader)?),
+            Syntax::AnsibleIni => RowDecoder::Ansible(AnsibleInventory::read_ini(&mut reader)?),
+            Syntax::AnsibleJson => RowDecoder::Ansible(AnsibleInventory::read_json(&mut reader)?),
             Syntax::Json => {
                 let documents = json::documents(&text).map_err(|error| invalid_json(&error))?;
                 for document in &documents {
-                    reading.add_document(document, documents.len())?;
+                    reader.add_document(document, documents.len())?;
                 }
                 RowDecoder::Json
             }
         };
 
-        let Reading { mut index, recent, remarks, unread, page, count, last_row, .. } = reading;
+        let TableReader { mut index, recent, remarks, unread, page, count, last_row, .. } = reader;
         drop(recent);
         index.finish();
         Ok(Self { text, layout: layout.clone(), decoder, index, remarks, unread, last_row, page, count })
@@ -248,18 +248,18 @@ impl Table {
     /// The row that has one of these keys. `None` only if no unread part may be about them.
     pub fn row(&self, keys: &[&str]) -> Result<Option<Value>, TableError> {
         match self.listed_row(keys)? {
-            None => self.rule_out(keys).map(|()| None),
+            None => self.confirm_absent(keys).map(|()| None),
             found => Ok(found),
         }
     }
 
     /// Fails if a part of the text that could not be read may be about one of these keys.
-    pub fn rule_out(&self, keys: &[&str]) -> Result<(), TableError> {
-        self.unread.rule_out(keys, &self.text)
+    pub fn confirm_absent(&self, keys: &[&str]) -> Result<(), TableError> {
+        self.unread.confirm_absent(keys, &self.text)
     }
 
     /// Whether some of the supposed rows are not objects, which suggests that they are the cells of a single row.
-    pub fn has_loose_values(&self) -> bool {
+    pub fn has_non_object_rows(&self) -> bool {
         self.index.entries().iter().any(|entry| entry.kind == EntryKind::Defect(RowDefect::NotAMap))
     }
 

@@ -229,7 +229,7 @@ fn find_below<'t>(
 
     for (name, json) in &content {
         let is_usual = is_among(name, LISTS);
-        let is_row = is_row_around(object, name, is_counted, layout);
+        let is_row = looks_like_row(object, name, is_counted, layout);
         let is_alone = content.len() == 1 && !is_row;
 
         // A wrapper, such as `data` in `{"data": {"hosts": […]}}`.
@@ -265,7 +265,7 @@ fn find_below<'t>(
 
 /// Whether the object looks like a row that merely has the field `list`: it names a server, or the rules read another
 /// of its fields. `is_counted` says that it has a total.
-fn is_row_around(object: &[Member<'_>], list: &str, is_counted: bool, layout: &TableLayout) -> bool {
+fn looks_like_row(object: &[Member<'_>], list: &str, is_counted: bool, layout: &TableLayout) -> bool {
     // A page and its rows may both have a `status`, but a server may also have a `status` and `devices`.
     let may_be_own_list = !is_counted && (!is_among(list, LISTS) || is_among(list, AMBIGUOUS_LISTS));
     let is_cell = |name: &str| layout.wants(name) && (may_be_own_list || !is_envelope(name));
@@ -277,9 +277,9 @@ fn is_row_around(object: &[Member<'_>], list: &str, is_counted: bool, layout: &T
 /// Whether a response that is not a known kind of page may still mean "not found", such as `{}`,
 /// `{"machines": []}` or `{"error": "unknown host"}`. Taken as a row, it would make an unknown server count
 /// as known.
-pub(super) fn may_mean_nothing(object: &[Member<'_>], layout: &TableLayout) -> bool {
-    const VERDICTS: &str = "found exists success";
-    let denies = |(name, json): &Member<'_>| is_among(name, VERDICTS) && *json == "false";
+pub(super) fn may_mean_not_found(object: &[Member<'_>], layout: &TableLayout) -> bool {
+    const RESULT_FLAGS: &str = "found exists success";
+    let denies = |(name, json): &Member<'_>| is_among(name, RESULT_FLAGS) && *json == "false";
     let mut read = object.iter().filter(|(name, _)| layout.wants(name));
 
     if reports_error(object) || object.iter().any(denies) {

@@ -32,7 +32,7 @@ impl Record<'_> {
     }
 
     /// Whether the record begins with `#`, as a comment does.
-    pub fn is_marked(&self) -> bool {
+    pub fn starts_with_hash(&self) -> bool {
         self.text.trim_start_matches(' ').starts_with('#')
     }
 }

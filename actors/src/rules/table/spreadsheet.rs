@@ -13,7 +13,7 @@ use quartermaster_proto::choria::Identity;
 
 use super::index::{EntryKind, RowDefect, Span};
 use super::records::{Record, Records};
-use super::{KEY_COLUMNS, Reading, Remark, TableError, TableLayout};
+use super::{KEY_COLUMNS, Remark, TableError, TableLayout, TableReader};
 
 const DELIMITERS: [u8; 4] = *b",;\t|";
 /// The header is among this many rows at the top, not counting comments.
@@ -47,21 +47,21 @@ pub(super) struct Spreadsheet {
 }
 
 impl Spreadsheet {
-    pub fn read(reading: &mut Reading<'_>) -> Result<Self, TableError> {
-        let (delimiter, header) = find_header(reading.text, reading.layout)
+    pub fn read(reader: &mut TableReader<'_>) -> Result<Self, TableError> {
+        let (delimiter, header) = find_header(reader.text, reader.layout)
             .ok_or_else(|| TableError::new(1, "the file is empty", NEEDS_HEADER))?;
-        let key = key_column(&header, reading)?;
+        let key = key_column(&header, reader)?;
 
         let sheet = Self { delimiter, header: header.cells().map(str::to_owned).collect(), key };
         // The header may have been found too far down.
         let titles =
-            Records::new(reading.text, delimiter).take_while(|row| row.text.as_ptr() < header.text.as_ptr());
-        for title in titles.filter(|title| !title.is_marked()) {
-            reading.note_unread(title.text);
+            Records::new(reader.text, delimiter).take_while(|row| row.text.as_ptr() < header.text.as_ptr());
+        for title in titles.filter(|title| !title.starts_with_hash()) {
+            reader.note_unread(title.text);
         }
 
-        reading.index.reserve_lines(header.rest);
-        sheet.add_rows(header.rest, reading)?;
+        reader.index.reserve_lines(header.rest);
+        sheet.add_rows(header.rest, reader)?;
         Ok(sheet)
     }
 
@@ -81,13 +81,13 @@ impl Spreadsheet {
         members.collect()
     }
 
-    fn add_rows(&self, text: &str, reading: &mut Reading<'_>) -> Result<(), TableError> {
-        let columns = self.header.iter().enumerate().filter(|(_, name)| reading.layout.wants(name));
+    fn add_rows(&self, text: &str, reader: &mut TableReader<'_>) -> Result<(), TableError> {
+        let columns = self.header.iter().enumerate().filter(|(_, name)| reader.layout.wants(name));
         let wanted: Vec<_> =
             columns.flat_map(|(position, name)| spellings(name).map(move |name| (position, name))).collect();
 
         // The keys may be meant to be in another of the usual columns.
-        let keys = key_names(reading.layout);
+        let keys = key_names(reader.layout);
         let is_other_key = |(position, name): &(usize, &String)| {
             *position != self.key && keys.contains(&name.to_lowercase())
         };
@@ -104,49 +104,53 @@ impl Spreadsheet {
             }
             if open_quotes > MAX_OPEN_QUOTES {
                 let what = format!("more than {MAX_OPEN_QUOTES} rows have a quote that is not closed");
-                return Err(reading.error(record.text, what, "export the table again"));
+                return Err(reader.error(record.text, what, "export the table again"));
             }
             if self.is_skipped(&record) {
                 continue;
             }
 
             if self.is_other_header(&record) {
-                return Err(reading.error(
+                return Err(reader.error(
                     record.text,
                     "this line is a second header with different columns",
                     "use the same columns throughout the file",
                 ));
             }
 
-            reading.count += 1;
+            reader.count += 1;
             if let Some(defect) = self.defect(&record) {
-                reading.note_unread(record.text);
-                self.add_defect(&record, defect, reading);
+                reader.note_unread(record.text);
+                self.add_defect(&record, defect, reader);
                 continue;
             }
 
-            reading.add(record.cell(self.key), record.text, EntryKind::Row);
-            self.add_quoted_lines(&record, reading);
+            reader.add(record.cell(self.key), record.text, EntryKind::Row);
+            self.add_quoted_lines(&record, reader);
 
             // Collect warnings about values that the rules may misread.
             for (position, name) in &wanted {
-                reading.audit.see(name, &record.cell(*position).into(), Span::of(record.text, reading.text));
+                reader.audit.audit_cell(
+                    name,
+                    &record.cell(*position).into(),
+                    Span::of(record.text, reader.text),
+                );
             }
             if wanted.iter().any(|(position, _)| *position >= record.width()) {
-                reading.remark(record.text, SHORT_ROW);
+                reader.remark(record.text, SHORT_ROW);
             } else if record.width() < self.header.len() {
                 narrow_row.get_or_insert(record.text);
             }
             // The row's key may have moved to another column, or have lost its delimiter.
             let may_be_shifted = self.key > 0 || record.cell(self.key).contains(char::is_whitespace);
             if may_be_shifted && record.width() != self.header.len() {
-                reading.note_unread(record.text);
+                reader.note_unread(record.text);
             }
             for position in &other_keys {
-                reading.unread.add_pattern(record.cell(*position), Span::of(record.text, reading.text));
+                reader.unread.add_pattern(record.cell(*position), Span::of(record.text, reader.text));
             }
-            if record.is_marked() {
-                reading.remark(record.text, MARKED_ROW);
+            if record.starts_with_hash() {
+                reader.remark(record.text, MARKED_ROW);
             }
 
             has_exact_row |= record.width() == self.header.len();
@@ -157,10 +161,10 @@ impl Spreadsheet {
 
         // Some tools end every row with a delimiter, so a long row is only suspect beside an exact one.
         if has_exact_row && let Some(row) = long_row {
-            reading.remark(row, LONG_ROW);
+            reader.remark(row, LONG_ROW);
         }
         if let Some(row) = narrow_row {
-            reading.remark(row, NARROW_ROW);
+            reader.remark(row, NARROW_ROW);
         }
         Ok(())
     }
@@ -193,7 +197,7 @@ impl Spreadsheet {
         if key.starts_with('#') {
             return true;
         }
-        if !record.is_marked() {
+        if !record.starts_with_hash() {
             return false;
         }
 
@@ -216,7 +220,7 @@ impl Spreadsheet {
 
     /// The server of a damaged row must not count as unknown, so each cell that may be its key gets the
     /// defect.
-    fn add_defect(&self, record: &Record<'_>, defect: RowDefect, reading: &mut Reading<'_>) {
+    fn add_defect(&self, record: &Record<'_>, defect: RowDefect, reader: &mut TableReader<'_>) {
         let unquoted = |cell| str::trim_matches(cell, ['"', ' ']);
         let cells: Vec<&str> = match defect {
             RowDefect::OpenQuote => record.text.split(char::from(self.delimiter)).map(unquoted).collect(),
@@ -228,13 +232,13 @@ impl Spreadsheet {
         let shift = if self.key == 0 { 0 } else { cells.len().saturating_sub(self.header.len()) };
         for position in self.key..=self.key + shift {
             let key = cells.get(position).copied().unwrap_or_default();
-            reading.add(key, record.text, EntryKind::Defect(defect));
+            reader.add(key, record.text, EntryKind::Defect(defect));
         }
     }
 
     /// Two stray quotes make one valid cell of all rows between them. This indexes the lines in a cell that
     /// look like rows, so that their servers get an error and don't count as unknown.
-    fn add_quoted_lines(&self, record: &Record<'_>, reading: &mut Reading<'_>) {
+    fn add_quoted_lines(&self, record: &Record<'_>, reader: &mut TableReader<'_>) {
         if !record.text.contains('"') {
             return;
         }
@@ -248,7 +252,7 @@ impl Spreadsheet {
             if (cells.len() > 1 && is_host_name(key))
                 || (has_all_cells && (is_host_name(key) || is_short_name()))
             {
-                reading.add(key, line, EntryKind::Quoted);
+                reader.add(key, line, EntryKind::Quoted);
             }
         }
     }
@@ -304,7 +308,7 @@ fn find_header<'t>(text: &'t str, layout: &TableLayout) -> Option<(u8, Record<'t
 fn top_rows(text: &str, delimiter: u8) -> impl Iterator<Item = Record<'_>> {
     let mut rows = 0;
     let top = Records::new(text, delimiter).take_while(move |row| {
-        if !row.is_marked() || row.has_open_quote {
+        if !row.starts_with_hash() || row.has_open_quote {
             rows += 1;
         }
         rows <= MAX_TITLE_ROWS
@@ -313,14 +317,14 @@ fn top_rows(text: &str, delimiter: u8) -> impl Iterator<Item = Record<'_>> {
 }
 
 /// Checks the header, and returns the position of the column with the keys.
-fn key_column(header: &Record<'_>, reading: &Reading<'_>) -> Result<usize, TableError> {
-    let refuse = |what: &str, help| Err(reading.error(header.text, what, help));
+fn key_column(header: &Record<'_>, reader: &TableReader<'_>) -> Result<usize, TableError> {
+    let refuse = |what: &str, help| Err(reader.error(header.text, what, help));
     if header.has_open_quote {
         let (what, help) = RowDefect::OpenQuote.texts();
         return refuse(what, help);
     }
 
-    let layout = reading.layout;
+    let layout = reader.layout;
     let names: Vec<_> = header.cells().map(str::to_lowercase).collect();
     let found = key_names(layout).iter().find_map(|key| names.iter().position(|name| name == key));
     let key = match (found, &layout.column) {
@@ -333,7 +337,7 @@ fn key_column(header: &Record<'_>, reading: &Reading<'_>) -> Result<usize, Table
 
     // A page of HTML or a message would pass for a header without rows.
     let has_known_name = found.is_some() || names.iter().any(|name| layout.wants(name));
-    if reading.requested.is_some() && !has_known_name && header.rest.trim().is_empty() {
+    if reader.requested.is_some() && !has_known_name && header.rest.trim().is_empty() {
         return refuse("this line is not a table header", NEEDS_HEADER);
     }
 

@@ -5,7 +5,7 @@
 //! there gets an error instead of counting as unknown, because the rules may shut unknown servers down.
 
 use super::TableError;
-use super::index::{Span, normal};
+use super::index::{Span, normalize_key};
 
 #[derive(Default)]
 pub(super) struct UnreadParts {
@@ -24,8 +24,8 @@ impl UnreadParts {
     }
 
     /// Fails if one of the parts of `text` may be about one of these keys.
-    pub fn rule_out(&self, keys: &[&str], text: &str) -> Result<(), TableError> {
-        let keys: Vec<_> = keys.iter().map(|key| normal(key)).collect();
+    pub fn confirm_absent(&self, keys: &[&str], text: &str) -> Result<(), TableError> {
+        let keys: Vec<_> = keys.iter().map(|key| normalize_key(key)).collect();
 
         let spans = self.spans.iter().map(|span| (span.within(text), span));
         let mut parts = spans.chain(self.patterns.iter().map(|(pattern, place)| (pattern.as_str(), place)));
@@ -43,7 +43,7 @@ impl UnreadParts {
 fn may_name(text: &str, keys: &[String]) -> bool {
     let is_in_word = |letter: char| letter.is_alphanumeric() || matches!(letter, '.' | '-' | '_' | '[');
 
-    text.split(|letter| !is_in_word(letter)).map(normal).any(|word| match word.split_once('[') {
+    text.split(|letter| !is_in_word(letter)).map(normalize_key).any(|word| match word.split_once('[') {
         Some(("", rest)) => keys.iter().any(|key| key == rest),
         Some((start, _)) => keys.iter().any(|key| key.starts_with(start)),
         None => keys.contains(&word),

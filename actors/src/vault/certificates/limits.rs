@@ -14,9 +14,9 @@ use crate::vault::VaultSeverity;
 
 /// The names and dates for which the signing CA can issue certificates.
 #[derive(Debug, Default)]
-pub(crate) struct SignerLimits {
+pub(crate) struct CaLimits {
     /// A digest of Vault's role and CAs, as far as our token may read them. A change invalidates earlier trials.
-    pub(super) edition: u64,
+    pub(super) config_digest: u64,
     /// The role's `allowed_domains`, which suggest names for a trial.
     pub(super) domains: Vec<String>,
     /// Vault may not show which of its CAs signs. So a limit is only certain if all of these have it.
@@ -48,7 +48,7 @@ impl PossibleIssuer {
     }
 }
 
-impl SignerLimits {
+impl CaLimits {
     /// The limits of a CA on this machine. `chain` and `roots` are PEM.
     pub(in crate::vault) fn of_local(chain: &str, roots: &str, now: i64) -> Self {
         Self { issuers: Vec::from_iter(PossibleIssuer::new(chain, roots, false, now)), ..Self::default() }
@@ -81,8 +81,8 @@ impl SignerLimits {
     /// Why this server gets no usable certificate, although others may.
     pub(crate) fn name_refusal(&self, name: &Identity) -> Option<String> {
         // It is enough that one of the CAs may sign the name.
-        let verdict = self.scopes().map(|scope| scope.check_name(name.as_str())).reduce(Result::or)?;
-        verdict.err().map(|refusal| format!("the CA {refusal}"))
+        let name_check = self.scopes().map(|scope| scope.check_name(name.as_str())).reduce(Result::or)?;
+        name_check.err().map(|refusal| format!("the CA {refusal}"))
     }
 
     /// Reports each pattern of `certificates.names` that matches names which the CA may not sign. These are warnings,

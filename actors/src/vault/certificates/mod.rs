@@ -24,7 +24,7 @@ use quartermaster_runtime::section;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-pub(super) use self::limits::SignerLimits;
+pub(super) use self::limits::CaLimits;
 use self::remote::RemoteAnswer;
 pub(super) use self::remote::RemoteCa;
 pub use self::remote::VaultPki;
@@ -89,7 +89,7 @@ pub struct IssuedCertificate {
 pub(crate) struct TrialCertificate {
     pub certificate: String,
     pub ca: String,
-    pub limits: Arc<SignerLimits>,
+    pub limits: Arc<CaLimits>,
     vault: Option<Arc<RemoteCa>>,
 }
 
@@ -98,8 +98,8 @@ impl TrialCertificate {
     ///
     /// Also `None` if the rate limit of trials allows no request now. That limit doesn't apply right before a
     /// reprovision request.
-    pub async fn ask_vault(&self, name: &Identity, is_before_call: bool) -> Option<TrialRefusal> {
-        self.vault.as_ref()?.trial(name, &self.limits, is_before_call).await.err()
+    pub async fn ask_vault(&self, name: &Identity, is_before_reprovision: bool) -> Option<TrialRefusal> {
+        self.vault.as_ref()?.trial(name, &self.limits, is_before_reprovision).await.err()
     }
 }
 
@@ -201,7 +201,7 @@ impl Certifier {
     /// certificate that is not recorded. If Vault signs, the caller has read its limits already.
     pub(super) fn try_signing(
         &self,
-        vault: Option<(Arc<SignerLimits>, Arc<RemoteCa>)>,
+        vault: Option<(Arc<CaLimits>, Arc<RemoteCa>)>,
     ) -> Result<TrialCertificate, VaultError> {
         let trusted = self.network.trusted_ca();
         if let Some((limits, remote)) = vault {
@@ -224,7 +224,7 @@ impl Certifier {
             signed.map_err(|source| VaultError::Authority { path: ca.certificate.clone(), source })?;
 
         let roots = trusted.unwrap_or_else(|| authority.anchor());
-        let limits = SignerLimits::of_local(&authority.chain(), &roots, terms.now.seconds());
+        let limits = CaLimits::of_local(&authority.chain(), &roots, terms.now.seconds());
         Ok(TrialCertificate { certificate, ca: roots, limits: Arc::new(limits), vault: None })
     }
 

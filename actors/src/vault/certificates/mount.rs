@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use url::Url;
 
-use super::limits::{PossibleIssuer, SignerLimits};
+use super::limits::{CaLimits, PossibleIssuer};
 use crate::digest::short_digest;
 
 /// If the mount has more CAs with a key than this, none is read and the limits stay unknown.
@@ -72,7 +72,7 @@ impl PkiMount {
         client: &VaultClient,
         trusted: Option<&str>,
         now: i64,
-    ) -> Result<SignerLimits, RequestError> {
+    ) -> Result<CaLimits, RequestError> {
         let role: Value = read(client, &client.api_url(&[&self.role_path()])).await?.unwrap_or_default();
         let domains =
             role.get("allowed_domains").and_then(|list| Vec::deserialize(list).ok()).unwrap_or_default();
@@ -98,7 +98,7 @@ impl PkiMount {
             issuers.extend(PossibleIssuer::new(&chain, trusted.unwrap_or(&chain), true, now));
             seen.push_str(&chain);
         }
-        Ok(SignerLimits { edition: short_digest(seen.as_bytes()), domains, issuers })
+        Ok(CaLimits { config_digest: short_digest(seen.as_bytes()), domains, issuers })
     }
 
     async fn issuers_with_key(&self, client: &VaultClient) -> Result<Vec<String>, RequestError> {

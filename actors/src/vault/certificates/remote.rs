@@ -32,7 +32,7 @@ use tokio::time::Instant;
 
 use super::mount::{PkiMount, VaultReply};
 use super::trial::{TrialLog, TrialPlan, TrialRefusal, TrialResult};
-use super::{CertificateSettings, Certifier, IssuedCertificate, SignerLimits, verify_server};
+use super::{CaLimits, CertificateSettings, Certifier, IssuedCertificate, verify_server};
 use crate::vault::throwaway::throwaway_request;
 use crate::vault::{KnownNetwork, VaultEnvironment, VaultError, is_closed_to_others};
 
@@ -49,7 +49,7 @@ const TRIAL_LABEL: &str = "quartermaster-trial";
 /// Maximum number of names in such a trial.
 const MAX_TRIAL_NAMES: usize = 8;
 /// Maximum number of concurrent requests.
-const AT_ONCE: usize = 16;
+const MAX_CONCURRENT_REQUESTS: usize = 16;
 /// Maximum length of a name in messages, in characters.
 const MAX_SHOWN: usize = 120;
 
@@ -98,11 +98,11 @@ pub(in crate::vault) struct RemoteCa {
     /// Whether Vault refused the short `ttl` of the last trial, and signed only with that of `certificates.validity`.
     has_fixed_ttl: AtomicBool,
     /// Locked during a trial, so that only one runs at a time.
-    trial_turn: Mutex<()>,
+    trial_lock: Mutex<()>,
     trials: parking_lot::Mutex<TrialLog>,
 }
 
-type LimitsResult = Result<Arc<SignerLimits>, RequestError>;
+type LimitsResult = Result<Arc<CaLimits>, RequestError>;
 
 /// Vault's response to a signing request, not yet verified. All fields are PEM.
 #[derive(Deserialize)]
@@ -121,10 +121,10 @@ impl RemoteCa {
             mount: PkiMount::of(&vault.path),
             network: Arc::clone(&certifier.network),
             environment: certifier.environment.clone(),
-            permits: Semaphore::new(AT_ONCE),
+            permits: Semaphore::new(MAX_CONCURRENT_REQUESTS),
             limits: Mutex::default(),
             has_fixed_ttl: AtomicBool::new(false),
-            trial_turn: Mutex::default(),
+            trial_lock: Mutex::default(),
             trials: parking_lot::Mutex::default(),
         })
     }
@@ -138,7 +138,7 @@ impl RemoteCa {
     ) -> Result<RemoteAnswer, VaultError> {
         let _permit = self.permits.acquire().await;
         let limits = self.limits(LIMITS_MAX_AGE).await?;
-        self.trials.lock().follow(limits.edition, Instant::now());
+        self.trials.lock().reset_if_changed(limits.config_digest, Instant::now());
 
         match until {
             Some(until) => self.sign_until(name, csr, until, &limits).await,
@@ -158,7 +158,7 @@ impl RemoteCa {
         name: &Identity,
         csr: &str,
         validity: Duration,
-        limits: &SignerLimits,
+        limits: &CaLimits,
     ) -> Result<RemoteAnswer, VaultError> {
         // Vault refuses a certificate that would outlast its CA. If several CAs may be the one that signs,
         // try the lifetime that each allows, the longest first.
@@ -186,7 +186,7 @@ impl RemoteCa {
         name: &Identity,
         csr: &str,
         until: i64,
-        limits: &SignerLimits,
+        limits: &CaLimits,
     ) -> Result<RemoteAnswer, VaultError> {
         let lifetime = self.lifetime_until(until).unwrap_or_default();
         let answer = self.sign_for(name, csr, lifetime, limits).await?;
@@ -222,7 +222,7 @@ impl RemoteCa {
 
     /// Reads the role and the CAs, unless that succeeded less than `max_age` ago. Callers that wait for the same
     /// request share its result, even an error.
-    pub(in crate::vault) async fn limits(&self, max_age: Duration) -> Result<Arc<SignerLimits>, VaultError> {
+    pub(in crate::vault) async fn limits(&self, max_age: Duration) -> Result<Arc<CaLimits>, VaultError> {
         let Some(mount) = &self.mount else { return Ok(Arc::default()) };
         let asked = Instant::now();
 
@@ -244,9 +244,9 @@ impl RemoteCa {
 
     /// Whether Vault signs a usable certificate for this name. Uses an earlier result, or assumes success, if the
     /// rate limit allows no request.
-    pub(super) async fn trial(&self, name: &Identity, limits: &SignerLimits, is_urgent: bool) -> TrialResult {
-        let _turn = self.trial_turn.lock().await;
-        self.trials.lock().follow(limits.edition, Instant::now());
+    pub(super) async fn trial(&self, name: &Identity, limits: &CaLimits, is_urgent: bool) -> TrialResult {
+        let _turn = self.trial_lock.lock().await;
+        self.trials.lock().reset_if_changed(limits.config_digest, Instant::now());
         let plan = self.trials.lock().plan(name, is_urgent, Instant::now());
         if let TrialPlan::Use(result) = plan {
             return result;
@@ -260,7 +260,7 @@ impl RemoteCa {
         result
     }
 
-    async fn sign_trial(&self, name: &Identity, csr: &str, limits: &SignerLimits) -> Result<(), VaultError> {
+    async fn sign_trial(&self, name: &Identity, csr: &str, limits: &CaLimits) -> Result<(), VaultError> {
         let validity = self.settings.validity;
         let short = self.sign_for(name, csr, TRIAL_VALIDITY.min(validity), limits).await;
 
@@ -279,12 +279,12 @@ impl RemoteCa {
     /// A certificate from the last `max_age` is enough, unless the role or the CAs have changed since.
     pub(in crate::vault) async fn try_any_name(
         &self,
-        limits: &SignerLimits,
+        limits: &CaLimits,
         max_age: Duration,
     ) -> Result<Vec<(Identity, TrialRefusal)>, TrialRefusal> {
         // A trial that is under way may give the answer.
-        let turn = self.trial_turn.lock().await;
-        self.trials.lock().follow(limits.edition, Instant::now());
+        let turn = self.trial_lock.lock().await;
+        self.trials.lock().reset_if_changed(limits.config_digest, Instant::now());
         if self.trials.lock().has_signed_within(max_age, Instant::now()) {
             return Ok(Vec::new());
         }
@@ -304,7 +304,7 @@ impl RemoteCa {
 
     /// Names for a trial that `certificates.names` allows. They come from its patterns, the last issued certificate
     /// and the role's domains.
-    fn trial_names(&self, limits: &SignerLimits) -> Vec<Identity> {
+    fn trial_names(&self, limits: &CaLimits) -> Vec<Identity> {
         let patterns = &self.settings.names;
         let of_role = limits.domains.iter().flat_map(|domain| [domain.clone(), format!("*.{domain}")]);
         let texts = patterns.iter().cloned().chain(self.last_recorded()).chain(of_role);

@@ -9,9 +9,9 @@ use std::time::Duration;
 use quartermaster_kit::time::rounded;
 use quartermaster_vault_client::TokenLife;
 
-use super::limits::SignerLimits;
+use super::limits::CaLimits;
 use super::remote::RemoteCa;
-use crate::model::{VAULT_CA, VAULT_TOKEN, expiry_remedy};
+use crate::model::{VAULT_CA, VAULT_TOKEN, expiry_fix};
 use crate::vault::{VaultError, VaultFault, VaultHandle, VaultSeverity};
 
 /// The result of checking `certificates.vault`.
@@ -55,7 +55,7 @@ impl PkiReview {
     }
 
     fn check_token(&mut self, life: TokenLife) {
-        let remedy = expiry_remedy(VAULT_TOKEN);
+        let fix = expiry_fix(VAULT_TOKEN);
         let warning = match life {
             TokenLife::Endless => {
                 self.tested.push("token for Vault, which does not expire".to_owned());
@@ -66,12 +66,12 @@ impl PkiReview {
                 return;
             }
             TokenLife::EndsIn(left) => {
-                format!("the token expires in {}, and renewal cannot extend that: {remedy}", rounded(left))
+                format!("the token expires in {}, and renewal cannot extend that: {fix}", rounded(left))
             }
             TokenLife::Renewed => {
                 format!(
                     "the Vault token does not appear to be periodic, so it may expire at Vault's maximum TTL: \
-                    {remedy}"
+                    {fix}"
                 )
             }
             _ => "the Vault token cannot be renewed, and its expiry was not checked: grant it \
@@ -81,7 +81,7 @@ impl PkiReview {
         self.add(VaultSeverity::Warn, VAULT_TOKEN, warning);
     }
 
-    async fn check_signing(&mut self, remote: &RemoteCa, limits: &SignerLimits) {
+    async fn check_signing(&mut self, remote: &RemoteCa, limits: &CaLimits) {
         let refused = match remote.try_any_name(limits, Duration::ZERO).await {
             Ok(refused) => refused,
             Err(refusal) => {
@@ -112,7 +112,7 @@ impl PkiReview {
         }
     }
 
-    fn check_issuer(&mut self, remote: &RemoteCa, limits: &SignerLimits) {
+    fn check_issuer(&mut self, remote: &RemoteCa, limits: &CaLimits) {
         let [issuer] = limits.issuers.as_slice() else {
             let warning = "the CA was not checked, because Vault does not show which issuer signs: check that the role's \
                            `issuer_ref` exists, and that the token may read the role";
@@ -130,7 +130,7 @@ impl PkiReview {
         let warning = format!(
             "the CA in Vault expires in {}, and all new certificates expire with it: {}",
             rounded(left),
-            expiry_remedy(VAULT_CA)
+            expiry_fix(VAULT_CA)
         );
         self.add(VaultSeverity::Warn, VAULT_CA, warning);
     }

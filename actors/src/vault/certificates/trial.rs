@@ -106,7 +106,7 @@ impl Outage {
 #[derive(Default)]
 pub(super) struct TrialLog {
     /// A digest of that state, and when it was first seen.
-    edition: Option<(u64, Instant)>,
+    config_digest: Option<(u64, Instant)>,
     results: HashMap<Identity, (Instant, TrialResult)>,
     pruned_at: Option<Instant>,
     outage: Option<Outage>,
@@ -121,13 +121,13 @@ pub(super) struct TrialLog {
 
 impl TrialLog {
     /// Forgets all results if role or CAs have changed.
-    pub fn follow(&mut self, edition: u64, now: Instant) {
-        if self.edition.is_some_and(|(known, _)| known == edition) {
+    pub fn reset_if_changed(&mut self, config_digest: u64, now: Instant) {
+        if self.config_digest.is_some_and(|(known, _)| known == config_digest) {
             return;
         }
 
         let Self { asked, last_name, .. } = std::mem::take(self);
-        *self = Self { edition: Some((edition, now)), asked, last_name, ..Self::default() };
+        *self = Self { config_digest: Some((config_digest, now)), asked, last_name, ..Self::default() };
     }
 
     /// Whether Vault has signed a usable certificate within `age`, and has had no outage since.
@@ -149,14 +149,16 @@ impl TrialLog {
 
         let is_rate_exceeded = self.asked.len() >= usize::from(BURST)
             && self.asked.front().is_some_and(|first| now < *first + ASKING_WINDOW);
-        let is_new_edition = self.edition.is_some_and(|(_, since)| now < since + BURST_LASTS);
-        let may_sign = (is_new_edition && self.signed < BURST) || !self.has_signed_within(TRIAL_EVERY, now);
+        let is_new_config = self.config_digest.is_some_and(|(_, since)| now < since + BURST_LASTS);
+        let may_sign = (is_new_config && self.signed < BURST) || !self.has_signed_within(TRIAL_EVERY, now);
 
         match self.results.get(name) {
             Some((at, result)) if now < *at + FRESH => TrialPlan::Use(result.clone()),
             _ if is_urgent => TrialPlan::Ask,
             // The more names are refused, the longer each waits, so that all get their turn.
-            Some((at, Err(_))) if !is_rate_exceeded && now >= *at + self.round() => TrialPlan::Ask,
+            Some((at, Err(_))) if !is_rate_exceeded && now >= *at + self.refusal_retry_interval() => {
+                TrialPlan::Ask
+            }
             Some((_, Err(refusal))) => TrialPlan::Use(Err(refusal.clone())),
             Some((at, Ok(()))) if now < *at + SIGNED_FRESH => TrialPlan::Use(Ok(())),
             _ if may_sign && !is_rate_exceeded => TrialPlan::Ask,
@@ -165,7 +167,7 @@ impl TrialLog {
     }
 
     /// How long it takes to ask again about all names that were refused.
-    fn round(&self) -> Duration {
+    fn refusal_retry_interval(&self) -> Duration {
         let refused = self.results.values().filter(|(_, result)| result.is_err()).count();
         let windows = u32::try_from(refused / usize::from(BURST)).unwrap_or(u32::MAX);
         ASKING_WINDOW.saturating_mul(windows).min(SIGNED_FRESH)
@@ -224,7 +226,7 @@ mod tests {
     /// How often Vault is asked in each hour, if preflight checks of other servers run all the time.
     fn trials<const HOURS: usize>(result: &TrialResult, per_second: u32) -> [usize; HOURS] {
         let (mut log, start, mut numbers) = (TrialLog::default(), Instant::now(), 0..);
-        log.follow(0, start);
+        log.reset_if_changed(0, start);
 
         [0; HOURS].map(|mut trials| {
             for number in numbers.by_ref().take(3600 * per_second as usize) {
@@ -252,7 +254,7 @@ mod tests {
     #[test]
     fn real_certificate_counts_as_a_trial() {
         let (mut log, start) = (TrialLog::default(), Instant::now());
-        log.follow(0, start);
+        log.reset_if_changed(0, start);
         log.note_trial(&name(0), &refusal(403), start);
         log.note_signed(&name(0), start);
         assert_eq!(log.plan(&name(0), false, start + 60 * SECOND), TrialPlan::Use(Ok(())));
@@ -263,7 +265,7 @@ mod tests {
         assert_eq!(log.plan(&name(1), true, start + 6599 * SECOND), TrialPlan::Ask);
         assert_eq!(log.plan(&name(1), false, start + 6600 * SECOND), TrialPlan::Ask);
 
-        log.follow(1, start + 3001 * SECOND);
+        log.reset_if_changed(1, start + 3001 * SECOND);
         assert_eq!(log.plan(&name(2), false, start + 3001 * SECOND), TrialPlan::Ask);
     }
 
@@ -286,7 +288,7 @@ mod tests {
         }
         assert_eq!(log.plan(&name(0), false, later), TrialPlan::Use(refusal(403)));
 
-        log.follow(1, later);
+        log.reset_if_changed(1, later);
         assert_eq!(log.plan(&name(0), false, later + 10 * SECOND), TrialPlan::Ask);
     }
 }

@@ -118,7 +118,7 @@ async fn an_archive_that_is_refused_waits_for_another_plan() {
     let world = ArchiveFolder::new();
     fs::write(world.archive(), b"no archive").unwrap();
     let (why, retry) = shown(world.keeper().get(&world.plan(b"no archive")).await);
-    assert!(why.starts_with("the template archive cannot be read"), "{why}");
+    assert!(why.starts_with("the archive cannot be read"), "{why}");
     assert_eq!(retry, None);
     let sparse = fs::File::create(world.archive()).unwrap();
     sparse.set_len(MAX_FETCHED as u64 + 1).unwrap();

@@ -156,8 +156,8 @@ impl Version {
     /// `now` is in Unix seconds.
     fn exists_at(&self, now: i64) -> bool {
         // With `delete_version_after`, every version has the time at which it will be deleted.
-        let is_deleted_later =
-            unix_nanos(&self.deletion_time).is_some_and(|nanos| nanos.div_euclid(1_000_000_000) > i128::from(now));
+        let is_deleted_later = unix_nanos(&self.deletion_time)
+            .is_some_and(|nanos| nanos.div_euclid(1_000_000_000) > i128::from(now));
         !self.destroyed && (self.deletion_time.is_empty() || is_deleted_later)
     }
 }

@@ -243,7 +243,7 @@ impl ScenarioRun<'_> {
                 emit_step(output, "unknown", step, &[("why", why.as_str().into())], &format!(": {why}"));
             }
             None => {
-                self.view.failed(output, step, "the action was canceled before it was sent to the provider")
+                self.view.failed(output, step, "the action was canceled before it was sent to the provider");
             }
         }
         Ok(false)

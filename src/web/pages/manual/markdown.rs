@@ -116,7 +116,7 @@ mod tests {
     #[test]
     fn links_lead_to_served_pages_or_name_their_target() {
         for (markdown, expected) in [
-            ("[`a`](../site.md#b)", "<a href=\"/docs/site.md#b\"><code>a</code></a>"),
+            ("[`a`](../site.md#your-edits)", "<a href=\"/docs/site.md#your-edits\"><code>a</code></a>"),
             ("[a\nb](log.md)", "<a href=\"/docs/reference/log.md\">a\nb</a>"),
             ("[a](../../SECURITY.md#b)", "<a href=\"/docs/SECURITY.md#b\">a</a>"),
             ("[a](#busy)", "<a href=\"#busy\">a</a>"),

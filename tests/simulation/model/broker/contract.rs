@@ -188,7 +188,7 @@ async fn requests_tell_silence_from_absence(broker: Candidate) {
 
 async fn keys_are_compared_and_set(broker: Candidate) {
     let connection = broker.connect().await;
-    assert!(!connection.client.names_cluster());
+    assert!(!connection.client.reports_cluster());
     assert_eq!(connection.read("$KV.B.a").await["error"]["err_code"], 10_059);
     assert_eq!(
         connection.ask("$KV.B.a", Request::new().timeout(None)).await,
@@ -330,7 +330,7 @@ async fn lost_bucket_ends_its_watch_slow(broker: Candidate) {
 
 async fn minority_cannot_write_slow(mut broker: Candidate) {
     let connection = broker.connect().await;
-    assert!(connection.client.names_cluster());
+    assert!(connection.client.reports_cluster());
     while connection.client.open_bucket(&bucket(Duration::ZERO), 3).await.is_err() {
         sleep(Duration::from_millis(200)).await;
     }

@@ -158,7 +158,7 @@ impl Session for ModelSession {
 }
 
 impl BrokerClient for ModelSession {
-    fn names_cluster(&self) -> bool {
+    fn reports_cluster(&self) -> bool {
         self.client.network() == BrokerNetwork::Main && self.brokers.lock().count > 1
     }
 

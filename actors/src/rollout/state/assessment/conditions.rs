@@ -12,8 +12,8 @@ use super::Obstacle;
 use crate::model::conditions::ConditionKind as Kind;
 use crate::model::network::NetworkName;
 use crate::model::{OwnCredential, RehearsalReason, VAULT_TOKEN};
-use crate::rollout::state::decision::{CallSubject, can_return, why_no_time_is_gained};
-use crate::rollout::state::questions::ServerAnswer;
+use crate::rollout::state::authorization::ServerAnswer;
+use crate::rollout::state::decision::{RenewalSubject, can_return, why_no_time_is_gained};
 use crate::rollout::state::record::{RecordPhase, ServerRecord};
 use crate::rollout::state::schedule::RenewalSchedule;
 use crate::rollout::time::UnixSeconds;
@@ -30,14 +30,14 @@ pub struct Condition<'a> {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConditionState<'a> {
-    Met(Evidence),
-    Unknown(MissingEvidence<'a>),
+    Met(Support),
+    Unknown(UnknownReason<'a>),
     Blocked(Obstacle<'a>),
 }
 
 /// The observation that shows a condition to be true.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Evidence {
+pub enum Support {
     /// The server has accepted an authorization check.
     Answered,
     /// The action policy that the server was sent allows reprovision requests.
@@ -49,7 +49,7 @@ pub enum Evidence {
 
 /// Why a condition is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MissingEvidence<'a> {
+pub enum UnknownReason<'a> {
     /// The preflight check has no result, for this reason.
     Preflight(RehearsalReason, &'a str),
     /// The server has had no recent authorization check.
@@ -63,7 +63,7 @@ pub enum MissingEvidence<'a> {
 
 /// The inputs from which the conditions of one server are evaluated.
 pub struct Observations<'a> {
-    pub server: CallSubject<'a>,
+    pub server: RenewalSubject<'a>,
     /// The time of the server's preflight check.
     pub checked_at: Option<UnixSeconds>,
     /// The deployment's files have changed since that check.
@@ -71,7 +71,7 @@ pub struct Observations<'a> {
     /// Renewal is stopped, and the server's change is known bad.
     pub is_change_stopped: bool,
     /// A digest of our client identity, unless authorization checks are off.
-    pub asks_as: Option<u64>,
+    pub checks_as: Option<u64>,
     /// This instance's own tokens and certificates.
     pub logins: &'a [OwnCredential],
     pub schedule: &'a RenewalSchedule,
@@ -87,7 +87,7 @@ pub fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Condition<
     let network = record.placement.network.as_ref().map(NetworkName::as_str);
     let is_needed =
         |key: &str| key != VAULT_TOKEN && NetworkName::in_key(key).is_none_or(|name| Some(name) == network);
-    let ending_login =
+    let ending_credential =
         known.logins.iter().find(|login| is_needed(&login.key) && Some(UnixSeconds(login.expires)) <= due);
     let ending_jwt = due
         .filter(|due| !can_return(record, schedule, *due))
@@ -109,7 +109,7 @@ pub fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Condition<
         known
             .preflight(Kind::Signed)
             .blocked_by(no_gain, now)
-            .blocked_by(ending_login.map(|login| Obstacle::LoginEnds(&login.key)), now),
+            .blocked_by(ending_credential.map(|login| Obstacle::OwnCredentialEnds(&login.key)), now),
         known.preflight(Kind::Steps),
         last_attempt(record),
     ]
@@ -118,7 +118,7 @@ pub fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Condition<
 impl<'a> Observations<'a> {
     /// What the preflight check says about one condition.
     fn preflight(&self, kind: Kind) -> Condition<'a> {
-        let not_yet = ConditionState::Unknown(MissingEvidence::Preflight(
+        let not_yet = ConditionState::Unknown(UnknownReason::Preflight(
             RehearsalReason::NotRehearsed,
             "no preflight check has run since the last change",
         ));
@@ -126,17 +126,17 @@ impl<'a> Observations<'a> {
             return Condition { kind, state: not_yet, observed: None };
         };
 
-        let reasons = found.checks.findings.iter().map(|(reason, detail)| (*reason, detail));
+        let reasons = found.checks.problems.iter().map(|(reason, detail)| (*reason, detail));
         let reasons = reasons.chain(found.reason.map(|reason| (reason, &found.detail)));
-        let mut reasons = reasons.map(|(reason, detail)| (found.checks.for_promise(reason), detail));
+        let mut reasons = reasons.map(|(reason, detail)| (found.checks.for_renewal_forecast(reason), detail));
         let state = match reasons.find(|(reason, _)| Kind::of(*reason) == kind) {
             Some((reason, detail)) if reason.is_failure() => {
                 ConditionState::Blocked(Obstacle::Preflight(reason, detail))
             }
-            Some((reason, detail)) => ConditionState::Unknown(MissingEvidence::Preflight(reason, detail)),
+            Some((reason, detail)) => ConditionState::Unknown(UnknownReason::Preflight(reason, detail)),
             None if self.is_superseded => not_yet,
-            None if found.checks.observed.contains(&kind) => ConditionState::Met(Evidence::Preflight),
-            None => ConditionState::Unknown(MissingEvidence::NotObserved),
+            None if found.checks.observed.contains(&kind) => ConditionState::Met(Support::Preflight),
+            None => ConditionState::Unknown(UnknownReason::NotObserved),
         };
         Condition { kind, state, observed: self.checked_at }
     }
@@ -148,7 +148,7 @@ impl<'a> Observations<'a> {
 
         let preflight = self.preflight(Kind::Obeys);
         let last = self.server.record.answer;
-        let answer = last.filter(|answer| Some(answer.login) == self.asks_as);
+        let answer = last.filter(|answer| Some(answer.login) == self.checks_as);
         if let Some(refusal) = answer.filter(|answer| answer.says == CallAnswer::Refuses) {
             return preflight.blocked_by(Some(Obstacle::WouldRefuse), refusal.at);
         }
@@ -163,18 +163,19 @@ impl<'a> Observations<'a> {
         // Such an answer shows that the server may no longer have what it was sent.
         let objection = last.filter(|last| matches!(last.says, CallAnswer::Refuses | CallAnswer::Unclear));
 
-        let is_asked = self.asks_as.is_some() && found.checks.is_askable && !agrees_with_other;
+        let is_asked =
+            self.checks_as.is_some() && found.checks.supports_authorization_check && !agrees_with_other;
         let (state, observed) = match answer.filter(is_recent) {
-            Some(answer) if answer.says == CallAnswer::Allows => (Met(Evidence::Answered), Some(answer.at)),
-            Some(answer) => (Unknown(MissingEvidence::NoAnswer), Some(answer.at)),
-            None if is_asked => (Unknown(MissingEvidence::NotAsked), None),
+            Some(answer) if answer.says == CallAnswer::Allows => (Met(Support::Answered), Some(answer.at)),
+            Some(answer) => (Unknown(UnknownReason::NoAnswer), Some(answer.at)),
+            None if is_asked => (Unknown(UnknownReason::NotAsked), None),
             None if objection.is_some() => {
-                (Unknown(MissingEvidence::DidNotAgree), objection.map(|answer| answer.at))
+                (Unknown(UnknownReason::DidNotAgree), objection.map(|answer| answer.at))
             }
             None if found.checks.is_allowed => {
-                (Met(Evidence::SentPolicy), Some(self.server.record.credential.issued))
+                (Met(Support::SentPolicy), Some(self.server.record.credential.issued))
             }
-            None => (Unknown(MissingEvidence::NotObserved), None),
+            None => (Unknown(UnknownReason::NotObserved), None),
         };
         Condition { kind: Kind::Obeys, state, observed }
     }
@@ -183,14 +184,14 @@ impl<'a> Observations<'a> {
 fn last_attempt(record: &ServerRecord) -> Condition<'_> {
     let state = if let Some(refusal) = &record.refusal {
         ConditionState::Blocked(Obstacle::Refused(refusal))
-    } else if let Some(rollback) = record.put_back.as_ref().filter(|_| record.is_put_back()) {
+    } else if let Some(rollback) = record.put_back.as_ref().filter(|_| record.is_rolled_back()) {
         ConditionState::Blocked(Obstacle::RolledBack(&rollback.cause))
     } else if let Some(failure) = &record.failure {
         ConditionState::Blocked(Obstacle::Failed(failure))
     } else if matches!(record.phase(), RecordPhase::Serving | RecordPhase::Absent) {
-        ConditionState::Met(Evidence::Confirmed)
+        ConditionState::Met(Support::Confirmed)
     } else {
-        ConditionState::Unknown(MissingEvidence::NotObserved)
+        ConditionState::Unknown(UnknownReason::NotObserved)
     };
     Condition { kind: Kind::LastAttempt, state, observed: Some(record.since.max(record.seen).seconds()) }
 }

@@ -34,24 +34,24 @@ impl OutlookCounts {
         let is_serving = record.phase() == RecordPhase::Serving;
         self.summary.retired += usize::from(record.is_retired());
         self.summary.locked_out += usize::from(state.is_locked_out(record, now.seconds()));
-        self.summary.silent += usize::from(is_serving && state.census.silent.contains(host));
+        self.summary.silent += usize::from(is_serving && state.fleet_scan.silent.contains(host));
         if !record.is_configured() {
             return;
         }
 
         let assessment = state.assess(host, record, now);
-        let is_superseded = state.records.rehearsals.predates_change(host);
-        self.summary.unrehearsed += usize::from(state.records.rehearsals.stale().contains(host));
+        let is_superseded = state.records.preflight_results.predates_change(host);
+        self.summary.unrehearsed += usize::from(state.records.preflight_results.stale().contains(host));
         let is_blocked = is_serving && self.count_blocked(&assessment, now);
 
         let Some(found) = assessment.server.rehearsal else { return };
         // Decrypting every snapshot for each summary would be too slow, so the preflight check notes this.
-        if is_serving && found.checks.has_limited_rollback && state.records.schedule().puts_back() {
+        if is_serving && found.checks.has_limited_rollback && state.records.schedule().is_rollback_enabled() {
             self.summary.limited_rollback += 1;
             self.summary.limited_rollback_example.get_or_insert_with(|| host.to_string());
         }
 
-        let found = found.for_promise(host.as_str());
+        let found = found.for_renewal_forecast(host.as_str());
         let found = assessment.complete(&found);
         let is_shutdown_meant = record.request.is_some_and(|request| request.expects_shutdown);
         let would_shut_down = found.shuts_down() && !is_shutdown_meant;

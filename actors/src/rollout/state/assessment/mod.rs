@@ -17,13 +17,13 @@ pub use self::counts::OutlookCounts;
 pub use self::obstacle::Obstacle;
 pub use self::views::RequestOutcome;
 use super::RolloutState;
-use super::decision::{CallDecision, CallSubject, FleetState, decide};
-use super::record::{CallRequest, ServerRecord};
+use super::decision::{FleetState, RenewalDecision, RenewalSubject, decide};
+use super::record::{ReprovisionRequest, ServerRecord};
 use crate::rollout::time::UnixMillis;
 
 /// Everything that operators are told about the renewal of one server.
 pub struct Assessment<'a> {
-    pub server: CallSubject<'a>,
+    pub server: RenewalSubject<'a>,
     pub conditions: [Condition<'a>; 6],
     /// Set if the server is not running with what we last sent it.
     pub out_of_service: Option<Obstacle<'a>>,
@@ -35,11 +35,11 @@ impl<'a> Assessment<'a> {
     /// What the renewal loop would do with this request.
     pub fn if_requested(
         &self,
-        request: CallRequest,
+        request: ReprovisionRequest,
         fleet: &FleetState<'_>,
         now: UnixMillis,
-    ) -> CallDecision<'a> {
-        decide(&CallSubject { request: Some(request), ..self.server }, fleet, now)
+    ) -> RenewalDecision<'a> {
+        decide(&RenewalSubject { request: Some(request), ..self.server }, fleet, now)
     }
 }
 
@@ -51,16 +51,16 @@ impl RolloutState {
         now: UnixMillis,
     ) -> Assessment<'a> {
         let server = self.subject(host, record, now);
-        let rehearsals = &self.records.rehearsals;
+        let preflight_results = &self.records.preflight_results;
         let schedule = self.records.schedule();
         let tally = self.renewal_tally();
 
         let known = Observations {
             server,
-            checked_at: rehearsals.found_at(host).map(UnixMillis::seconds),
-            is_superseded: rehearsals.predates_change(host),
+            checked_at: preflight_results.found_at(host).map(UnixMillis::seconds),
+            is_superseded: preflight_results.predates_change(host),
             is_change_stopped: tally.stop.is_some() && server.has_known_bad_change(&tally),
-            asks_as: self.records.questions.asks_as(),
+            checks_as: self.records.authorization_checks.checks_as(),
             logins: self.logins(),
             schedule,
         };
@@ -79,7 +79,7 @@ impl RolloutState {
         }
 
         let why = record.failure.as_deref()?;
-        if record.phase().is_stranded() {
+        if record.phase().is_stuck_out_of_service() {
             Some(Obstacle::OutOfService(why))
         } else {
             (!record.is_configured()).then_some(Obstacle::Failed(why))

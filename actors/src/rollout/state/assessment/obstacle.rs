@@ -8,7 +8,7 @@ use std::fmt;
 
 use quartermaster_proto::choria::Identity;
 
-use crate::model::{RENEW_LOGIN, RehearsalReason, expiry_remedy};
+use crate::model::{RENEW_CREDENTIALS_FIX, RehearsalReason, expiry_fix};
 
 /// Something that must change before a server can be renewed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub enum Obstacle<'a> {
     /// The last renewal did not extend the server's credentials.
     NotExtended,
     /// Our own credentials with this configuration key expire before the renewal is due.
-    LoginEnds(&'a str),
+    OwnCredentialEnds(&'a str),
     WouldShutDown,
     /// Renewal is stopped, and a failed server received the change that this one would get.
     ChangeIsKnownBad,
@@ -63,7 +63,7 @@ impl Obstacle<'_> {
         match self {
             Self::ProvisioningJwtUnknown => "not_observed",
             Self::SignerEndsFirst | Self::CaEndsFirst | Self::NotExtended => "gains_no_time",
-            Self::LoginEnds(_) => "login_ends",
+            Self::OwnCredentialEnds(_) => "login_ends",
             Self::WouldShutDown => "shuts_down",
             Self::ChangeIsKnownBad => "change_is_held",
             Self::NotMonitored(_) => "not_monitored",
@@ -85,7 +85,7 @@ impl Obstacle<'_> {
             | Self::SignerEndsFirst
             | Self::CaEndsFirst
             | Self::NotExtended
-            | Self::LoginEnds(_)
+            | Self::OwnCredentialEnds(_)
             | Self::WouldShutDown
             | Self::ChangeIsKnownBad
             | Self::NotMonitored(_)
@@ -109,9 +109,9 @@ impl Obstacle<'_> {
         }
 
         match self {
-            Self::SignerEndsFirst => format!("for `jwt_signing_token`: {RENEW_LOGIN}"),
+            Self::SignerEndsFirst => format!("for `jwt_signing_token`: {RENEW_CREDENTIALS_FIX}"),
             Self::CaEndsFirst => "replace the CA, see docs/rotation.md".to_owned(),
-            Self::LoginEnds(key) => expiry_remedy(key).to_owned(),
+            Self::OwnCredentialEnds(key) => expiry_fix(key).to_owned(),
             Self::ChangeIsKnownBad => {
                 "correct the rules or the helper, then run: quartermaster resume --reason corrected".to_owned()
             }
@@ -176,7 +176,9 @@ impl fmt::Display for Obstacle<'_> {
             Self::DestinationUnreachable(network) => {
                 return write!(f, "the server would move to the network `{network}`, which is unreachable");
             }
-            Self::LoginEnds(key) => return write!(f, "`{key}` expires before the server's renewal is due"),
+            Self::OwnCredentialEnds(key) => {
+                return write!(f, "`{key}` expires before the server's renewal is due");
+            }
             Self::RolledBack(cause) => {
                 return write!(f, "the server was rolled back instead of renewed: {cause}");
             }

@@ -9,13 +9,13 @@ use std::borrow::Cow;
 
 use quartermaster_proto::choria::Identity;
 
-use super::conditions::{ConditionState, Evidence, MissingEvidence};
+use super::conditions::{ConditionState, Support, UnknownReason};
 use super::{Assessment, Condition, Obstacle};
 use crate::model::conditions::{ConditionKind as Kind, ConditionStatus, RenewalCondition};
 use crate::model::{Rehearsal, RehearsalReason, RehearsalResult};
-use crate::rollout::state::decision::{CallDecision, FleetState, WaitReason};
+use crate::rollout::state::decision::{FleetState, RenewalDecision, WaitReason};
 use crate::rollout::state::pace::RenewalHold;
-use crate::rollout::state::record::{CallRequest, RecordPhase};
+use crate::rollout::state::record::{RecordPhase, ReprovisionRequest};
 use crate::rollout::time::{UnixMillis, UnixSeconds};
 
 const PREFLIGHT_FAILS: &str = "the preflight check failed, so the request waits until the cause is fixed; use \
@@ -105,7 +105,7 @@ impl<'a> Assessment<'a> {
     /// For `reprovision`: what happens to this request.
     pub fn request_outcome(
         &self,
-        request: CallRequest,
+        request: ReprovisionRequest,
         fleet: &FleetState<'_>,
         now: UnixMillis,
     ) -> RequestOutcome {
@@ -115,32 +115,34 @@ impl<'a> Assessment<'a> {
             matches!(fleet.pace.hold_for(Some(request), now.seconds()), Some(RenewalHold::Stopped(_)));
 
         match decision {
-            CallDecision::Wait { because: WaitReason::InProgress, .. } if !self.needs_another_attempt() => {
+            RenewalDecision::Wait { because: WaitReason::InProgress, .. }
+                if !self.needs_another_attempt() =>
+            {
                 RequestOutcome::InProgress
             }
-            CallDecision::Wait { because: WaitReason::InProgress, .. }
+            RenewalDecision::Wait { because: WaitReason::InProgress, .. }
                 if self.server.is_ambiguous && !request.is_forced =>
             {
                 RequestOutcome::Held(Obstacle::Cloned.to_string())
             }
-            CallDecision::Blocked {
+            RenewalDecision::Blocked {
                 because: because @ (Obstacle::NetworkUnreachable(_) | Obstacle::DestinationUnreachable(_)),
             } => RequestOutcome::Held(because.to_string()),
             _ if would_fail => RequestOutcome::Held(PREFLIGHT_FAILS.to_owned()),
-            CallDecision::Blocked { because: because @ (Obstacle::ChangeIsKnownBad | Obstacle::Cloned) } => {
-                RequestOutcome::Held(because.to_string())
-            }
+            RenewalDecision::Blocked {
+                because: because @ (Obstacle::ChangeIsKnownBad | Obstacle::Cloned),
+            } => RequestOutcome::Held(because.to_string()),
             // A new request resets the retries after a rollback, so that obstacle ends.
-            CallDecision::Blocked { because: Obstacle::RolledBack(_) }
-            | CallDecision::Wait { because: WaitReason::Hold(_), .. }
+            RenewalDecision::Blocked { because: Obstacle::RolledBack(_) }
+            | RenewalDecision::Wait { because: WaitReason::Hold(_), .. }
                 if is_stopped =>
             {
                 RequestOutcome::Held(RENEWAL_STOPPED.to_owned())
             }
-            CallDecision::Blocked { because: Obstacle::RolledBack(_) }
-            | CallDecision::Wait { .. }
-            | CallDecision::Call { .. } => RequestOutcome::Planned,
-            CallDecision::Blocked { because } => RequestOutcome::Refused(because.to_string()),
+            RenewalDecision::Blocked { because: Obstacle::RolledBack(_) }
+            | RenewalDecision::Wait { .. }
+            | RenewalDecision::Reprovision { .. } => RequestOutcome::Planned,
+            RenewalDecision::Blocked { because } => RequestOutcome::Refused(because.to_string()),
         }
     }
 
@@ -148,7 +150,7 @@ impl<'a> Assessment<'a> {
     fn needs_another_attempt(&self) -> bool {
         let record = self.server.record;
         let is_up_to_date = self.server.rehearsal.is_some_and(|found| found.result == RehearsalResult::Same);
-        record.is_put_back() || (record.phase() == RecordPhase::Restarting && !is_up_to_date)
+        record.is_rolled_back() || (record.phase() == RecordPhase::Restarting && !is_up_to_date)
     }
 
     /// For `reprovision --wait` and `rotate`: why a requested server is not simply waiting for its turn.
@@ -156,21 +158,22 @@ impl<'a> Assessment<'a> {
         let server = &self.server;
         let record = server.record;
         // `times` is 0 if a request since the last rollback has reset the retries.
-        let rollback = record.put_back.as_ref().filter(|rollback| rollback.times > 0 && !record.is_called());
+        let rollback =
+            record.put_back.as_ref().filter(|rollback| rollback.times > 0 && !record.is_reprovisioning());
 
         match (self.if_requested(server.request.unwrap_or_default(), fleet, now), rollback) {
-            (CallDecision::Blocked { .. }, _)
+            (RenewalDecision::Blocked { .. }, _)
                 if let Some(found) = server.rehearsal.filter(|found| found.would_fail()) =>
             {
                 Some(found.detail.clone())
             }
             (_, Some(rollback)) => Some(Obstacle::RolledBack(&rollback.cause).to_string()),
-            (CallDecision::Blocked { because }, _) => Some(because.to_string()),
-            (CallDecision::Wait { because: because @ WaitReason::InProgress, .. }, _) => {
+            (RenewalDecision::Blocked { because }, _) => Some(because.to_string()),
+            (RenewalDecision::Wait { because: because @ WaitReason::InProgress, .. }, _) => {
                 Some(because.to_string())
             }
             // The reason stays between the end of one backoff and the next attempt.
-            _ if server.rests_until.is_none() => None,
+            _ if server.backoff_until.is_none() => None,
             _ if server.is_silent => Some(WaitReason::Silent.to_string()),
             _ => record.failure.clone().or_else(|| record.refusal.clone()),
         }
@@ -180,7 +183,7 @@ impl<'a> Assessment<'a> {
 impl Condition<'_> {
     pub fn view(&self, host: &Identity) -> RenewalCondition {
         let (detail, remedy) = match self.state {
-            ConditionState::Met(evidence) => (evidence.detail().to_owned(), String::new()),
+            ConditionState::Met(support) => (support.detail().to_owned(), String::new()),
             ConditionState::Unknown(missing) => {
                 (missing.detail(self.kind).to_owned(), missing.remedy(self.kind, host))
             }
@@ -206,14 +209,14 @@ impl Condition<'_> {
 
     pub const fn reason(&self) -> &'static str {
         match self.state {
-            ConditionState::Met(evidence) => evidence.name(),
+            ConditionState::Met(support) => support.name(),
             ConditionState::Unknown(missing) => missing.name(),
             ConditionState::Blocked(obstacle) => obstacle.name(),
         }
     }
 }
 
-impl Evidence {
+impl Support {
     const fn name(self) -> &'static str {
         match self {
             Self::Answered => "answered",
@@ -233,7 +236,7 @@ impl Evidence {
     }
 }
 
-impl<'a> MissingEvidence<'a> {
+impl<'a> UnknownReason<'a> {
     const fn name(self) -> &'static str {
         match self {
             Self::Preflight(reason, _) => reason.name(),

@@ -7,15 +7,17 @@
 
 use quartermaster_proto::internal::CallAnswer;
 
-use super::{CallRequest, LossInsight, PlannedChange, RecordPhase, ServerChange, ServerRecord, StagingSlot};
+use super::{
+    CanarySlot, LossInsight, PlannedChange, RecordPhase, ReprovisionRequest, ServerChange, ServerRecord,
+};
 use crate::model::network::Placement;
-use crate::rollout::state::away::Away;
+use crate::rollout::state::authorization::ServerAnswer;
 use crate::rollout::state::credential::ServerCredential;
 use crate::rollout::state::diffs::ReplyDiff;
 use crate::rollout::state::failure::RecordFailure;
 use crate::rollout::state::once::OnceSteps;
-use crate::rollout::state::put_back::PutBack;
-use crate::rollout::state::questions::ServerAnswer;
+use crate::rollout::state::out_of_service::OutOfService;
+use crate::rollout::state::rollback::Rollback;
 use crate::rollout::time::UnixMillis;
 use crate::snapshot::SealedSnapshot;
 
@@ -23,11 +25,11 @@ use crate::snapshot::SealedSnapshot;
 #[derive(Debug, Clone)]
 pub enum RecordEvent {
     /// `reprovision` is about to be sent.
-    Calling(ServerChange),
+    Reprovisioning(ServerChange),
     /// An emergency renewal does not send this change now.
     Withheld(ReplyDiff),
     /// `configure` is about to be sent.
-    Configuring(ServerChange, Box<PlannedChange>, Option<StagingSlot>),
+    Configuring(ServerChange, Box<PlannedChange>, Option<CanarySlot>),
     /// The reprovision request or the provisioning attempt has changed nothing.
     Unchanged,
     /// The server was told to upgrade Choria instead of being configured.
@@ -54,7 +56,7 @@ pub enum RecordEvent {
     /// The rules or the helper have shut the server down after a reprovision request.
     Retired,
     /// An operator has requested that the server be reprovisioned.
-    Requested(CallRequest),
+    Requested(ReprovisionRequest),
     /// The operator's request was canceled. All instances may record this, so the resulting version must lose against
     /// any change that one of them has begun.
     Cancelled,
@@ -65,11 +67,11 @@ pub enum RecordEvent {
     /// The server has presented the token that its record describes.
     Verified,
     /// The server must not be rolled back, for example because it is about to be shut down.
-    WayBackClosed,
+    RollbackRuledOut,
     /// More is known about why the server did not come back.
-    Explained(LossInsight),
+    LossExplained(LossInsight),
     /// An authorization check has a result.
-    Asked(ServerAnswer),
+    AuthorizationChecked(ServerAnswer),
     /// The first authorization check after a renewal could not be sent, or got no answer.
     CheckTimedOut,
     /// A step with `once` has become outstanding, or was done or undone.
@@ -81,6 +83,23 @@ pub enum RecordEvent {
 }
 
 impl ServerRecord {
+    /// The phase and record after an attempt that changed nothing. `None` if the record is to be deleted.
+    fn unchanged(&self, has_steps: bool, same: Self, now: UnixMillis) -> Option<(RecordPhase, Self)> {
+        let version = same.version;
+        Some(match self.away.before() {
+            // The server had no record before this change.
+            Some(before) if before.phase.is_none() && !has_steps => return None,
+            Some(before) if before.phase.is_none() => {
+                (RecordPhase::Unverified, Self { version, since: now, ..Self::default() })
+            }
+            // The slot of an upgrade ended with this attempt.
+            Some(before) => (before.phase(), Self { version, slot: None, ..before.clone() }),
+            // `before` is not stored, so it is missing if another process sent the reprovision request. The
+            // server is still in service.
+            None => (RecordPhase::Serving, Self { away: OutOfService::No, change: None, ..same }),
+        })
+    }
+
     /// The record after an event. `None` if the record is to be deleted, because nothing is left to know of the
     /// server.
     pub fn after(&self, event: RecordEvent, now: UnixMillis) -> Option<Self> {
@@ -105,25 +124,16 @@ impl ServerRecord {
                 once = Some(steps);
                 (self.phase(), Self { version, ..self.clone() })
             }
-            RecordEvent::Calling(change) => (RecordPhase::Expected, self.reprovisioning(change, same, now)),
+            RecordEvent::Reprovisioning(change) => {
+                (RecordPhase::Expected, self.reprovisioning(change, same, now))
+            }
             RecordEvent::Configuring(change, planned, slot) if planned.put_back.is_some() => {
-                (RecordPhase::Configuring, self.putting_back(change, *planned, Self { slot, ..same }, now))
+                (RecordPhase::Configuring, self.rolling_back(change, *planned, Self { slot, ..same }, now))
             }
             RecordEvent::Configuring(change, planned, slot) => {
                 (RecordPhase::Configuring, self.configuring(change, *planned, Self { slot, ..same }, now))
             }
-            RecordEvent::Unchanged => match self.away.before() {
-                // The server had no record before this change.
-                Some(before) if before.phase.is_none() && once.is_none() => return None,
-                Some(before) if before.phase.is_none() => {
-                    (RecordPhase::Unverified, Self { version, since: now, ..Self::default() })
-                }
-                // The slot of an upgrade ended with this attempt.
-                Some(before) => (before.phase(), Self { version, slot: None, ..before.clone() }),
-                // `before` is not stored, so it is missing if another process sent the reprovision request. The
-                // server is still in service.
-                None => (RecordPhase::Serving, Self { away: Away::No, change: None, ..same }),
-            },
+            RecordEvent::Unchanged => self.unchanged(once.is_some(), same, now)?,
             RecordEvent::Updating => (RecordPhase::Expected, self.updating(same)),
             RecordEvent::Configured => {
                 (RecordPhase::Restarting, Self { slot: self.slot, change: self.change_with(None), ..same })
@@ -142,7 +152,7 @@ impl ServerRecord {
             }
             RecordEvent::Returned(why) => (RecordPhase::Returned, Self { seen: now, ..same }.failed(why)),
             RecordEvent::Answered => {
-                (RecordPhase::Serving, Self { away: Away::No, token: None, seen: now, ..same })
+                (RecordPhase::Serving, Self { away: OutOfService::No, token: None, seen: now, ..same })
             }
             RecordEvent::Discovered(credential) => {
                 (RecordPhase::Serving, self.discovered(credential, version, now))
@@ -158,12 +168,18 @@ impl ServerRecord {
             }
             RecordEvent::Retired => {
                 let change = self.change.clone().map(|change| self.meeting_request(change));
-                let record =
-                    Self { change, away: Away::No, snapshot: None, request: None, put_back: None, ..same };
+                let record = Self {
+                    change,
+                    away: OutOfService::No,
+                    snapshot: None,
+                    request: None,
+                    put_back: None,
+                    ..same
+                };
                 (RecordPhase::Absent, record.failed(RecordFailure::retired()))
             }
             RecordEvent::Requested(request) => {
-                let put_back = self.put_back.clone().map(|put_back| PutBack { times: 0, ..put_back });
+                let put_back = self.put_back.clone().map(|put_back| Rollback { times: 0, ..put_back });
                 let version = version.max(now.0);
                 (self.phase(), Self { version, request: Some(request), put_back, ..self.clone() })
             }
@@ -175,7 +191,7 @@ impl ServerRecord {
             RecordEvent::Verified => {
                 (self.phase(), Self { version, verified: now.seconds(), ..self.clone() })
             }
-            RecordEvent::Asked(answer) => {
+            RecordEvent::AuthorizationChecked(answer) => {
                 (self.phase(), Self { version, answer: Some(answer), ..self.after_check() })
             }
             RecordEvent::CheckTimedOut => (self.phase(), Self { version, ..self.after_check() }),
@@ -185,8 +201,10 @@ impl ServerRecord {
             }
             RecordEvent::Located(placement) => (self.phase(), Self { version, placement, ..self.clone() }),
             RecordEvent::Suspended(is_suspended) => (self.phase(), self.suspended(is_suspended, version)),
-            RecordEvent::WayBackClosed => (self.phase(), Self { version, ..self.without_way_back() }),
-            RecordEvent::Explained(insight) => {
+            RecordEvent::RollbackRuledOut => {
+                (self.phase(), Self { version, ..self.without_rollback_target() })
+            }
+            RecordEvent::LossExplained(insight) => {
                 (self.phase(), Self { version, change: self.change_with(Some(insight)), ..self.clone() })
             }
         };
@@ -208,7 +226,7 @@ impl ServerRecord {
             RecordEvent::Returned(_) if self.is_withheld() => earlier,
             RecordEvent::Retired if self.is_foreseen() => earlier,
             RecordEvent::Lost(_) | RecordEvent::Returned(_) | RecordEvent::Retired => failed,
-            RecordEvent::Asked(answer) => match answer.says {
+            RecordEvent::AuthorizationChecked(answer) => match answer.says {
                 CallAnswer::Refuses if self.awaits_check() => failed,
                 CallAnswer::Allows => None,
                 _ if self.awaits_check() => None,
@@ -245,11 +263,11 @@ impl ServerRecord {
 
         // The server took an authorization check for a real request. Keeping that answer suspends all checks until an
         // operator has seen it.
-        if self.has_obeyed_question() {
+        if self.was_reprovisioned_by_check() {
             next.answer = self.answer;
         }
         // The outstanding steps that we know of replace those that we can't decrypt.
-        if next.owes_steps() {
+        if next.has_outstanding_steps() {
             next.sealed_debt = None;
         }
 
@@ -257,12 +275,12 @@ impl ServerRecord {
         next.served_before = self.has_served() && !is_in_service;
         next.lost = next.phase() == RecordPhase::Lost;
         if next.has_served()
-            && !next.is_in_cycle()
+            && !next.is_in_attempt()
             && let Some(once) = &mut next.once
         {
             once.note_service();
         }
-        Some(next.settled())
+        Some(next.with_derived_out_of_service())
     }
 
     /// The slot is given up, so that servers for other networks can use it.
@@ -279,7 +297,7 @@ impl ServerRecord {
     fn reprovisioning(&self, change: ServerChange, next: Self, now: UnixMillis) -> Self {
         // The result of the first provisioning is kept, because it still counts for the canary limit of its revision.
         let admitted = match &self.change {
-            Some(first) if !first.is_renewal && !self.phase().is_stranded() => {
+            Some(first) if !first.is_renewal && !self.phase().is_stuck_out_of_service() => {
                 Some(Box::new((first.clone(), self.since)))
             }
             _ => self.admitted.clone(),
@@ -289,7 +307,7 @@ impl ServerRecord {
             version: next.version.max(now.0),
             change: Some(change),
             admitted,
-            away: Away::ReprovisionSent { before: Some(Box::new(self.before_cycle().clone())) },
+            away: OutOfService::ReprovisionSent { before: Some(Box::new(self.before_attempt().clone())) },
             seen: now,
             ..next
         }
@@ -299,14 +317,15 @@ impl ServerRecord {
     fn configuring(&self, change: ServerChange, planned: PlannedChange, next: Self, now: UnixMillis) -> Self {
         let PlannedChange { mut credential, token, serves_as, placement, snapshot, earlier_facts, .. } =
             planned;
-        let before = self.before_cycle();
+        let before = self.before_attempt();
 
         credential.issued = now.seconds();
 
         // `not_extended` stops automatic renewals that gain no time. Only the same expiry shows that: an earlier one
         // means a shorter validity, and an operator may reprovision a server for other reasons than its expiry.
         let old_expiry = before.credential.expires;
-        let has_same_end = before.is_called() && old_expiry.is_some() && credential.expires == old_expiry;
+        let has_same_end =
+            before.is_reprovisioning() && old_expiry.is_some() && credential.expires == old_expiry;
         let was_to_extend = before.request.is_none() || before.credential.not_extended;
         // A certificate that expires with its CA is no fault of the helper, and a new CA fixes that.
         let is_cut_short = credential.ca_expires.is_some_and(|ca| credential.ends_with(ca));
@@ -325,7 +344,7 @@ impl ServerRecord {
             request: None,
             refusal: None,
             answer: None,
-            sealed: self.sealed.clone().filter(|_| self.has_unreadable_debt()),
+            sealed: self.sealed.clone().filter(|_| self.has_unreadable_steps()),
             put_back: None,
             seen: now,
             away,
@@ -335,7 +354,7 @@ impl ServerRecord {
 
     /// The record for a rollback. The new credentials continue the lifetime of the old ones, and an operator's
     /// request stays open.
-    fn putting_back(
+    fn rolling_back(
         &self,
         change: ServerChange,
         planned: PlannedChange,
@@ -345,7 +364,7 @@ impl ServerRecord {
         let PlannedChange {
             credential, token, serves_as, placement, snapshot, earlier_facts, put_back, ..
         } = planned;
-        let before = self.before_cycle();
+        let before = self.before_attempt();
 
         let away = before.in_cycle(snapshot.as_ref(), earlier_facts);
 
@@ -370,7 +389,7 @@ impl ServerRecord {
             request: self.request.or(before.request),
             refusal: None,
             answer: None,
-            sealed: self.sealed.clone().filter(|_| self.has_unreadable_debt()),
+            sealed: self.sealed.clone().filter(|_| self.has_unreadable_steps()),
             put_back,
             seen: now,
             away,
@@ -435,12 +454,16 @@ impl ServerRecord {
         record
     }
 
-    fn without_way_back(&self) -> Self {
-        let closed = |before: &Self| Box::new(before.without_way_back());
+    fn without_rollback_target(&self) -> Self {
+        let closed = |before: &Self| Box::new(before.without_rollback_target());
         let away = match &self.away {
-            Away::ReprovisionSent { before } => Away::ReprovisionSent { before: before.as_deref().map(closed) },
-            Away::InCycle { before, .. } => Away::InCycle { before: closed(before), stores_before: false },
-            Away::Reconfigured { .. } => Away::Reconfigured { call: None },
+            OutOfService::ReprovisionSent { before } => {
+                OutOfService::ReprovisionSent { before: before.as_deref().map(closed) }
+            }
+            OutOfService::InCycle { before, .. } => {
+                OutOfService::InCycle { before: closed(before), stores_before: false }
+            }
+            OutOfService::Reconfigured { .. } => OutOfService::Reconfigured { call: None },
             other => other.clone(),
         };
 

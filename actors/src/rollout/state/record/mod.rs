@@ -16,14 +16,14 @@ use quartermaster_proto::choria::Identity;
 use serde::{Deserialize, Serialize};
 
 pub use self::events::RecordEvent;
-use super::away::Away;
+use super::authorization::ServerAnswer;
 use super::credential::{ServerCredential, token_digest, token_id};
 use super::diffs::ReplyDiff;
 use super::failure::RecordFailureKind;
 use super::once::OnceSteps;
-use super::put_back::PutBack;
-use super::questions::ServerAnswer;
+use super::out_of_service::OutOfService;
 use super::rescue::ServerRescue;
+use super::rollback::Rollback;
 use crate::model::HostState;
 use crate::model::network::Placement;
 use crate::rollout::time::{DAY, UnixMillis, UnixSeconds};
@@ -64,7 +64,7 @@ impl RecordPhase {
     }
 
     /// Whether the server is out of service since we changed it.
-    pub const fn is_stranded(self) -> bool {
+    pub const fn is_stuck_out_of_service(self) -> bool {
         matches!(self, Self::Returned | Self::Lost)
     }
 
@@ -83,7 +83,7 @@ impl RecordPhase {
 /// The canary rollout's permission to configure a new server. Slots are limited, and each is held until the result is
 /// known.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StagingSlot {
+pub struct CanarySlot {
     /// In a cluster, the sequence number of the slot's message in the governor, a shared semaphore.
     pub number: u64,
     /// This release writes 0. The field is only stored because earlier releases require it.
@@ -161,7 +161,7 @@ pub enum LossInsight {
 /// An operator's request to reprovision the server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct CallRequest {
+pub struct ReprovisionRequest {
     /// When the request was made. All servers of one command have the same time, which identifies the command.
     pub at: UnixMillis,
     pub is_forced: bool,
@@ -169,7 +169,7 @@ pub struct CallRequest {
     pub expects_shutdown: bool,
 }
 
-impl CallRequest {
+impl ReprovisionRequest {
     /// Whether `--force` still applies, so that the server is reprovisioned even if that is expected to fail.
     pub fn forces(self, now: UnixSeconds) -> bool {
         self.is_forced && now < self.at.seconds() + FORCED_FOR
@@ -196,7 +196,7 @@ pub struct PlannedChange {
     /// See [`ServerChange::diff`].
     pub diff: Option<ReplyDiff>,
     /// Set if this is a rollback to the server's previous configuration.
-    pub put_back: Option<PutBack>,
+    pub put_back: Option<Rollback>,
     /// The server's version of Choria can be sent an authorization check.
     pub accepts_checks: bool,
     /// `--force` has let through a configuration that is known to take the server out of our reach.
@@ -230,7 +230,7 @@ pub struct ServerRecord {
     #[serde(flatten)]
     pub credential: ServerCredential,
     #[serde(flatten)]
-    pub away: Away,
+    pub away: OutOfService,
     #[serde(flatten)]
     pub placement: Placement,
     /// The server was in service before its present phase.
@@ -239,7 +239,7 @@ pub struct ServerRecord {
     /// For earlier releases: the phase is `lost`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     lost: bool,
-    pub slot: Option<StagingSlot>,
+    pub slot: Option<CanarySlot>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub change: Option<ServerChange>,
     /// After a renewal: the server's first provisioning, and when that was confirmed. It still counts for the canary
@@ -265,7 +265,7 @@ pub struct ServerRecord {
     pub snapshot: Option<SealedSnapshot>,
     /// An operator's open reprovision request. It stays until the server is configured.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub request: Option<CallRequest>,
+    pub request: Option<ReprovisionRequest>,
     /// The server's latest answer to an authorization check since it was configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answer: Option<ServerAnswer>,
@@ -274,7 +274,7 @@ pub struct ServerRecord {
     pub refusal: Option<String>,
     /// Set if the server's last renewal was rolled back.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub put_back: Option<PutBack>,
+    pub put_back: Option<Rollback>,
     /// The state of the provider steps with `once`. `None` if the server has had none, or nothing is known of them.
     #[serde(skip)]
     pub once: Option<Box<OnceSteps>>,
@@ -306,9 +306,9 @@ impl ServerRecord {
     }
 
     /// Whether the server is out of service through a change of ours, or its credentials have expired.
-    pub fn is_stranded(&self, now: UnixSeconds) -> bool {
+    pub fn is_stuck_out_of_service(&self, now: UnixSeconds) -> bool {
         let has_expired = self.credential.has_expired(now);
-        self.phase().is_stranded()
+        self.phase().is_stuck_out_of_service()
             || (has_expired && self.phase() != RecordPhase::Absent && !self.is_unmonitored())
     }
 
@@ -338,7 +338,7 @@ impl ServerRecord {
     /// its change can neither succeed nor fail.
     pub fn unverified_if_unmonitored(self) -> Self {
         let is_configured = !matches!(self.phase(), RecordPhase::Expected | RecordPhase::Configuring)
-            && !self.is_called()
+            && !self.is_reprovisioning()
             && !self.is_retired();
         if !self.is_unmonitored() || !is_configured {
             return self;
@@ -346,7 +346,7 @@ impl ServerRecord {
 
         Self {
             phase: Some(RecordPhase::Unverified),
-            away: Away::No,
+            away: OutOfService::No,
             lost: false,
             slot: None,
             failure: None,
@@ -368,27 +368,29 @@ impl ServerRecord {
     }
 
     /// Whether the server was rolled back, and has not been sent a reprovision request since.
-    pub const fn is_put_back(&self) -> bool {
-        self.put_back.is_some() && !self.is_called()
+    pub const fn is_rolled_back(&self) -> bool {
+        self.put_back.is_some() && !self.is_reprovisioning()
     }
 
     /// The message for operators about a server that was rolled back.
-    pub fn put_back_failure(&self) -> Option<String> {
-        let put_back = self.put_back.as_ref().filter(|_| !self.is_called())?;
+    pub fn rollback_message(&self) -> Option<String> {
+        let put_back = self.put_back.as_ref().filter(|_| !self.is_reprovisioning())?;
         Some(format!("the server was rolled back instead of renewed: {}", put_back.cause))
     }
 
     /// The record as it was before the attempt that is configuring the server. Without such an attempt, this record.
-    pub fn before_cycle(&self) -> &Self {
+    pub fn before_attempt(&self) -> &Self {
         match &self.away {
-            Away::InCycle { before, .. } | Away::Reconfigured { call: Some(before) } => before,
+            OutOfService::InCycle { before, .. } | OutOfService::Reconfigured { call: Some(before) } => {
+                before
+            }
             _ => self,
         }
     }
 
     /// Whether the server was sent a reprovision request, and has not been configured since.
-    pub(crate) const fn is_called(&self) -> bool {
-        matches!(self.away, Away::ReprovisionSent { .. })
+    pub(crate) const fn is_reprovisioning(&self) -> bool {
+        matches!(self.away, OutOfService::ReprovisionSent { .. })
     }
 
     /// The rollback target; see [`ServerChange::way_back`].
@@ -400,23 +402,24 @@ impl ServerRecord {
     /// record.
     ///
     /// This record is stored inside the next one if it has a rollback target, and both snapshots fit.
-    fn in_cycle(&self, snapshot: Option<&SealedSnapshot>, facts: Option<SealedFacts>) -> Away {
-        let has_rollback_target = self.is_called() && self.way_back().is_some();
+    fn in_cycle(&self, snapshot: Option<&SealedSnapshot>, facts: Option<SealedFacts>) -> OutOfService {
+        let has_rollback_target = self.is_reprovisioning() && self.way_back().is_some();
         let has_room = self.snapshot.as_ref().zip(snapshot).is_none_or(|(old, new)| old.fits_beside(new));
 
         let mut before = Box::new(self.clone());
         before.snapshot = before.snapshot.take().map(|snapshot| snapshot.with_facts(facts));
-        Away::InCycle { before, stores_before: has_rollback_target && has_room }
+        OutOfService::InCycle { before, stores_before: has_rollback_target && has_room }
     }
 
     /// Whether an emergency renewal keeps the server in provisioning mode, instead of sending its change.
     pub fn is_withheld(&self) -> bool {
-        self.is_called() && self.change.as_ref().is_some_and(|change| change.is_withheld)
+        self.is_reprovisioning() && self.change.as_ref().is_some_and(|change| change.is_withheld)
     }
 
     /// See [`PlannedChange::is_handover`].
     pub fn is_handed_over(&self) -> bool {
-        !self.is_called() && self.change.as_ref().is_some_and(|change| change.is_forced && change.is_foreseen)
+        !self.is_reprovisioning()
+            && self.change.as_ref().is_some_and(|change| change.is_forced && change.is_foreseen)
     }
 
     /// Whether the server is confirmed after its renewal, and its first authorization check has no result yet.
@@ -430,7 +433,7 @@ impl ServerRecord {
     /// renewal, unless the loss is marked as corrected.
     pub fn failed_at(&self) -> Option<UnixMillis> {
         let is_waiting = self.phase() == RecordPhase::Returned && self.is_withheld();
-        let is_lost = self.phase().is_stranded()
+        let is_lost = self.phase().is_stuck_out_of_service()
             && self.counts_as_renewal()
             && self.corrected_at().is_none()
             && !is_waiting
@@ -455,7 +458,7 @@ impl ServerRecord {
     ///
     /// A server that was restarted with another revision has used its slot up, so it must pass the canary limit
     /// again. That slot stays taken until the restart times out.
-    pub(crate) fn slot_for(&self, revision: &str) -> Option<StagingSlot> {
+    pub(crate) fn slot_for(&self, revision: &str) -> Option<CanarySlot> {
         let has_other_revision = self.change.as_ref().is_some_and(|change| change.revision != revision);
         let is_used_up = self.phase() == RecordPhase::Restarting && has_other_revision;
 
@@ -463,16 +466,16 @@ impl ServerRecord {
     }
 
     /// Whether a provisioning attempt of this process is configuring the server.
-    pub const fn is_in_cycle(&self) -> bool {
-        matches!(self.away, Away::InCycle { .. })
+    pub const fn is_in_attempt(&self) -> bool {
+        matches!(self.away, OutOfService::InCycle { .. })
     }
 
     /// Whether we have reprovisioned the server, and it has not been in service since.
     pub fn is_in_renewal(&self) -> bool {
         match self.away {
-            Away::No | Away::Updating => false,
-            Away::ReprovisionSent { .. } | Away::Reconfigured { .. } => true,
-            Away::InCycle { .. } => self.counts_as_renewal(),
+            OutOfService::No | OutOfService::Updating => false,
+            OutOfService::ReprovisionSent { .. } | OutOfService::Reconfigured { .. } => true,
+            OutOfService::InCycle { .. } => self.counts_as_renewal(),
         }
     }
 
@@ -481,18 +484,18 @@ impl ServerRecord {
     }
 
     /// Derives the variants of `away` that have no stored field of their own from the phase and the change.
-    fn settled(mut self) -> Self {
-        if self.away != Away::No {
+    fn with_derived_out_of_service(mut self) -> Self {
+        if self.away != OutOfService::No {
             return self;
         }
 
-        let is_open = self.phase().is_under_way() || self.phase().is_stranded();
+        let is_open = self.phase().is_under_way() || self.phase().is_stuck_out_of_service();
         if is_open && self.counts_as_renewal() {
-            self.away = Away::Reconfigured { call: None };
+            self.away = OutOfService::Reconfigured { call: None };
         } else if self.phase() == RecordPhase::Expected
             || self.failure_kind == Some(RecordFailureKind::NoReturn)
         {
-            self.away = Away::Updating;
+            self.away = OutOfService::Updating;
         }
         self
     }
@@ -524,7 +527,7 @@ impl ServerRecord {
 
     /// Takes in a record that another instance wrote just before this process began its change. If the change has no
     /// effect, that record is restored.
-    pub fn follows(&mut self, other: Self) {
+    pub fn note_predecessor(&mut self, other: Self) {
         if let Some((own, theirs)) = self.once.as_mut().zip(other.once.as_ref())
             && own.version < theirs.version
         {
@@ -539,12 +542,12 @@ impl ServerRecord {
             return;
         }
 
-        self.away = if self.is_in_cycle() {
+        self.away = if self.is_in_attempt() {
             let facts = self.away.before_mut().and_then(|before| before.snapshot.as_mut()?.take_facts());
-            let has_same_facts = self.before_cycle().snapshot == other.snapshot;
+            let has_same_facts = self.before_attempt().snapshot == other.snapshot;
             other.in_cycle(self.snapshot.as_ref(), facts.filter(|_| has_same_facts))
         } else {
-            Away::ReprovisionSent { before: Some(Box::new(other)) }
+            OutOfService::ReprovisionSent { before: Some(Box::new(other)) }
         };
     }
 
@@ -563,7 +566,7 @@ impl ServerRecord {
         }
 
         if self.phase.is_some() {
-            return self.settled();
+            return self.with_derived_out_of_service();
         }
 
         // Such a record has no times, but its version began as one.
@@ -573,7 +576,7 @@ impl ServerRecord {
         let holds_slot = self.slot.is_some() && self.since > recent;
         let phase = if self.lost {
             RecordPhase::Lost
-        } else if self.is_called() {
+        } else if self.is_reprovisioning() {
             RecordPhase::Expected
         } else if holds_slot && unchanged == RecordPhase::Serving {
             RecordPhase::Restarting

@@ -12,7 +12,7 @@ use quartermaster_kit::provider::Members;
 use super::variables::variable;
 use super::{ALL, AnsibleInventory, UNGROUPED, literal};
 use crate::rules::table::index::EntryKind;
-use crate::rules::table::{Reading, Remark, TableError};
+use crate::rules::table::{Remark, TableError, TableReader};
 
 const COMMENT_IN_VALUE: Remark =
     ("as in Ansible, the comment in this line is a part of the value", "put it on a line of its own");
@@ -55,7 +55,7 @@ fn heading(line: &str) -> Option<(&str, Section)> {
 
 impl AnsibleInventory {
     /// A mistake outside of a host's line concerns a whole group, so it is an error of the file.
-    pub(in crate::rules::table) fn read_ini(reading: &mut Reading<'_>) -> Result<Self, TableError> {
+    pub(in crate::rules::table) fn read_ini(reader: &mut TableReader<'_>) -> Result<Self, TableError> {
         let mut inventory = Self { is_ini: true, ..Self::new() };
         let mut defined = BTreeSet::from([ALL, UNGROUPED]);
         // A group may be used before its section, so these are only checked at the end.
@@ -63,7 +63,7 @@ impl AnsibleInventory {
 
         let mut group = UNGROUPED;
         let mut section = Section::Hosts;
-        for line in lines(reading.text) {
+        for line in lines(reader.text) {
             if let Some((name, kind)) = heading(line) {
                 group = inventory.intern_group(name);
                 section = kind;
@@ -78,22 +78,22 @@ impl AnsibleInventory {
 
             if line.starts_with('[') && !begins_with_range(line) {
                 let help = "write `[group]`, `[group:vars]` or `[group:children]`";
-                return Err(reading.error(line, "this line is not a valid section header", help));
+                return Err(reader.error(line, "this line is not a valid section header", help));
             }
 
             match section {
                 Section::Hosts => {
                     let pattern = without_comment(line).split_whitespace().next().unwrap_or_default();
                     let pattern = pattern.trim_matches(['"', '\'']);
-                    inventory.add_hosts(pattern, line, EntryKind::Member(group), reading);
+                    inventory.add_hosts(pattern, line, EntryKind::Member(group), reader);
 
                     // A line break may be missing.
                     let mut words = without_comment(line).split_whitespace().skip(1);
                     if words.any(|word| !word.contains('=')) && host_variables(line).is_none() {
-                        reading.note_unread(line);
+                        reader.note_unread(line);
                     }
                 }
-                Section::Variables => inventory.read_group_variable(group, line, reading)?,
+                Section::Variables => inventory.read_group_variable(group, line, reader)?,
                 Section::Children => {
                     let child = inventory.add_child(group, without_comment(line));
                     mentioned.push((child, line));
@@ -102,7 +102,7 @@ impl AnsibleInventory {
         }
 
         if let Some((_, line)) = mentioned.iter().find(|(group, _)| !defined.contains(group)) {
-            return Err(reading.error(
+            return Err(reader.error(
                 line,
                 "this group is not defined",
                 "correct its name, or add its section",
@@ -116,27 +116,27 @@ impl AnsibleInventory {
         &mut self,
         group: u32,
         line: &str,
-        reading: &mut Reading<'_>,
+        reader: &mut TableReader<'_>,
     ) -> Result<(), TableError> {
         let Some((name, value)) = line.split_once('=') else {
-            return Err(reading.error(line, "this line is not a variable assignment", "write `name=value`"));
+            return Err(reader.error(line, "this line is not a variable assignment", "write `name=value`"));
         };
         let parsed = literal::python(value.trim());
 
         // A host with a variable may have been appended to this section.
         if name.trim().contains(char::is_whitespace) {
-            reading.note_unread(name);
+            reader.note_unread(name);
         }
 
         // A value that is no Python literal stays text, including what looks like a comment. Only warn about
         // variables that the rules read.
         let has_comment = value.split_whitespace().skip(1).any(|word| word.starts_with(['#', ';']));
         let is_kept_verbatim = parsed.as_str() == Some(value.trim());
-        if has_comment && is_kept_verbatim && reading.layout.wants(name) {
-            reading.remark(line, COMMENT_IN_VALUE);
+        if has_comment && is_kept_verbatim && reader.layout.wants(name) {
+            reader.remark(line, COMMENT_IN_VALUE);
         }
 
-        self.set_variable(group, name.trim(), variable(parsed), reading.layout);
+        self.set_variable(group, name.trim(), variable(parsed), reader.layout);
         Ok(())
     }
 }

@@ -6,13 +6,13 @@
 //! `host_vars`, and `literal` gives values their types. `variables` holds what each of these places defines, and
 //! `rows` combines that for a host.
 
-mod folders;
 mod ini;
 mod literal;
 mod patterns;
 mod rows;
 mod tree;
 mod variables;
+mod vars_directories;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -22,8 +22,8 @@ pub(super) use self::rows::HostRows;
 pub(super) use self::tree::{is_inventory, is_yaml, to_json};
 use self::variables::{Variables, variable};
 use super::decoded::{DecodedCell, DecodedCells, RecentCells};
-use super::index::{EntryKind, RowDefect, Span, narrow};
-use super::{Reading, Remark, TableError, TableLayout};
+use super::index::{EntryKind, RowDefect, Span, saturating_u32};
+use super::{Remark, TableError, TableLayout, TableReader};
 use crate::rules::reply::scalar_text;
 
 // The numbers of the groups that always exist.
@@ -52,7 +52,7 @@ struct Group {
     priority: i64,
     variables: Variables,
     /// From `group_vars`.
-    from_folder: Variables,
+    from_vars_files: Variables,
 }
 
 /// The groups of an inventory. Its hosts are in the index of the table, once for each place that lists
@@ -65,7 +65,7 @@ pub(super) struct AnsibleInventory {
     /// The ports of hosts that are written as `name:port`.
     ports: HashMap<String, u64>,
     /// From `host_vars`. `None` if a file of the host cannot be read.
-    from_folder: HashMap<String, Option<Variables>>,
+    from_vars_files: HashMap<String, Option<Variables>>,
     /// The variables of each range of hosts, by their place in the text. Those of a single host are only
     /// decoded when they are needed.
     ranges: HashMap<Span, Result<Variables, RowDefect>>,
@@ -86,7 +86,7 @@ impl AnsibleInventory {
 
     /// Returns the number of a group, and adds the group if it is new.
     fn intern_group(&mut self, name: &str) -> u32 {
-        let next = narrow(self.numbers.len());
+        let next = saturating_u32(self.numbers.len());
         let number = *self.numbers.entry(name.to_owned()).or_insert(next);
 
         // A group without parents is a child of `all`.
@@ -120,22 +120,22 @@ impl AnsibleInventory {
     }
 
     /// Adds the hosts of a pattern to the index. `row` is the slice of the text that has their variables.
-    fn add_hosts<'t>(&mut self, pattern: &str, row: &'t str, kind: EntryKind, reading: &mut Reading<'t>) {
+    fn add_hosts<'t>(&mut self, pattern: &str, row: &'t str, kind: EntryKind, reader: &mut TableReader<'t>) {
         let (pattern, port) = patterns::split_port(pattern);
         let Some(hosts) = patterns::expand(pattern, MAX_EXPANDED.saturating_sub(self.expanded)) else {
-            reading.unread.add_pattern(pattern, Span::of(row, reading.text));
-            return reading.remark(row, INVALID_HOST);
+            reader.unread.add_pattern(pattern, Span::of(row, reader.text));
+            return reader.remark(row, INVALID_HOST);
         };
 
         if hosts.len() > 1 {
-            let layout = reading.layout;
-            let cells = self.host_variables(row, |name| layout.keeps(name), &mut reading.recent);
-            self.ranges.insert(Span::of(row, reading.text), cells.map(|cells| Variables::of(cells, layout)));
+            let layout = reader.layout;
+            let cells = self.host_variables(row, |name| layout.keeps(name), &mut reader.recent);
+            self.ranges.insert(Span::of(row, reader.text), cells.map(|cells| Variables::of(cells, layout)));
         }
 
         self.expanded += hosts.len().saturating_sub(1);
         for host in hosts {
-            reading.add(&host, row, kind);
+            reader.add(&host, row, kind);
             if let Some(port) = port {
                 self.ports.entry(host).or_insert(port);
             }

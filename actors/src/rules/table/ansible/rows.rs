@@ -84,7 +84,7 @@ impl<'t> HostRows<'t> {
         let groups = self.inventory.with_ancestors(&listed);
         let mut cells = DecodedCells::new();
         let in_file = groups.iter().map(|group| &group.variables);
-        for variables in in_file.chain(groups.iter().map(|group| &group.from_folder)) {
+        for variables in in_file.chain(groups.iter().map(|group| &group.from_vars_files)) {
             self.add(&mut cells, variables);
         }
 
@@ -118,7 +118,7 @@ impl<'t> HostRows<'t> {
             }
         }
 
-        match inventory.from_folder.get(host) {
+        match inventory.from_vars_files.get(host) {
             Some(Some(variables)) => self.add(cells, variables),
             Some(None) => {
                 let help = "`quartermaster check` shows why";

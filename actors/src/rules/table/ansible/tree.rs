@@ -13,7 +13,7 @@ use super::{ALL, AnsibleInventory, MAX_DEPTH, PRIORITY, ini, literal};
 use crate::rules::table::decoded::{DecodedCells, RecentCells};
 use crate::rules::table::index::{EntryKind, RowDefect, Span};
 use crate::rules::table::json::{self, Member, Repeats};
-use crate::rules::table::{Reading, Remark, TableError, TableLayout, invalid_json, yaml};
+use crate::rules::table::{Remark, TableError, TableLayout, TableReader, invalid_json, yaml};
 
 const GROUP_KEYS: [&str; 3] = ["hosts", "children", "vars"];
 const GROUP_HELP: &str =
@@ -106,8 +106,8 @@ fn entries(text: &str) -> Option<Vec<Member<'_>>> {
 }
 
 impl AnsibleInventory {
-    pub(in crate::rules::table) fn read_json(reading: &mut Reading<'_>) -> Result<Self, TableError> {
-        let documents = json::documents(reading.text).map_err(|error| invalid_json(&error))?;
+    pub(in crate::rules::table) fn read_json(reader: &mut TableReader<'_>) -> Result<Self, TableError> {
+        let documents = json::documents(reader.text).map_err(|error| invalid_json(&error))?;
         let top = match documents.as_slice() {
             [document] if document.starts_with('{') => entries(document).unwrap_or_default(),
             _ => return Err(TableError::new(1, "the inventory is not a single map of groups", GROUP_HELP)),
@@ -116,7 +116,7 @@ impl AnsibleInventory {
         let mut inventory = Self::new();
         for (name, text) in top.iter().filter(|(name, _)| name != "_meta") {
             let group = inventory.intern_group(name);
-            inventory.add_group(group, text, 0, reading)?;
+            inventory.add_group(group, text, 0, reader)?;
         }
 
         if let Some(hosts) = json::at(&top, "_meta.hostvars").and_then(json::members) {
@@ -125,10 +125,10 @@ impl AnsibleInventory {
             inventory.is_export = true;
 
             // Variables alone don't make a host, so search the index for those that a group has listed.
-            reading.index.finish();
+            reader.index.finish();
             for (host, variables) in hosts {
-                if reading.index.find(&host).next().is_some() {
-                    reading.add(&host, variables, EntryKind::Member(ALL));
+                if reader.index.find(&host).next().is_some() {
+                    reader.add(&host, variables, EntryKind::Member(ALL));
                 }
             }
         }
@@ -142,43 +142,43 @@ impl AnsibleInventory {
         group: u32,
         text: &'t str,
         depth: usize,
-        reading: &mut Reading<'t>,
+        reader: &mut TableReader<'t>,
     ) -> Result<(), TableError> {
-        let invalid = |reading: &Reading<'_>| reading.error(text, "this is not a valid group", GROUP_HELP);
+        let invalid = |reader: &TableReader<'_>| reader.error(text, "this is not a valid group", GROUP_HELP);
         let keys = match text.chars().next() {
             _ if text.is_empty() || text == "null" => Vec::new(),
             Some('{') if depth < MAX_DEPTH => entries(text).unwrap_or_default(),
             Some('[') => vec![("hosts".into(), text)],
-            _ => return Err(invalid(reading)),
+            _ => return Err(invalid(reader)),
         };
 
         for (key, value) in keys {
             match &*key {
                 "hosts" => {
-                    for (pattern, variables) in entries(value).ok_or_else(|| invalid(reading))? {
-                        reading.note_nested_hosts(&json::members(variables).unwrap_or_default(), variables);
-                        self.add_hosts(&pattern, variables, EntryKind::Member(group), reading);
+                    for (pattern, variables) in entries(value).ok_or_else(|| invalid(reader))? {
+                        reader.note_nested_hosts(&json::members(variables).unwrap_or_default(), variables);
+                        self.add_hosts(&pattern, variables, EntryKind::Member(group), reader);
                     }
                 }
                 "children" => {
-                    for (name, text) in entries(value).ok_or_else(|| invalid(reading))? {
+                    for (name, text) in entries(value).ok_or_else(|| invalid(reader))? {
                         let child = self.add_child(group, &name);
-                        self.add_group(child, text, depth + 1, reading)?;
+                        self.add_group(child, text, depth + 1, reader)?;
                     }
                 }
                 "vars" => {
-                    let layout = reading.layout;
+                    let layout = reader.layout;
                     let keeps = |name: &str| name == PRIORITY || layout.keeps(name);
-                    let cells = variables(value, keeps, &mut reading.recent).map_err(|_| invalid(reading))?;
+                    let cells = variables(value, keeps, &mut reader.recent).map_err(|_| invalid(reader))?;
                     for (name, cell) in cells {
                         self.set_variable(group, &name, cell, layout);
                     }
                 }
                 _ => {
-                    reading.remark(value, UNKNOWN_KEY);
-                    reading.note_unread(value);
+                    reader.remark(value, UNKNOWN_KEY);
+                    reader.note_unread(value);
                     // It may be a host without `hosts` above it.
-                    reading.unread.add_pattern(&key, Span::of(value, reading.text));
+                    reader.unread.add_pattern(&key, Span::of(value, reader.text));
                 }
             }
         }

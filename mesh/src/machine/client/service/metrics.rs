@@ -36,7 +36,10 @@ impl NodeMetrics {
             "Files restored after they were changed outside the mesh (configuration drift)",
         )?;
         let asks = IntCounterVec::new(
-            Opts::new("quartermaster_node_vault_asks_total", "Requests for secrets that this machine sent to the mesh's vault, by outcome"),
+            Opts::new(
+                "quartermaster_node_vault_asks_total",
+                "Requests for secrets that this machine sent to the mesh's vault, by outcome",
+            ),
             &["outcome"],
         )?;
         let fill = Histogram::with_opts(

@@ -79,7 +79,7 @@ pub enum NodeError {
     Key { path: String },
     #[error("{path} does not exist: the client creates it when it starts for the first time")]
     NoKey { path: String },
-    #[error("no mesh client (`quartermaster-mesh node`) responds on {path}")]
+    #[error("no mesh client (the command `node`) responds on {path}")]
     NoInstance { path: String, source: std::io::Error },
     /// The client started but could not continue.
     #[error("the client cannot continue: {why}")]

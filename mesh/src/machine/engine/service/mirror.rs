@@ -229,7 +229,7 @@ fn parse_saved(text: &[u8]) -> BTreeMap<String, SavedAssignment> {
                 saved.insert(module, assignment);
             }
             Err(error) => {
-                tracing::warn!(module, %error, "could not read the local copy of a module assignment")
+                tracing::warn!(module, %error, "could not read the local copy of a module assignment");
             }
         }
     }

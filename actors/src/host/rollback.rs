@@ -1,0 +1,356 @@
+//! Renewal rollback: gives a reprovisioned server its previous configuration again if it gets no new one.
+//!
+//! A rollback must admit no machine that the rules or helper would have kept out, and grant nothing that the server
+//! didn't have before. So `rollback_gate.rs` only leads here after the checks of provisioning.jwt, key, admission and
+//! duplicate names, and the new credentials expire when the old ones did.
+//!
+//! The server's record says whether there is a snapshot to roll back to, and [`ReturnedMachine::refusal`] whether
+//! this machine may have it. `rollback_trigger.rs` says after which failures the machine must attest its host key.
+
+use std::sync::Arc;
+
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::evidence::MachineKey;
+use quartermaster_proto::helper::{HelperReply, VerifiedMachine};
+use secrecy::{ExposeSecret as _, SecretString};
+
+use super::credentials::IssuedConfiguration;
+use super::cycle::{Cycle, CycleStop};
+use super::rollback_gate::recoverable_failure;
+use super::rollback_trigger::{AttestationNeed, RollbackTrigger};
+use crate::model::CycleOutcome;
+use crate::rollout::{ServerCredential, UnixSeconds};
+use crate::snapshot::{RollbackConfiguration, ServerSnapshot, Signer};
+use crate::vault::KnownNetwork;
+
+/// Why a server is not rolled back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+enum RollbackRefusal {
+    #[error("no previous configuration is stored for the server")]
+    NoReply,
+    #[error("the stored configuration predates a restore from backup, and may be out of date")]
+    Restored,
+    #[error("the server's credentials have expired")]
+    Expired,
+    #[error("the stored configuration is for a different identity")]
+    OtherName,
+    #[error("the machine was not admitted with the same labels as before")]
+    NotAdmitted,
+    #[error("the machine has not attested the SSH host key that the server had before")]
+    OtherMachine,
+    #[error("{0}, and the machine has not attested a previously verified SSH host key")]
+    Unattested(AttestationNeed),
+    #[error("a running server has the same name")]
+    Duplicate,
+    #[error("the stored configuration lists none of the current brokers")]
+    OtherBrokers,
+    #[error("the stored configuration is no longer valid for this Choria network")]
+    Unusable,
+    #[error("the server's network is unreachable")]
+    NetworkUnreachable,
+}
+
+/// What is known of a machine that is in provisioning mode under the name of a reprovisioned server.
+#[derive(Clone, Copy)]
+struct ReturnedMachine<'a> {
+    name: &'a Identity,
+    /// The name under which the snapshot was sealed.
+    reprovisioned_as: &'a Identity,
+    /// All host keys that the machine has attested in this attempt.
+    host_keys: &'a [MachineKey],
+    /// The machine's verified key and labels. `None` if the attempt has not got that far.
+    machine: Option<&'a VerifiedMachine>,
+    has_admission: bool,
+    /// `None` if the machine can't have caused the failure.
+    attestation_need: Option<AttestationNeed>,
+    /// When the records were last restored from a backup. An older snapshot may be out of date.
+    restored: UnixSeconds,
+    now: UnixSeconds,
+}
+
+impl ReturnedMachine<'_> {
+    /// Why this machine may not get the configuration in the snapshot `last`. `None` if it may.
+    fn refusal(self, last: &ServerSnapshot, network: &KnownNetwork) -> Option<RollbackRefusal> {
+        let Some(kept) = &last.reply else { return Some(RollbackRefusal::NoReply) };
+        let reply = kept.reply();
+        let earlier = last.input.machine.as_ref();
+
+        let has_its_labels = self.machine.zip(earlier).is_some_and(|(now, then)| now.labels == then.labels);
+        let earlier_key = earlier.and_then(|machine| machine.key.as_ref());
+        let is_attested = earlier_key.is_some_and(|key| self.host_keys.contains(key));
+        let may_be_same_machine = is_attested || earlier_key.is_none() || self.host_keys.is_empty();
+        let has_its_name =
+            self.name == self.reprovisioned_as || reply.serves_as().as_ref() == Some(self.name);
+        // Brokers with other names than ours have worked until the reprovision request, and are accepted as long as
+        // our own list is unchanged.
+        let has_our_brokers =
+            kept.own_brokers == network.brokers_digest() || network.of_reply(&reply).is_reached_by(&reply);
+
+        let guards = [
+            (UnixSeconds(last.taken) >= self.restored, RollbackRefusal::Restored),
+            (UnixSeconds(kept.expires) > self.now, RollbackRefusal::Expired),
+            (has_its_name, RollbackRefusal::OtherName),
+            (has_its_labels || !self.has_admission, RollbackRefusal::NotAdmitted),
+            (may_be_same_machine, RollbackRefusal::OtherMachine),
+            (has_our_brokers, RollbackRefusal::OtherBrokers),
+        ];
+        let broken = guards.into_iter().find(|(holds, _)| !holds).map(|(_, refusal)| refusal);
+        broken.or_else(|| self.attestation_need.filter(|_| !is_attested).map(RollbackRefusal::Unattested))
+    }
+}
+
+impl Cycle {
+    /// The configuration to store for a later rollback. `None` unless we sign the server's credentials, because a
+    /// rollback has to sign new ones.
+    pub(super) fn reply_to_keep(&self, credential: &ServerCredential) -> Option<RollbackConfiguration> {
+        let settings = &self.context.settings;
+        let is_signed_here = self.server.is_certified || settings.features.ed25519;
+        if !is_signed_here || !self.context.rollout.records.stores_rollback_configuration(&self.identity) {
+            return None;
+        }
+
+        let own_brokers = settings.replies.network.brokers_digest();
+        Some(RollbackConfiguration::new(self.decision.as_ref()?, credential.expires?.0, own_brokers))
+    }
+
+    pub(super) fn has_rollback_snapshot(&self) -> bool {
+        matches!(self.checked_rollback_snapshot(RollbackTrigger::Decision), Some(Ok(_)))
+    }
+
+    /// The snapshot to which the server would be rolled back if the attempt ended with `stop`.
+    pub(super) fn rollback_snapshot_after(&self, stop: &CycleStop) -> Option<ServerSnapshot> {
+        let failure = recoverable_failure(stop, self.is_committed())?;
+        self.checked_rollback_snapshot(RollbackTrigger::of(&failure))?.ok()
+    }
+
+    /// The snapshot with the server's previous configuration, or why this machine may not have it. `None` if the
+    /// record has no snapshot to roll back to.
+    fn checked_rollback_snapshot(
+        &self,
+        trigger: RollbackTrigger,
+    ) -> Option<Result<ServerSnapshot, RollbackRefusal>> {
+        let rollout = &self.context.rollout;
+        let settings = &self.context.settings;
+        let way_back = rollout.records.way_back(&self.identity)?;
+        let sealed = way_back.snapshot.with_facts(self.server.earlier_facts.clone());
+        let last = rollout.outlook.preflight_for_snapshots()?.keys().open(&way_back.name, &sealed)?;
+
+        let returned = ReturnedMachine {
+            name: &self.identity,
+            reprovisioned_as: &way_back.name,
+            host_keys: &self.server.host_keys,
+            machine: self.server.machine.as_ref(),
+            has_admission: rollout.admissions().is_some(),
+            attestation_need: self.attestation_need(trigger, &last),
+            restored: way_back.restored,
+            now: rollout.records.now(),
+        };
+        if let Some(refusal) = returned.refusal(&last, &settings.replies.network) {
+            return Some(Err(refusal));
+        }
+
+        let reply = last.reply.as_ref()?.reply();
+        let network = settings.replies.network.placement_of(&reply).network;
+        if network.is_some_and(|network| rollout.records.network_problem(&network).is_some()) {
+            return Some(Err(RollbackRefusal::NetworkUnreachable));
+        }
+
+        let can_sign = settings.features.ed25519 || settings.certifies(&self.identity, &reply) == Ok(true);
+        let is_usable = can_sign && settings.require_usable(&reply, self.recipient(), returned.now.0).is_ok();
+        Some(if is_usable { Ok(last) } else { Err(RollbackRefusal::Unusable) })
+    }
+
+    /// Rolls the server back if that is allowed. Otherwise, the attempt ends with `stop`.
+    pub(super) async fn roll_back(&mut self, stop: CycleStop) -> Result<CycleOutcome, CycleStop> {
+        let Some(failure) = recoverable_failure(&stop, self.is_committed()) else { return Err(stop) };
+        let is_deferred = failure.error().is_none();
+        let trigger = self.rollback_trigger(&failure).await?;
+
+        // Read the stored configuration after the ping, because an operator may discard it in those seconds.
+        let rollout = &self.context.rollout;
+        let is_duplicate = rollout.records.way_back(&self.identity).is_some()
+            && self.unless_stopped(rollout.fleet_scan.original_still_runs(&self.identity)).await?;
+        let last = if is_duplicate {
+            Some(Err(RollbackRefusal::Duplicate))
+        } else {
+            self.checked_rollback_snapshot(trigger)
+        };
+
+        let last = match last {
+            Some(Ok(last)) => last,
+            Some(Err(refusal)) => {
+                tracing::warn!(host = %self.identity, "cannot roll back the server: {refusal}");
+                return Err(stop);
+            }
+            None => return Err(stop),
+        };
+        let Some(kept) = last.reply.clone() else { return Err(stop) };
+
+        let (reply, token) = match self.sign_again(&kept).await {
+            Ok(signed) => signed,
+            Err(CycleStop::Failed(error, _)) if error.is_ours() => {
+                tracing::warn!(host = %self.identity, "cannot roll back the server: {}", error.message());
+                return Err(stop);
+            }
+            Err(other) => return Err(other),
+        };
+
+        let message = failure.message().unwrap_or_default();
+        let cause = if is_deferred { format!("the server was deferred: {message}") } else { message };
+        tracing::warn!(host = %self.identity, "rolling the server back to its previous configuration, because {cause}");
+        self.record_rollback_change(last, &reply, token.as_ref(), cause).await?;
+        self.progress.note_rollback_cause(failure);
+
+        let material = self.material(&IssuedConfiguration { reply, token, key: None });
+        self.configure(material).await?;
+        self.run_steps_and_restart().await
+    }
+
+    /// Returns the stored configuration with a certificate or a token for the server's new key.
+    async fn sign_again(
+        &mut self,
+        kept: &RollbackConfiguration,
+    ) -> Result<(Arc<HelperReply>, Option<SecretString>), CycleStop> {
+        let reply = Arc::new(kept.reply());
+        self.bind_name(&reply).await?;
+
+        let reply = self.with_certificate(reply, Some(kept.expires)).await?;
+        let token = self.issue_token(&reply, Some(kept.expires)).await?;
+
+        // Only the certificate shows whether the stored CA bundle still trusts the CA that signs now.
+        let now = self.context.rollout.records.now();
+        self.context.settings.require_usable(&reply, self.recipient(), now.0)?;
+        Ok((reply, token))
+    }
+
+    /// Stores the rollback in the server's record. The snapshot stays that of the previous configuration, except for
+    /// the keys, which are the current ones.
+    async fn record_rollback_change(
+        &mut self,
+        mut snapshot: ServerSnapshot,
+        reply: &HelperReply,
+        token: Option<&SecretString>,
+        cause: String,
+    ) -> Result<(), CycleStop> {
+        // This snapshot has the facts of an earlier attempt.
+        self.server.has_facts_in_snapshot = false;
+
+        let rollout = &self.context.rollout;
+        let token = token.map(SecretString::expose_secret);
+        // A renamed server may have returned under its other name, which is also in its certificate request.
+        snapshot.input.identity = self.identity.to_string();
+        snapshot.input.csr.clone_from(&self.server.csr);
+        // The version decides whether an authorization check is safe on this server.
+        if let Some(inventory) = &self.server.inventory {
+            snapshot.version.clone_from(&inventory.version);
+        }
+        snapshot.sent.set_roots(&reply.ca);
+        snapshot.sent.set_signer(Signer::of_certificate(&reply.certificate));
+        snapshot.sent.set_signer(token.and_then(Signer::of_token));
+
+        let put_back = rollout.records.next_rollback(&self.identity, cause);
+        let mut change = self.plan_change(put_back.revision.clone(), reply, token);
+        change.put_back = Some(put_back);
+        change.snapshot = self.seal(&mut snapshot);
+        self.record_change(change).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quartermaster_proto::helper::OwnBrokers;
+
+    use super::*;
+
+    fn key(letter: &str) -> MachineKey {
+        serde_json::from_value(format!("SHA256:{}", letter.repeat(43)).into()).unwrap()
+    }
+
+    fn machine(key: Option<MachineKey>, role: &str) -> VerifiedMachine {
+        VerifiedMachine::new(key, [("role".to_owned(), role.to_owned())].into())
+    }
+
+    fn network(broker: &str) -> KnownNetwork {
+        let addresses = vec![(broker.to_owned(), 4222)];
+        KnownNetwork::default().with_brokers(OwnBrokers { addresses, srv_domain: None })
+    }
+
+    /// A snapshot taken at time 100 with our broker `a`, whose credentials expire at 900.
+    fn last(machine: Option<VerifiedMachine>) -> ServerSnapshot {
+        let settings = [("identity", "ams-web1"), ("plugin.choria.middleware_hosts", "a:4222,b:4222")];
+        let configuration = settings.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+
+        let mut snapshot = ServerSnapshot::default();
+        snapshot.taken = 100;
+        snapshot.input.machine = machine;
+        let reply = HelperReply { configuration, ..HelperReply::default() };
+        snapshot.reply = Some(RollbackConfiguration::new(&reply, 900, network("a").brokers_digest()));
+        snapshot
+    }
+
+    #[test]
+    fn each_guard_refuses_by_itself() {
+        use RollbackRefusal::*;
+        let [name, renamed, other] = ["web1", "ams-web1", "db1"].map(|name| Identity::parse(name).unwrap());
+        let (known, relabelled) = (machine(Some(key("A")), "web"), machine(Some(key("A")), "db"));
+        let (own_keys, other_keys) = ([key("E"), key("A")], [key("E")]);
+        let good = ReturnedMachine {
+            name: &name,
+            reprovisioned_as: &name,
+            host_keys: &own_keys,
+            machine: Some(&known),
+            has_admission: true,
+            attestation_need: Some(AttestationNeed::Deferred),
+            restored: UnixSeconds(100),
+            now: UnixSeconds(899),
+        };
+        let last = last(Some(known.clone()));
+
+        for (returned, expected) in [
+            (good, None),
+            (ReturnedMachine { restored: UnixSeconds(101), ..good }, Some(Restored)),
+            (ReturnedMachine { now: UnixSeconds(900), ..good }, Some(Expired)),
+            (ReturnedMachine { name: &renamed, ..good }, None),
+            (ReturnedMachine { name: &other, ..good }, Some(OtherName)),
+            (ReturnedMachine { machine: None, ..good }, Some(NotAdmitted)),
+            (ReturnedMachine { machine: Some(&relabelled), ..good }, Some(NotAdmitted)),
+            (ReturnedMachine { host_keys: &other_keys, ..good }, Some(OtherMachine)),
+            (ReturnedMachine { host_keys: &other_keys, attestation_need: None, ..good }, Some(OtherMachine)),
+            (
+                ReturnedMachine { host_keys: &[], has_admission: false, ..good },
+                Some(Unattested(AttestationNeed::Deferred)),
+            ),
+            (ReturnedMachine { host_keys: &[], has_admission: false, attestation_need: None, ..good }, None),
+        ] {
+            assert_eq!(returned.refusal(&last, &network("a")), expected);
+        }
+        assert_eq!(good.refusal(&last, &network("b")), None);
+        assert_eq!(good.refusal(&last, &network("c")), Some(OtherBrokers));
+        assert_eq!(good.refusal(&ServerSnapshot::default(), &network("a")), Some(NoReply));
+
+        let unattested = ReturnedMachine { host_keys: &[], machine: None, has_admission: false, ..good };
+        assert_eq!(
+            unattested.refusal(&self::last(None), &network("a")),
+            Some(Unattested(AttestationNeed::Deferred))
+        );
+        assert_eq!(
+            ReturnedMachine { attestation_need: None, ..unattested }
+                .refusal(&self::last(None), &network("a")),
+            None
+        );
+    }
+
+    #[test]
+    fn kept_reply_has_no_key_certificate_upgrade_or_expiry() {
+        let json = r#"{"key": "KEY", "certificate": "CERT", "upgrade": "9.9.9", "ca": "ROOTS",
+            "server_claims": {"exp": 4102444800, "ou": "acme"}, "configuration": {"loglevel": "warn"}}"#;
+        let reply = quartermaster_proto::helper::decode_reply(json.as_bytes()).unwrap();
+
+        let stored = serde_json::to_string(&RollbackConfiguration::new(&reply, 900, 0)).unwrap();
+        let again = serde_json::from_str::<RollbackConfiguration>(&stored).unwrap().reply();
+
+        assert!(["KEY", "CERT", "9.9.9", "4102444800"].iter().all(|part| !stored.contains(part)), "{stored}");
+        assert_eq!((again.ca.as_str(), &again.configuration), ("ROOTS", &reply.configuration));
+        assert_eq!(again.server_claims.unwrap().ou.as_deref(), Some("acme"));
+    }
+}

@@ -1,0 +1,769 @@
+//! The results of preflight checks, which predict what would happen if a running server were reprovisioned now. The
+//! module `preflight` produces them, renewal acts on them, and the API and `quartermaster diff` display them.
+//!
+//! Released names use an older term: a `Rehearsal` is the result of one preflight check, and `FleetOutlook` is the
+//! renewal forecast for the whole fleet. A result's `detail` has `NAME` in place of the server's name, so that
+//! servers with the same problem form one group.
+//!
+//! docs/reasons.md is generated from the comments of the reasons, so their links are relative to docs/.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt;
+
+use quartermaster_kit::named_enum;
+use quartermaster_kit::text::escape_bounded;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::conditions::{ConditionGap, FactsVersion, PreflightChecks};
+
+named_enum! {
+    /// What a host would get if it were reprovisioned now, compared with what it has.
+    #[derive(PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+    #[serde(rename_all = "snake_case")]
+    pub enum RehearsalResult {
+        /// It would get what it has.
+        Same = "same",
+        /// It would get something else.
+        Differs = "differs",
+        /// It would refuse the reprovision request, or not come back into service.
+        WouldFail = "would_fail",
+        /// Too little is known.
+        Unknown = "unknown",
+    }
+}
+
+/// Lists the values of a released enum that may grow. An array `ALL` can't, because its length is part of its type.
+pub trait Variants: Sized + 'static {
+    /// All values, in the order of their declaration.
+    const VARIANTS: &'static [Self];
+}
+
+/// Like `named_enum!`, but implements [`Variants`] instead of defining `ALL`.
+macro_rules! preflight_reasons {
+    ( $( $(#[$attribute:meta])* $variant:ident = $text:expr, )+ ) => {
+        /// Why reprovisioning would fail, or why its result is unknown.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+        #[serde(rename_all = "snake_case")]
+        #[non_exhaustive]
+        pub enum RehearsalReason {
+            $( $(#[$attribute])* $variant, )+
+        }
+
+        impl Variants for RehearsalReason {
+            const VARIANTS: &'static [Self] = &[$(Self::$variant),+];
+        }
+
+        impl RehearsalReason {
+            /// The text that stands for this value.
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $( Self::$variant => $text, )+
+                }
+            }
+
+            /// The value with exactly this name, if there is one.
+            pub fn from_name(name: &str) -> Option<Self> {
+                Self::VARIANTS.iter().copied().find(|value| value.name() == name)
+            }
+        }
+    };
+}
+
+preflight_reasons! {
+    /// None of the brokers in the server's provisioning.jwt answers, although Quartermaster has reached one
+    /// of them before. A server connects to those brokers when it is reprovisioned, so it might not come
+    /// back.
+    ///
+    /// **Likely cause:** The broker is down, or this instance can't reach it.
+    ///
+    /// **Fix:** Start the broker, or restore connectivity to it. Renewal then continues automatically.
+    BrokerSilent = "broker_silent",
+    /// The helper failed in a [dry run](helpers.md#dry-runs) for this server. The message includes the
+    /// helper's error.
+    ///
+    /// **Fix:** Reproduce the error with `quartermaster helper test --identity NAME --dry-run`, and correct
+    /// the helper. Without `--dry-run`, that command makes a real run, with all side effects. If only the dry
+    /// run fails, correct how the helper handles `dry_run`.
+    HelperFails = "helper_fails",
+    /// The rules read the server's admission labels, but Quartermaster no longer has them.
+    ///
+    /// **Likely cause:** Quartermaster has lost its state, for example in a disk failure.
+    ///
+    /// **Fix:** Restore the labels with
+    /// `quartermaster accept NAME --key KEY --label NAME=VALUE --reason restored`. To reprovision the server
+    /// without labels, run `quartermaster reprovision NAME --force --reason unlabelled`.
+    LabelsUnknown = "labels_unknown",
+    /// The inventory lookup failed, so Quartermaster can't tell which configuration the server would get.
+    ///
+    /// **Likely cause:** The inventory service is unreachable, is rate-limiting requests, or returns an
+    /// unusable response.
+    ///
+    /// **Fix:** Run `quartermaster helper test --identity NAME` to see the error, and repair the inventory.
+    /// The lookup is retried automatically, or at once if you run `quartermaster diff NAME`.
+    ///
+    /// While the inventory is only [rate-limiting](inventories.md#quotas-and-outages), `status` counts the
+    /// server as not checked yet.
+    LookupFailed = "lookup_failed",
+    /// A step that runs at every renewal needs a provider that can't be started.
+    ///
+    /// **Likely cause:** The provider's executable is missing or broken, or an upgrade has changed its
+    /// schema.
+    ///
+    /// **Fix:** Run `quartermaster check` to see the error. Repair the provider, or reinstall its previous
+    /// version. Quartermaster starts the provider again within ten minutes, or when you restart
+    /// Quartermaster. If the schema change was intended, that restart is required.
+    ProviderDown = "provider_down",
+    /// The server's last renewal failed, so it was [rolled back](renewal.md#renewal-rollback) to its
+    /// previous configuration. It is in service, but its credentials were not extended.
+    ///
+    /// **Likely cause:** The rules, the helper or a provider step failed during the renewal, or produced no
+    /// usable configuration. `quartermaster host NAME` shows the cause.
+    ///
+    /// **Fix:** Correct the cause. Then run `quartermaster reprovision NAME --reason corrected`, or wait for
+    /// the next automatic attempt.
+    PutBack = "put_back",
+    /// Quartermaster would reject the server's provisioning.jwt at its renewal, so the server would be stuck
+    /// in provisioning mode. This is based on the file that the server presented when it was last
+    /// provisioned.
+    ///
+    /// **Likely cause:** The provisioning.jwt expires before the renewal is due, or `jwt_verify_cert` no
+    /// longer verifies it.
+    ///
+    /// **Fix:** If `jwt_verify_cert` was changed by mistake, revert it. Otherwise, replace provisioning.jwt
+    /// on the server, and run `quartermaster reprovision NAME --force --reason replaced`.
+    ProvisioningJwt = "provisioning_jwt",
+    /// None of the addresses in the server's provisioning.jwt leads to a broker that Quartermaster uses. When
+    /// a server is reprovisioned, it connects to those addresses and not to the ones in its configuration, so
+    /// it would not come back.
+    ///
+    /// **Likely cause:** The broker has moved, or its DNS record was removed.
+    ///
+    /// **Fix:** Point the old address at the broker again, for example with a DNS alias. Or replace
+    /// provisioning.jwt on the server, and run `quartermaster reprovision NAME --force --reason replaced`.
+    BrokerGone = "broker_gone",
+    /// The server would refuse a reprovision request, because the setting `token` differs from the token in
+    /// its provisioning.jwt.
+    ///
+    /// **Likely cause:** `token` was changed after the server was provisioned.
+    /// [`rotate token`](rotation.md#the-provisioning-token) replaces the token without causing this problem.
+    ///
+    /// **Fix:** Revert `token`, or add the old value as `previous_token`, and restart Quartermaster.
+    ///
+    /// To use only the new token, replace provisioning.jwt on each server and restart Choria on it. Then run
+    /// `quartermaster reprovision NAME --force --reason replaced`.
+    OtherToken = "other_token",
+    /// The server would refuse a reprovision request, because the policy that it was sent does not allow
+    /// `reprovision` for the client identity of the fleet connection (section `fleet`).
+    ///
+    /// **Fix:** Choose the case that applies:
+    ///
+    /// - **The client identity has changed.** Give Quartermaster credentials with the previous name. If
+    ///   another instance still has that name, it can
+    ///   [roll out a policy for the new one](clusters.md#instances-with-different-caller-ids).
+    /// - **The server has `rpcauthprovider = aaasvc`**, so it reads permissions from the client's token.
+    ///   Create that token again with `--agents choria_provision.reprovision`, as
+    ///   [when migrating](switching.md#3-connect-to-running-servers).
+    /// - **The policy is wrong.** Correct `choria_provision.policy` in the rules or the helper, and on the
+    ///   server. Then run `quartermaster reprovision NAME --force --reason corrected`.
+    CallerDenied = "caller_denied",
+    /// The server refused its last reprovision request. The message includes the server's error.
+    ///
+    /// **Likely cause:** Somebody changed provisioning.jwt or the action policy on the server.
+    ///
+    /// **Fix:** Correct that file, and restart Choria on the server. Then run
+    /// `quartermaster reprovision NAME --reason corrected`.
+    CallRefused = "call_refused",
+    /// The running machine would not be admitted if it were reprovisioned, so it would stay `pending` and out
+    /// of service.
+    ///
+    /// **Likely cause:** The server's name is now bound to a different SSH host key.
+    /// `quartermaster host NAME` shows that key.
+    ///
+    /// **Fix:** If the running machine is the right one, read its key there with
+    /// `ssh-keygen -lf /etc/ssh/ssh_host_ed25519_key.pub`. Then run
+    /// `quartermaster accept NAME --key KEY --reason checked`.
+    NotAdmitted = "not_admitted",
+    /// Certificates may no longer be issued for the server's name.
+    ///
+    /// **Fix:** Change the setting that the message names: `certificates.names`, `cert_deny_list` or
+    /// `allow_reserved_names`. If the message names the CA's name constraints, or Vault has refused a test
+    /// certificate, [allow the name in the CA or in Vault](certificates.md).
+    NameRefused = "name_refused",
+    /// A rule can't be evaluated for this server, so the rules produce no configuration.
+    ///
+    /// **Likely cause:** The rule reads a fact, or a column of the lookup table, that is missing.
+    ///
+    /// **Fix:** Run `quartermaster helper test --identity NAME` to see the error, and correct the rules or
+    /// their lookup table.
+    RulesFail = "rules_fail",
+    /// The rules or the helper would defer the server, so it would wait in provisioning mode, out of service.
+    ///
+    /// **Likely cause:** The server's row is missing from the lookup table.
+    ///
+    /// **Fix:** Run `quartermaster helper test --identity NAME` to see which rule matches, and correct the
+    /// rules or their lookup table.
+    WouldDefer = "would_defer",
+    /// The rules or the helper now produce an unusable configuration for this server. Either the server would
+    /// not come into service with it, or Quartermaster could not reach or reprovision the server afterwards.
+    ///
+    /// **Fix:** Run `quartermaster helper test --identity NAME` to see the problem, and correct the rules,
+    /// their lookup table or the helper. If you intend to move the server out of Quartermaster's reach, run
+    /// `quartermaster reprovision NAME --force --reason moved`.
+    ReplyUnfit = "reply_unfit",
+    /// Quartermaster can't issue tokens or certificates at the moment.
+    ///
+    /// **Likely cause:** The signing token or the CA has expired, a key can't be read, Vault refuses the
+    /// request, or the broker would reject certificates from this CA.
+    ///
+    /// **Fix:** Run `quartermaster check --connect` to see the cause. Replace the file that it names, or
+    /// restore access to Vault.
+    CannotSign = "cannot_sign",
+    /// Quartermaster has no readable facts for this server, so the preflight check is inconclusive. This is
+    /// not a failure. Such servers are renewed one at a time, and their facts are stored then.
+    ///
+    /// **Fix:** Choose the case that applies:
+    ///
+    /// - **An earlier release or another provisioner configured the server.** Wait for its renewal, or run
+    ///   `quartermaster reprovision NAME --reason check`.
+    /// - **The facts exceed the limit** of 36 KiB compressed or 1 MiB uncompressed, which
+    ///   `quartermaster diff NAME` reports. Reduce them first, because reprovisioning alone changes nothing.
+    /// - **Only some instances of a cluster report this reason.** Give all instances the same
+    ///   `facts_key_file`.
+    FactsUnknown = "facts_unknown",
+    /// Quartermaster can't verify that the addresses in the server's provisioning.jwt lead to its brokers.
+    /// This is not a failure, and such servers are renewed one at a time.
+    ///
+    /// **Likely cause:** The server uses different DNS names or networks than Quartermaster does.
+    ///
+    /// **Fix:** Check on the server that it can reach one of these addresses. To test that by reprovisioning
+    /// it, run `quartermaster reprovision NAME --reason check`.
+    RouteUnknown = "route_unknown",
+    /// The preflight check did not run the helper, so the server's new configuration is unknown. All other
+    /// checks have passed, and this is not a failure.
+    ///
+    /// **Likely cause:** A helper may have side effects, so preflight checks only run it if you
+    /// [allow dry runs](helpers.md#dry-runs). A provider that acts as the helper must also declare the
+    /// attribute `dry_run`.
+    ///
+    /// **Fix:** Allow dry runs, or test one server with `quartermaster helper test --identity NAME`. That
+    /// command makes a real run with the server's input.
+    HelperDecides = "helper_decides",
+    /// The input of a provider step that runs at every renewal can't be evaluated for this server.
+    ///
+    /// **Likely cause:** The step reads a missing fact or column, or the outputs of a `once` step, which
+    /// renewals skip.
+    ///
+    /// **Fix:** Correct the step, for example with `try` or `once: true`, and restart Quartermaster. Then
+    /// verify the result with `quartermaster diff NAME`.
+    StepFails = "step_fails",
+    /// The server refused an [authorization check](reference/renewal.md#authorization-checks), so it would probably
+    /// refuse a reprovision request too. Quartermaster still tries to renew it.
+    ///
+    /// **Likely cause:** Somebody changed the action policy on the server. Choria's log there names the
+    /// policy.
+    ///
+    /// **Fix:** Allow `reprovision` in that policy for the client identity of the fleet connection (section
+    /// `fleet`). With `rpcauthprovider = aaasvc`, create that client's token with
+    /// `--agents choria_provision.reprovision`. Then run `quartermaster diff NAME` to repeat the check.
+    WouldRefuse = "would_refuse",
+    /// The server's [facts have changed](diff.md#current-facts) since it was provisioned. With the new facts,
+    /// the rules or the helper produce no usable configuration, or would shut the server down. Only this
+    /// server is affected.
+    ///
+    /// **Fix:** Correct the server's facts, or change the rules or the helper to accept them. Renewal then
+    /// continues automatically, and `quartermaster diff NAME` checks the server again at once. To reprovision
+    /// it regardless, run `quartermaster reprovision NAME --force --reason facts`.
+    FactsChanged = "facts_changed",
+    /// Several running machines answer to the server's name. All of them would accept the reprovision
+    /// request, and a clone could take the original's place.
+    ///
+    /// **Likely cause:** One machine was created from a copy of the other's disk.
+    ///
+    /// **Fix:** Switch the clone off, or rename it. Renewal continues after the next fleet scan.
+    /// `quartermaster reprovision NAME --force --reason cloned` and emergency renewal don't wait for that.
+    Cloned = "cloned",
+    /// There is no preflight check result for this server. This is not a failure.
+    ///
+    /// **Likely cause:** The check has not run yet, the inventory's quota is used up, or a newer version of
+    /// Quartermaster has reported a reason that this version doesn't know.
+    ///
+    /// **Fix:** Wait, or run `quartermaster diff NAME` to check the server now.
+    #[serde(other)]
+    NotRehearsed = "not_rehearsed",
+}
+
+impl RehearsalReason {
+    /// Whether reprovisioning would fail. Otherwise its result is unknown.
+    pub const fn is_failure(self) -> bool {
+        !matches!(self, Self::FactsUnknown | Self::RouteUnknown | Self::HelperDecides | Self::NotRehearsed)
+    }
+
+    /// Whether not even an emergency renewal is allowed: the server might never reach the provisioning broker, or
+    /// might get the configuration of another kind of machine.
+    pub(crate) const fn forbids_emergency_renewal(self) -> bool {
+        matches!(self, Self::ProvisioningJwt | Self::BrokerGone | Self::BrokerSilent | Self::LabelsUnknown)
+    }
+
+    /// Whether the server's facts can cause this failure, if the rules, the helper or a provider step read them.
+    pub(crate) const fn may_depend_on_facts(self) -> bool {
+        matches!(
+            self,
+            Self::HelperFails
+                | Self::LookupFailed
+                | Self::RulesFail
+                | Self::WouldDefer
+                | Self::ReplyUnfit
+                | Self::StepFails
+                | Self::FactsChanged
+        )
+    }
+
+    /// A sort key that puts the most severe reason first. A failure that forbids even an emergency renewal must not
+    /// be hidden by another.
+    pub(crate) const fn severity_key(self) -> (bool, bool, Self) {
+        (!self.forbids_emergency_renewal(), !self.is_failure(), self)
+    }
+
+    /// The fix for this server and others with the same reason. A command comes last, for copying.
+    pub fn remedy(self, host: &str) -> String {
+        let text = match self {
+            Self::ProvisioningJwt => {
+                "replace the server's provisioning.jwt, then run: quartermaster reprovision {host} --force \
+                 --reason replaced"
+            }
+            Self::BrokerGone => {
+                "point the old address at the broker again, or replace the server's provisioning.jwt and run: \
+                 quartermaster reprovision {host} --force --reason replaced"
+            }
+            Self::BrokerSilent => {
+                "start that broker, or make it reachable from this instance; renewal then \
+                continues automatically"
+            }
+            Self::LabelsUnknown => {
+                "restore the server's labels: quartermaster accept {host} --key KEY --label NAME=VALUE --reason restored"
+            }
+            Self::LookupFailed => {
+                "check the inventory service; to see the error, run: quartermaster helper test \
+                --identity {host}"
+            }
+            Self::HelperFails => {
+                "correct the helper; to see the error, run: quartermaster helper test --identity {host}"
+            }
+            Self::ProviderDown => {
+                "repair the provider and restart Quartermaster (after an intended schema change, only restart); to \
+                 see the error, run: quartermaster check"
+            }
+            Self::PutBack => {
+                "correct the cause, then run: quartermaster reprovision {host} --reason corrected"
+            }
+            Self::OtherToken => {
+                "revert `token`, or add the old value as `previous_token`; or replace the server's \
+                 provisioning.jwt, restart Choria on it, and run: quartermaster reprovision {host} --force \
+                 --reason replaced"
+            }
+            Self::CallerDenied => {
+                "give the fleet connection the client identity that the server's policy allows, or add its \
+                 identity to `fleet.callers` as in docs/clusters.md#instances-with-different-caller-ids; with `aaasvc`, \
+                 create its token with `--agents choria_provision.reprovision`; or correct the policy on the \
+                 server and run: quartermaster reprovision {host} --force --reason corrected"
+            }
+            Self::CallRefused => {
+                "correct the server's provisioning.jwt or action policy and restart Choria on it, then run: \
+                 quartermaster reprovision {host} --reason corrected"
+            }
+            Self::NotAdmitted => {
+                "accept the host key of the running machine; for details, run: quartermaster host \
+                {host}"
+            }
+            Self::NameRefused => {
+                "change `certificates.names`, `cert_deny_list` or `allow_reserved_names`, or allow the CA to sign \
+                 this name"
+            }
+            Self::RulesFail | Self::WouldDefer | Self::ReplyUnfit => {
+                "correct the rules, their lookup table or the helper; to see the result, run: quartermaster helper \
+                 test --identity {host}"
+            }
+            Self::StepFails => {
+                "correct the step and restart Quartermaster, then run: quartermaster diff {host}"
+            }
+            Self::WouldRefuse => {
+                "allow `reprovision` for the fleet connection in the server's action policy (with `aaasvc`, create \
+                 the connection's token with `--agents choria_provision.reprovision`), then run: quartermaster \
+                 diff {host}"
+            }
+            Self::FactsChanged => {
+                "correct the server's facts, or change the rules or the helper to accept them, then run: \
+                 quartermaster diff {host}"
+            }
+            Self::Cloned => {
+                "switch the clones off and wait for the next fleet scan, or run: quartermaster reprovision {host} \
+                 --force --reason cloned"
+            }
+            Self::CannotSign => "quartermaster check --connect",
+            Self::FactsUnknown => {
+                "if the server's facts exceed the size limit, reduce them first; the next renewal stores them, or \
+                 to do that now, run: quartermaster reprovision {host} --reason check"
+            }
+            Self::RouteUnknown => {
+                "wait for the server's next renewal, or to test it now, run: quartermaster reprovision {host} \
+                 --reason check"
+            }
+            Self::HelperDecides => {
+                "set `helper_dry_run` as described in docs/helpers.md#dry-runs; or run the helper with its side \
+                 effects: quartermaster helper test --identity {host}"
+            }
+            Self::NotRehearsed => "quartermaster diff {host}",
+        };
+        text.replace("{host}", host)
+    }
+}
+
+/// A setting, a policy or another part that a host would get in another form.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+pub struct PartChange {
+    /// Name of a setting. Names in brackets stand for other parts, such as `(signer)`, `(roots)` and `(callers)`.
+    pub name: String,
+    /// What the host has. Null if it lacks this part, and `[redacted]` if it may be secret.
+    pub from: Option<String>,
+    /// What it would get, in the same form.
+    pub to: Option<String>,
+}
+
+impl PartChange {
+    pub(crate) const VERSION: &str = "(version)";
+    const STATE: &str = "(state)";
+
+    /// Whether the change is part of the server's configuration. False for a Choria upgrade and for a shutdown.
+    pub(crate) fn is_configuration_change(&self) -> bool {
+        ![Self::VERSION, Self::STATE].contains(&self.name.as_str())
+    }
+
+    pub(crate) fn shutdown() -> Self {
+        Self {
+            name: Self::STATE.to_owned(),
+            from: Some("serving".to_owned()),
+            to: Some("shut down".to_owned()),
+        }
+    }
+}
+
+impl fmt::Display for PartChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = &self.name;
+        match (&self.from, &self.to) {
+            // A secret value is redacted on both sides.
+            (Some(from), Some(to)) if from == to => write!(f, "{name}: changed"),
+            (Some(from), Some(to)) => write!(f, "{name}: {from} → {to}"),
+            (None, Some(to)) => write!(f, "{name}: added as {to}"),
+            (_, None) => write!(f, "{name}: removed"),
+        }
+    }
+}
+
+/// The result of a preflight check.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct Rehearsal {
+    /// The result.
+    pub result: RehearsalResult,
+    /// Why reprovisioning would fail, or what is unknown. Null if there is neither.
+    pub reason: Option<RehearsalReason>,
+    /// The same in words, with `NAME` for the name of the host. Empty without a reason.
+    pub detail: String,
+    /// Where `NAME` in `detail` stands for the host, in bytes. Elsewhere it is a part of the message.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) name_at: Vec<usize>,
+    /// The known differences. A host that has some is out of date, whatever the result.
+    pub changes: Vec<PartChange>,
+    #[serde(skip)]
+    pub(crate) checks: PreflightChecks,
+}
+
+impl Rehearsal {
+    pub fn new(problem: Option<(RehearsalReason, String)>, changes: Vec<PartChange>) -> Self {
+        let (reason, detail) = problem.unzip();
+        let result = match reason {
+            Some(reason) if reason.is_failure() => RehearsalResult::WouldFail,
+            // A known difference says more than that something else is unknown.
+            _ if !changes.is_empty() => RehearsalResult::Differs,
+            Some(_) => RehearsalResult::Unknown,
+            None => RehearsalResult::Same,
+        };
+        Self {
+            result,
+            reason,
+            detail: detail.unwrap_or_default(),
+            name_at: Vec::new(),
+            changes,
+            checks: PreflightChecks::default(),
+        }
+    }
+
+    /// Builds the result for the server `name` from its raw checks. The most severe problem becomes the reason.
+    pub(crate) fn of_checks(mut checks: PreflightChecks, changes: Vec<PartChange>, name: &str) -> Self {
+        // The problems may come from an earlier result that used other facts, so remove that result's note.
+        for (_, detail) in &mut checks.problems {
+            detail.truncate(detail.trim_end_matches(STORED_FACTS_NOTE).len());
+        }
+
+        checks.problems.sort_by_key(|(reason, _)| reason.severity_key());
+        let most_severe =
+            checks.problems.first().map(|(reason, detail)| (*reason, escape_bounded(detail, usize::MAX)));
+        let found = Self::new(most_severe, changes).without_name(name);
+
+        // Truncate only after the name was replaced. Otherwise the length of the name would decide the group.
+        let complete = |reason: Option<RehearsalReason>, detail: &str| {
+            let depends_on_facts = reason.is_some_and(|reason| checks.depends_on_facts(reason));
+            let note = if depends_on_facts && checks.uses_stored_facts() { STORED_FACTS_NOTE } else { "" };
+            escape_bounded(detail, MAX_DETAIL) + note
+        };
+        let detail = complete(found.reason, &found.detail);
+        let problems =
+            checks.problems.iter().map(|(reason, detail)| (*reason, complete(Some(*reason), detail)));
+        checks.problems = problems.collect();
+
+        Self { detail, checks, ..found }
+    }
+
+    /// Notes which facts of the running server the check has used. `None` stands for the stored ones.
+    pub(crate) fn with_current_facts(mut self, facts: Option<FactsVersion>, name: &str) -> Self {
+        self.checks.current_facts = facts;
+        Self::of_checks(self.checks, self.changes, name)
+    }
+
+    /// The result without the problems that have this reason, after the server has shown them to be wrong.
+    pub(crate) fn without(mut self, reason: RehearsalReason, name: &str) -> Self {
+        if self.checks.problems.iter().all(|(found, _)| *found != reason) {
+            return self;
+        }
+        self.checks.problems.retain(|(found, _)| *found != reason);
+        Self::of_checks(self.checks, self.changes, name)
+    }
+
+    /// The result as the renewal forecast counts it; see `PreflightChecks::for_renewal_forecast`.
+    pub(crate) fn for_renewal_forecast(&self, name: &str) -> Cow<'_, Self> {
+        if self.checks.outage.is_none() {
+            return Cow::Borrowed(self);
+        }
+
+        let mut checks = self.checks.clone();
+        for (reason, _) in &mut checks.problems {
+            *reason = self.checks.for_renewal_forecast(*reason);
+        }
+        Cow::Owned(Self::of_checks(checks, self.changes.clone(), name))
+    }
+
+    /// Whether the inventory or the helper has failed.
+    pub(crate) fn has_lookup_or_helper_failure(&self) -> bool {
+        let mut reasons = self.checks.problems.iter().map(|(reason, _)| *reason).chain(self.reason);
+        reasons.any(|reason| matches!(reason, RehearsalReason::LookupFailed | RehearsalReason::HelperFails))
+    }
+
+    /// Replaces the server's name, so that servers with the same problem form one group.
+    pub(crate) fn without_name(mut self, name: &str) -> Self {
+        let is_part_of_name = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
+
+        for word in std::mem::take(&mut self.detail).split_inclusive(|c| !is_part_of_name(c)) {
+            match word.strip_prefix(name) {
+                Some(rest) if !rest.starts_with(is_part_of_name) => {
+                    self.name_at.push(self.detail.len());
+                    self.detail.extend([NAME, rest]);
+                }
+                _ => self.detail.push_str(word),
+            }
+        }
+        self
+    }
+
+    pub(crate) fn not_yet() -> Self {
+        Self::new(
+            Some((RehearsalReason::NotRehearsed, "no preflight check has run yet".to_owned())),
+            Vec::new(),
+        )
+    }
+
+    pub fn shuts_down(&self) -> bool {
+        self.changes == [PartChange::shutdown()]
+    }
+
+    /// Whether the server's new configuration is unknown, even if no check fails.
+    pub(crate) fn is_configuration_unknown(&self) -> bool {
+        let mut reasons = self.checks.problems.iter().map(|(reason, _)| *reason).chain(self.reason);
+        reasons.any(|reason| matches!(reason, RehearsalReason::HelperDecides | RehearsalReason::FactsUnknown))
+    }
+
+    pub fn would_fail(&self) -> bool {
+        self.result == RehearsalResult::WouldFail
+    }
+
+    pub const fn is_outdated(&self) -> bool {
+        !self.changes.is_empty()
+    }
+
+    /// The reason and each change.
+    pub fn lines(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        if self.reason.is_some() {
+            lines.push(self.detail.clone());
+        }
+        lines.extend(self.changes.iter().map(PartChange::to_string));
+        lines
+    }
+}
+
+const NAME: &str = "NAME";
+/// Ends the detail of a failure that may only be due to outdated facts. The note has no date, which would split the
+/// groups.
+const STORED_FACTS_NOTE: &str =
+    " (checked with stored facts; if they are outdated, use `reprovision --force`)";
+/// Maximum length of a reason, in characters.
+const MAX_DETAIL: usize = 400;
+const MAX_WARNINGS: usize = 10;
+
+/// The policy warnings of these preflight checks. Each warning appears once, with an example server and a count.
+pub fn policy_warnings<'a>(found: impl IntoIterator<Item = (&'a str, &'a Rehearsal)>) -> Vec<String> {
+    let mut examples = BTreeMap::new();
+    for (host, rehearsal) in found {
+        for warning in &rehearsal.checks.warnings {
+            examples.entry(warning).or_insert((host, 0)).1 += 1;
+        }
+    }
+
+    let worded = examples.into_iter().take(MAX_WARNINGS).map(|(warning, (host, count))| match count {
+        1 => format!("{host}: {warning}"),
+        _ => format!("{host} and {} more: {warning}", count - 1),
+    });
+    worded.collect()
+}
+
+/// The `detail` of a preflight check result, with the server's name in place of `NAME`.
+pub fn detail_for(rehearsal: &Rehearsal, host: &str) -> String {
+    let mut detail = rehearsal.detail.clone();
+    for &start in rehearsal.name_at.iter().rev() {
+        let place = start..start.saturating_add(NAME.len());
+        if detail.get(place.clone()) == Some(NAME) {
+            detail.replace_range(place, host);
+        }
+    }
+    detail
+}
+
+/// Hosts whose preflight checks have the same result.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct RehearsalGroup {
+    /// What was found.
+    #[serde(flatten)]
+    pub rehearsal: Rehearsal,
+    /// Number of hosts.
+    pub hosts: usize,
+    /// Their names, in order. Only `diff` lists all of them.
+    pub names: Vec<String>,
+    /// What to do, with the first host as the example. Empty without a reason.
+    pub remedy: String,
+}
+
+impl RehearsalGroup {
+    /// Groups servers by what was found, and lists at most `named` of each group. The groups are ordered by result, and
+    /// then by size.
+    pub fn collect<'a>(found: impl IntoIterator<Item = (&'a str, &'a Rehearsal)>, named: usize) -> Vec<Self> {
+        let mut by_result = BTreeMap::<_, Vec<&str>>::new();
+        for (host, rehearsal) in found {
+            let shown = Rehearsal { checks: PreflightChecks::default(), ..rehearsal.clone() };
+            by_result.entry(shown).or_default().push(host);
+        }
+
+        let mut groups = Vec::new();
+        for (rehearsal, mut hosts) in by_result {
+            hosts.sort_unstable();
+            let remedy = rehearsal.reason.zip(hosts.first()).map(|(reason, host)| reason.remedy(host));
+            groups.push(Self {
+                rehearsal,
+                hosts: hosts.len(),
+                names: hosts.into_iter().take(named).map(str::to_owned).collect(),
+                remedy: remedy.unwrap_or_default(),
+            });
+        }
+
+        groups.sort_by_key(|group| (group.rehearsal.result, std::cmp::Reverse(group.hosts)));
+        groups
+    }
+
+    /// Keeps only `most` groups, preferring failures and then large groups. They are ordered by result again.
+    pub fn keep_most_important(groups: &mut Vec<Self>, most: usize) {
+        groups.sort_by_key(|group| std::cmp::Reverse((group.rehearsal.would_fail(), group.hosts)));
+        groups.truncate(most);
+        groups.sort_by_key(|group| group.rehearsal.result);
+    }
+}
+
+/// What the latest preflight checks say about the hosts that this instance has records of.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct FleetOutlook {
+    /// Number of hosts that would get what they have.
+    pub same: usize,
+    /// Number of hosts that would get something else, including those that are switched off.
+    pub outdated: usize,
+    /// Number of hosts that are not absent, and are not reprovisioned because that would fail.
+    pub would_fail: usize,
+    /// Number of hosts for which the result of reprovisioning is unknown.
+    pub unknown: usize,
+    /// Number of hosts that have not been checked since the last change. Their earlier results still count above.
+    pub unrehearsed: usize,
+    /// Of `same`, the number of hosts whose result is older than the last change of the rules, their table or the keys.
+    #[serde(default)]
+    pub same_before_change: usize,
+    /// One group for each reason why reprovisioning would fail or its result is unknown, with the details of its first host.
+    pub reasons: Vec<RehearsalGroup>,
+    /// Number of serving hosts whose renewal is due within 30 days, and would not extend their credentials.
+    pub blocked: usize,
+    /// The cause for the first of them, and what to do. Null if there is none.
+    pub blocked_by: Option<String>,
+    /// Number of absent hosts whose certificate has expired. They cannot connect when they are switched on.
+    pub locked_out: usize,
+    /// Number of hosts that were reprovisioned and shut down by the rules or the helper.
+    pub retired: usize,
+    /// Number of hosts that the rules would shut down at their renewal, although nobody has asked for that.
+    #[serde(default)]
+    pub would_shut_down: usize,
+    /// With admission, the number of serving hosts whose name is bound to no machine.
+    pub unbound: usize,
+    /// With `renewal.put_back`, the number of hosts in service whose rollback is limited, because they have no verified
+    /// SSH host key.
+    #[serde(default)]
+    pub limited_rollback: usize,
+    /// The name of the first of those hosts. Null if there is none.
+    #[serde(default)]
+    pub limited_rollback_example: Option<String>,
+    /// Number of hosts that count as serving, but did not answer when they were last asked.
+    pub silent: usize,
+    /// True if this instance has the fleet connection, with which it sees and reprovisions running hosts.
+    pub sees_servers: bool,
+    /// True once it has asked all running hosts to answer.
+    pub has_census: bool,
+    /// True if `renewal.enabled` is set.
+    pub renews: bool,
+    /// Whether rules, and not a helper, produce the configuration of servers.
+    #[serde(default)]
+    pub has_rules: bool,
+    /// Number of hosts that count against `renewal.max_failures`, because they failed after reprovisioning.
+    #[serde(default)]
+    pub failed: usize,
+    /// True while renewal is stopped, because `renewal.max_failures` hosts have failed.
+    #[serde(default)]
+    pub is_stopped: bool,
+    /// Number of new hosts that have waited on this instance for the canary rollout for longer than `staging.confirm_within`.
+    #[serde(default)]
+    pub awaiting_canary: usize,
+    /// The serving hosts with a condition that is not true, unless a field above counts them for it. Null for versions before 0.5.0.
+    #[serde(default)]
+    pub(crate) gaps: Option<Vec<ConditionGap>>,
+}
+
+/// The unmet renewal conditions in a renewal forecast. `None` if the instance is too old to report conditions.
+pub fn gaps_of(outlook: &FleetOutlook) -> Option<&[ConditionGap]> {
+    outlook.gaps.as_deref()
+}

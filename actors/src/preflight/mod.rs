@@ -1,0 +1,160 @@
+//! Preflight checks: predict what would happen to a running server if it were reprovisioned now.
+//!
+//! A check repeats the decisions of a provisioning attempt on the server's *snapshot*, the encrypted copy of what it
+//! reported and was sent last time. It sends nothing to the server, and runs no provider step. `rollout/outlook` runs
+//! the checks for renewal, and `quartermaster diff` for operators (docs/diff.md). In released names, such as
+//! [`Rehearser`], "rehearsal" means a preflight check.
+//!
+//! `batch` has the sequence of checks. `programs.rs` tests the helper and the providers, and `route.rs` checks
+//! whether the server's provisioning.jwt still leads to our brokers.
+
+mod batch;
+mod keys;
+pub(crate) mod programs;
+mod route;
+pub(crate) mod site;
+
+pub use crate::released::admission::RehearsalSite;
+
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use quartermaster_proto::choria::Identity;
+use quartermaster_proto::choria::token::ProvisioningClaims;
+use quartermaster_providers::internal::reload;
+
+use self::batch::PreflightBatch;
+use self::programs::ExternalPrograms;
+use self::route::Routes;
+use crate::admission::NameBinding;
+use crate::link::{LinkHandle, Servers, SrvResolver};
+use crate::model::{InstanceKeys, KeySet, Rehearsal, RehearsalReason};
+use crate::rollout::{Decider, RehearsalCase, RehearsalPort};
+use crate::rules::needs_inventory_rpc;
+use crate::snapshot::{RouteNote, ServerSnapshot, SnapshotKeys};
+
+/// Maximum number of servers that are checked at once, and so of concurrent HTTP lookups.
+const AT_ONCE: usize = 8;
+
+/// Why reprovisioning would fail, or why its result is unknown: a reason code, and a message for operators.
+type Problem = (RehearsalReason, String);
+
+/// Looks up the host key to which a server's name is bound.
+pub type BindingLookup = Box<dyn Fn(&Identity) -> NameBinding + Send + Sync>;
+
+/// Runs preflight checks. The rollout uses it through the trait `RehearsalPort`.
+pub struct Rehearser {
+    site: site::RehearsalSite,
+    programs: ExternalPrograms,
+    routes: Routes,
+}
+
+impl Rehearser {
+    pub(crate) fn with_resolver(
+        site: site::RehearsalSite,
+        programs: ExternalPrograms,
+        brokers: Servers,
+        resolver: Arc<dyn SrvResolver>,
+        link: Option<LinkHandle>,
+    ) -> Self {
+        Self { site, programs, routes: Routes::new(brokers, resolver, link) }
+    }
+
+    /// Whether the preflight check of this server may depend on its facts.
+    pub(crate) fn reads_facts(&self, name: &Identity) -> bool {
+        decision_reads_facts(&self.site, &self.programs, name)
+            || batch::steps::read_facts(&self.programs.steps)
+    }
+
+    /// Checks the servers concurrently with one version of the rules, and returns the results in the same order.
+    async fn check_batch(&self, cases: &[RehearsalCase], is_before_reprovision: bool) -> Vec<Rehearsal> {
+        let batch = PreflightBatch::begin(self, is_before_reprovision).await;
+        let preflight_results: Vec<_> = cases.iter().map(|case| batch.rehearse(case)).collect();
+        futures::stream::iter(preflight_results).buffered(AT_ONCE).collect().await
+    }
+}
+
+/// Whether the rules or the helper may read this server's facts in a check. A helper may read anything, but is only
+/// run if it allows dry runs.
+fn decision_reads_facts(site: &site::RehearsalSite, programs: &ExternalPrograms, name: &Identity) -> bool {
+    match &site.rules {
+        Some(rules) => rules.references(name).iter().any(needs_inventory_rpc),
+        None => programs.helper.is_some(),
+    }
+}
+
+impl RehearsalPort for Rehearser {
+    fn keys(&self) -> &SnapshotKeys {
+        &self.site.keys
+    }
+
+    /// Fingerprints of the signing key, the root CAs and the provisioning tokens that provisioning would use now.
+    fn own_keys(&self) -> BoxFuture<'_, InstanceKeys> {
+        Box::pin(self.site.own_keys())
+    }
+
+    fn unapplied_rules(&self) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async { self.site.rules.as_ref()?.unapplied().await })
+    }
+
+    fn reload_providers(&self) {
+        self.programs.all_providers.iter().for_each(reload);
+    }
+
+    /// The keys that a server has according to its snapshot.
+    fn keys_in(&self, snapshot: &ServerSnapshot) -> KeySet {
+        self.site.keys_in(snapshot)
+    }
+
+    fn decider(&self) -> Decider {
+        match (&self.site.rules, &self.programs.helper) {
+            (None, None) => Decider::Helper,
+            (None, Some(helper)) => Decider::HelperWithDryRuns(helper.dry_runs_at_once()),
+            (Some(rules), _) if rules.looks_up_over_http() => Decider::RulesOverHttp,
+            (Some(_), _) => Decider::Rules,
+        }
+    }
+
+    fn route<'a>(&'a self, claims: &'a ProvisioningClaims) -> BoxFuture<'a, RouteNote> {
+        Box::pin(self.routes.note(claims))
+    }
+
+    fn have_routes_changed(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.routes.have_changed())
+    }
+
+    /// A string that changes with the rules, their lookup table, our caller ID, or a network's CA or issuer. Earlier
+    /// preflight results are then stale.
+    fn edition(&self) -> BoxFuture<'_, String> {
+        Box::pin(async {
+            let reload_count = match &self.site.rules {
+                Some(rules) => rules.reload_count().await,
+                None => 0,
+            };
+
+            let networks = self.site.network.monitored();
+            let identities: Vec<_> =
+                networks.map(|network| (network.login(), network.current().trust)).collect();
+            format!("{reload_count} {identities:?}")
+        })
+    }
+
+    fn needs_facts(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            let decides_by_facts = match &self.site.rules {
+                Some(rules) => rules.pin().await.reads_facts,
+                None => self.programs.helper.is_some(),
+            };
+            decides_by_facts || self.programs.steps.iter().any(|step| !step.once)
+        })
+    }
+
+    fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
+        Box::pin(self.check_batch(cases, false))
+    }
+
+    fn rehearse_calls<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
+        Box::pin(self.check_batch(cases, true))
+    }
+}

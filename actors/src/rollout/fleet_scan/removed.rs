@@ -1,0 +1,142 @@
+//! Keeps machines that an operator has removed or replaced out of the records. The fleet scan filters its replies
+//! here, and a loop deletes records that were left behind.
+//!
+//! Choria can't disconnect such an *ousted* machine, so it still answers fleet scans under the name that it has lost.
+//! Its replies must never count for that name's record. If the name has a new owner, the issue time of the token that
+//! signs a reply tells the two machines apart.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use quartermaster_proto::choria::Identity;
+use quartermaster_runtime::internal::spawn;
+use tokio::time::sleep;
+
+use super::{FleetScanner, MAX_PINGS};
+use crate::discovery::SeenHost;
+use crate::rollout::DuplicatePolicy;
+use crate::rollout::servers::{PingResult, ScanReplies};
+use crate::rollout::state::networks::ScanCoverage;
+
+const CHECK_EVERY: Duration = Duration::from_secs(2);
+
+impl FleetScanner {
+    /// Keeps deleting the records of removed names. Returns at once without admission.
+    ///
+    /// Such records are left by a crash during `remove`, by another instance, or by a provisioning attempt that had
+    /// to finish. A running attempt keeps its record until it ends.
+    pub(super) async fn erase_removed_records(&self) {
+        let Some(admissions) = self.records.admissions() else { return };
+
+        loop {
+            for name in admissions.removed_names() {
+                let is_recorded =
+                    self.records.read().records.get(&name).is_some_and(|record| !record.is_in_attempt());
+                if !is_recorded {
+                    continue;
+                }
+
+                // Another instance may just have admitted the next machine.
+                let is_refreshed = admissions.refresh(&name).await.is_ok();
+                if is_refreshed && admissions.is_removed(&name) {
+                    self.records.erase(&name);
+                }
+            }
+            sleep(CHECK_EVERY).await;
+        }
+    }
+
+    /// Removes the replies of ousted machines from a scan, and notes their names.
+    pub(super) async fn without_ousted(
+        &self,
+        mut found: ScanReplies,
+        coverage: &ScanCoverage,
+    ) -> ScanReplies {
+        let mut ousted = BTreeSet::new();
+        let mut doubtful = Vec::new();
+        for (name, credential) in std::mem::take(&mut found.running) {
+            if self.is_ousted(&name) {
+                ousted.insert(name);
+                continue;
+            }
+            // An addressee distinguishes a name's owner from former owners. A name only has one if it has passed from
+            // one machine to another.
+            let Some(addressee) = self.records.addressee(&name) else {
+                found.running.push((name, credential));
+                continue;
+            };
+
+            // A second reply is attributed to the former owner, so the name isn't reported as a duplicate.
+            if found.twice.contains(&name) {
+                ousted.insert(name.clone());
+            }
+
+            let is_from_owner = match addressee.issued_since {
+                Some(since) => credential.is_some_and(|credential| credential.issued.0 >= since),
+                None => true,
+            };
+            if is_from_owner {
+                found.running.push((name, credential));
+            } else {
+                doubtful.push(name);
+            }
+        }
+
+        // A scan only keeps the first reply for each name, so the new owner may be running too. These pings ignore
+        // replies from former owners.
+        let ping = async |name: Identity| (self.records.ping(&name).await, name);
+        let mut pings = futures::stream::iter(doubtful).map(ping).buffer_unordered(MAX_PINGS);
+        while let Some((result, name)) = pings.next().await {
+            match result {
+                PingResult::Answered { .. } => found.running.push((name, None)),
+                PingResult::Silent => {
+                    ousted.insert(name);
+                }
+                PingResult::Unknown => {}
+            }
+        }
+
+        found.twice.retain(|name| !ousted.contains(name));
+        let state = &mut *self.records.change();
+        ousted.extend(state.uncovered(&state.fleet_scan.ousted, coverage));
+        state.fleet_scan.ousted = ousted;
+        found
+    }
+
+    /// Whether only an ousted machine can answer, because the name is vacant: its next owner has not been admitted
+    /// yet. A replaced server, unlike a removed one, keeps its record until then.
+    fn is_ousted(&self, name: &Identity) -> bool {
+        if !self.records.is_vacant(name) {
+            return false;
+        }
+
+        let records = &self.records.read().records;
+        self.records.is_removed(name) || records.get(records.recorded_name(name)).is_none()
+    }
+
+    /// Shuts down a removed machine that is in provisioning mode under the name of its running replacement, unless
+    /// duplicates are allowed.
+    ///
+    /// Otherwise, operators would see the replacement as waiting for their approval.
+    pub fn shut_down_removed_machine(self: &Arc<Self>, host: &Identity) {
+        if self.settings.duplicates == DuplicatePolicy::Allow || !self.records.is_bound(host) {
+            return;
+        }
+
+        let fleet_scan = Arc::clone(self);
+        let host = host.clone();
+        spawn(async move {
+            if fleet_scan.reject(&host).await.is_err() {
+                return;
+            }
+
+            let is_gone = fleet_scan.wait_until_duplicate_is_gone(&host).await;
+            if is_gone {
+                // This takes the name off the list of servers that wait to be provisioned.
+                fleet_scan.records.tell_fleet(SeenHost::Elsewhere(host));
+            }
+        });
+    }
+}

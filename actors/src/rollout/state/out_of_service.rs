@@ -1,0 +1,93 @@
+//! Says why we have taken a server out of service, and which record to restore if our request has no effect.
+//!
+//! [`OutOfService`] is a field of every `ServerRecord`, and `record/events.rs` makes its transitions. Only the part
+//! in `StoredOutOfService` is stored, because earlier releases share the records. In particular, `before` is usually
+//! only known to the process that began the change.
+
+use serde::{Deserialize, Serialize};
+
+use super::record::ServerRecord;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredOutOfService", into = "StoredOutOfService")]
+pub(crate) enum OutOfService {
+    /// The server is in service, is new, or is missing through no request of ours.
+    #[default]
+    No,
+    /// The server was told to upgrade Choria, and not as part of a renewal.
+    Updating,
+    /// The server was sent a reprovision request, and has not been configured since. Only the process that sent the
+    /// request knows the record from `before` it.
+    ReprovisionSent { before: Option<Box<ServerRecord>> },
+    /// A provisioning attempt of this process is configuring the server. With `stores_before`, the record from
+    /// `before` the attempt is stored, so that another process can still roll the server back.
+    InCycle { before: Box<ServerRecord>, stores_before: bool },
+    /// The server may have been configured since its reprovision request, and is not in service yet. `call` is the
+    /// record as of that request, which is kept until the server is told to restart.
+    Reconfigured { call: Option<Box<ServerRecord>> },
+}
+
+impl OutOfService {
+    /// The record to restore if the change has no effect. `None` unless this process is making the change.
+    pub(super) fn before(&self) -> Option<&ServerRecord> {
+        match self {
+            Self::ReprovisionSent { before: Some(before) } | Self::InCycle { before, .. } => Some(before),
+            _ => None,
+        }
+    }
+
+    pub(super) fn before_mut(&mut self) -> Option<&mut ServerRecord> {
+        match self {
+            Self::ReprovisionSent { before: Some(before) } | Self::InCycle { before, .. } => Some(before),
+            _ => None,
+        }
+    }
+
+    /// The value that another process would read from storage.
+    pub(super) fn as_stored(&self) -> Self {
+        StoredOutOfService::from(self.clone()).into()
+    }
+
+    /// The value with which the next phase begins. Only a reprovision request carries over, until the server is
+    /// configured or in service.
+    pub(super) const fn in_next_phase(&self) -> Self {
+        if matches!(self, Self::ReprovisionSent { .. }) {
+            Self::ReprovisionSent { before: None }
+        } else {
+            Self::No
+        }
+    }
+}
+
+/// The stored fields, which all releases share. `ServerRecord::with_derived_out_of_service` derives the other
+/// variants from the record's phase and change.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct StoredOutOfService {
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    called_back: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    call: Option<Box<ServerRecord>>,
+}
+
+impl From<OutOfService> for StoredOutOfService {
+    fn from(away: OutOfService) -> Self {
+        let called_back = matches!(away, OutOfService::ReprovisionSent { .. });
+        let call = match away {
+            OutOfService::InCycle { before, stores_before } => stores_before.then_some(before),
+            OutOfService::Reconfigured { call } => call,
+            OutOfService::No | OutOfService::Updating | OutOfService::ReprovisionSent { .. } => None,
+        };
+        Self { called_back, call }
+    }
+}
+
+impl From<StoredOutOfService> for OutOfService {
+    fn from(stored: StoredOutOfService) -> Self {
+        match stored {
+            StoredOutOfService { called_back: true, .. } => Self::ReprovisionSent { before: None },
+            StoredOutOfService { call: None, .. } => Self::No,
+            StoredOutOfService { call, .. } => Self::Reconfigured { call },
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Turns what an instance has found wrong with its broker networks into entries of the health summary, each with a
+//! message and a fix.
+//!
+//! A deployment can provision servers into several broker networks. The package `actors` detects their problems
+//! (`NetworkProblem`), and each instance includes its own in its status report. An unmonitored network is only a
+//! note.
+
+use quartermaster_actors::internal::{NetworkProblem, how_to_declare};
+
+use super::{Finding, FindingKind, by_number, servers};
+
+const CHECK: &str = "quartermaster check --connect";
+
+impl Finding {
+    pub(crate) fn of_network(found: NetworkProblem) -> Self {
+        match found {
+            NetworkProblem::Unreachable { network, error } => {
+                let summary = format!("the network `{network}` is unreachable");
+                let text = format!(
+                    "{summary}, so no server is provisioned into it, and its servers cannot be confirmed or \
+                     renewed: {error}"
+                );
+                Self::bad(FindingKind::NotConnected, summary).text(text).remedy(CHECK)
+            }
+            NetworkProblem::ScanFailed { network, error } => Self::bad(
+                FindingKind::Warning,
+                format!("the servers in the network `{network}` cannot be scanned"),
+            )
+            .because(&error)
+            .remedy(format!(
+                "check that the servers are running and that `{}.collectives` is correct; see: {CHECK}",
+                network.section()
+            )),
+            NetworkProblem::Removed { network, servers: count } => {
+                let are = by_number(count, "is", "are");
+                let summary = format!(
+                    "{} {are} in the network `{network}`, which is no longer in the configuration",
+                    servers(count)
+                );
+                let remedy = format!(
+                    "restore `{}`, with `monitored: false` if you no longer manage that network",
+                    network.section()
+                );
+                Self::bad(FindingKind::Warning, summary).remedy(remedy)
+            }
+            NetworkProblem::ForeignName { host, found_in, recorded_in } => {
+                let summary =
+                    format!("{host} responds in the network `{found_in}`, but belongs to `{recorded_in}`");
+                let remedy = format!(
+                    "shut that machine down or rename it; if the server has moved: quartermaster forget {host} \
+                     --reason moved"
+                );
+                Self::bad(FindingKind::Warning, summary).remedy(remedy)
+            }
+            NetworkProblem::Undeclared { brokers, servers: count, example } => {
+                let summary = format!("no configured network includes the broker {brokers}");
+                let text = format!(
+                    "{summary}, and {} did not come into service on that broker, such as {example}",
+                    servers(count)
+                );
+                Self::bad(FindingKind::Warning, summary).text(text).remedy(how_to_declare(&brokers))
+            }
+            NetworkProblem::Unmonitored { network, servers: count } => {
+                let are = by_number(count, "is", "are");
+                let text =
+                    format!("{} {are} in the network `{network}`, which is not monitored", servers(count));
+                Self::note(FindingKind::Absent, format!("{count} not monitored in `{network}`"))
+                    .text(text)
+                    .remedy(
+                        "Quartermaster neither confirms nor renews servers in an unmonitored network; see \
+                        docs/networks.md",
+                    )
+            }
+        }
+    }
+}

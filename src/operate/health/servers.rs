@@ -1,0 +1,454 @@
+//! The part of the health summary that is about servers: what is wrong with them now, or would fail at their
+//! renewal.
+//!
+//! `FleetVerdict::new` creates a `ServerFigures` and collects its problems and notes. Most numbers come from each
+//! instance's renewal forecast (`FleetOutlook`), which includes the results of preflight checks. Each server is
+//! counted once, even if several instances share its record.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use quartermaster_actors::internal::{ConditionGap, FailureReason, detail_for, gaps_of};
+use quartermaster_actors::model::{Counts, FleetOutlook, HostState, RehearsalGroup, RehearsalReason};
+
+use super::finding::shortened;
+use super::{
+    Finding, FindingKind, FindingLevel, InstanceReports, StatusReport, by_number, sentences, servers,
+};
+
+const LIST_EXPIRED: &str = "quartermaster hosts --expires-within 0";
+
+/// The summary for servers whose renewal has an obstacle, but is not late yet.
+pub(super) fn blocked_renewal(count: usize) -> String {
+    format!("the next renewal is blocked for {}", servers(count))
+}
+
+/// The server counts of all instances, with each server counted once.
+pub(super) struct ServerFigures<'a> {
+    reports: &'a InstanceReports<'a>,
+    pub counts: Counts,
+}
+
+impl<'a> ServerFigures<'a> {
+    pub const fn new(reports: &'a InstanceReports<'a>) -> Self {
+        Self { reports, counts: reports.overview.counts }
+    }
+
+    /// Combines a figure of all instances. If each has its own servers, that is the sum. Instances that share
+    /// their records count the same servers, and any of them may have to renew them, so there it is the
+    /// maximum.
+    fn total(&self, count: impl Fn(&StatusReport) -> usize) -> usize {
+        let instances = &self.reports.instances;
+        let has_own_servers = |status: &&StatusReport| status.rollout.is_partial || status.cluster == "off";
+
+        let counts = instances.iter().map(|status| count(status));
+        if instances.iter().all(has_own_servers) {
+            counts.fold(0, usize::saturating_add)
+        } else {
+            counts.max().unwrap_or(0)
+        }
+    }
+
+    fn outlooks(&self) -> impl Iterator<Item = &FleetOutlook> {
+        self.reports.instances.iter().filter_map(|status| status.outlook.as_ref())
+    }
+
+    /// Like [`Self::total`], for a number in the renewal forecast.
+    pub fn count(&self, count: impl Fn(&FleetOutlook) -> usize) -> usize {
+        self.total(|status| status.outlook.as_ref().map_or(0, &count))
+    }
+
+    /// Whether a condition is true for the renewal forecast of any instance.
+    pub fn any(&self, holds: impl Fn(&FleetOutlook) -> bool) -> bool {
+        self.outlooks().any(holds)
+    }
+
+    /// Whether any instance has a renewal forecast. Instances of earlier releases have none.
+    pub fn has_outlook(&self) -> bool {
+        self.outlooks().next().is_some()
+    }
+
+    /// All servers, except those that were shut down on purpose.
+    pub fn all(&self) -> usize {
+        let all =
+            HostState::ALL.into_iter().map(|state| self.counts.of(state)).fold(0, usize::saturating_add);
+        all.saturating_sub(self.retired())
+    }
+
+    /// Of the absent servers, those that were shut down on purpose.
+    fn retired(&self) -> usize {
+        self.count(|outlook| outlook.retired).min(self.counts.absent)
+    }
+
+    /// The number of servers in service, except those that did not answer the last fleet scan.
+    pub fn answering(&self) -> usize {
+        self.counts.serving.saturating_sub(self.count(|outlook| outlook.silent))
+    }
+
+    /// One group of servers for each reason that preflight checks have found, the largest first.
+    pub fn reasons(&self) -> Vec<RehearsalGroup> {
+        let mut by_reason = BTreeMap::new();
+        for group in self.outlooks().flat_map(|outlook| &outlook.reasons) {
+            by_reason.entry(group.rehearsal.reason).or_insert_with(|| group.clone());
+        }
+
+        for (reason, group) in &mut by_reason {
+            group.hosts = self.count(|outlook| {
+                outlook.reasons.iter().find(|own| own.rehearsal.reason == *reason).map_or(0, |own| own.hosts)
+            });
+        }
+
+        let mut groups: Vec<_> = by_reason.into_values().collect();
+        groups.sort_by_key(|group| Reverse(group.hosts));
+        groups
+    }
+
+    /// One group of servers for each renewal condition that is not true, although no preflight check reports it.
+    pub fn gaps(&self) -> Vec<ConditionGap> {
+        let cause = |gap: &ConditionGap| (gap.condition.kind, gap.condition.reason.clone());
+        let all = self.outlooks().filter_map(gaps_of).flatten();
+        let mut by_cause: BTreeMap<_, _> = all.map(|gap| (cause(gap), gap.clone())).collect();
+
+        for (key, gap) in &mut by_cause {
+            gap.hosts = self.count(|outlook| {
+                gaps_of(outlook)
+                    .into_iter()
+                    .flatten()
+                    .find(|own| cause(own) == *key)
+                    .map_or(0, |own| own.hosts)
+            });
+        }
+        by_cause.into_values().collect()
+    }
+
+    pub fn findings(&self) -> Vec<Finding> {
+        let mut findings = self.renewal();
+        let reasons = self.reasons();
+        let failures = reasons.iter().filter(|group| group.rehearsal.would_fail());
+        findings.extend(failures.map(|group| self.would_fail(group)));
+
+        let others = [
+            self.blocked(),
+            self.would_shut_down(),
+            self.not_adopted(),
+            self.failing(),
+            self.shut_down(),
+            self.deferred(),
+            self.awaiting_canary(),
+            self.absent(),
+            self.locked_out(),
+            self.outdated(),
+            self.uncompared(),
+            self.unbound(),
+        ];
+        findings.extend(others.into_iter().flatten());
+        findings
+    }
+
+    fn count_in_need(&self) -> usize {
+        // Instances that are busy, or of an earlier release, only report counts.
+        let Counts { retrying, failed, pending, .. } = self.counts;
+        let listed: usize = self.reports.overview.problems.iter().map(|problem| problem.hosts).sum();
+        listed.max(retrying + failed + pending)
+    }
+
+    /// Such as `2 of 9 servers need attention`.
+    pub fn need_attention(&self) -> Option<String> {
+        let count = self.count_in_need();
+        let need = by_number(count, "needs", "need");
+        (count > 0).then(|| format!("{count} of {} {need} attention", servers(self.all().max(count))))
+    }
+
+    fn failing(&self) -> Option<Finding> {
+        let summary = self.need_attention()?;
+        let Some(first) = self.reports.overview.problems.first() else {
+            return Some(Finding::bad(FindingKind::Failing, summary).remedy("quartermaster hosts"));
+        };
+
+        let has_rules = self.any(|outlook| outlook.has_rules);
+        let reason = FailureReason::from_name(&first.advice.reason);
+        let summary = reason.map_or(summary, |reason| sentences::failing(reason, first.hosts, has_rules));
+
+        let text = format!("{summary}, such as {}: {}", first.example, first.advice.detail);
+        let finding = Finding::bad(FindingKind::Failing, summary).reason(Some(first.advice.reason.as_str()));
+        Some(finding.text(text).remedy(&first.advice.remedy))
+    }
+
+    /// Whether all servers that need attention have the same reason, so that the summary for that reason counts all
+    /// of them.
+    pub fn has_one_reason(&self) -> bool {
+        self.reports.overview.problems.first().is_none_or(|first| first.hosts == self.count_in_need())
+    }
+
+    fn would_fail(&self, group: &RehearsalGroup) -> Finding {
+        let example = group.names.first().map_or("NAME", String::as_str);
+        let cause = detail_for(&group.rehearsal, example);
+        let summary = format!("{} cannot be renewed", servers(group.hosts));
+        let text = format!("{summary}, such as {example}: {cause}");
+
+        // A failed preflight check only matters if servers are reprovisioned. That is so if an instance reaches
+        // running servers and renews them, if an operator has requested it, or if a server has already refused a
+        // request.
+        let reprovisions_servers = self.any(|outlook| outlook.sees_servers && outlook.renews)
+            || self.total(|status| status.rollout.requested) > 0
+            || group.rehearsal.reason == Some(RehearsalReason::CallRefused);
+        let finding = if reprovisions_servers {
+            let sentence = group.rehearsal.reason.and_then(sentences::would_fail);
+            Finding::bad(FindingKind::WouldFail, summary).because(sentence.unwrap_or(&cause))
+        } else {
+            Finding::note(FindingKind::WouldFail, summary)
+        };
+        finding.reason(group.rehearsal.reason.map(RehearsalReason::name)).text(text).remedy(&group.remedy)
+    }
+
+    /// Servers whose renewal is due soon, but would not extend their credentials. The note becomes a problem once a
+    /// renewal is overdue.
+    fn blocked(&self) -> Option<Finding> {
+        let cause = self.outlooks().find_map(|outlook| outlook.blocked_by.as_ref())?;
+        let count = self.count(|outlook| outlook.blocked);
+
+        let finding = if self.total(|status| status.rollout.credentials.overdue) > 0 {
+            Finding::bad(FindingKind::WouldFail, format!("{} cannot be renewed", servers(count)))
+                .because(cause)
+        } else {
+            let summary = blocked_renewal(count);
+            Finding::note(FindingKind::WouldFail, &summary).text(format!("{summary}: {cause}"))
+        };
+        Some(finding.remedy("quartermaster hosts --expires-within 90d"))
+    }
+
+    /// Servers that the rules would shut down at their renewal, perhaps because their rows are missing from a
+    /// lookup table.
+    fn would_shut_down(&self) -> Option<Finding> {
+        let count = self.count(|outlook| outlook.would_shut_down);
+        if count == 0 || !self.any(|outlook| outlook.sees_servers && outlook.renews) {
+            return None;
+        }
+
+        let finding =
+            Finding::bad(FindingKind::WouldFail, format!("renewal would shut down {}", servers(count)));
+        Some(finding.remedy(
+            "correct the rules or their lookup table, or `reprovision` these servers; see: quartermaster diff",
+        ))
+    }
+
+    /// Servers from another provisioner, or whose records were lost with a disk. They are not renewed, because we
+    /// don't know when their credentials or their provisioning.jwt expire.
+    fn not_adopted(&self) -> Option<Finding> {
+        let count = self.total(|status| {
+            let credentials = &status.rollout.credentials;
+            credentials.expiry_unknown + credentials.token_unknown
+        });
+        if count == 0 || !self.any(|outlook| outlook.renews) {
+            return None;
+        }
+
+        let summary =
+            format!("{} must be reprovisioned once before automatic renewal can start", servers(count));
+        let finding = Finding::note(FindingKind::Renewal, summary);
+        Some(finding.remedy("quartermaster reprovision --expiry-unknown --reason REASON"))
+    }
+
+    /// Servers that the rules or the helper have shut down recently.
+    ///
+    /// This is only a note, because it may be intended. But these servers don't come back, so nothing else would
+    /// reveal a mistake in the rules or the helper.
+    pub fn shut_down(&self) -> Option<Finding> {
+        let shutdowns = &self.reports.overview.shutdowns;
+        let latest = shutdowns.latest.first()?;
+        let count = shutdowns.hosts;
+
+        let message = latest.message.as_ref().map(|message| format!(": {message}")).unwrap_or_default();
+        let were = by_number(count, "was", "were");
+        let text =
+            format!("{} {were} shut down in the last day, such as {}{message}", servers(count), latest.name);
+
+        let finding = Finding::note(FindingKind::ShutDown, format!("{count} shut down in the last day"));
+        Some(
+            finding
+                .text(text)
+                .remedy("check that the shutdowns were intended: quartermaster hosts --cause shut_down"),
+        )
+    }
+
+    /// Servers that the rules or the helper have deferred. That is normal, unless no server is in service, which
+    /// only an instance with the fleet connection can know for sure.
+    fn deferred(&self) -> Option<Finding> {
+        let Counts { deferred, serving, restarting, unconfirmed, .. } = self.counts;
+        if deferred == 0 {
+            return None;
+        }
+
+        let example = self.reports.instances.iter().filter_map(|status| status.deferral.as_deref()).min();
+        let example = example.unwrap_or("the rules or the helper deferred provisioning");
+        let text = format!("{} {} deferred", servers(deferred), by_number(deferred, "is", "are"));
+
+        let has_provisioned_any = serving + restarting + unconfirmed > 0;
+        let finding = if has_provisioned_any {
+            Finding::note(FindingKind::Deferred, format!("{deferred} deferred"))
+        } else if self.any(|outlook| outlook.sees_servers) {
+            Finding::bad(FindingKind::Deferred, format!("{text}, and no server is in service"))
+                .because(example)
+        } else {
+            let summary = format!("{text}, and none is known to be in service");
+            Finding::new(FindingLevel::Unproven, FindingKind::Deferred, summary).because(example)
+        };
+        Some(finding.text(format!("{text}: {example}")).remedy("quartermaster hosts --state deferred"))
+    }
+
+    /// New servers that the canary rollout has kept waiting for long. Each instance has a queue of its own.
+    fn awaiting_canary(&self) -> Option<Finding> {
+        let count: usize = self.outlooks().map(|outlook| outlook.awaiting_canary).sum();
+        (count > 0).then(|| {
+            let have = by_number(count, "has", "have");
+            let text = format!(
+                "{} {have} been waiting for the canary rollout for longer than `staging.confirm_within`",
+                servers(count)
+            );
+            Finding::note(FindingKind::Deferred, format!("{count} waiting for the canary rollout"))
+                .text(text)
+                .remedy(
+                    "check the servers that the rollout is waiting for: quartermaster hosts \
+                    --state restarting",
+                )
+        })
+    }
+
+    /// Servers that no longer respond. That is a problem if they are more than half of all servers, and otherwise a
+    /// note.
+    fn absent(&self) -> Option<Finding> {
+        let absent = self.counts.absent - self.retired();
+        let silent = absent + self.counts.serving - self.answering();
+        if silent == 0 {
+            return None;
+        }
+
+        let text = format!("{silent} of {} stopped responding", servers(self.all()));
+        let finding = if silent > self.all() / 2 {
+            Finding::bad(FindingKind::Absent, text)
+        } else {
+            Finding::note(FindingKind::Absent, format!("{silent} not responding")).text(text)
+        };
+        let filter = if absent > 0 { " --state absent" } else { "" };
+        Some(finding.remedy(format!(
+            "start these servers, or `forget` them if they were decommissioned; see: \
+            quartermaster hosts{filter}"
+        )))
+    }
+
+    /// Absent servers whose credentials have expired, so that they can't connect. The rescue script on such a
+    /// server returns it to provisioning mode.
+    fn locked_out(&self) -> Option<Finding> {
+        let count = self.count(|outlook| outlook.locked_out);
+        if count == 0 {
+            return None;
+        }
+
+        let summary = format!("{} {} locked out", servers(count), by_number(count, "is", "are"));
+        let finding = Finding::bad(FindingKind::LockedOut, summary)
+            .because("the token or certificate expired while the machine was offline");
+        Some(finding.remedy(format!(
+            "start each machine and wait for the rescue script to return it to \
+            provisioning mode, or `forget` it; see: {LIST_EXPIRED}"
+        )))
+    }
+
+    /// Servers with configuration drift: they would get a different configuration if they were reprovisioned now.
+    fn outdated(&self) -> Option<Finding> {
+        let count = self.count(|outlook| outlook.outdated);
+        (count > 0).then(|| {
+            Finding::note(FindingKind::Outdated, format!("{count} outdated"))
+                .text(format!(
+                    "{} {} outdated (configuration drift)",
+                    servers(count),
+                    by_number(count, "is", "are")
+                ))
+                .remedy("quartermaster diff")
+        })
+    }
+
+    /// Servers that were up to date at their last preflight check, but have not been checked since the
+    /// configuration changed.
+    fn uncompared(&self) -> Option<Finding> {
+        let count = self.count(|outlook| outlook.same_before_change);
+        (count > 0).then(|| {
+            Finding::note(
+                FindingKind::Outdated,
+                format!(
+                    "{count} not checked for drift since the last \
+                configuration change"
+                ),
+            )
+            .remedy("quartermaster diff")
+        })
+    }
+
+    /// If the deployment binds each name to the host key of one machine: the running servers without such a
+    /// binding.
+    fn unbound(&self) -> Option<Finding> {
+        let count = self.count(|outlook| outlook.unbound);
+        (count > 0).then(|| {
+            Finding::note(FindingKind::Unbound, format!("{count} not bound to a host key"))
+                .text(format!("no host key is bound to the name of {}", servers(count)))
+                .remedy(
+                    "a server's name is bound at its next renewal if the server attests its host key; see \
+                    docs/admission.md",
+                )
+        })
+    }
+
+    /// Advice about the servers that can only be rolled back after some failures. It is not a problem, because
+    /// these servers work and can be renewed, and some systems can't attest a host key at all.
+    pub fn limited_rollback(&self) -> Option<String> {
+        let example =
+            self.outlooks().filter_map(|outlook| outlook.limited_rollback_example.as_ref()).min()?;
+        let count = servers(self.count(|outlook| outlook.limited_rollback));
+
+        Some(format!(
+            "rollback is limited for {count} without a verified SSH host key, such as {example}. Install \
+             quartermaster-evidence if it is missing, then run `quartermaster reprovision {example} --reason attestation`; \
+             see docs/reference/renewal.md#the-host-key"
+        ))
+    }
+
+    /// The problems of renewal itself: servers that are out of service, an instance that has slowed or stopped
+    /// renewal, and overdue renewals.
+    ///
+    /// A renewal is overdue once the credentials are past the part of their lifetime in which they should have been
+    /// renewed.
+    fn renewal(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+
+        let stranded = self.total(|status| status.rollout.credentials.stranded);
+        if stranded > 0 {
+            let summary =
+                format!("{} {} out of service", servers(stranded), by_number(stranded, "is", "are"));
+            let finding = Finding::bad(FindingKind::Stranded, summary);
+            findings.push(
+                finding
+                    .because("credentials expired, or did not come back after a restart")
+                    .remedy(LIST_EXPIRED),
+            );
+        }
+
+        for status in &self.reports.instances {
+            let Some(why) = &status.rollout.renewal_held else { continue };
+            let remedy = if status.outlook.as_ref().is_some_and(|outlook| outlook.is_stopped) {
+                "fix the cause, then repair or `forget` the failed servers, or run: quartermaster resume \
+                 --reason corrected"
+            } else {
+                "fix the cause; renewal then continues automatically"
+            };
+            // `why` is a whole sentence that already says what is stopped or slowed.
+            findings.push(Finding::bad(FindingKind::Renewal, shortened(why)).text(why).remedy(remedy));
+        }
+
+        let overdue = self.total(|status| status.rollout.credentials.overdue);
+        if overdue > 0 {
+            let finding =
+                Finding::bad(FindingKind::Renewal, format!("renewal is overdue for {}", servers(overdue)));
+            findings.push(finding.remedy("quartermaster hosts --expires-within 90d"));
+        }
+        findings
+    }
+}
