@@ -44,12 +44,8 @@ pub mod discovery;
 pub mod fleet;
 pub mod host;
 mod preflight;
+pub mod rehearsal;
 pub mod rollout;
-
-/// Preflight checks, under the name that this module was released with.
-pub mod rehearsal {
-    pub use crate::preflight::{BindingLookup, RehearsalSite, Rehearser};
-}
 
 #[doc(hidden)]
 pub mod internal;

@@ -180,9 +180,10 @@ fn every_key_that_messages_and_documentation_name_exists() {
     for section in sections.into_iter().filter(|section| !["providers", "steps"].contains(section)) {
         let named = regex::Regex::new(&format!("`{section}\\.([a-z0-9_]+)")).unwrap();
         for (path, text) in &found {
-            // These are references in rules, and not keys.
-            let is_key =
-                |found: &regex::Captures<'_>| !["`fleet.admins", "`fleet.collective"].contains(&&found[0]);
+            // Files of source code and references in rules are not keys.
+            let is_key = |found: &regex::Captures<'_>| {
+                &found[1] != "rs" && !["`fleet.admins", "`fleet.collective"].contains(&&found[0])
+            };
             for key in named.captures_iter(text).filter(is_key) {
                 assert!(
                     KEYS.iter().any(|known| known.path == format!("{section}.{}", &key[1])),

@@ -70,7 +70,7 @@ impl CallMetrics {
         };
 
         let help = "Time that provisioning attempts waited for a free helper worker, in seconds. If it grows \
-            although the helper is no slower, raise `workers`";
+            although the helper has not become slower, raise `workers`";
         Ok(Self { actions, helper, helper_wait: make.histogram("quartermaster_helper_wait_seconds", help)? })
     }
 }

@@ -14,8 +14,6 @@ pub(crate) mod programs;
 mod route;
 pub(crate) mod site;
 
-pub use crate::released::admission::RehearsalSite;
-
 use std::sync::Arc;
 
 use futures::StreamExt as _;
