@@ -134,7 +134,7 @@ impl ClaimWorker {
         Ok(ttl)
     }
 
-    /// Keeps the assignments up to date with the keys of all instances.
+    /// Keeps the assignments, which say which instance should provision a host, up to date with the bucket's keys.
     async fn watch_bucket(&self) {
         let ClaimSettings { link, bucket, identity, .. } = &self.shared.settings;
         let mut changes = watch_values(link.watch_client(), &bucket.name);
@@ -175,6 +175,7 @@ impl ClaimWorker {
     fn host_changed(&self, host: Identity, record: &ClaimRecord, revision: u64) {
         let ClaimSettings { identity, fleet, .. } = &self.shared.settings;
         let now = Instant::now();
+        // The state `Working` means that an attempt is running, and `Resting` that its instance will retry soon.
         let is_done_elsewhere = self.shared.assignments().update(&host, record, revision, now);
 
         // Ignore a full mailbox: the fleet finds out when it tries to claim the host.
@@ -199,7 +200,7 @@ impl ClaimWorker {
         self.heard.borrow_mut().insert(name, now);
     }
 
-    /// Keeps the key of this instance up to date: present, or absent while it is paused or stopping.
+    /// Keeps the key of this instance up to date: `Member`, or `Free` while the instance is paused or stopping.
     async fn announce(&self, ttl: Duration) {
         let ClaimSettings { identity, run_state, bucket, .. } = &self.shared.settings;
         let mut failures = 0_u64;
@@ -278,7 +279,8 @@ impl ClaimWorker {
         }
     }
 
-    /// Passes remembered hosts to the fleet if the instance they were assigned to doesn't take them.
+    /// Passes *remembered* hosts to the fleet actor if the instance they were assigned to doesn't take them. A host is
+    /// remembered if this instance has discovered it, but left it to another one.
     async fn take_over_hosts(&self) {
         loop {
             sleep(ROUND).await;
@@ -337,6 +339,7 @@ impl ClaimWorker {
     /// Updates the metrics and the snapshot that the handle returns.
     fn publish(&self) {
         let ClaimSettings { link, bucket, identity, recorder, .. } = &self.shared.settings;
+        // `kept` counts the remembered hosts of other instances, and `held` our claims with a running attempt.
         let kept = self.shared.assignments().kept();
         let members = self.shared.assignments().members(Instant::now());
         let held = self.shared.leases().values().filter(|held| held.ended.is_none()).count();

@@ -86,6 +86,7 @@ impl ClaimShared {
         seq: &mut u64,
     ) -> ClaimWritten {
         let ClaimSettings { link, bucket, identity, limit, .. } = &self.settings;
+        // No prefix, because the bucket is in our own NATS account.
         let key = CasKey { prefix: String::new(), bucket: bucket.name.clone(), key };
         let record = ClaimRecord { by: identity.clone(), life: self.life.clone(), state };
 

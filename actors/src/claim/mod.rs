@@ -47,6 +47,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(Clone)]
 pub struct ClaimSettings {
+    /// The name of this instance.
     pub identity: String,
     pub bucket: BucketSpec,
     /// The connection to the broker that has the bucket.
@@ -203,6 +204,7 @@ impl SeenPort for ClaimHandle {
 
         match assignment {
             ClaimAssignment::Ours => return self.shared.settings.fleet.noticed(seen),
+            // There is no room to remember the host. The next discovery finds it again.
             ClaimAssignment::Full => self.shared.settings.recorder.sighting_dropped("queue"),
             ClaimAssignment::Theirs | ClaimAssignment::Done => {}
         }
@@ -322,6 +324,7 @@ struct ClaimShared {
     ttl: watch::Sender<Option<Duration>>,
     published: watch::Sender<ClaimSnapshot>,
     assignments: Mutex<Assignments>,
+    /// By when each other instance has to write its key again, or else counts as missing.
     attendance: PeerDeadlines,
     leases: Mutex<HashMap<Identity, HeldLease>>,
 }

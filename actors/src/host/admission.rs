@@ -57,9 +57,11 @@ impl Cycle {
 
     /// Fetches the facts with the host key attestation, and ends the attempt if the machine may not have its name.
     pub(super) async fn inventory_and_admission(&mut self) -> Result<(), CycleStop> {
+        // The machine's request for admission: its name, its invitation, and its host key or why it has none.
         let mut applicant = self.await_attestation().await?;
 
         let rollout = &self.context.rollout;
+        // This only warns, if the host key is that of a reprovisioned server that is missing under another name.
         rollout.outlook.look_for_renamed(&self.identity, &self.server.host_keys);
 
         let mut labels = Labels::new();
@@ -68,6 +70,8 @@ impl Cycle {
             // An ephemeral machine loses its name after a long absence, so it gets a last chance to answer.
             self.unless_stopped(rollout.fleet_scan.look_for_ephemeral(&self.identity)).await?;
 
+            // Returns the labels that the machine would get, and binds nothing. `Removed`: the machine may be one that
+            // was removed from the deployment.
             let examined = self.unless_stopped(admissions.examine(&applicant)).await?;
             if matches!(examined, Err(Refusal::Removed(_))) {
                 // If the removed machine waits under the name of its running replacement, this shuts it down.
@@ -79,6 +83,7 @@ impl Cycle {
             // Only the machine that owns the name can end the absence that is recorded for the name.
             let is_bound_key = applicant.key.as_ref().ok() == admissions.binding(&self.identity).key.as_ref();
             if is_bound_key {
+                // `change` takes the write lock of the rollout state.
                 rollout.fleet_scan.ephemeral_seen(&mut rollout.records.change(), &self.identity);
             }
             // If a machine under this name came back unconfigured after a restart, that only counts now that
@@ -147,16 +152,19 @@ impl Cycle {
             let left = deadline.saturating_duration_since(Instant::now());
             // An attestation for an earlier key shows that the machine has the script.
             let is_coming = is_expected || keys == Err(EvidenceError::OtherKey);
+            // `may_pass`: the attestation is missing or for an earlier key, which a later `inventory` can change.
             let may_come_later =
                 is_coming && fresh.is_some() && keys.as_ref().is_err_and(EvidenceError::may_pass);
             if !may_come_later || left.is_zero() {
                 if reported_silent {
                     self.report(CycleEvent::Answered);
                 }
+                // The mark is a piece of the attestation, on which requests can filter to reach only this machine.
                 self.server.mark = facts.claim().map(|(_, mark)| mark);
                 self.server.host_keys = keys.clone().unwrap_or_default();
 
                 let key = keys.and_then(|keys| keys.into_iter().next().ok_or(EvidenceError::Missing));
+                // Whether we have reprovisioned the server, and it is still unconfigured or did not come back.
                 let is_called = self.context.rollout.records.is_called_back(&self.identity);
                 return Ok(Applicant {
                     name: self.identity.clone(),
@@ -178,6 +186,7 @@ impl Cycle {
 
     /// Binds the name to the machine, now that the helper has decided to configure it.
     pub(super) async fn bind_name(&mut self, decision: &HelperReply) -> Result<(), CycleStop> {
+        // The configuration may rename the server with its setting `identity`.
         let serves_as = decision.serves_as();
         if let Some(alias) = &serves_as {
             self.choose_key_for_alias(alias).await?;
@@ -241,6 +250,7 @@ fn not_admitted(applicant: &Applicant, refusal: Refusal) -> CycleStop {
             let is_known = applicant.is_called || reason.is_bound();
             CycleOutcome::Pending(PendingMachine { reason: reason.to_string(), key, is_known }).into()
         }
+        // The store of the bindings has failed, which says nothing about the machine.
         Refusal::NotAdmitted(NotAdmitted::Bucket(error)) => CycleError::Connection {
             step: Step::Configure,
             reason: error.to_string(),

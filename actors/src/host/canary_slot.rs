@@ -61,12 +61,14 @@ impl Cycle {
             return Err(CycleOutcome::Deferred { message }.into());
         }
 
+        // What a renewal alters in the configuration. `None` unless the server is being renewed.
         change.diff = self.diff_of(decision, token);
         change.is_handover = self.is_handover(decision);
         change.snapshot = self.snapshot(decision, token, &credential).await;
         // This fails if the same configuration has already locked the server out twice.
         self.check_rescue(decision, &mut change)?;
-        // This comes last, so that no other attempt takes the same place in slow start.
+        // An emergency renewal is refused a diff that is known to be bad, and waits for its turn in slow start. This
+        // comes last, so that no other attempt takes the same place in slow start.
         if let Some(diff) = &change.diff {
             self.admit_change(diff, &change.revision).await?;
         }
@@ -102,10 +104,13 @@ impl Cycle {
 
         // The record recognizes the server's replies by the token that signs them.
         let mut change = PlannedChange::new(revision, credential, token.filter(|_| reply.signs_replies()));
+        // The name that the configuration gives the server, if any, and the broker network to which it leads.
         change.serves_as = reply.serves_as();
         change.placement = self.context.settings.replies.network.placement_of(reply);
         change.earlier_facts.clone_from(&self.server.earlier_facts);
+        // Whether this version of Choria can safely be sent an authorization check.
         change.accepts_checks = CallQuestion::for_version(version).is_some();
+        // A digest of the settings that hold no secrets.
         change.settings = Some(SentParts::open_settings(reply, &self.identity));
         change
     }

@@ -64,6 +64,7 @@ enum CommitmentState {
 #[derive(Debug, Default)]
 struct Shared {
     progress: CommitmentState,
+    /// The roster has ended or replaced the attempt that holds this commitment.
     is_revoked: bool,
 }
 
@@ -111,6 +112,7 @@ impl Commitment {
         self.lock().must_continue()
     }
 
+    /// Replaces the point to resume from. With `None`, the server no longer counts as configured.
     pub fn set(&self, resume: Option<Resume>) {
         self.lock().progress = resume.map_or(CommitmentState::Open, CommitmentState::Resume);
     }

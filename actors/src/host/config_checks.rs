@@ -77,6 +77,7 @@ impl Cycle {
     fn waits_after_emergency_renewal(&self) -> bool {
         let rollout = &self.context.rollout;
         let network = rollout.records.network_of(&self.identity);
+        // Our client identity in the server's network, which its policy has to allow.
         let caller = self.context.settings.replies.network.named(network.as_ref()).login();
         let was_refusal_expected = || {
             rollout

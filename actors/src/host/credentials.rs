@@ -41,6 +41,7 @@ impl Cycle {
         let reply = self.with_certificate(decision, None).await?;
         // Only the certificate shows whether the CA bundle in the response trusts the CA that has signed it.
         if has_own_roots && self.server.is_certified && !upgrades {
+            // Fails only for a reprovisioned server that this configuration would lock out.
             self.reject_lockout(&reply)?;
         }
 

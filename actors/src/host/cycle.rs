@@ -58,21 +58,28 @@ pub(super) struct Cycle {
     pub(super) number: u64,
     pub(super) context: CycleContext,
     pub(super) progress: CycleProgress,
+    /// The fleet actor, which has started this attempt.
     owner: Recipient<CycleReport>,
     /// Canceled to end the attempt at its next safe point.
     pub(super) stop: CancellationToken,
     /// Raised when one request gets two different replies, as from two machines with this name.
     pub(super) conflict: ConflictFlag,
+    /// `None` until the server is claimed, and always if only one instance works at a time.
     pub(super) claim: Option<Arc<dyn ClaimedHost>>,
     /// 32 random hexadecimal digits that the server signs with its key.
     pub(super) nonce: String,
 
+    /// What the server has sent in this attempt.
     pub(super) server: ServerData,
     /// The response of the rules or the helper. `None` until they have run.
     pub(super) decision: Option<Arc<HelperReply>>,
+    /// Whether the attempt is committed, and what it leaves for the next one to finish.
     pub(super) resume: ResumeState,
+    /// The ledger of the server's provider steps, and whether any of them may have to be undone.
     pub(super) steps: StepState,
+    /// Whether the server has passed the checks after which a failure may be rolled back.
     pub(super) rollback_gate: RollbackGate,
+    /// Measures how long a reprovisioned server waits, for the deadline after which it is rolled back.
     pub(super) clock: OutageClock,
     /// Reports the server as silent unless it answers soon. `None` once it has answered.
     contact_timer: Option<AbortHandle>,
@@ -80,6 +87,7 @@ pub(super) struct Cycle {
 
 /// One failed try of a request.
 struct FailedTry {
+    /// Our description of any kind of failure, for the operator.
     reason: String,
     /// The message with which the server has refused.
     refusal: Option<String>,
@@ -149,6 +157,7 @@ impl Cycle {
             start;
         // From now on, an earlier attempt that is still running can't write to the log.
         steps.give_to(number);
+        // If its configuration has renamed the server, it returns under the new name, and its record moves there.
         context.rollout.records.note_arrival(&identity);
 
         Self {
@@ -189,6 +198,7 @@ impl Cycle {
         let (outcome, failure) = match self.provision_with_current_key().await {
             Ok(outcome) | Err(CycleStop::End(outcome)) => (outcome, None),
             Err(CycleStop::Failed(error, failure)) => (CycleOutcome::Failed(error), failure),
+            // The attempt could not start over with a new key.
             Err(CycleStop::KeyReplaced) => (CycleOutcome::Failed(CycleError::KeyReplaced), None),
             Err(CycleStop::NotOurs) => {
                 tracing::info!(host = %self.identity, "abandoning this provisioning attempt, because another \
@@ -218,6 +228,7 @@ impl Cycle {
         if let CycleOutcome::ShutDown { message } = &outcome {
             self.context.recorder.shutdown_requested(self.identity.as_str(), message);
         }
+        // Unfinished: `configure` had no reply, or the server is configured and has not confirmed its restart.
         if self.resume.is_unfinished() {
             // The request may have worked without a reply, so begin to look for the running server.
             let fleet_scan = &self.context.rollout.fleet_scan;
@@ -227,6 +238,7 @@ impl Cycle {
                     | CycleError::ProviderStep { .. }
                     | CycleError::ProviderStepUnknown { .. },
                 ) => {
+                    // No restart was sent. If the server stays away, the configuration is not blamed.
                     fleet_scan.configure_unanswered(&self.identity);
                 }
                 _ => fleet_scan.expect_restart(&self.identity),
@@ -234,6 +246,7 @@ impl Cycle {
         }
 
         // Once the claim has expired, another instance may have started over, so only steps are left to finish.
+        // `has_unfinished_steps`: the server is configured, but the provider steps after that may not be done.
         let is_cut_short = matches!(outcome, CycleOutcome::Elsewhere | CycleOutcome::Interrupted);
         let unfinished = if self.has_unfinished_steps() {
             self.resume.is_unfinished() || is_cut_short
@@ -344,6 +357,8 @@ impl Cycle {
         }
     }
 
+    /// Whether an attempt that is not committed has to end: it was told to stop, the instance is paused, or the claim
+    /// is no longer valid. For a reprovisioned server, a pause doesn't count, but the loss of leadership does.
     fn is_paused(&self) -> bool {
         let is_in_renewal = self.is_in_renewal();
         let may_begin = self.claim.as_ref().is_none_or(|claim| claim.holds());
@@ -356,6 +371,7 @@ impl Cycle {
         self.enter_try(step, 1, None)
     }
 
+    /// Like `enter`, for try `number` of the step, counted from 1. `error` is that of the previous try.
     fn enter_try(&self, step: Step, number: u32, error: Option<&str>) -> Result<(), CycleStop> {
         self.check_authority()?;
 
@@ -449,6 +465,7 @@ impl Cycle {
             self.progress.note(step, number, Some(&reason), Instant::now().into_std());
             last_error = Some(reason);
             let pause = sleep(backoff(number));
+            // A request that may have changed the server is retried even if the attempt is told to stop.
             if action.changes_server { pause.await } else { self.unless_stopped(pause).await? }
         }
     }
@@ -470,6 +487,7 @@ impl Cycle {
         self.context.journal.intend(&self.identity, self.number, intent, material).await;
 
         // Check everything else after the write, because the disk may be slow.
+        // `commit` stores where the next attempt would resume, and returns false if this one was replaced.
         let is_ours = self.resume.commitment().commit(unfinished.cloned());
         // A configured server is restarted even if the roster has replaced this attempt.
         if step == Step::Configure && !is_ours {
@@ -538,6 +556,7 @@ impl Cycle {
 
     /// Handles an error reply or an invalid reply.
     fn refused(&self, action: RemoteAction, error: &RpcError) -> Result<FailedTry, CycleStop> {
+        // Another provisioner holds Choria's own lock on the server.
         if error.is_lock_refusal() {
             return Err(CycleOutcome::Busy.into());
         }

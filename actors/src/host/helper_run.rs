@@ -80,6 +80,7 @@ impl Cycle {
 
     fn helper_input(&self) -> Result<HelperInput, CycleStop> {
         let inventory = match &self.server.inventory {
+            // A helper gets the inventory with sorted keys. The rules don't depend on their order.
             Some(inventory) if self.context.helper.is_rules() => inventory.raw.get().to_owned(),
             Some(inventory) => json::sorted(inventory.raw.get()).map_err(|error| {
                 CycleError::InvalidReply { step: Step::Inventory, reason: error.to_string() }

@@ -31,6 +31,7 @@ impl Cycle {
     /// Adds the host key to the server's snapshot in the background, if an attestation appears before the restart.
     pub(super) fn look_for_late_attestation(&self, told_to_restart: Instant) {
         let rollout = Arc::clone(&self.context.rollout);
+        // `chf` in provisioning.jwt lists the files from which the server reads its facts.
         let can_attest = self.server.claims.as_ref().is_some_and(|claims| has_attestation_file(&claims.chf));
         let is_wanted = self.server.machine.is_none() && rollout.records.is_rollback_enabled();
         // The rules or helper have not accepted a machine that was rolled back, so its host key must not be stored as
@@ -52,6 +53,7 @@ impl Cycle {
     }
 }
 
+/// Polls for an attestation that signs `fresh`, the server's new key, and returns the host key that has signed it.
 async fn late_key(
     link: &dyn LinkPort,
     host: &Identity,
@@ -79,6 +81,7 @@ async fn late_key(
                 sleep(OTHERS_WITHIN).await;
                 return (!conflict.is_raised()).then_some(key);
             }
+            // The attestation is missing, or for an earlier key, so the next poll may find it.
             Err(error) if error.may_pass() => {}
             Err(_) => return None,
         }

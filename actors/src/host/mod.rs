@@ -98,7 +98,9 @@ pub struct CycleContext {
     pub steps: Option<Arc<dyn StepPort>>,
     /// Grants the canary slot for each `configure`, and monitors the server afterwards.
     pub rollout: Arc<Rollout>,
+    /// Whether this instance is paused, and until when it is the leader.
     pub run_state: RunStateReceiver,
+    /// Updates the metrics, and writes the log messages that belong to them.
     pub recorder: Recorder,
     /// The wall clock, in Unix milliseconds.
     pub wall_ms: fn() -> i64,

@@ -59,6 +59,7 @@ impl Cycle {
         };
 
         self.context.recorder.machine_selected(self.identity.as_str(), &key.to_string());
+        // All further requests of this attempt filter on the mark. Replies are not filtered by the age of a token.
         self.conflict = self.conflict.addressed(Addressee { mark: Some(mark), issued_since: None });
         self.server = ServerData::default();
         self.decision = None;
@@ -80,6 +81,7 @@ impl Cycle {
 
             for payload in std::iter::once(first).chain(replies.take_collected()) {
                 let Some(facts) = admission_facts(&payload) else { continue };
+                // The first host key that the attestation names. Nothing is verified here.
                 let Some((key, mark)) = facts.claim() else { continue };
 
                 let keys = facts.claimed_keys();

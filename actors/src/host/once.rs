@@ -24,6 +24,7 @@ use crate::journal::AttemptRecord;
 use crate::model::{AttemptResult, Step};
 use crate::rollout::OnceSteps;
 
+/// The delay before a failed write of the server's record is repeated.
 const WRITE_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 impl CycleContext {
@@ -31,10 +32,12 @@ impl CycleContext {
     /// record lacks them if it is from an earlier release, or has lost its seal.
     pub(crate) fn note_ledger(&self, host: &Identity, ledger: &Ledger) {
         let records = &self.rollout.records;
+        // The ledger is this instance's log of provider calls, and its `scope` has the values saved at its start.
         if !records.has_once_steps() || !is_new(ledger.scope()) || ledger.undo_reason().is_some() {
             return;
         }
 
+        // Of a finished step's outputs, the record keeps those that other steps refer to (`referenced`).
         let is_unknown = records.once_steps(host).is_none();
         let referenced = self.settings.steps.referenced_outputs();
         records.change_once_steps(host, |once| {
@@ -109,6 +112,7 @@ impl Cycle {
         });
 
         records.change_once_steps(&self.identity, |once| {
+            // The journal's attempts have no outputs of steps, so none are stored.
             for step in records.once_names().filter(|step| has_done(&history, step)) {
                 once.finish(step, None, &BTreeSet::new());
             }
@@ -136,6 +140,7 @@ impl Cycle {
 
         let once = records.once_steps(&self.identity).unwrap_or_default();
         let is_new = is_new(Some(&roots));
+        // Set after an outstanding step has failed. The later steps with `once` are then skipped.
         let mut is_postponing = false;
 
         for spec in specs {
@@ -153,6 +158,8 @@ impl Cycle {
                 .await?
             {
                 StepsOutcome::AllDone => {
+                    // A step that was skipped by its condition, or whose failure is ignored, is not outstanding any
+                    // more. `share_step` has already recorded one that succeeded.
                     records.change_once_steps(&self.identity, |once| once.waive(&spec.name));
                 }
                 StepsOutcome::Failed { step, error, .. }
@@ -187,6 +194,7 @@ fn is_new(roots: Option<&Members>) -> bool {
 /// Whether one of these attempts, oldest first, has got past the step, and no undo may have followed.
 fn has_done(history: &[AttemptRecord], step: &str) -> bool {
     let has = |attempt: &AttemptRecord, name: &str| attempt.steps.iter().any(|run| run.step == name);
+    // An attempt is `Lost` if the instance, or a part of it, ended meanwhile. It may have undone steps.
     let mut since_undo = history
         .iter()
         .rev()

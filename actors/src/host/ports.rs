@@ -148,10 +148,12 @@ impl HelperPort for HelperHandle {
     }
 }
 
+/// Converts the helper runner's result, and describes the run for the journal.
 fn answer_of(result: Result<HelperRun, FailedRun>) -> HelperAnswer {
     match result {
         Ok(run) => {
             let record = HelperRecord {
+                // A provider keeps running after its response, and the rules are no process, so neither exits.
                 exit: run.exited.then_some(0),
                 ending: if run.exited { "exited with status 0" } else { "answered" }.to_owned(),
                 took_ms: whole_ms(run.took),
@@ -171,6 +173,7 @@ fn answer_of(result: Result<HelperRun, FailedRun>) -> HelperAnswer {
 /// error's own message is more informative.
 fn failure_of(error: &HelperError) -> Option<Failure> {
     let last_line = error.stderr().last().cloned();
+    // `foreign` is text from the helper itself, which is quoted apart from our own message.
     let (what, foreign) = match error {
         HelperError::Exited { code, .. } => (format!("exited with status {code}"), last_line),
         HelperError::Killed { signal, .. } => (format!("was killed by signal {signal}"), last_line),
@@ -203,6 +206,7 @@ fn failed_run(error: &HelperError, took: Duration) -> Option<HelperRecord> {
         HelperError::Reply { .. } => (Some(0), "exited with status 0 and an invalid response".to_owned()),
         HelperError::Rules(_) => (None, "produced no result".to_owned()),
         HelperError::Start { .. } => (None, "could not be started".to_owned()),
+        // We have lost track of the run.
         HelperError::Follow { .. } | HelperError::Lost => (None, "ended with an unknown result".to_owned()),
     };
 
@@ -271,6 +275,7 @@ pub trait VaultPort: Send + Sync {
     }
 
     /// Encrypts a private key, so that only the server can read it.
+    /// `host_public` is the server's public key for the Diffie-Hellman exchange, in hexadecimal.
     fn seal(&self, pem: SecretString, host_public: String) -> Boxed<Result<SealedKey, String>>;
 }
 
@@ -357,6 +362,7 @@ async fn certify(
     csr: String,
     until: Option<i64>,
 ) -> Result<IssuedCertificate, String> {
+    // The outer error is a failure to sign. The inner one is a certificate that brokers would not accept.
     let signed = vault.certify_or_refuse(name, csr, until).await.map_err(|error| chain(&error))?;
     signed.map_err(|refusal| format!("the broker would refuse the certificate: {refusal}"))
 }

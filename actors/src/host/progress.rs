@@ -62,11 +62,14 @@ impl StepProgress {
 
 #[derive(Debug, Default)]
 struct ProgressData {
+    /// The attempt's own steps, such as its requests to the server, oldest first.
     steps: Vec<StepProgress>,
     /// Provider steps and their undo.
     provider_steps: Vec<StepProgress>,
     helper: Option<HelperRecord>,
+    /// What the server has reported and was sent, as operators see it.
     details: Option<ServerDetails>,
+    /// The providers' explanations of failed steps: their `detail` and standard error.
     failed_steps: Vec<StepFailure>,
     /// The failure with which the attempt has ended, if it has more parts than its `CycleError`.
     failure: Option<Failure>,
@@ -115,6 +118,7 @@ impl CycleProgress {
 
     /// Updates the progress of a provider step from a log record.
     pub(crate) fn note_record(&self, record: &LedgerRecord, now: Instant) {
+        // A record that a call is sent starts a try (`ended` is false), and a result ends it.
         let (prefix, step, ended, error) = match record {
             LedgerRecord::Sent { step, .. } => (STEP, step, false, None),
             LedgerRecord::Ok { step, .. } => (STEP, step, true, None),
@@ -204,6 +208,7 @@ impl CycleProgress {
         self.lock().rollback_cause = Some(instead_of);
     }
 
+    /// How the attempt would have ended without its renewal rollback. `None` if there was no rollback.
     pub(crate) fn put_back(&self) -> Option<CycleOutcome> {
         self.lock().rollback_cause.clone()
     }
@@ -226,6 +231,9 @@ impl CycleProgress {
     }
 
     /// The record of the attempt, which has been running for `took`.
+    ///
+    /// `attempt` starts at 1 after each success, and increases with each failure. `cycle` is the number that
+    /// identifies this attempt within the instance.
     pub fn attempt(&self, attempt: u32, cycle: u64, took: Duration, clocks: Clocks) -> AttemptRecord {
         let Clocks { now, wall_ms } = clocks;
         let took_ms = whole_ms(took);

@@ -73,7 +73,7 @@ impl Cycle {
         Ok(())
     }
 
-    /// Runs the provider steps before or after `configure`.
+    /// Runs the provider steps before or after `configure`: `place` is `Step::Before` or `Step::After`.
     pub(super) async fn run_steps(&mut self, place: Step) -> Result<(), CycleStop> {
         if !self.context.settings.features.steps {
             return Ok(());
@@ -86,6 +86,7 @@ impl Cycle {
         let specs = if place == Step::Before { &steps.before } else { &steps.after };
         let specs = Arc::clone(specs);
 
+        // The roots. An attempt that resumes after `configure` has fetched no facts, and uses the saved roots.
         let known =
             if self.server.inventory.is_some() { self.roots()? } else { self.resumed_roots().await? };
         let Some(context) = self.step_context(StepDirection::Forward, self.secrets_of(&known)) else {
@@ -105,6 +106,7 @@ impl Cycle {
         }
 
         if place == Step::Before {
+            // Steps with `once` run only one time for each server. Its record lists those that are outstanding.
             self.plan_once_steps(&known);
         }
 
@@ -112,11 +114,13 @@ impl Cycle {
         match self.wait_for_steps(place, run.instrument(info_span!("step", step = place.name()))).await? {
             None => Err(CycleStop::Replaced),
             Some(StepsOutcome::AllDone) => Ok(()),
+            // Only the loss of leadership or claim stops the steps of a committed attempt; see `stops`.
             Some(StepsOutcome::Stopped) if self.is_committed() => Err(CycleError::AuthorityLost.into()),
             Some(StepsOutcome::Stopped) => Err(CycleOutcome::Interrupted.into()),
             Some(StepsOutcome::Failed { step, error, unknown: false }) => {
                 Err(CycleError::ProviderStep { step, error }.into())
             }
+            // The step may have been executed, and only an operator can find out.
             Some(StepsOutcome::Failed { step, error, unknown: true }) => {
                 Err(CycleError::ProviderStepUnknown { step, error }.into())
             }
@@ -151,6 +155,7 @@ impl Cycle {
             return Some(outcome);
         }
 
+        // A machine has been in service under this name, and may rely on what the steps have set up.
         if self.context.rollout.records.has_served(&self.identity) {
             return self.keep_steps().await.then_some(outcome);
         }
@@ -159,6 +164,7 @@ impl Cycle {
         let why = outcome.message().unwrap_or_else(|| outcome.result().name().to_owned());
         let result = self.undo(&why).await?;
         if result.stopped {
+            // `Undone` is the outcome of an attempt whose only job was this undo, and would claim that it is complete.
             // The next attempt undoes the rest.
             return Some(if outcome == CycleOutcome::Undone { CycleOutcome::Interrupted } else { outcome });
         }
@@ -179,6 +185,7 @@ impl Cycle {
         let Some(context) = context.filter(|_| !self.steps.log().look(Ledger::is_empty)) else { return true };
 
         tracing::info!(host = %self.identity, "not undoing the provider steps, because the server may rely on them");
+        // `Began` starts a new, empty run in the ledger, which leaves nothing to undo.
         context.write(LedgerRecord::Began { run: String::new(), scope: Some(Members::new()) }).await
     }
 
@@ -203,7 +210,7 @@ impl Cycle {
         Some(result)
     }
 
-    /// Creates the context for running steps; `None` without providers.
+    /// Creates the context for running steps; `None` without providers. `mask` hides secrets in error messages.
     fn step_context(&self, direction: StepDirection, mask: Mask) -> Option<StepContext> {
         let port = Arc::new(ServerStepPort {
             providers: self.context.steps.clone()?,
@@ -221,6 +228,7 @@ impl Cycle {
             let identity = identity.clone();
             Box::pin(async move {
                 context.journal.commit_step(&identity, &record).await;
+                // For a step with `once`, this also updates the server's record, which other instances read.
                 context.share_step(&identity, &record, &stops).await;
             })
         });
@@ -262,6 +270,7 @@ impl Cycle {
             let state = run_state.borrow();
             let claim = claim.as_deref();
 
+            // `has_lapsed`: this instance's leadership has expired.
             let lost_authority =
                 state.has_lapsed() || claim.is_some_and(super::ports::ClaimedHost::has_expired);
             let paused = may_pause
@@ -304,6 +313,7 @@ impl Cycle {
         let mut roots = Members::from([("server".to_owned(), self.server_root()?)]);
         if roots.values().any(|server| server.footprint() > KEPT_WHOLE) {
             let steps = &self.context.settings.steps;
+            // Keep only the values that the steps refer to.
             roots = pruned(&roots, references(&steps.before).chain(references(&steps.after)));
         }
 
@@ -316,6 +326,7 @@ impl Cycle {
         Ok(roots)
     }
 
+    /// The root `server`: what the server has reported, such as its name and its facts.
     fn server_root(&self) -> Result<Value, CycleError> {
         let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get());
         let steps = &self.context.settings.steps;
@@ -326,6 +337,7 @@ impl Cycle {
         let input = self.server_input(String::new())?;
         let inventory = inventory.unwrap_or_default();
         let is_saved = !steps.after.is_empty() && inventory.len() <= MAX_SAVED_INVENTORY;
+        // The empty path selects all of `server`. Otherwise, the facts are only included if a step reads them.
         if is_saved && let Ok(whole) = input.server_value(inventory, [[].as_slice()]) {
             return Ok(whole);
         }

@@ -34,7 +34,9 @@ const REMEMBERED_SECONDS: i64 = 24 * 60 * 60;
 /// What configurations are checked against, and which servers were sent an unusable one.
 #[derive(Debug, Default)]
 pub struct ReplyCheck {
+    /// Our broker networks: their addresses, and the CA or issuer that they trust.
     pub(super) network: Arc<KnownNetwork>,
+    /// `strict`.
     is_strict: bool,
     /// `renewal.enabled`.
     pub(crate) renews: bool,
@@ -122,6 +124,7 @@ impl CycleSettings {
         key_problem(reply, *self.features).map_or(Ok(()), |problem| Err(CycleError::SealKey(problem)))
     }
 
+    /// Why we could not reprovision a server with this configuration. Always `None` while renewal is disabled.
     fn renewal_obstacle(&self, reply: &HelperReply) -> Option<String> {
         self.replies.renews.then(|| self.replies.network.renewal_obstacle(reply)).flatten()
     }
@@ -187,6 +190,7 @@ impl CycleSettings {
             will_be_certified: server.helper_would_sign || self.certifies(server.identity, reply)?,
         };
 
+        // The network whose brokers the configuration names, if the deployment has several.
         let destination = self.replies.network.of_reply(reply);
         let network = destination.current();
         // Without knowing whether the network uses certificates or tokens, there is nothing to check the
@@ -220,6 +224,6 @@ pub fn key_problem(reply: &HelperReply, features: Features) -> Option<String> {
         return Some("set `features.jwt: true`, which fetches the server's public key".to_owned());
     }
 
-    // Any secret will do for this.
+    // This is a trial whose result is discarded, so zeros will do for the secret and the initialization vector.
     encrypt_private_key(key.expose_secret(), &[0; 32], [0; 16]).err().map(|error| error.to_string())
 }

@@ -73,6 +73,7 @@ impl Cycle {
         // The signature check ignores case; pass the lowercase form to the helper.
         reply.public_key.make_ascii_lowercase();
         reply.signature.make_ascii_lowercase();
+        // `late` counts the replies to `gen25519` that arrived after their timeout; see `key_is_replaced`.
         self.server.key = Some(ServerKey { reply, proven, late: self.conflict.late(GEN25519.name) });
         Ok(())
     }
@@ -115,6 +116,7 @@ impl Cycle {
         };
         let reply: CsrReply = self.call_with_token(GENCSR, input, None).await?;
 
+        // `fresh` is the request's key, in the form in which a host key attestation signs it.
         let CheckedCsr { csr, public_key, fresh, .. } =
             self.context.settings.check_csr(&self.identity, &reply.csr)?;
         self.server.csr = Some(CsrReply { csr, public_key, ssldir: reply.ssldir });
@@ -150,6 +152,7 @@ impl Cycle {
 
         let request =
             |cycle: &Self| ConfigureInput { token: cycle.token().into(), ..input.clone() }.to_json();
+        // What operators see of this configuration.
         let sent = ServerDetails::sent(&input);
         self.call_with_token::<MessageReply>(CONFIGURE, request, Some(Resume::Configure(material.clone())))
             .await?;
@@ -179,6 +182,7 @@ impl Cycle {
         match self.call_with_token::<MessageReply>(action, input, Some(Resume::Restart { sent: true })).await
         {
             Ok(_) | Err(CycleStop::End(CycleOutcome::AlreadyServing)) => {
+                // In the background: a new machine may attest its host key in the seconds before it restarts.
                 self.look_for_late_attestation(told_to_restart);
                 Ok(CycleOutcome::Provisioned)
             }

@@ -75,6 +75,8 @@ impl Cycle {
         resume: Option<Resume>,
     ) -> Result<CycleOutcome, CycleStop> {
         let resume = self.start_over_if_in_renewal(resume).await?;
+        // A provider step without a result, for a server that can be rolled back. That is then tried instead of an
+        // undo.
         let interrupted_step = self.interrupted_step();
         match resume {
             Some(Resume::Undo) if interrupted_step.is_none() => Ok(self.only_undo()),
@@ -120,6 +122,7 @@ impl Cycle {
             Err(stop) => return Err(stop),
         }
 
+        // Make the steps so far final, so that starting over does not undo them.
         if !self.keep_steps().await {
             return Err(CycleStop::Replaced);
         }

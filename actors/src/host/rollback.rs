@@ -54,12 +54,14 @@ enum RollbackRefusal {
 #[derive(Clone, Copy)]
 struct ReturnedMachine<'a> {
     name: &'a Identity,
-    /// The name under which the snapshot was sealed.
+    /// The name under which the server was reprovisioned, and its snapshot encrypted. It can differ from `name`,
+    /// because a configuration may rename its server with the setting `identity`.
     reprovisioned_as: &'a Identity,
     /// All host keys that the machine has attested in this attempt.
     host_keys: &'a [MachineKey],
     /// The machine's verified key and labels. `None` if the attempt has not got that far.
     machine: Option<&'a VerifiedMachine>,
+    /// Admission is enabled, which binds names to host keys and gives machines their labels.
     has_admission: bool,
     /// `None` if the machine can't have caused the failure.
     attestation_need: Option<AttestationNeed>,
@@ -71,6 +73,7 @@ struct ReturnedMachine<'a> {
 impl ReturnedMachine<'_> {
     /// Why this machine may not get the configuration in the snapshot `last`. `None` if it may.
     fn refusal(self, last: &ServerSnapshot, network: &KnownNetwork) -> Option<RollbackRefusal> {
+        // `kept` is the stored response of the rules or helper, without its credentials.
         let Some(kept) = &last.reply else { return Some(RollbackRefusal::NoReply) };
         let reply = kept.reply();
         let earlier = last.input.machine.as_ref();
@@ -78,7 +81,9 @@ impl ReturnedMachine<'_> {
         let has_its_labels = self.machine.zip(earlier).is_some_and(|(now, then)| now.labels == then.labels);
         let earlier_key = earlier.and_then(|machine| machine.key.as_ref());
         let is_attested = earlier_key.is_some_and(|key| self.host_keys.contains(key));
+        // Only two attestations with different keys show that this is another machine.
         let may_be_same_machine = is_attested || earlier_key.is_none() || self.host_keys.is_empty();
+        // `serves_as` is the name that the stored configuration gives the server.
         let has_its_name =
             self.name == self.reprovisioned_as || reply.serves_as().as_ref() == Some(self.name);
         // Brokers with other names than ours have worked until the reprovision request, and are accepted as long as
@@ -86,6 +91,7 @@ impl ReturnedMachine<'_> {
         let has_our_brokers =
             kept.own_brokers == network.brokers_digest() || network.of_reply(&reply).is_reached_by(&reply);
 
+        // Each condition must hold. The first one that doesn't gives the reason.
         let guards = [
             (UnixSeconds(last.taken) >= self.restored, RollbackRefusal::Restored),
             (UnixSeconds(kept.expires) > self.now, RollbackRefusal::Expired),
@@ -113,6 +119,7 @@ impl Cycle {
         Some(RollbackConfiguration::new(self.decision.as_ref()?, credential.expires?.0, own_brokers))
     }
 
+    /// Whether this machine could be rolled back if the rules or helper produced no usable configuration.
     pub(super) fn has_rollback_snapshot(&self) -> bool {
         matches!(self.checked_rollback_snapshot(RollbackTrigger::Decision), Some(Ok(_)))
     }
@@ -131,8 +138,10 @@ impl Cycle {
     ) -> Option<Result<ServerSnapshot, RollbackRefusal>> {
         let rollout = &self.context.rollout;
         let settings = &self.context.settings;
+        // The rollback target: the encrypted snapshot, and the name to decrypt it with. Its facts may be stored apart.
         let way_back = rollout.records.way_back(&self.identity)?;
         let sealed = way_back.snapshot.with_facts(self.server.earlier_facts.clone());
+        // The preflight checker has the keys that decrypt snapshots.
         let last = rollout.outlook.preflight_for_snapshots()?.keys().open(&way_back.name, &sealed)?;
 
         let returned = ReturnedMachine {
@@ -150,6 +159,7 @@ impl Cycle {
         }
 
         let reply = last.reply.as_ref()?.reply();
+        // A deployment can have several broker networks. This is the one to which the configuration leads.
         let network = settings.replies.network.placement_of(&reply).network;
         if network.is_some_and(|network| rollout.records.network_problem(&network).is_some()) {
             return Some(Err(RollbackRefusal::NetworkUnreachable));
@@ -166,7 +176,8 @@ impl Cycle {
         let is_deferred = failure.error().is_none();
         let trigger = self.rollback_trigger(&failure).await?;
 
-        // Read the stored configuration after the ping, because an operator may discard it in those seconds.
+        // `original_still_runs` pings the reprovisioned server. If that answers, this is another machine. Read the
+        // stored configuration after the ping, because an operator may discard it in those seconds.
         let rollout = &self.context.rollout;
         let is_duplicate = rollout.records.way_back(&self.identity).is_some()
             && self.unless_stopped(rollout.fleet_scan.original_still_runs(&self.identity)).await?;
@@ -188,6 +199,7 @@ impl Cycle {
 
         let (reply, token) = match self.sign_again(&kept).await {
             Ok(signed) => signed,
+            // Our keys or the stored configuration are at fault, so the original failure is the one to report.
             Err(CycleStop::Failed(error, _)) if error.is_ours() => {
                 tracing::warn!(host = %self.identity, "cannot roll back the server: {}", error.message());
                 return Err(stop);
@@ -244,10 +256,12 @@ impl Cycle {
         if let Some(inventory) = &self.server.inventory {
             snapshot.version.clone_from(&inventory.version);
         }
+        // `sent` describes what the server gets: note the trusted CAs, and what has signed the new credentials.
         snapshot.sent.set_roots(&reply.ca);
         snapshot.sent.set_signer(Signer::of_certificate(&reply.certificate));
         snapshot.sent.set_signer(token.and_then(Signer::of_token));
 
+        // The record's entry about this rollback, with its cause and the number of rollbacks in a row.
         let put_back = rollout.records.next_rollback(&self.identity, cause);
         let mut change = self.plan_change(put_back.revision.clone(), reply, token);
         change.put_back = Some(put_back);

@@ -37,15 +37,18 @@ enum Overdue {
 /// How long a reprovisioned server has been out of service.
 #[derive(Clone, Copy)]
 struct Outage {
+    /// The time since the server came back in provisioning mode, as far as this instance has seen it.
     since_return: Duration,
     /// The part of `since_return` in which this attempt has waited for rules, helper and provider steps.
     wait_time: Duration,
     /// `renewal.put_back_within`.
     limit: Option<Duration>,
+    /// This instance is shutting down.
     is_stopping: bool,
 }
 
 impl Outage {
+    /// Why the wait has to end, if it has to. `only_waits_count` is for a machine without an attested host key.
     fn overdue(self, only_waits_count: bool) -> Option<Overdue> {
         if self.is_stopping {
             return Some(Overdue::Stop);
@@ -116,6 +119,7 @@ impl Cycle {
         work: impl Future<Output = T>,
         failure: impl Fn(Overdue) -> CycleStop,
     ) -> Result<T, CycleStop> {
+        // Without a snapshot to roll back to, there is no deadline.
         if self.context.rollout.records.way_back(&self.identity).is_none() {
             return Ok(work.await);
         }
@@ -142,6 +146,7 @@ impl Cycle {
     /// The failure with which the wait ends now. `None` if it goes on.
     fn give_up_with(&self, failure: impl Fn(Overdue) -> CycleStop) -> Option<CycleStop> {
         let outage = self.outage();
+        // Count the whole time first. If even that is within the limit, it doesn't matter which machine this is.
         let stop = failure(outage.overdue(false)?);
 
         // A resumed attempt has not examined the machine, so it can't roll the server back. Failing lets it start

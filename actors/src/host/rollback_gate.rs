@@ -53,6 +53,7 @@ impl Cycle {
     /// Postpones a failure to get the facts if the server may be rolled back after the remaining checks. Any other
     /// failure is returned, and ends the attempt.
     pub(super) fn postpone_for_rollback(&mut self, stop: CycleStop) -> Result<(), CycleStop> {
+        // `way_back` is the snapshot with the server's previous configuration.
         let may_roll_back = recoverable_failure(&stop, self.is_committed()).is_some()
             && self.context.rollout.records.way_back(&self.identity).is_some();
         if !may_roll_back {

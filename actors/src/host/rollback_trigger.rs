@@ -20,13 +20,16 @@ use crate::snapshot::ServerSnapshot;
 pub(super) enum RollbackTrigger {
     /// The rules or the helper have deferred the server, which is a decision and not a failure.
     Deferred,
+    /// Choria's action `inventory`, which returns the facts, has failed.
     NoFacts {
         /// The rules would have configured the server whatever its facts are.
         is_accepted_by_name: bool,
     },
     /// The inventory lookup, the rules or the helper have failed, or their configuration is unusable.
     Decision,
+    /// The upgrade of Choria has failed.
     Update,
+    /// A provider step has failed, or its outcome is unknown.
     Step,
 }
 
@@ -58,6 +61,7 @@ impl RollbackTrigger {
 }
 
 impl Cycle {
+    /// Like `RollbackTrigger::of`, but also finds out `is_accepted_by_name`.
     pub(super) async fn rollback_trigger(
         &self,
         failure: &CycleOutcome,
@@ -78,6 +82,7 @@ impl Cycle {
             return Ok(false);
         }
 
+        // The input of the rules, with an empty inventory and so without facts.
         let input = self.server_input(String::new())?;
         self.unless_stopped(self.context.helper.accepts_without_facts(input)).await
     }
@@ -119,6 +124,7 @@ impl Cycle {
         has_same_directories && self.reports_the_same(last, &helper.references(&self.identity))
     }
 
+    /// Whether the server has the same version of Choria as in `last`, and allows upgrades as it did then.
     fn has_same_software(&self, last: &ServerSnapshot) -> bool {
         let inventory = self.server.inventory.as_ref();
         inventory.is_some_and(|now| now.version == last.version && now.upgradable == last.is_upgradable)
@@ -134,6 +140,7 @@ impl Cycle {
         references
     }
 
+    /// Whether the values that `references` point to, such as `server.facts.rack`, are the same as in `last`.
     fn reports_the_same(&self, last: &ServerSnapshot, references: &[StepReference]) -> bool {
         let inventory = self.server.inventory.as_ref().map(|inventory| inventory.raw.get().to_owned());
         let Ok(mut now) = self.server_input(inventory.unwrap_or_default()) else { return false };

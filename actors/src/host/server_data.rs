@@ -38,12 +38,14 @@ pub(super) struct ServerData {
     /// The public key for which a private key from the helper is encrypted. Empty without `features.jwt`.
     pub(super) ecdh_public: String,
     pub(super) key: Option<ServerKey>,
+    /// The reply to Choria's action `inventory`: the server's facts and version.
     pub(super) inventory: Option<InventoryReply>,
     pub(super) csr: Option<CsrReply>,
     /// The key in the certificate request, which the host key attestation can sign.
     pub(super) csr_key: Option<FreshKey>,
     /// The machine's request for admission: its name, host key and invitation. `None` if nothing depends on it.
     pub(super) applicant: Option<Applicant>,
+    /// The verified host key and the labels from admission. `None` if the attempt has not established them.
     pub(super) machine: Option<VerifiedMachine>,
     /// All host keys that the machine has attested. `applicant` has the one by which admission decides.
     pub(super) host_keys: Vec<MachineKey>,

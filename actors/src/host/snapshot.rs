@@ -52,7 +52,9 @@ impl Cycle {
         snapshot.sent.set_signer(token.and_then(Signer::of_token));
         // Whether the certificate is from us, and not from the helper.
         snapshot.is_certified = self.server.is_certified;
+        // How a server with this configuration decides who may reprovision it.
         snapshot.set_authority(CallAuthority::of(reply));
+        // The configuration for a later rollback.
         snapshot.reply = self.reply_to_keep(credential);
         // Note whether the server's provisioning.jwt leads to our brokers. That only matters if we can reach running
         // servers, and so can reprovision this one.
@@ -69,6 +71,7 @@ impl Cycle {
             tracing::warn!(host = %self.identity, "the server's facts are not stored, because they exceed {FACTS_LIMIT}");
         }
 
+        // True if the journal can read the facts from this snapshot, and so needs no copy of its own.
         let is_for_journal = self.context.rollout.records.prepare_journal(&self.identity, &sealed);
         self.server.has_facts_in_snapshot = is_for_journal && has_facts && !snapshot.has_oversized_facts;
         Some(sealed)
@@ -78,6 +81,8 @@ impl Cycle {
     pub(super) fn seal(&self, snapshot: &mut ServerSnapshot) -> Option<SealedSnapshot> {
         let rollout = &self.context.rollout;
         let keys = rollout.outlook.preflight_for_snapshots()?.keys();
+        // Facts are normally encrypted apart from the rest, so that they can be stored outside the record. That is not
+        // possible while an earlier release renews the cluster's servers.
         if rollout.records.keeps_facts_in_records() {
             keys.seal(&self.identity, snapshot)
         } else {

@@ -43,6 +43,7 @@ pub fn unknown_roots(features: Features) -> BTreeMap<String, PartialValue> {
     let roots = [("server", server), ("machine", machine), ("helper", helper)];
     let mut roots = BTreeMap::from(roots.map(|(name, fields)| (name.to_owned(), object(fields))));
     roots.insert("row".to_owned(), PartialValue::Unknown(Type::Any));
+    // A hidden root: whether `row` is the response of an inventory lookup that has found no row.
     roots.insert(EMPTY_PAGE.to_owned(), PartialValue::Unknown(Type::Bool));
     roots
 }

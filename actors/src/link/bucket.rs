@@ -70,7 +70,7 @@ pub enum BucketFault {
 /// A failed attempt to create a stream.
 pub struct CreateFailure<E> {
     pub error: E,
-    /// The broker answered with `NOT_CLUSTERED`.
+    /// The broker is not part of a cluster, and so refuses more than one replica (`NOT_CLUSTERED`).
     pub refuses_replicas: bool,
 }
 
@@ -149,6 +149,7 @@ pub(super) async fn open(
     replicas: usize,
 ) -> Result<BucketFound, CreateFailure<BucketFault>> {
     let context = jetstream::new(client.clone());
+    // JetStream stores a bucket as the stream `KV_<name>`.
     let found = context.get_stream(format!("KV_{}", spec.name)).await;
     match found {
         Ok(stream) => {
@@ -486,6 +487,7 @@ impl LinkHandle {
         let has_no_quorum = reply.as_ref().is_ok_and(|reply| reply.has_error(&[NO_QUORUM]));
         if is_timeout || has_no_quorum {
             let has_peers = client.reports_cluster();
+            // The first argument says that the broker has answered with an error, as opposed to a timeout.
             self.shared.jetstream_failed(has_no_quorum, has_peers);
         } else if reply.is_ok() {
             self.shared.jetstream_answered();

@@ -106,8 +106,11 @@ enum Arrived {
     Reply(RawMessage),
     /// Contains the index of its subscription in the settings.
     Event(usize, RawMessage),
+    /// A report of the client library about the open connection, for the log.
     Notice(String),
+    /// The broker has denied a subscription or a publication.
     Refused(Refusal),
+    /// The subscription for replies has ended, and so has the connection.
     Ended,
 }
 
@@ -143,6 +146,7 @@ impl LinkInstance {
         // The broker that the link has just left because JetStream kept failing there.
         let mut avoided: Option<String> = None;
 
+        // `number` identifies this instance of the actor, and `shared` is the state that outlives it.
         while self.shared.is_current(self.number) {
             match self.round(&advertised, avoided.as_deref()).await {
                 Ok(connected) => {
@@ -150,6 +154,7 @@ impl LinkInstance {
                     advertised = connected.session.advertised();
                     let end = self.serve(&connected).await;
 
+                    // True if the link is leaving this broker because its JetStream keeps failing.
                     let is_isolated = self.shared.note_disconnect(&connected.server);
                     avoided = is_isolated.then(|| connected.server.clone());
                     self.disconnect(&connected, &end).await;
@@ -210,6 +215,7 @@ impl LinkInstance {
         advertised: &[ServerAddress],
         avoided: Option<&str>,
     ) -> Result<Connected, RoundFailure> {
+        // Our caller ID, which is the name by which Choria knows this client.
         let caller = load(self.parts.credentials.caller()).await;
         let caller = caller.map_err(|fault| RoundFailure { address: None, fault })?;
 
@@ -483,6 +489,7 @@ impl LinkInstance {
             return;
         }
 
+        // The sink fails if its receiver can't take the event. `stage` labels the metric of dropped events.
         let delivered = sink(message.payload);
         if delivered.is_err() {
             self.count(|counters| counters.dropped += 1);

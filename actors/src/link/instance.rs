@@ -68,6 +68,7 @@ pub(super) struct Connected {
     pub(super) caller_prefix: String,
     /// The prefix of the reply subjects of this link. It may be one token longer than `caller_prefix`.
     pub(super) reply_prefix: String,
+    /// The certificate that the broker has presented in the TLS handshake.
     pub(super) certificate: Option<PresentedCertificate>,
 }
 
@@ -81,18 +82,23 @@ impl Connected {
 /// One instance of the link; each restart creates a new one.
 pub(super) struct LinkInstance {
     pub(super) settings: Arc<LinkSettings>,
+    /// The link's dependencies, such as credentials and clock, which tests replace.
     pub(super) parts: LinkParts,
+    /// The state that outlives this instance, and that handles read.
     pub(super) shared: Arc<LinkShared>,
     /// Number of this instance. A different number in `shared` means that this instance has been replaced.
     pub(super) number: u64,
     /// Random name that separates this instance's inboxes from those of other clients with the same credentials.
     pub(super) inbox_name: String,
     pub(super) connected: RefCell<Option<Connected>>,
+    /// Which digest of our caller ID, MD5 or SHA-256, the reply subjects use on each broker.
     pub(super) reply_digests: RefCell<ReplyDigests>,
     pub(super) connection_changed: Notify,
     pub(super) deadlines_changed: Notify,
+    /// Limits the rate of repeated log messages.
     pub(super) repeated: RefCell<RepeatedMessages>,
     pending: RefCell<PendingRequests<Waiter>>,
+    /// Lets equal requests share one signature.
     shared_requests: RefCell<SharedRequests>,
     pub(super) discoveries: RefCell<HashMap<String, DiscoveryRun>>,
     pub(super) scans: RefCell<Scans>,
@@ -101,6 +107,7 @@ pub(super) struct LinkInstance {
     /// True once a message to ourselves has come back. Some clients have no permission to send one.
     can_echo: Cell<bool>,
     echoed: Notify,
+    /// Number of requests that wait in `connection`. At most `max_pending`.
     waiting_for_connection: Cell<usize>,
 }
 
@@ -267,6 +274,7 @@ impl LinkInstance {
         let is_ping = agent == discovery::AGENT;
         let time = (self.parts.clock)().plus_seconds(clock_offset);
         let request = envelope::Request {
+            // `generation` is the version of Choria's protocol.
             id: match generation {
                 Generation::V1 => envelope::v1_id(rand::random()),
                 Generation::V2 => Ksuid::new(time.seconds(), rand::random()).to_string(),

@@ -33,6 +33,7 @@ use crate::vault::settings::VaultSettings;
 /// The severity of a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VaultSeverity {
+    /// The instance may start.
     Warn,
     /// The instance must not start.
     Refuse,
@@ -63,6 +64,7 @@ pub fn examine_keys(
 
     match &settings.security {
         Security::Insecure => {}
+        // `File` is protocol 1 with signatures, and `Choria` is protocol 2.
         Security::File { certificate, key, .. } => faults.check_client_certificate(certificate, key),
         Security::Choria { token_file, seed_file, .. } => {
             let token_setting = "plugin.security.choria.token_file";
@@ -255,6 +257,7 @@ impl VaultFaults {
         }
     }
 
+    /// Checks the certificate, key and CA for TLS to the broker: each by itself, and then together.
     fn check_tls(&mut self, settings: &VaultSettings) {
         let ClientTls { certificate, key, ca } = settings.client_tls();
         let [certificate_setting, key_setting, ca_setting] = tls_keys(settings);
@@ -482,6 +485,8 @@ fn try_read_key(path: &Path) -> Option<SigningKey> {
     SigningKey::from_text(&files::try_read(path)?).ok()
 }
 
+/// What the local CA can sign that brokers accept. Its chain is checked against the roots that this instance trusts, or
+/// else against its own last certificate.
 fn local_limits(settings: &VaultSettings, authority: &Authority, now: i64) -> CaLimits {
     // A file without certificates is reported under its own key.
     let trusted = settings.network().trusted_ca().filter(|pem| !blocks(pem, CERTIFICATE).is_empty());

@@ -123,6 +123,7 @@ impl fmt::Debug for SealedKey {
 /// A handle to the vault. Stays valid when the vault is restarted.
 #[derive(Debug, Clone)]
 pub struct VaultHandle {
+    /// The address of the running actor, which is replaced when the actor restarts.
     slot: Slot<VaultKeeper>,
     /// Whether requests are sent without a signature.
     unsigned: bool,
@@ -131,6 +132,7 @@ pub struct VaultHandle {
 
 impl VaultHandle {
     fn new(settings: &settings::VaultSettings) -> Self {
+        // `position` names this vault among the supervised actors, and `queue` limits its open requests.
         let slot = Slot::new(settings.position, settings.queue.get());
         Self {
             slot,
@@ -259,6 +261,7 @@ impl VaultHandle {
             let csr = csr.clone();
             self.ask(move |store| store.certifier()?.begin(&name, &csr, until))
         };
+        // A local CA has signed or refused by now. `Remote` means that HashiCorp Vault has to be asked.
         let remote = match begin.await? {
             Signing::Done(issued) => return Ok(Ok(issued)),
             Signing::Refused(refusal) => return Ok(Err(refusal)),
