@@ -17,6 +17,7 @@ impl RehearsalSite {
     /// The keys that provisioning would use now. A key that can't be read is listed in `problems`.
     pub(super) async fn own_keys(&self) -> InstanceKeys {
         let mut own = InstanceKeys::default();
+        // `cycle` has the settings of provisioning attempts. `previous` is the setting `previous_token`.
         own.keys.token = Some(token_fingerprint(self.cycle.token.expose_secret()));
         own.previous_token = self.cycle.previous().map(token_fingerprint);
 
@@ -28,6 +29,7 @@ impl RehearsalSite {
         match self.vault.tls_certificates().await {
             Ok(found) => {
                 own.keys.roots = found.roots.map(|pem| root_fingerprints(&pem).join(", "));
+                // The CA that has signed this instance's own client certificate.
                 own.login_signer = found.own.as_deref().and_then(signer_fingerprint);
             }
             Err(error) => own.problems.push(chain(&error)),
@@ -44,6 +46,7 @@ impl RehearsalSite {
             Ok(Signer::of_token(token.expose_secret()))
         } else if self.cycle.certified_names.is_some() {
             let trial = self.vault.trial_certificate().await?;
+            // `certified_names` is only set if Quartermaster issues certificates.
             Ok(Signer::of_certificate(&trial.certificate))
         } else {
             Ok(None)

@@ -49,6 +49,7 @@ pub struct Rehearser {
 }
 
 impl Rehearser {
+    /// `brokers` are our provisioning brokers, and `link` is our connection to them, which a CLI command doesn't have.
     pub(crate) fn with_resolver(
         site: site::RehearsalSite,
         programs: ExternalPrograms,
@@ -92,6 +93,7 @@ impl RehearsalPort for Rehearser {
         Box::pin(self.site.own_keys())
     }
 
+    /// Why the rules in use are not those in the files.
     fn unapplied_rules(&self) -> BoxFuture<'_, Option<String>> {
         Box::pin(async { self.site.rules.as_ref()?.unapplied().await })
     }
@@ -114,6 +116,7 @@ impl RehearsalPort for Rehearser {
         }
     }
 
+    /// Probes whether the brokers in these claims are ours, for the snapshot of a server that has just arrived.
     fn route<'a>(&'a self, claims: &'a ProvisioningClaims) -> BoxFuture<'a, RouteNote> {
         Box::pin(self.routes.note(claims))
     }
@@ -132,6 +135,7 @@ impl RehearsalPort for Rehearser {
             };
 
             let networks = self.site.network.monitored();
+            // For each network: our client identity there, and the CA or issuer that it trusts.
             let identities: Vec<_> =
                 networks.map(|network| (network.login(), network.current().trust)).collect();
             format!("{reload_count} {identities:?}")
@@ -144,6 +148,7 @@ impl RehearsalPort for Rehearser {
                 Some(rules) => rules.pin().await.reads_facts,
                 None => self.programs.helper.is_some(),
             };
+            // A renewal runs every step without `once`, and such a step may read facts.
             decides_by_facts || self.programs.steps.iter().any(|step| !step.once)
         })
     }
@@ -152,6 +157,7 @@ impl RehearsalPort for Rehearser {
         Box::pin(self.check_batch(cases, false))
     }
 
+    /// The final checks just before reprovisioning. `true` is `is_before_reprovision`, which adds the costly checks.
     fn rehearse_calls<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
         Box::pin(self.check_batch(cases, true))
     }

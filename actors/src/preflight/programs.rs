@@ -31,6 +31,7 @@ pub struct ExternalPrograms {
     providers: Vec<ProviderHandle>,
     /// All providers, including the helper if it is one, and those that a renewal can do without.
     pub(super) all_providers: Vec<ProviderHandle>,
+    /// The configured provider steps, whose templates `batch/steps.rs` evaluates.
     pub(super) steps: Vec<KnownStep>,
     /// The helper executable that is started for each server.
     helper_file: Option<PathBuf>,
@@ -67,6 +68,7 @@ impl ExternalPrograms {
     /// Reports a provider that can't be started. An idle provider may have exited on purpose, so providers are only
     /// started just before a server is reprovisioned, or if there is a sign of a failure.
     pub(super) async fn check_providers(&self, is_before_reprovision: bool) -> Option<Problem> {
+        // This `snapshot` is the provider's status, and not a server's snapshot.
         let is_disabled = |provider: &ProviderHandle| provider.snapshot().failure.is_some();
         let is_in_doubt = self.has_failed.load(Ordering::Relaxed)
             || self.providers.iter().any(is_disabled)
@@ -96,6 +98,7 @@ fn is_unusable(program: &Path) -> bool {
     const EXECUTABLE: u32 = 0o111;
 
     match program.metadata() {
+        // A relative path may be resolved differently when the executable is started.
         _ if program.is_relative() => false,
         Ok(file) => file.mode() & EXECUTABLE == 0,
         Err(error) => error.kind() == ErrorKind::NotFound,

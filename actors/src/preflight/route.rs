@@ -78,6 +78,8 @@ impl Routes {
     /// would not or might not arrive now.
     pub async fn check(&self, brokers: Servers, note: RouteNote) -> Option<Problem> {
         let names = describe(&brokers);
+        // `have_moved`: our own broker addresses have changed since the server arrived. `was_visible`: a probe of the
+        // server's addresses has reached our brokers before.
         let have_moved = note.brokers != self.digest;
         let was_visible = note.was_visible || self.observed().contains(&names);
         // The route worked although we could not see that, and our brokers are still the same.
@@ -107,6 +109,7 @@ impl Routes {
         Some((reason, format!("the server's provisioning.jwt points to {names}, which {what}")))
     }
 
+    /// Remembers where these addresses led when they were first checked, for `have_changed`.
     fn watch(&self, names: &str, brokers: Servers, destination: Destination) {
         let mut watched = self.watched.lock();
         if watched.len() < MAX_PROBES && !watched.contains_key(names) {
@@ -175,6 +178,7 @@ impl Routes {
         let resolver = Arc::clone(&self.resolver);
         let connection = self.connection.clone();
         let probe = async move {
+            // The socket addresses of our own connection. They can verify a route even if a new connection fails.
             let connected = match connection {
                 Some(connection) => connection.addresses(resolver.as_ref()).await,
                 None => Vec::new(),

@@ -18,8 +18,9 @@ use super::keys::{MAX_SEALED, MAX_UNCOMPRESSED, deflate, encoded_size, seal_whol
 use super::{SealedSnapshot, ServerSnapshot};
 use crate::journal::Seal;
 
-/// The limits [`MAX_SEALED`] and [`MAX_UNCOMPRESSED`], as operators read them.
+/// The limits [`MAX_SEALED`] and [`MAX_UNCOMPRESSED`], as operators read them. 48 KiB of Base64 hold 36 KiB.
 pub const FACTS_LIMIT: &str = "the limit for one server (36 KiB compressed, 1 MiB uncompressed)";
+/// The associated data of the encryption. It needs no server name, because each key encrypts only one value.
 const LABEL: &str = "facts";
 
 /// Compressed and encrypted facts. An empty value says that the server has none, and deletes the stored ones.
@@ -91,6 +92,7 @@ pub(super) fn seal_apart(
         snapshot.forget_facts_key();
         snapshot.has_oversized_facts = true;
     }
+    // There are no facts to store, so the empty value deletes those of an earlier snapshot.
     Some(seal_whole(key, host, snapshot)?.with_facts(Some(SealedFacts::default())))
 }
 

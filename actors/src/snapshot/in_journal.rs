@@ -70,6 +70,7 @@ impl JournalHandle {
         Self::open_with(path, limits, now_ms, split_stored)
     }
 
+    /// What operators see of the server's last report, with its facts from wherever they are stored.
     pub fn details(&self, host: &Identity) -> Option<ServerDetails> {
         self.details_from_snapshot(host).or_else(|| self.stored_details(host))
     }
@@ -82,6 +83,7 @@ impl JournalHandle {
 
         let sealed = sealed.with_facts(self.facts(host).ok().flatten());
         let snapshot = self.try_keys(|key| sealed.open(key, host))?;
+        // `at` is when the server made the report in the details, and `sent_at` when it was sent its configuration.
         if snapshot.taken < stored.at {
             return None;
         }
@@ -105,6 +107,7 @@ impl JournalHandle {
         snapshot: &SealedSnapshot,
         keys: &SnapshotKeys,
     ) -> bool {
+        // `seal` returns the journal's own key, if it has one. `close_bytes` encrypts, and `open_bytes` decrypts.
         let Some(own) = self.seal() else { return false };
         let is_known = self.try_keys(|key| snapshot.has_key(key, host).then_some(())).is_some();
         if is_known {
@@ -137,6 +140,7 @@ impl JournalHandle {
         let key = format!("{SNAPSHOT}{host}");
         match self.binary(&key) {
             Some(bytes) => Some(SealedSnapshot::from_bytes(bytes)),
+            // Otherwise the snapshot may be stored as JSON text, as a damaged one is.
             None => serde_json::from_str(&self.text(&key)?).ok(),
         }
     }

@@ -28,7 +28,7 @@ use super::facts::seal_apart;
 use super::{SealedFacts, ServerSnapshot};
 use crate::journal::{Seal, existing_key};
 
-/// Maximum size of an encrypted snapshot, in bytes. With the rest of the server's record, it fits into a
+/// Maximum size of an encrypted snapshot, in bytes of Base64. With the rest of the server's record, it fits into a
 /// bucket for values of 64 KiB.
 pub(super) const MAX_SEALED: usize = 48 << 10;
 /// Maximum size before compression, in bytes.
@@ -98,10 +98,12 @@ impl SealedSnapshot {
         }
     }
 
+    /// Whether `key` decrypts this snapshot. A `Seal` is a key for authenticated encryption.
     pub(crate) fn has_key(&self, key: &Seal, host: &Identity) -> bool {
         decrypt(key, host, self).is_some()
     }
 
+    /// Decrypts the snapshot, and adds the attached facts if they belong to it.
     pub(crate) fn open(&self, key: &Seal, host: &Identity) -> Option<ServerSnapshot> {
         self.decode(&decrypt(key, host, self)?)
     }
@@ -150,6 +152,7 @@ struct DeploymentKey {
     derived: OnceLock<Option<DerivedKey>>,
 }
 
+/// One key in two forms: `seal` encrypts and decrypts, and `bytes` lets the journal store a copy.
 struct DerivedKey {
     bytes: Zeroizing<[u8; 32]>,
     seal: Seal,
@@ -178,6 +181,7 @@ impl DeploymentKey {
     }
 }
 
+/// All keys with which this process encrypts and decrypts snapshots, and the private parts of records.
 pub struct SnapshotKeys {
     /// The deployment keys, with the preferred one first.
     deployment: Vec<DeploymentKey>,
@@ -237,6 +241,7 @@ impl SnapshotKeys {
     /// Seals the snapshot again without its rollback configuration. `None` if it has none, or can't be decrypted.
     pub(crate) fn without_reply(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<SealedSnapshot> {
         let mut snapshot = self.open(host, sealed)?;
+        // `reply` is the configuration for a rollback.
         snapshot.reply.take()?;
         self.seal(host, &mut snapshot)
     }
@@ -284,6 +289,7 @@ impl SnapshotKeys {
         Some(STANDARD_NO_PAD.encode(self.storage_key()?.close_bytes(label, &compress(part)?)?))
     }
 
+    /// Decrypts the result of `seal_part`. `None` if it is too large or damaged, or no key fits.
     pub(crate) fn open_part<T: DeserializeOwned>(&self, label: &str, sealed: &str) -> Option<T> {
         if sealed.len() > MAX_SEALED {
             return None;
@@ -371,6 +377,7 @@ fn label(host: &Identity) -> String {
     format!("snapshot of {host}")
 }
 
+/// `None` if the result exceeds `MAX_SEALED` in Base64.
 fn encrypt(key: &Seal, host: &Identity, compressed: &[u8]) -> Option<SealedSnapshot> {
     let bytes = key.close_bytes(&label(host), compressed)?;
     (encoded_size(&bytes) <= MAX_SEALED).then(|| SealedSnapshot::from_bytes(bytes.into()))

@@ -42,7 +42,9 @@ pub struct ServerSnapshot {
     pub(crate) input: HelperInput,
     /// The server's token for provisioning mode, which also names its brokers. Empty if the token was not fetched.
     pub(crate) provisioning_jwt: String,
+    /// The server's Choria version.
     pub(crate) version: String,
+    /// The server has reported that it can upgrade Choria on request.
     pub(crate) is_upgradable: bool,
     pub(crate) route: RouteNote,
     /// A summary of what the server was sent, which `diff` compares with what the server would get now.
@@ -94,6 +96,7 @@ impl ServerSnapshot {
         parse_provisioning(&self.provisioning_jwt).ok()?.helper_json().ok()
     }
 
+    /// How the server decides who may reprovision it. `Unknown` if it uses its own files or Rego.
     pub(crate) fn authority(&self) -> CallAuthority {
         match &self.policy {
             Some(policy) => CallAuthority::Policy(policy.clone()),

@@ -25,10 +25,12 @@ pub struct RollbackConfiguration {
     opa_policies: BTreeMap<String, String>,
     /// Empty if the server got our own root CAs. A rollback then sends the current ones.
     ca: String,
+    /// The directory in which the server keeps its key and certificates.
     ssldir: String,
     claims: Option<RollbackClaims>,
 }
 
+/// The claims that the rules or the helper have chosen for the server's token. `ou` is its organization.
 #[derive(Clone, Serialize, Deserialize)]
 struct RollbackClaims {
     collectives: Vec<String>,
@@ -57,6 +59,7 @@ impl RollbackConfiguration {
         }
     }
 
+    /// The configuration as a response of the rules or helper, for which credentials still have to be signed.
     pub fn reply(&self) -> HelperReply {
         let server_claims =
             self.claims.clone().map(|RollbackClaims { collectives, ou, permissions, pub_subjects }| {

@@ -16,6 +16,7 @@ use super::{key_fingerprint, root_fingerprints, short_digest, signer_fingerprint
 use crate::journal::{REDACTED, is_displayable_setting};
 use crate::model::PartChange;
 
+/// The names of the parts for the key or CA that signed the credentials, and for the root CAs that the server trusts.
 const SIGNER: &str = "(signer)";
 const ROOTS: &str = "(roots)";
 /// Maximum length of a displayed value, in bytes. Of longer values, only the digest is kept.
@@ -69,6 +70,7 @@ impl SentParts {
         for (name, text) in reply.action_policies.iter().chain(&reply.opa_policies) {
             parts.hide(format!("({name})"), text);
         }
+        // The callers that the `allow` lines of the action policies name.
         parts.show_list("(callers)", reply.allowed_callers());
 
         if let Some(claims) = &reply.server_claims {
@@ -96,6 +98,7 @@ impl SentParts {
         self.show_list(ROOTS, root_fingerprints(pem).iter().map(String::as_str));
     }
 
+    /// Whether the server was sent an action policy. Its part is named after its file, such as `(rpcutil.policy)`.
     pub fn has_policies(&self) -> bool {
         self.hidden.keys().any(|name| name.ends_with(".policy)"))
     }

@@ -11,6 +11,10 @@
 //!
 //! `features` are the optional parts of provisioning: `jwt` verifies the server's provisioning.jwt, `pki` issues a
 //! certificate, and `ed25519` a token. A *trial* token or certificate only shows whether we could sign one.
+//!
+//! In names, "rehearsal" means a preflight check, `site` has the deployment's settings, and `site.cycle` those of
+//! provisioning attempts. `site.calls_back` says that this instance can reprovision servers. `site.vault` is our own
+//! actor for keys. With *admission*, each name is *bound* to the SSH host key of one machine.
 
 pub(super) mod steps;
 
@@ -49,7 +53,9 @@ const MAX_VERSION: usize = 400;
 /// What the preflight checks of several servers have in common, so that it is only computed once.
 pub(super) struct PreflightBatch<'a> {
     site: &'a RehearsalSite,
+    /// The helper, the providers and their steps.
     programs: &'a ExternalPrograms,
+    /// Tests whether broker addresses lead to our brokers.
     routes: &'a Routes,
     /// The servers are about to be reprovisioned, so costly checks run too.
     is_before_reprovision: bool,
@@ -61,6 +67,7 @@ pub(super) struct PreflightBatch<'a> {
     rules: Option<PinnedRules<'a>>,
     /// The result of verifying each provisioning.jwt, by its digest.
     claims: Mutex<HashMap<u64, Result<Arc<ProvisioningClaims>, Problem>>>,
+    /// The results of the trial token and the trial certificate, each signed on first use.
     token_signer: OnceCell<Result<Option<Signer>, Problem>>,
     certificate: OnceCell<Result<TrialCertificate, Problem>>,
 }
@@ -71,12 +78,14 @@ struct CheckedServer<'a> {
     snapshot: Option<ServerSnapshot>,
     /// The explanation to give if the decision needs facts that are not known.
     why_unknown: &'static str,
+    /// The claims of its provisioning.jwt, once `verify_jwt` has accepted that.
     claims: Option<Arc<ProvisioningClaims>>,
     /// How its new configuration would differ from the last one. With any change, the server is outdated.
     changes: Vec<PartChange>,
     checks: PreflightChecks,
     /// The configuration that the rules or the helper have produced.
     reply: Option<HelperReply>,
+    /// Its verified host key and admission labels; see `admit`.
     machine: Option<VerifiedMachine>,
 }
 
@@ -103,6 +112,7 @@ impl CheckedServer<'_> {
     fn policy_warnings(&self) -> Vec<String> {
         let mut warnings = self.reply.as_ref().map(policy_findings).unwrap_or_default();
 
+        // Whether we have sent the server action policies, and would send some now. `None` means unknown.
         let has_ours = self.snapshot.as_ref().map(|snapshot| snapshot.sent.has_policies());
         let gets_some = self.reply.as_ref().map(|reply| !reply.action_policies.is_empty());
         match (has_ours, gets_some) {
@@ -167,6 +177,7 @@ impl<'a> PreflightBatch<'a> {
         // A helper that is missing fails with any facts.
         let has_facts = server.snapshot.as_ref().is_some_and(ServerSnapshot::has_facts);
         if has_facts && self.helper_failure.is_none() && self.may_decide_by_facts(server.name) {
+            // `Decided` is the condition "the rules or the helper produce a usable configuration".
             server.checks.reads_facts.push(ConditionKind::Decided);
         }
 
@@ -241,6 +252,7 @@ impl<'a> PreflightBatch<'a> {
         let claims = server.claims.insert(verified?);
         // Without the claim `chpd` (provision by default), Choria may not start after a reprovision request.
         if claims.chpd && self.site.calls_back {
+            // `Returns` is the condition "the server can reach the provisioning broker".
             server.checks.observed.push(ConditionKind::Returns);
         }
         Ok(())
@@ -277,6 +289,7 @@ impl<'a> PreflightBatch<'a> {
             return Some((Reason::OtherToken, detail.to_owned()));
         }
 
+        // `Obeys` is the condition "the server accepts reprovision requests".
         server.checks.observed.extend(server.claims.is_some().then_some(ConditionKind::Obeys));
         None
     }
@@ -284,6 +297,8 @@ impl<'a> PreflightBatch<'a> {
     /// Checks that the authorization policy that the server was last sent allows our reprovision request.
     fn check_policy(&self, server: &mut CheckedServer<'_>) -> Option<Problem> {
         let snapshot = server.snapshot.as_ref().filter(|_| self.site.calls_back)?;
+        // `authority` is how the server authorizes requests, and `caller` is our client identity in its network. If
+        // only the server can tell the result, there is neither `is_allowed` nor a refusal.
         let authority = snapshot.authority();
         let caller = self.site.network.of_brokers(snapshot.sent.setting(BROKERS)).login();
         server.checks.supports_authorization_check = CallQuestion::for_version(&snapshot.version).is_some();
@@ -305,12 +320,14 @@ impl<'a> PreflightBatch<'a> {
     /// Mirrors provisioning from admission up to signing: asks the rules or the helper, and checks their
     /// configuration.
     async fn decide(&self, server: &mut CheckedServer<'_>) -> Result<(), Problem> {
+        // `None`: whether the configuration renames the server is not known yet.
         let machine = self.admit(server, None)?;
         server.machine.clone_from(&machine);
         let (input, reply) = match (&self.rules, &self.programs.helper) {
             (Some(rules), _) => self.ask_rules(server, machine, rules).await?,
             (None, Some(helper)) => match self.ask_helper(server, machine, helper).await? {
                 (input, DryRun::Replied(reply)) => (input, *reply),
+                // The helper was not run, because it would mistake the dry run for a real one.
                 (_, DryRun::Withheld(why)) => return self.sign_for_helper(server, why).await,
             },
             (None, None) => {
@@ -382,7 +399,7 @@ impl<'a> PreflightBatch<'a> {
             .require_usable_and_renewable(reply, recipient, clock::now().seconds())
             .map_err(|error| failure(&error))?;
 
-        // Check again, because only the reply tells whether the server gets another name.
+        // Check again, because only the reply tells whether the server gets another name (`serves_as`).
         self.admit(server, reply.serves_as().as_ref())?;
         // With an upgrade, the result stays unverified: only the server can tell whether the repository has that
         // version.
@@ -427,6 +444,7 @@ impl<'a> PreflightBatch<'a> {
         }
 
         let machine = machine.filter(|_| has_admission);
+        // `dry_run` replaces the keys in this input with throwaway ones.
         let mut input = HelperInput { identity: server.name.to_string(), machine, ..stored };
         let run = self.site.dry_run(helper, server.name, &mut input).await?;
         Ok((input, run))
@@ -435,6 +453,8 @@ impl<'a> PreflightBatch<'a> {
     /// Whether the helper would sign a certificate in a real run: it signed the last one, and has only left it out of
     /// this dry run.
     fn helper_would_sign(&self, server: &CheckedServer<'_>, reply: &HelperReply) -> bool {
+        // Without tokens, a recorded signer is the CA of a certificate. `is_certified` means that we signed it, and
+        // `certifies` that we would sign the new one.
         let has_signed = |snapshot: &ServerSnapshot| {
             let has_certificate = !self.site.cycle.features.ed25519 && snapshot.sent.signer().is_some();
             has_certificate && !snapshot.is_certified
@@ -469,6 +489,7 @@ impl<'a> PreflightBatch<'a> {
             name: server.name.clone(),
             key: key.clone().ok_or(EvidenceError::Missing),
             invitation: None,
+            // Admission treats the machine as one that was sent a reprovision request.
             is_called: true,
         };
 
@@ -521,6 +542,7 @@ impl<'a> PreflightBatch<'a> {
         }
 
         let software = ServerSoftware { version: &snapshot.version, is_upgradable: snapshot.is_upgradable };
+        // The last argument is the provisioning token. It can be empty, because the request is never sent.
         match update_request(reply, software, cycle.repository(), "") {
             Some(Ok(_)) => Ok(Some(PartChange {
                 name: PartChange::VERSION.to_owned(),
@@ -621,6 +643,7 @@ impl<'a> PreflightBatch<'a> {
             return Err(failure(&CycleError::Csr(why)));
         }
 
+        // If HashiCorp Vault is the CA, this asks it to sign this name. `None` means that no refusal is known.
         match trial.ask_vault(name, self.is_before_reprovision).await {
             None => Ok(trial),
             Some(refusal) if refusal.is_bad_request() => Err(failure(&CycleError::Csr(refusal.to_string()))),

@@ -26,6 +26,7 @@ impl PreflightBatch<'_> {
     /// might fail.
     pub(super) async fn check_steps(&self, server: &mut CheckedServer<'_>) -> Result<(), Problem> {
         let steps = &self.programs.steps;
+        // No step runs for a server that would be shut down. `observed` lists the conditions that are verified.
         if server.changes == [PartChange::shutdown()] || steps.iter().all(|step| step.once) {
             server.checks.observed.push(ConditionKind::Steps);
             return Ok(());
@@ -35,13 +36,16 @@ impl PreflightBatch<'_> {
         }
 
         let known = self.known_roots(server).await?;
+        // The root `steps` has the outputs of earlier steps. Reading it doesn't prevent verification.
         let is_known = |reference: &StepReference| matches!(reference.path.first(), Some(Segment::Key(root)) if root == "steps" || known.contains_key(root));
         let knows_all = references(steps).all(is_known);
         let has_facts = known.contains_key("server");
+        // Each root starts as an unknown value of its type, and the known ones replace that.
         let mut roots = unknown_roots(*self.site.cycle.features);
         roots.extend(known);
 
         let failing = failing_at_renewal(steps, roots);
+        // A failure is not certain if the step may be skipped.
         let certain = failing.iter().find(|step| step.is_certain);
 
         // If a step fails, only that step decides whether the result depends on facts.

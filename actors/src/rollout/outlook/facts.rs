@@ -9,6 +9,9 @@
 //! occur with the stored facts gets the reason `facts_changed`, which still allows emergency renewal.
 //!
 //! In this file, an `inventory` value is the reply to Choria's `rpcutil#inventory`, which contains the facts.
+//!
+//! A `Rehearsal` is the result of a preflight check, and the `rehearser` runs the checks. A *case* is the input of one:
+//! a server's name and its encrypted snapshot. `records.read()` takes the lock on the rollout's state.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -48,6 +51,8 @@ type RawFields = BTreeMap<String, Box<RawValue>>;
 
 /// Whether the result blocks the server's renewal, and other facts might change that.
 pub(super) fn is_blocked_by_facts(found: &Rehearsal) -> bool {
+    // The digest is zero unless the check has used current facts that differ from the stored ones. `Decided` is the
+    // condition "the rules or the helper produce a usable configuration".
     let has_changed_facts = found.checks.facts_digest() != 0;
     let mut reasons = found.checks.problems.iter().map(|(reason, _)| *reason);
 
@@ -222,6 +227,7 @@ impl Outlook {
             None => (case.clone(), None),
         };
         let (cases, versions): (Vec<_>, Vec<_>) = stored.iter().map(overlaid).unzip();
+        // `rehearse_calls` adds the checks that are too costly for a whole fleet.
         let mut results = match trigger {
             CheckTrigger::BeforeReprovision => rehearser.rehearse_calls(&cases).await,
             CheckTrigger::Background | CheckTrigger::OnDemand => rehearser.rehearse(&cases).await,
@@ -287,6 +293,7 @@ impl Outlook {
             LastFetch::Answered | LastFetch::NoAnswer => self.is_older(entry, REFETCH_AFTER),
             LastFetch::Unavailable => self.is_older(entry, REFUSAL_LASTS),
         });
+        // A *silent* server did not answer the last ping or fleet scan.
         is_due && !self.records.read().is_silent(host)
     }
 
@@ -336,6 +343,7 @@ impl Outlook {
                 return Some(CurrentFacts { version, changed: None });
             }
 
+            // At least 1, because 0 means that no fact differs.
             let digest = short_digest(&json::to_secret_bytes(&changed)).max(1);
             let sealed = keys.seal_part(&label(host), &changed)?;
             // Facts that can't be decrypted again exceed the size limit.
@@ -356,6 +364,7 @@ impl Outlook {
     }
 
     async fn ask_for_inventory(&self, host: &Identity) -> InventoryAnswer {
+        // The configuration may have renamed the server. The ping finds the connection (`route`) on which it answers.
         let running = self.records.read().records.running_name(host);
         match self.records.ping(&running).await {
             PingResult::Answered { route, .. } => FactReader::inventory(&running, route).await,

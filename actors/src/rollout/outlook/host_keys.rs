@@ -4,6 +4,9 @@
 //! is attested after provisioning. Operators see whether it protects the server's rollback. The key is kept in the
 //! server's snapshot, the encrypted copy of its last provisioning, because running servers may be able to forge the
 //! rest of a shared record.
+//!
+//! In names, "proven" means verified by attestation. `records.change()` takes the lock on the rollout's state, and the
+//! event `Resealed` only replaces the snapshot in a record.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::MachineKey;
@@ -19,6 +22,7 @@ impl Outlook {
         let (sealed, reprovisioned_as) = {
             let state = self.records.read();
             let record = state.records.get(host)?.before_attempt();
+            // If the server may be rolled back, `way_back` is the name under which its snapshot was encrypted.
             (record.snapshot.clone()?, record.way_back().cloned())
         };
 
@@ -42,6 +46,7 @@ impl Outlook {
         let Some(rehearser) = &self.settings.rehearser else { return };
         let Some(mut snapshot) = rehearser.keys().open(host, sealed) else { return };
 
+        // The empty map is the machine's admission labels.
         snapshot.input.machine = Some(VerifiedMachine::new(Some(key), [].into()));
         let Some(with_key) = rehearser.keys().seal(host, &mut snapshot) else { return };
 

@@ -4,6 +4,9 @@
 //! The background loop in `mod.rs` looks for two explanations in the servers' snapshots: the machine would now get
 //! different settings, or another server is in service with the same configuration. The explanation goes into the
 //! machine's record, where all instances see it. Failed renewals are never cleared in this way.
+//!
+//! `records.change()` takes the lock on the rollout's state. A record's `change` is the server's latest provisioning or
+//! renewal, and its `insight` is the explanation. Only the *responsible* instance, which renews servers, adds one.
 
 use quartermaster_proto::choria::Identity;
 
@@ -33,11 +36,13 @@ impl Outlook {
             return;
         }
 
+        // Identifies the current helper and configuration. A revision begins with this, and the helper may add to it.
         let digest = self.records.digest();
         let state = &mut *self.records.change();
 
         let preflight_results = &state.records.preflight_results;
         let is_corrected = |(host, record): &(&Identity, &ServerRecord)| {
+            // `current_at` is `None` for a stale preflight result.
             let found = preflight_results.get(host).filter(|_| preflight_results.current_at(host).is_some());
             let Some((found, change)) = found.filter(|found| !found.would_fail()).zip(record.change.as_ref())
             else {
@@ -69,6 +74,7 @@ impl Outlook {
         let (lost, serving) = snapshots_to_compare(&self.records.read());
 
         // The snapshots are decrypted without holding the lock.
+        // A *shape* is the summary of what a server was sent, with its own name masked.
         let shape = |host: &Identity, sealed: &SealedSnapshot| {
             Some(rehearser.keys().open(host, sealed)?.sent.shape(host))
         };
@@ -108,6 +114,7 @@ fn snapshots_to_compare(state: &RolloutState) -> (Snapshots, Snapshots) {
     lost.truncate(MAX_OPENED);
     let Some((first, _)) = lost.first() else { return (lost, Vec::new()) };
 
+    // `is_silent`: it missed the last ping or fleet scan. `may_be_outdated`: its record is from a restored backup.
     let serves = |(host, record): &(&Identity, &ServerRecord)| {
         record.phase() == RecordPhase::Serving && !state.is_silent(host) && !state.may_be_outdated(record)
     };

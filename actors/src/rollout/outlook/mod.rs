@@ -8,6 +8,10 @@
 //! Results are only kept in memory. A *stale* result stays readable until the background loop replaces it. All
 //! results become stale when the *edition* changes: a string that covers the rules, their lookup table, our keys, the
 //! last restore from a backup, and whether this instance renews servers.
+//!
+//! A `Rehearsal` is the result of a check, and the `rehearser` runs the checks. `records.read()` and `records.change()`
+//! take the lock on the rollout's state. The *responsible* instance is the one that renews servers. The event
+//! `Resealed` only replaces the snapshot in a record.
 
 mod fact_store;
 mod facts;
@@ -75,6 +79,7 @@ pub struct Outlook {
     pub(super) settings: Arc<RolloutSettings>,
     pub(super) records: Arc<Records>,
     summary: Mutex<Option<CachedOutlook>>,
+    /// The current facts that running servers have reported, as opposed to those stored with their snapshots.
     facts: Mutex<FactStore>,
 }
 
@@ -87,9 +92,11 @@ impl Outlook {
     /// of the blocked servers and one other.
     pub(super) async fn run(&self) {
         let Some(rehearser) = &self.settings.rehearser else { return };
+        // `confirm_within` is how long a configured server has to come into service.
         let sample_every = SAMPLE_EVERY.min(self.settings.staging.confirm_within / 4);
         let mut sampled_at = Instant::now();
         let mut all_invalidated_at = Instant::now();
+        // The last blocked and the last other server that were sampled. The next sample continues after them.
         let mut last_failing = None;
         let mut last_good = None;
         let mut generation = self.records.read().records.generation();
@@ -102,6 +109,7 @@ impl Outlook {
             self.invalidate_if_inputs_changed().await;
             self.invalidate_rebound_names();
 
+            // `pace` slows the checks down while the inventory service fails or has a rate limit.
             let allowed = pace.allowance(self.batch(), Instant::now());
             let stale = self.next_stale_batch(&mut generation, position.as_ref(), allowed);
             if allowed > 0 && stale.is_empty() {
@@ -136,6 +144,7 @@ impl Outlook {
                 if rehearser.have_routes_changed().await {
                     self.records.change().records.preflight_results.mark_all_stale();
                 }
+                // These two look for reasons why a new server that never came up need not pause provisioning.
                 self.mark_corrected_losses();
                 self.mark_blameless_losses();
                 self.prune_facts();
@@ -180,6 +189,7 @@ impl Outlook {
         batch.iter().find(|host| preflight_results.stale().contains(*host)).or_else(|| batch.last()).cloned()
     }
 
+    /// Whether the rules or the helper produce configurations, and how. `None` without preflight checks.
     fn decider(&self) -> Option<Decider> {
         self.settings.rehearser.as_ref().map(|rehearser| rehearser.decider())
     }
@@ -202,10 +212,13 @@ impl Outlook {
     /// Marks all results as stale if the rules, their table, our keys or our role have changed.
     async fn invalidate_if_inputs_changed(&self) {
         let Some(rehearser) = &self.settings.rehearser else { return };
+        // `digest` identifies the current helper and configuration.
         let files = rehearser.edition().await + self.records.digest().as_str();
         let is_responsible = self.records.is_responsible();
 
         let state = &mut *self.records.change();
+        // `signer_expires` and `signer_error` describe our signing key. `restored` is when an instance last started
+        // with records that may be outdated, such as those of a backup.
         let edition = format!(
             "{files} {is_responsible} {:?} {} {:?}",
             state.records.schedule().signer_expires,
@@ -222,6 +235,7 @@ impl Outlook {
 
         let records = &mut self.records.change().records;
         for name in names {
+            // A server that its configuration has renamed keeps its record under the original name.
             let host = records.recorded_name(&name).clone();
             records.preflight_results.mark_stale(&host);
         }
@@ -248,6 +262,7 @@ impl Outlook {
         let is_costly = self.uses_helper_or_http();
         hosts.retain(|host| {
             let preflight_results = &self.records.read().records.preflight_results;
+            // `found_at` is the time of any result, and `current_at` only of one that is not stale.
             let checked_at =
                 if is_costly { preflight_results.found_at(host) } else { preflight_results.current_at(host) };
             checked_at.is_none()
@@ -366,6 +381,7 @@ impl Outlook {
     pub async fn catch_up(self: &Arc<Self>, hosts: &BTreeSet<Identity>, time: Duration) -> usize {
         let began = Instant::now();
         let now = self.records.now_ms();
+        // No result is older than time zero, so this only checks the servers without a current one.
         let left = self.refresh_older(hosts, UnixMillis::default(), time).await;
         if left > 0 {
             return left;
@@ -412,6 +428,7 @@ impl Outlook {
     /// and the helper allows no dry runs.
     pub(crate) fn preflight_for_snapshots(&self) -> Option<&dyn RehearsalPort> {
         let rehearser = self.settings.rehearser.as_deref()?;
+        // `sees_servers` means that there is a fleet connection. `Decider::Helper` is a helper without dry runs.
         (self.records.sees_servers() || rehearser.decider() != Decider::Helper).then_some(rehearser)
     }
 

@@ -48,6 +48,7 @@ pub trait RehearsalPort: Send + Sync {
         KeySet::default()
     }
 
+    /// Whether the rules or the helper produce configurations, which determines the cost of a check.
     fn decider(&self) -> Decider;
 
     /// Notes whether a provisioning.jwt with these claims leads to our brokers, for the snapshot of a server

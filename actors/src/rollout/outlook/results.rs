@@ -5,6 +5,9 @@
 //! rules look servers up was unavailable, the check has shown nothing new. A background check then keeps the earlier
 //! result and retries, unless the outage lasts. An operator, or a renewal that is about to start, needs the present
 //! state, and gets the failure at once.
+//!
+//! A `Rehearsal` is the result of a check. A *stale* result stays readable, and the background loop checks its server
+//! again. `records.change()` takes the lock on the rollout's state.
 
 use std::time::Duration;
 
@@ -113,6 +116,7 @@ impl Outlook {
             }
 
             if let Some(outage) = found.checks.outage {
+                // `note_failed_lookup` returns when this server's lookups began to fail.
                 let lasted = now.since(preflight_results.note_failed_lookup(&host, now));
                 tally.unasked += 1;
                 tally.is_limited |= outage == InventoryOutage::Limited;
@@ -172,6 +176,7 @@ impl Outlook {
         at: UnixMillis,
     ) -> FleetImpact {
         let Some(record) = state.records.get(host) else { return FleetImpact::None };
+        // `may_be_outdated`: the records were restored from a backup, and the server may have changed since then.
         if state.may_be_outdated(record) && !found.shuts_down() {
             found = without_comparison(found);
         }
@@ -182,6 +187,7 @@ impl Outlook {
             .answer(record)
             .is_some_and(|answer| answer.says == CallAnswer::Allows)
         {
+            // The server has itself answered that it accepts our requests, which overrides the predicted refusal.
             found = found.without(RehearsalReason::CallerDenied, host.as_str());
         }
 

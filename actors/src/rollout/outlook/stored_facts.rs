@@ -5,6 +5,10 @@
 //! server is being reprovisioned and may be rolled back, its record contains them. The rollback then depends on no
 //! other stored value, and instances of earlier releases can carry it out. The background loop in `mod.rs` separates
 //! the facts again afterwards.
+//!
+//! A *case* is the input of a preflight check: a server's name and its encrypted snapshot. `SnapshotKeys::joined` puts
+//! the facts inside a snapshot, and `split` takes them out. The event `Resealed` only replaces the snapshot in a
+//! record. `records.change()` takes the lock on the rollout's state.
 
 use std::ops::Bound;
 
@@ -111,6 +115,8 @@ impl Outlook {
     pub(super) fn move_facts_out_of_records(&self, changed: &[Identity], pass: &mut ConversionPass) {
         let Some(rehearser) = &self.settings.rehearser else { return };
         let may_convert = self.records.is_responsible() || !self.records.is_shared();
+        // `accepts_more_facts` is false while a cluster's bucket is being read, or a write of facts has failed. The
+        // pass then starts again later.
         if !may_convert || !self.records.accepts_more_facts() {
             *pass = ConversionPass::default();
             return;

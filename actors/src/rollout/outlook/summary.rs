@@ -31,6 +31,8 @@ pub(super) struct CachedOutlook {
 }
 
 impl CachedOutlook {
+    /// Whether the summary may be reused. `summary_lifetime` allows that despite changes, for 50 ms per thousand
+    /// servers.
     fn is_usable(&self, generation: [u64; 2], servers: usize) -> bool {
         let age = self.made_at.elapsed();
         age < summary_lifetime(servers) || (self.generation == generation && age < SUMMARY_KEPT)
@@ -93,6 +95,7 @@ impl Outlook {
     pub(crate) fn listed_under(&self, reason: RehearsalReason) -> BTreeSet<Identity> {
         let mut hosts = self.servers();
         hosts.retain(|host| {
+            // The forecast differs in one case: it counts a rate-limited lookup as not checked yet, and not as failing.
             self.of(host).is_some_and(|found| {
                 found.reason == Some(reason)
                     || found.for_renewal_forecast(host.as_str()).reason == Some(reason)
@@ -113,6 +116,7 @@ impl Outlook {
         conditions.filter(|_| self.records.sees_servers()).unwrap_or_default()
     }
 
+    /// The warnings of these servers' preflight checks about the action policies that they would get.
     pub(crate) fn policy_warnings<'a>(&self, hosts: impl IntoIterator<Item = &'a Identity>) -> Vec<String> {
         let preflight_results = &self.records.read().records.preflight_results;
         policy_warnings(
@@ -149,9 +153,12 @@ impl Outlook {
     /// Adds the figures that can change while all records stay the same.
     fn with_present_figures(&self, state: &RolloutState, summary: FleetOutlook) -> FleetOutlook {
         FleetOutlook {
+            // Whether a fleet scan has run.
             has_census: state.fleet_scan.was_taken(),
+            // The servers that count against `renewal.max_failures`.
             failed: state.renewal_tally().failed(),
             is_stopped: state.reported_stop().is_some(),
+            // The attempts that have waited for a canary slot for longer than a server may take to come up.
             awaiting_canary: state.queue.waiting_longer_than(self.settings.staging.confirm_within),
             ..summary
         }
@@ -166,6 +173,7 @@ impl Outlook {
         for (host, record) in state.records.all() {
             counts.add(state, host, record, now);
             let is_serving = record.phase() == RecordPhase::Serving;
+            // With admission, counts the servers in service whose name is bound to no SSH host key.
             unbound += usize::from(has_admission && is_serving && !self.records.is_bound(host));
         }
 

@@ -80,6 +80,7 @@ impl SweepPace {
             return 1;
         }
 
+        // A gap of zero gives `None`, which allows the whole batch.
         let per_second = Duration::from_secs(1).as_millis().checked_div(self.gap.as_millis());
         per_second.and_then(|count| usize::try_from(count).ok()).unwrap_or(batch).max(1).min(batch)
     }
@@ -110,6 +111,7 @@ impl SweepPace {
 
         let next_backoff = (self.backoff * 2).max(FIRST_BACKOFF).min(self.max_backoff);
         self.backoff = if tally.needs_backoff() { next_backoff } else { Duration::ZERO };
+        // Each answered lookup delays the next batch by one gap.
         let paid_at = self.next_batch.max(now) + self.gap * tally.answered;
         self.next_batch = paid_at.max(now + self.backoff);
     }
@@ -118,6 +120,7 @@ impl SweepPace {
     /// `counted_since`.
     fn follow_quota(&mut self, now: Instant) {
         let period = now.duration_since(self.counted_since);
+        // Twice the time per answer is half of the rate that the quota allowed.
         self.gap = (period * 2 / self.answers.max(MIN_ANSWERS)).min(MAX_GAP);
         self.gap_set = now;
 

@@ -3,6 +3,9 @@
 //! With the section `admission`, each name is *bound* to the SSH host key of one machine, until an operator removes
 //! the machine or gives the name to another key. Any machine can claim a name, so one that is not admitted never
 //! changes the record of a server in service. Without that section, no name is bound or removed.
+//!
+//! `read()` and `change()` take the lock on the rollout's state. A *clone* is one of several machines that answer to
+//! the same name.
 
 use std::collections::BTreeSet;
 
@@ -45,6 +48,7 @@ impl Records {
         let resolved: Vec<_> = earlier.difference(&state.fleet_scan.ambiguous).cloned().collect();
         for name in resolved {
             let host = state.records.recorded_name(&name).clone();
+            // Makes the renewal loop reconsider the server that it has skipped.
             state.plan_again(&host);
         }
     }

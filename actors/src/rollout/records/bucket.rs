@@ -18,6 +18,9 @@
 //! removes a record. Until then, the record is *doubted*. An instance that has just started knows no sequence numbers
 //! yet. If it reads from such a broker, it can list a forgotten server again, and the operator has to repeat
 //! `forget`.
+//!
+//! `read()` and `change()` take the lock on the rollout's state. In that state, `bucket.stored` has the sequence number
+//! and version of each record in the bucket. `adopt` puts a record into memory without writing it back.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -62,6 +65,7 @@ impl SharedStore {
     /// command that an administrator has to run.
     pub async fn check(&self) -> Result<(), String> {
         self.usage().await?;
+        // This only reads the key, which creates a missing bucket.
         self.update::<OperatorOrders>(ORDERS, None, |_| None).await?;
         Ok(())
     }
@@ -86,6 +90,9 @@ impl SharedStore {
 
     /// Like [`MirroredBucket::update`], but fails instead of overwriting a value from another release that can't be
     /// read as a `T`.
+    ///
+    /// This is a compare-and-swap. `change` gets the stored value, and returns the new one, or `None` to keep it. With
+    /// `expected`, the first try assumes that sequence number, and passes an empty value instead of reading the key.
     pub(in crate::rollout) async fn update<T: DeserializeOwned>(
         &self,
         key: &str,
@@ -102,6 +109,7 @@ impl SharedStore {
 }
 
 impl BucketCopy for Records {
+    /// Runs before the watch delivers all values again. The bucket may be a new one, with other sequence numbers.
     fn watch_restarted(&self) {
         self.shared_facts.note_watch_restarted();
         let bucket = &mut self.change().bucket;
@@ -112,6 +120,7 @@ impl BucketCopy for Records {
         }
     }
 
+    /// Runs for each value that the watch delivers.
     fn delivered(&self, key: &str, sequence: u64, value: &[u8]) {
         let state = &mut *self.change();
         let is_replayed = sequence <= state.bucket.highest_seen;
@@ -157,6 +166,7 @@ impl Records {
         shared.link.ready(TIMEOUT).await;
 
         let mut check_at = Instant::now();
+        // Runs the closure whenever `sharing` is notified of a change, and at least about once per second.
         let write = write_back(self.shared.sharing(), GATHER, async || {
             let mut written = Ok(());
             if check_at <= Instant::now() {
@@ -184,6 +194,7 @@ impl Records {
 
             let mut copies: Vec<&dyn BucketCopy> = vec![self];
             copies.extend(bindings);
+            // `>` matches all keys.
             shared.mirrored().follow(">", &copies).await;
         };
         tokio::join!(
@@ -284,6 +295,7 @@ impl Records {
                 sleep(GATHER).await;
             }
         };
+        // The watch counts as complete once it has delivered nothing for `QUIET`, which is one second.
         timeout(3 * QUIET, read)
             .await
             .map_err(|_| "still loading the cluster's server records from JetStream: try again".to_owned())
@@ -319,6 +331,8 @@ impl Records {
             is_discarded = state.bucket.discarded.contains(host);
         }
 
+        // `sealed` encrypts the record's private part. `upgraded` decrypts it, and completes an earlier release's
+        // record.
         let own = own.map(|record| self.sealed(host, record));
 
         // After a conflict, this runs again with the value that the bucket has then.
@@ -347,6 +361,7 @@ impl Records {
         let version = own.as_ref().map_or(0, |own| own.version);
         // If ours is newer than the last known value, the write is tried without reading first.
         let expected_sequence = (known.version < version).then_some(known.sequence);
+        // *Discarded*: an operator has forgotten a server whose value we can't decode, so that may be overwritten.
         let sequence = if is_discarded {
             let written = shared.mirrored().update(&key, None, |stored| Ok(change(stored))).await;
             written.map_err(|BucketError(error)| error)?
@@ -401,6 +416,7 @@ impl Records {
         }
 
         let control = &self.settings.control;
+        // `control` pauses this instance alone. Automatic pauses, which no operator has ordered, don't count here.
         let own_pause = control.state().paused.filter(|own| !own.automatic);
         match (pause, own_pause) {
             (Some(pause), None) => drop(control.pause(pause.who, pause.why, pause.since).await),
@@ -420,6 +436,8 @@ impl Records {
             ORDERS => state.change_orders(|orders| orders.merge(decode(value).unwrap_or_default())),
             SCAN_REPORT_KEY => {
                 state.fleet_scan.report = decode(value).ok();
+                // The report comes from the instance that renews, and shows whether its release only finds facts inside
+                // records.
                 let is_earlier =
                     state.fleet_scan.report.as_ref().is_some_and(|report| !report.reads_separate_facts);
                 self.shared_facts.note_renewer(is_earlier);
@@ -486,6 +504,8 @@ impl Records {
             None => !state.records.is_full() && !state.records.unwritten().contains(host),
         };
 
+        // If our `once` steps are newer, this copies them into `record`, and returns them if they must be written
+        // again.
         let missed_steps = state.records.get(host).and_then(|own| keep_later_steps(own, &mut record));
         if is_newer {
             self.adopt(state, host, Some(record));

@@ -36,6 +36,7 @@ impl Records {
 
         // In a cluster, an instance of an earlier release may have started using the old digest after we lost servers
         // under the new one. Those losses must still count.
+        // Each `brake` is the canary limit of one revision with this digest, and knows the servers lost under it.
         let has_losses =
             self.read().records.canary_limits().of_digest(&own).any(|brake| brake.lost().next().is_some());
         if has_losses { own } else { earlier }

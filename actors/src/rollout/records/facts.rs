@@ -28,6 +28,7 @@ pub struct FactsUnreadable(String);
 impl Records {
     /// Whether new facts have to stay in the record, because an earlier release renews the cluster's servers.
     pub fn keeps_facts_in_records(&self) -> bool {
+        // The *responsible* instance is the one that renews. If that is this one, the earlier release no longer does.
         self.shared_facts.has_earlier_renewer() && !self.is_responsible()
     }
 

@@ -95,31 +95,35 @@ impl Drop for StateWriter<'_> {
 }
 
 impl Records {
+    /// Takes the lock, for reading. Readers exclude each other too.
     pub fn read(&self) -> StateReader<'_> {
         StateReader(self.shared.lock())
     }
 
+    /// Takes the lock, for changing the state.
     pub fn change(&self) -> StateWriter<'_> {
         StateWriter { state: self.shared.lock(), shared: &self.shared }
     }
 
-    /// Wakes the loop that grants canary slots. Like the next three methods, this supports one waiter, and returns at
-    /// once if there was a change since it last returned.
+    /// Waits until the loop that grants canary slots has work.
+    ///
+    /// Like the next three methods, this supports one waiter, and returns at once if there was a change since it last
+    /// returned.
     pub async fn slots_changed(&self) {
         self.shared.canary.notified().await;
     }
 
-    /// Wakes the loop that pings unconfirmed servers.
+    /// Waits until the loop that pings unconfirmed servers has work.
     pub async fn awaited_changed(&self) {
         self.shared.confirmation.notified().await;
     }
 
-    /// Wakes the renewal loop.
+    /// Waits until the renewal loop has work.
     pub async fn schedule_changed(&self) {
         self.shared.renewal.notified().await;
     }
 
-    /// Wakes the loop that sends authorization checks.
+    /// Waits until the loop that sends authorization checks has work.
     pub async fn authorization_check_due(&self) {
         self.shared.authorization.notified().await;
     }

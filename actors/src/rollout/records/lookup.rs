@@ -6,6 +6,10 @@
 //!
 //! A server is `Lost` if it wasn't seen in time after a change. It is `Returned` if a reprovision request has brought
 //! it into provisioning mode, but its provisioning fails or is deferred.
+//!
+//! `read()` takes the lock on the rollout's state. A record's `change` is the server's latest provisioning or renewal.
+//! If its configuration renames a server, the record keeps the original name, and `serves_as` has the new one.
+//! `may_be_outdated` means that the record was restored from a backup, and the server may have changed since.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,7 +28,9 @@ use crate::rollout::time::UnixSeconds;
 #[derive(Debug, Clone)]
 pub struct RecordView {
     pub state: HostState,
+    /// When the record's phase began.
     pub since: i64,
+    /// When the server last answered.
     pub seen: i64,
     pub note: Option<String>,
     /// A `once` step that is still outstanding, although the server is in service.
@@ -44,6 +50,7 @@ impl RecordedStates<'_> {
         self.0.get(host).map(|record| record.phase().state())
     }
 
+    /// Whether the server belongs to a broker network to which we have no connection.
     pub fn is_unmonitored(&self, host: &Identity) -> bool {
         self.0.get(host).map(Box::as_ref).is_some_and(ServerRecord::is_unmonitored)
     }
@@ -67,6 +74,7 @@ impl Records {
 
     /// Whether other instances provision the same fleet.
     pub fn has_peers(&self) -> bool {
+        // `is_partial`: there are other instances, but they share no records with us.
         self.is_shared() || self.settings.is_partial
     }
 
@@ -125,6 +133,8 @@ impl Records {
     pub fn time_since_reprovision(&self, host: &Identity) -> Option<Duration> {
         let state = self.read();
         let record = state.records.get(host).filter(|record| record.is_in_renewal())?;
+        // A running attempt is ignored. `NotRestarted` means that the server may have been configured, but was never
+        // told to restart.
         let last = record.before_attempt();
         let was_restarted = !last.is_reprovisioning() && last.insight() != Some(LossInsight::NotRestarted);
         if was_restarted && last.phase() == RecordPhase::Lost {
@@ -171,6 +181,7 @@ impl Records {
         let schedule = state.records.schedule();
         let expires = record.credential.expires.filter(|_| !state.may_be_outdated(record));
         let credential = expires.map(|expires| {
+            // Renewals may have to wait for `renewal.window`.
             let in_window =
                 |due| schedule.wait_for_window(&record.credential, due, now.seconds()).unwrap_or(due);
             CredentialView {
@@ -223,6 +234,7 @@ impl Records {
         }
 
         let network = placement.network.as_ref()?;
+        // The server has been configured for a network to which we have no connection.
         if record.is_out_of_sight() {
             return Some(format!("the server's network `{network}` is not monitored"));
         }
@@ -251,6 +263,7 @@ impl Records {
             _ if record.is_only_for_steps() => {
                 Some("provisioning was interrupted after some provider steps had run")
             }
+            // The rules or the helper have shut the server down after a reprovision request.
             (_, Some(RecordFailureKind::Retired)) => record.failure.as_deref(),
             (RecordPhase::Absent, _) => Some("the server has not responded for a long time"),
             (RecordPhase::Expected, _) if record.is_reprovisioning() => Some(
@@ -261,6 +274,8 @@ impl Records {
                 Some("upgrading Choria; the server will return with the new version")
             }
             (RecordPhase::Restarting, _) => Some("configured and restarting"),
+            // `NoAnswer`: not seen after its configuration. `NoReturn`: it never arrived in provisioning mode. `away`
+            // says why it was expected there, and `Updating` is a Choria upgrade.
             (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer)) => Some(NOT_SEEN),
             (RecordPhase::Lost, Some(RecordFailureKind::NoReturn))
                 if record.away != OutOfService::Updating =>

@@ -10,6 +10,9 @@
 //! 1. [`Records::apply`] computes the next record from an event.
 //! 2. [`Records::replace`] persists that record, and releases what the old one held.
 //! 3. [`Records::adopt`] puts it into memory. A record from another instance only passes this layer.
+//!
+//! `read()` and `change()` take the lock. `is_shared()` means that the records are in a cluster's bucket, and
+//! `sees_servers()` that there is a fleet connection. An *unmonitored* network is one to which we have no connection.
 
 mod admission;
 pub(super) mod bucket;
@@ -58,9 +61,12 @@ pub struct Records {
     settings: Arc<RolloutSettings>,
     /// The state behind its lock. This is shared between tasks, whereas `settings.shared` is a cluster's storage.
     shared: SharedState,
+    /// Lets only one task at a time write a server's record to the bucket.
     write_locks: RecordWriteLocks,
+    /// The digests of earlier releases that stay in use, so that an upgrade starts no new revision.
     earlier: EarlierRevisions,
     opened_at: Instant,
+    /// Which servers' facts the bucket has, and which still have to be written.
     shared_facts: SharedFacts,
     /// Why and when the last read of stored facts failed, if it did.
     facts_read_error: Mutex<Option<(FactsUnreadable, Instant)>>,
@@ -71,9 +77,11 @@ impl Records {
     pub fn open(settings: Arc<RolloutSettings>) -> Self {
         let RolloutSettings { staging, token_validity, .. } = *settings;
         let schedule = RenewalSchedule::new(settings.renewal.clone(), token_validity, staging.confirm_within);
+        // `settings.servers` is the fleet connection, so the last argument says that there is none.
         let mut table = RecordTable::new(CanaryLimits::new(staging), schedule, settings.servers.is_none());
 
         if let Some(authorization_checker) = &settings.authorization_checker {
+            // Answers to authorization checks only count for the client identity that has sent them.
             table.check_as(authorization_checker.login());
         }
         let mut state = RolloutState::new(table, staging);
@@ -144,6 +152,7 @@ impl Records {
     pub fn replace(&self, state: &mut RolloutState, host: &Identity, mut record: Option<ServerRecord>) {
         let facts = record.as_mut().and_then(|record| record.snapshot.as_mut()?.take_facts());
         let slot = record.as_ref().and_then(|record| record.slot);
+        // `is_out_of_sight`: the server was sent to an unmonitored network, so we will hear no more of it.
         let is_over = record
             .as_ref()
             .is_none_or(|record| record.phase() == RecordPhase::Serving || record.is_out_of_sight());
@@ -188,6 +197,7 @@ impl Records {
     ) -> Option<ServerRecord> {
         let record = record.map(|record| self.with_current_network(host, record));
         if self.is_shared() {
+            // Keeps the journal's copy of the snapshot, and the facts in the bucket, in step with the record.
             self.share_snapshot(host, state.records.get(host), record.as_ref());
         }
         let old = state.set_record(host, record);
@@ -230,6 +240,7 @@ impl Records {
                 }
             }
             Some(record) if record.phase() == RecordPhase::Serving => {
+                // `Unseen` makes the phase `Unverified`.
                 self.apply(state, host, RecordEvent::Unseen);
             }
             _ => {}
@@ -245,6 +256,7 @@ impl Records {
         // An instance that has left a cluster has snapshots without a record.
         self.settings.journal.delete_snapshot(host);
 
+        // A value in the bucket that we can't decode is only overwritten once it is marked as `discarded`.
         let is_unreadable = state.bucket.unreadable.contains(host);
         if is_unreadable {
             state.bucket.discarded.insert(host.clone());

@@ -5,6 +5,9 @@
 //! was answered, so the provisioning token is only sent to the server's own network. A server whose network is not
 //! known yet is pinged in all of them, and its first reply decides. An *unmonitored* network is one to which servers
 //! are sent, but to which we have no connection.
+//!
+//! `settings.servers` is the connection to the network `default`, and `settings.directory` maps broker addresses to the
+//! declared networks. A record's `placement` names its network. `read()` and `change()` take the lock on the state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -100,6 +103,7 @@ impl Records {
         let records = &self.read().records;
         let has_any =
             records.servers_by_network().keys().any(|name| self.settings.directory.is_unmonitored(name));
+        // `is_out_of_sight` leaves out the servers that are still being configured for such a network.
         if has_any { records.all().values().filter(|record| record.is_out_of_sight()).count() } else { 0 }
     }
 
@@ -114,6 +118,7 @@ impl Records {
             Some(directory.place(BrokerSettings::read(|key| snapshot.sent.setting(key))))
         };
 
+        // `sent` finds the network of the brokers in the server's last configuration.
         record.placement = directory.update(&record.placement, sent);
         record.unverified_if_unmonitored()
     }
@@ -127,6 +132,7 @@ impl Records {
         }
 
         let placement = self.settings.directory.placement_in(network);
+        // If we only know that a server is running, its record is not stored, and is only changed in memory.
         if record.is_stored() {
             self.apply(state, host, RecordEvent::Located(placement));
         } else {
@@ -137,6 +143,7 @@ impl Records {
     /// Pings a running server in its network. Replies from former owners of its name are ignored, as far as they can
     /// be recognized.
     pub async fn ping(&self, name: &Identity) -> PingResult {
+        // An operator has removed this machine from admission, so no reply counts.
         if self.is_removed(name) {
             return PingResult::Silent;
         }
@@ -144,6 +151,7 @@ impl Records {
         let addressee = self.addressee(name).unwrap_or_default();
         let placement = {
             let records = &self.read().records;
+            // A server that its configuration has renamed keeps its record under the original name.
             let record = records.get(records.recorded_name(name));
             // Until it is configured, a server that is being moved can only answer in its old network.
             let record =
@@ -197,6 +205,7 @@ impl Records {
         if let Some(known) = &record.placement.network {
             return known == network;
         }
+        // `record.token` is a digest of the token with which the server must sign its replies.
         let has_its_token = record.token.is_none() || record.token == token.map(token_digest);
         if has_its_token {
             state.records.note_placement(&host, self.settings.directory.placement_in(network));

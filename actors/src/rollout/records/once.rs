@@ -3,6 +3,8 @@
 //! Such a step must succeed once for each server, and is skipped at renewal. Because the record has this state, any
 //! instance can skip, finish or report the step. `host/once.rs` reads and changes it. The state has its own version,
 //! so that `bucket.rs` can keep the newer one when two instances write the same record.
+//!
+//! In names, "owed" means outstanding. `read()` and `change()` take the lock on the rollout's state.
 
 use quartermaster_proto::choria::Identity;
 
@@ -53,7 +55,9 @@ impl Records {
             return;
         }
 
+        // The version is the current time, but rises even if the clock is behind.
         new.version = self.now_ms().max(UnixMillis(old.version.0.saturating_add(1)));
+        // A step has newly become outstanding.
         if !new.owed().is_subset(old.owed()) {
             new.owed_since = new.version;
         }

@@ -7,6 +7,10 @@
 //!
 //! A server needs a valid provisioning.jwt to connect in provisioning mode. That token is *unknown* if the record
 //! doesn't have its expiry.
+//!
+//! If its configuration renames a server, the record keeps the original name (`recorded_name`), and `serves_as` has the
+//! new one. `read()` and `change()` take the lock on the rollout's state. The *responsible* instance is the one that
+//! renews servers.
 
 use quartermaster_proto::choria::Identity;
 
@@ -86,6 +90,7 @@ impl Records {
             return;
         }
 
+        // `Unchanged` restores the record from before the request, and `Refused` adds the reason to it.
         self.apply(state, host, RecordEvent::Unchanged);
         // Only a refusal is stored, because a request that had no effect may have been lost in transit.
         if result == RenewalResult::Refused {
@@ -126,6 +131,7 @@ impl Records {
         }
 
         if state.records.get(host).is_none() {
+            // `sighted` is the record of a running server of which nothing else is known.
             state.set_record(host, Some(ServerRecord::sighted(self.now_ms())));
         }
         self.apply(state, host, RecordEvent::Requested(request));
@@ -161,6 +167,7 @@ impl Records {
                 .map(|(host, _)| host.clone())
                 .collect();
             for host in &called {
+                // `Cancelled` removes the operator's request from the record.
                 self.apply(state, host, RecordEvent::Cancelled);
             }
         }

@@ -3,8 +3,11 @@
 //!
 //! A *rollback* sends a reprovisioned server its previous configuration (its *reply*) again, when no usable new one
 //! can be produced. `host/rollback.rs` asks here, checks the remaining conditions, and carries it out. A stored
-//! configuration contains credentials, so it is only offered for a server that we have reprovisioned ourselves, and
+//! configuration may contain secrets, so it is only offered for a server that we have reprovisioned ourselves, and
 //! is not stored for a name that several machines share.
+//!
+//! If its configuration renames a server, the record keeps the original name (`recorded_name`), and the server answers
+//! to the new one (`running_name`). `read()` and `change()` take the lock on the rollout's state.
 
 use quartermaster_proto::choria::Identity;
 
@@ -34,9 +37,11 @@ impl RolloutState {
         token: Option<&str>,
     ) -> bool {
         let has_its_token = record.credential.token_id.is_none_or(|id| token.map(token_id) == Some(id));
+        // *Retired*: the rules or the helper have shut the server down after a reprovision request.
         let is_settled =
             matches!(record.phase(), RecordPhase::Serving | RecordPhase::Absent) && !record.is_retired();
 
+        // `may_be_outdated`: the record was restored from a backup, and the server may have changed since.
         is_settled && has_its_token && !self.is_cloned(host) && !self.may_be_outdated(record)
     }
 
@@ -79,6 +84,7 @@ impl Records {
         }
 
         Some(RollbackTarget {
+            // The record only has this name if a rollback is allowed.
             name: record.way_back()?.clone(),
             snapshot: record.snapshot.clone()?,
             restored: state.orders().restored.seconds(),
@@ -98,8 +104,10 @@ impl Records {
     pub fn next_rollback(&self, host: &Identity, cause: String) -> Rollback {
         let digest = self.digest();
         let state = self.read();
+        // `digest` identifies the helper and our settings. A revision begins with it, and the helper may add to that.
         let revision = state.records.canary_limits().latest(&digest);
 
+        // `put_back` is the server's previous rollback. It doesn't count after a new revision or `resume`.
         let earlier = state.records.get(host).and_then(|record| record.before_attempt().put_back.as_ref());
         let times = earlier.map_or(0, |earlier| earlier.failures(state.retry_triggers(&revision))) + 1;
         Rollback { cause, at: self.now_ms(), revision, times }

@@ -13,6 +13,8 @@ use crate::snapshot::SnapshotKeys;
 
 /// The label that ties the ciphertext to the server's name, and to the provisioning that issued its credentials.
 fn label(host: &Identity, record: &ServerRecord) -> String {
+    // `sealed_debt` is set while the ciphertext has an outstanding `once` step. It keeps the label unchanged if an
+    // instance that can't decrypt the step issues new credentials.
     let provisioned = record.sealed_debt.unwrap_or(record.credential.issued);
     format!("record of {host}, provisioned at {}", provisioned.0)
 }

@@ -9,6 +9,9 @@
 //! A change only queues the server's name. The loop that `bucket.rs` starts then works out in [`Records::sync_facts`]
 //! what to write or delete, so no provisioning attempt waits for it. Facts are written after their record, and never
 //! beyond three quarters of a bucket's size limit, which leaves room for records.
+//!
+//! A server's *snapshot* is the encrypted copy of its last provisioning, in its record. It has the key of its facts, so
+//! `snapshot.owns(facts)` tells whether they belong together. `ROUND` is one second.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::Bound;
@@ -57,6 +60,7 @@ impl FactsStamp {
 
 #[derive(Default)]
 struct SyncState {
+    /// What the bucket has for each server, as far as the watch and our own writes have shown.
     stored: HashMap<Identity, FactsStamp>,
     /// The servers whose facts may have to be written or deleted.
     queued: BTreeSet<Identity>,
@@ -172,6 +176,7 @@ impl Records {
         }
 
         state.records.preflight_results.mark_stale(&host);
+        // Either no snapshot needs these facts, so they may have to be deleted, or our journal has a copy to compare.
         if is_current && (!has_snapshot || self.settings.journal.has_snapshot(&host)) {
             self.shared_facts.enqueue(&host);
         }
@@ -235,6 +240,7 @@ impl Records {
             return Vec::new();
         }
 
+        // `unwritten` has the servers whose changed record has not reached the bucket yet.
         let is_ready = |host: &Identity| !state.records.unwritten().contains(host);
         facts.queued.extract_if(.., is_ready).take(BATCH).collect()
     }
@@ -336,6 +342,7 @@ impl Records {
             self.shared_facts.reserve_room(own.len())?;
             self.put_facts(shared, host, stamp, Some(sealed), &own).await?;
         } else if stamp.digest.is_some() && !snapshot.has_separate_facts() && !snapshot.has_facts() {
+            // The snapshot has no facts at all, so those in the bucket are from an earlier one.
             self.put_facts(shared, host, stamp, Some(sealed), &[]).await?;
         } else if snapshot.has_separate_facts() && journal.has_snapshot(host) {
             return Ok(shared.read_facts(host).await?.filter(|facts| snapshot.owns(facts)));
@@ -374,6 +381,8 @@ impl Records {
         snapshot: Option<&SealedSnapshot>,
         value: &[u8],
     ) -> Result<(), String> {
+        // `update` first assumes the sequence number of `stamp`, and passes an empty value without reading the key.
+        // After a conflict, it calls `change` again with the real value.
         let mut is_first_try = true;
         let mut is_stored = false;
         let change = |stored: &[u8]| {
@@ -408,6 +417,7 @@ impl Records {
 
             for (host, stamp) in deleted {
                 let key = format!("{FACTS}{host}");
+                // The instance that renews servers purges for all.
                 if self.is_responsible() && shared.mirrored().purge(&key, stamp.sequence).await.is_err() {
                     break;
                 }

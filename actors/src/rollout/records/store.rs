@@ -5,6 +5,10 @@
 //! unwritten here, and `bucket.rs` writes them to JetStream. The journal then only keeps the snapshots of the servers
 //! that this instance has configured, which it needs to decrypt their facts. Data from earlier releases is converted
 //! when it is read.
+//!
+//! `change()` takes the lock on the rollout's state, and `is_shared()` means that the records are in a cluster's
+//! bucket. A *snapshot* is the encrypted copy of a server's last provisioning. `sealed` encrypts the private part of a
+//! record, and `opened` decrypts it.
 
 use std::time::Duration;
 
@@ -52,11 +56,13 @@ impl Records {
             journal.values(ORDERS).pop().map(|(_, orders)| orders).unwrap_or_default();
         state.change_orders(|orders| {
             *orders = stored;
+            // Records from before this time may be outdated, and their servers have to be verified again.
             orders.restored = orders.restored.max(self.restored_at());
         });
         state.inherit_pause(
             journal.values::<LegacyPause>(LEGACY_PAUSE_KEY).pop().and_then(|(_, stages)| stages.paused),
         );
+        // The servers that did not answer their last ping or fleet scan.
         state.fleet_scan.silent = SilentServers::restored(self.by_host(SILENT).collect(), journal.clone());
 
         for (host, mut record) in self.by_host::<ServerRecord>(RECORD) {
@@ -104,6 +110,7 @@ impl Records {
         let phase = state.records.phase(host);
         let (event, at) = match (row, phase) {
             (SavedState::Serving { since_ms, by_event }, None | Some(RecordPhase::Unverified)) => {
+                // `by_event`: a startup event has confirmed the server, so this instance can see servers come up.
                 state.fleet_scan.has_seen_restart |= by_event;
                 (RecordEvent::Answered, since_ms)
             }
@@ -133,6 +140,7 @@ impl Records {
     /// Decrypts a record from the bucket, and fills in the fields that an instance of an earlier release doesn't
     /// write.
     pub fn upgraded(&self, host: &Identity, record: ServerRecord) -> ServerRecord {
+        // Records of earlier releases have no phase. One whose change began after this may still be restarting.
         let recent = self.now_ms() - self.settings.staging.confirm_within;
         self.opened(host, record).upgraded(recent, self.settled_phase())
     }
