@@ -73,6 +73,7 @@ pub(super) enum AdmittedAs {
     Owner,
     /// The server is being reprovisioned, an operator has accepted it, or the settings let anyone take a new name.
     Permitted,
+    /// The machine presented a valid invitation. Only this counts as a use of the invitation.
     Invited,
 }
 
@@ -163,9 +164,11 @@ impl Applicant {
     ) -> Result<AdmittedAs, PendingReason> {
         let admits_anyone = settings.new == NewNames::Anyone;
         let needs_no_attestation = admits_anyone && settings.machine_keys == EvidenceRequirement::Optional;
+        // Both the server's record and the authenticated binding must say that a reprovision request was sent.
         let is_reprovisioning = self.is_called && binding.is_called;
         let is_accepted = now < binding.open_until;
 
+        // The key to which the name is bound, and the key that the machine has attested.
         match (&binding.key, &self.key) {
             (Some(bound), Ok(shown)) if bound == shown => Ok(AdmittedAs::Owner),
             (Some(bound), Ok(_)) => Err(PendingReason::OtherKey(bound.clone())),

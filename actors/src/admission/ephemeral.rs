@@ -76,6 +76,7 @@ impl Admissions {
                 return Ok(None);
             }
 
+            // `earlier_removal` is the removal of a machine that had the name before this owner.
             let mut entry = NameEntry::default();
             match old.earlier_removal() {
                 // An operator has removed an earlier machine, which may still run under the name. So the

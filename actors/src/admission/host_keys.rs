@@ -26,6 +26,7 @@ enum KeyRank {
     Removed(Reverse<i64>),
     /// The key's machine is the name's previous owner.
     Former,
+    /// The store knows nothing about the key that matters for this name.
     Unknown,
 }
 

@@ -8,6 +8,9 @@
 //! `decision.rs` has the admission rules, `store.rs` stores bindings and invitations, and `orders.rs` carries out
 //! operators' commands. Machines lose their names in `removal.rs` and `ephemeral.rs`. They may keep running, so
 //! `succession.rs` distinguishes them from the name's next owner. See docs/admission.md#decommission-a-server.
+//!
+//! A machine can have two names: the one that it claims in provisioning mode, and another that its configuration
+//! gives it (`serves_as`). Both are bound to its key. The *applicant* is the machine that asks to be admitted.
 
 mod decision;
 mod entry;
@@ -95,6 +98,7 @@ struct Grant {
 /// The host key bindings and invitations of a deployment.
 pub struct Admissions {
     pub settings: crate::admission::AdmissionSettings,
+    /// All keys as they were loaded, including those that the released type of `settings` lacks.
     loaded: settings::AdmissionSettings,
     store: AdmissionStore,
     /// Held while an attempt counts its use of an invitation. Without it, all but one of the concurrent writes
@@ -194,6 +198,8 @@ impl Admissions {
         let entry = self.entry(&applicant.name);
 
         let stored = applicant.invitation.as_ref().and_then(|digest| self.store.get(&invitation_key(digest)));
+        // `shown` is the stored invitation that the machine presented, even if it is invalid, so that a refusal can
+        // say why.
         let shown = as_invitation(stored.as_ref());
         // An invitation only counts with host key attestation, because the name has to be bound to a verified key.
         let has_attestation = applicant.key.is_ok();
@@ -212,6 +218,7 @@ impl Admissions {
         binding.is_called = self.is_reprovisioning(applicant, &entry) && !is_ephemeral;
 
         let terms = shown.map(|invitation| &invitation.terms);
+        // The rules in `decision.rs`. `is_called` tells them that the server was sent a reprovision request.
         let admitted = applicant.decide(&self.settings(), &binding, terms, now)?;
         if admitted != AdmittedAs::Owner && self.store.len() >= MAX_ENTRIES {
             return Err(PendingReason::Full.into());
@@ -298,6 +305,7 @@ impl Admissions {
     fn check_grant(&self, applicant: &Applicant, grant: &Grant, entry: &NameEntry) -> Result<(), Refusal> {
         self.reject_removed_from_name(applicant, entry, grant.invitation.as_ref())?;
 
+        // The name still belongs to the unresponsive ephemeral machine that the decision replaces.
         let takes_over = entry.ephemeral.is_some() && entry.binding.key == grant.replaces;
         if !takes_over {
             reject_other_key(&entry.binding, applicant)?;
@@ -336,6 +344,7 @@ impl Admissions {
             }
         };
 
+        // No write is needed if our copy of the entry would stay the same.
         let known = self.entry(name);
         if updated(&known) == known {
             return Ok(());
@@ -382,6 +391,7 @@ impl Admissions {
     pub(crate) fn end_keyless_admission(&self, name: &Identity) {
         self.store.change_in_background(&name_key(name), |value| {
             let mut entry = NameEntry::of(Some(value));
+            // `is_called` is the first exception, and `open_until` the second.
             let is_open = entry.binding.is_called || entry.binding.open_until > 0;
             if !is_open {
                 return None;

@@ -100,6 +100,7 @@ impl Admissions {
         digest: &InvitationDigest,
         new: NameInvitation,
     ) -> Result<InvitationView, OrderError> {
+        // `false`: the invitation is not ephemeral.
         self.store_invitation(digest, new, false).await
     }
 
@@ -181,6 +182,7 @@ impl Admissions {
             invitation.terms.is_cancelled = true;
             Ok(Some(AdmissionValue::Invitation(invitation)))
         };
+        // If the bucket's value can't be read, our own copy replaces it, already canceled.
         if let Ok(Some(cancelled)) = cancel(self.store.get(&key).as_ref())
             && self.store.refresh_or_replace(&key, cancelled).await?
         {
@@ -200,6 +202,7 @@ impl Admissions {
     pub async fn accept_machine(&self, name: &Identity, order: Acceptance) -> Result<bool, OrderError> {
         let Acceptance { key, labels, is_in_use } = order;
         let open_until = if key.is_some() { 0 } else { self.store.now() + KEYLESS_WINDOW_SECONDS };
+        // Unblocks the key if its machine was removed. Unlike an invitation, `accept` also ends a revocation.
         let was_barred = match &key {
             Some(key) => self.end_removal(key, |_| true).await?,
             None => false,

@@ -8,6 +8,9 @@
 //! That copy is written first, so that after a failure between the writes the server is still listed and can be
 //! removed again. The copy under the name is a `Vacancy`, which keeps the removed machine from being listed or
 //! renewed while it still runs. When the next machine is admitted, that copy becomes the entry's `earlier_removal`.
+//!
+//! A machine has two names if its configuration renames it: the one that it claims in provisioning mode, and the one
+//! under which it runs. Each is the `alias` of the other.
 
 use std::collections::BTreeMap;
 
@@ -26,6 +29,7 @@ use super::{Admissions, Applicant, OrderError, Refusal, name_key};
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct RemovalOrder {
+    /// The operator who removes the machine. `why` is the reason that they gave.
     pub by: String,
     pub why: String,
     /// No invitation admits the machine again.
@@ -176,6 +180,7 @@ impl Admissions {
         entry: &NameEntry,
         invitation: Option<&InvitationEntry>,
     ) -> Result<(), Refusal> {
+        // `removal` is that of the last owner. `earlier_removal` is one after which another machine was admitted.
         let Some(removal) = entry.removal().or_else(|| entry.earlier_removal()) else { return Ok(()) };
 
         // The name has been assigned again, its current server is being reprovisioned, or the machine has an
@@ -221,6 +226,7 @@ impl Admissions {
         // An unreadable entry may bind the name, so the value that replaces it must not free the name.
         let mut bound = self.entry(name);
         let owner = order.key.clone().or_else(|| self.last_key(name));
+        // `unknown` is a key that no machine has.
         bound.binding.key = Some(owner.unwrap_or_else(MachineKey::unknown));
         self.store.refresh_or_replace(&name_key(name), AdmissionValue::Name(bound)).await?;
 

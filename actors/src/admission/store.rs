@@ -36,6 +36,7 @@ use crate::stored::{StoredError, decode_up_to, encode_as};
 pub(super) const NAME: &str = "admission.name.";
 pub(super) const INVITATION: &str = "admission.invitation.";
 pub(super) const HOST_KEY: &str = "admission.key.";
+/// The prefix that all three have in common.
 const ALL: &str = "admission.";
 /// Timeout of one request to the broker.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -154,6 +155,7 @@ struct StoreState {
 
 pub(super) struct AdmissionStore {
     state: Mutex<StoreState>,
+    /// Wakes the background writer in `run`.
     unwritten_changed: Notify,
     pub bucket: Option<AdmissionBucket>,
     pub journal: JournalHandle,
@@ -261,6 +263,7 @@ impl AdmissionStore {
     pub async fn refresh(&self, key: &str) -> Result<(), BucketError> {
         let Some(bucket) = &self.bucket else { return Ok(()) };
 
+        // `mirrored` gives access to the NATS bucket. The first value is the key's sequence number.
         let (_, value) = bucket.mirrored().read(key).await?;
         self.merge(bucket, key, &value)?;
         Ok(())
@@ -286,6 +289,7 @@ impl AdmissionStore {
             let signed = bucket.sign(key, &AdmissionEntry { version, value: replacement.clone() });
             signed.map(Some).map_err(|error| bucket.mirrored().failed(&error))
         };
+        // A compare-and-set, which calls `replace` again after a conflict. `None`: read the key first.
         bucket.mirrored().update(key, None, replace).await?;
 
         if is_unreadable {
@@ -317,6 +321,7 @@ impl AdmissionStore {
         };
 
         let mut written = None;
+        // `value` is what the bucket has now, and is empty if the key is missing.
         let change = |value: &[u8]| {
             let stored_version = self.merge(bucket, key, value)?;
             let state = self.lock();
@@ -390,6 +395,7 @@ impl AdmissionStore {
     /// the caller watches the bucket and delivers its changes through [`BucketCopy`].
     pub async fn run(&self, is_watched: bool) {
         let bucket = self.bucket.as_ref().map(AdmissionBucket::mirrored);
+        // `>` is the NATS wildcard for the rest of a key.
         let keys = format!("{ALL}>");
 
         let review = async {
@@ -424,6 +430,7 @@ impl AdmissionStore {
     async fn write_entry(&self, key: &str) -> Result<(), BucketError> {
         self.lock().unwritten.remove(key);
 
+        // An edit that changes nothing still writes our entry if the bucket is behind.
         let written = self.change::<BucketError>(key, |_| Ok(None)).await;
         if written.is_err() {
             self.lock().unwritten.insert(key.to_owned());
@@ -453,6 +460,7 @@ impl AdmissionStore {
 }
 
 impl BucketCopy for AdmissionStore {
+    /// Handles a value from a watch or a periodic read. The unused parameter is its sequence number.
     fn delivered(&self, key: &str, _: u64, value: &[u8]) {
         let Some(bucket) = &self.bucket else { return };
         if !key.starts_with(ALL) {

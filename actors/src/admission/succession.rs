@@ -38,6 +38,7 @@ impl NameEntry {
             return Some(Box::new(Successor { mark: mark.cloned(), ..successor.clone() }));
         }
 
+        // Keep the latest removal of a former owner: that of the last one, or else one that is already remembered.
         let removal = self.removal().or_else(|| self.earlier_removal());
         Some(Box::new(Successor { since: now, mark: mark.cloned(), removal: removal.cloned() }))
     }

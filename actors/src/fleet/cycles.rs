@@ -38,6 +38,8 @@ impl FleetKeeper {
         let context = self.settings.cycles.clone();
         let clocks = self.clocks();
 
+        // `server` is the row to save in the journal. `steps` is the log of provider steps, which outlives an attempt
+        // so that a later one can finish or undo them.
         let (server, steps) = {
             let mut roster = self.roster();
             let existing = roster.get(&identity).and_then(|entry| entry.steps.clone());
@@ -60,6 +62,8 @@ impl FleetKeeper {
 
         let progress = CycleProgress::default();
         let address = ctx.address();
+        // Sends `ChildExited` to the keeper when the actor ends, even by a panic. `generation` identifies the
+        // attempt.
         let notice =
             ExitNotice::new(ChildId { name: "host", generation: cycle }, address.clone().recipient());
         let start = CycleStart {
@@ -122,7 +126,8 @@ impl FleetKeeper {
         self.end_cycle(cycle, Some(running), CycleOutcome::Failed(error), ctx);
     }
 
-    /// Forgets all servers that are not in an attempt, because another instance is responsible for them now.
+    /// Forgets the servers that wait for an attempt, because another instance is responsible for them now. Those with
+    /// provider steps to finish or undo stay.
     pub(super) fn forget_idle(&self) {
         let gone = self.roster().forget_idle(now());
         self.record_finished_steps();
@@ -157,6 +162,7 @@ impl FleetKeeper {
 
     /// Reports the attempt's outcome to `rollout`, which tracks servers from their `configure` on.
     pub(super) fn report_to_rollout(&self, identity: &Identity, outcome: &CycleOutcome) {
+        // `must_continue`: `configure` may have been sent, and a later attempt has to finish this one.
         let may_be_configured = self.roster().get(identity).is_some_and(RosterEntry::must_continue);
         self.rollout().fleet_scan.cycle_ended(identity, outcome, may_be_configured);
     }
@@ -174,12 +180,14 @@ impl FleetKeeper {
         let attempt = entry.attempt();
         let took = now.duration_since(entry.state.since());
         let details = FailureDetails { parts: progress.take_failure(), helper: progress.helper() };
+        // Moves the server to its next state. `random` is the jitter of a retry delay.
         let after = roster.finish_with(cycle, outcome.clone(), details, now, random);
         drop(roster);
 
         self.report_to_rollout(&identity, &outcome);
 
         // A server that was rolled back has left provisioning mode, but history and metrics must show the failure.
+        // `put_back` is the outcome that caused the rollback.
         let rollback_cause = progress.put_back().filter(|_| outcome == CycleOutcome::Provisioned);
         let is_rolled_back = rollback_cause.is_some();
         let outcome = rollback_cause.unwrap_or(outcome);
@@ -205,6 +213,7 @@ impl FleetKeeper {
             AfterCycle::Done { .. } | AfterCycle::Requeued | AfterCycle::Elsewhere => None,
         };
 
+        // What the server reported and was sent, without secrets, for operators to look up.
         if let Some(details) = progress.take_details() {
             journal.save_details(&identity, details);
         }
@@ -230,6 +239,7 @@ impl FleetKeeper {
 
         self.count_outcome(&outcome);
         recorder.cycle_ended(identity.as_str(), &outcome, attempt, took, retry_in);
+        // The server was seen in service before its attempt ended.
         if matches!(after, AfterCycle::Done { serves: true }) {
             recorder.host_confirmed(identity.as_str(), took);
         }
@@ -304,6 +314,7 @@ impl Handler<CycleReport> for FleetKeeper {
                 self.roster_changed(ctx);
             }
             CycleEvent::Ended(end) => {
+                // Keeps for the next attempt whether work is left, and a response of the helper that it can reuse.
                 self.roster().note_end(cycle, end.unfinished, end.decision);
                 let running = self.running.remove(&cycle);
                 self.end_cycle(cycle, running, end.outcome, ctx);

@@ -27,6 +27,7 @@ const RETRY_BATCH: usize = 1000;
 /// A handle of the keeper. Stays valid when the keeper restarts.
 #[derive(Debug, Clone)]
 pub struct FleetHandle {
+    /// Holds the address of the current keeper. Unrelated to the slots of a canary rollout.
     slot: Slot<FleetKeeper>,
     snapshot: watch::Receiver<FleetSnapshot>,
 }
@@ -51,6 +52,7 @@ impl FleetHandle {
         self.snapshot.clone()
     }
 
+    /// Queues `call` for the keeper without waiting. Fails if the keeper can't take the message.
     fn send(
         &self,
         call: impl FnOnce(&mut FleetKeeper, &mut Context<FleetKeeper>) + Send + 'static,
@@ -58,6 +60,7 @@ impl FleetHandle {
         self.slot.try_send(CallKeeper(Box::new(call)))
     }
 
+    /// Runs `call` in the keeper, and waits up to `ASK_DEADLINE` for its result.
     async fn call<R: Send + 'static>(
         &self,
         call: impl FnOnce(&mut FleetKeeper, &mut Context<FleetKeeper>) -> R + Send + 'static,
@@ -96,6 +99,7 @@ impl FleetHandle {
     /// would be left configured but never restarted if it were removed then.
     pub async fn forget(&self, identity: Identity) -> Result<ForgetOutcome, AskError> {
         self.call(move |keeper, ctx| {
+            // The second call covers a server that this instance remembers, but another instance lists.
             let outcome = keeper.forget(&identity, ctx);
             keeper.forget_unlisted(&|host| *host == identity, ctx);
             outcome
@@ -212,6 +216,7 @@ where
     loop {
         match ask().await {
             Ok(batch) => {
+                // Each batch counts all `undecided` servers again, so that number is replaced instead of added.
                 all = RetriedHosts { hosts: all.hosts + batch.hosts, ..batch };
                 if batch.hosts < RETRY_BATCH {
                     return Ok(all);

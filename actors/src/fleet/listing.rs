@@ -7,6 +7,10 @@
 //!
 //! Of several rows for one name, only the row of the best-informed instance counts, as in `hosts`. If a listing is
 //! truncated or missing, the overview is marked as approximate.
+//!
+//! The merge is in `joined_overview` (`src/operate/cluster_requests.rs`). It calls `settle_duplicates`, adds up the
+//! counts of all instances, and subtracts the counts of the shared records for all instances but one. The sum is
+//! right if at most one instance counts a server differently from its shared record.
 
 use std::collections::HashMap;
 
@@ -53,6 +57,7 @@ impl ListedHost {
     /// A sort key: the lowest row wins. Instances that don't share their records may disagree about a running
     /// server, and the row that reports a problem then wins.
     const fn order(&self) -> (bool, u8) {
+        // `is_recorded`: the state is `restarting`, `serving`, `unconfirmed` or `absent`, which come from records.
         (self.state.is_recorded() && self.reason.is_none(), self.rank)
     }
 }
@@ -72,6 +77,7 @@ impl FleetOverview {
 
         let has_peers = parts.len() > 1;
         for (part, listing) in parts.iter_mut().zip(&listings) {
+            // Servers that no row names can't be checked for duplicates.
             let has_unnamed =
                 listing.as_ref().map_or_else(|| part.has_own_servers(), |listing| listing.is_cut);
             part.is_approximate |= has_peers && has_unnamed;
@@ -92,11 +98,15 @@ impl FleetOverview {
         }
     }
 
+    /// Whether any server is counted in a state that only a roster can give it, such as `waiting` or `failed`.
     fn has_own_servers(&self) -> bool {
         HostState::ALL.into_iter().any(|state| !state.is_recorded() && self.counts.of(state) > 0)
     }
 
     /// Counts a server as if this instance only had its record.
+    ///
+    /// The server moves to the state of its shared record instead of disappearing, because the merge subtracts the
+    /// shared records from this instance's counts, and would otherwise subtract the server a second time.
     fn uncount(&mut self, host: &ListedHost) {
         if let Some(recorded) = host.recorded {
             *self.counts.of_mut(recorded) = self.counts.of(recorded).saturating_add(1);

@@ -56,6 +56,7 @@ pub use crate::fleet::{ForgetOutcome as Forgot, SharedRoster as Shelf};
 pub use crate::journal::Clocks;
 #[doc(hidden)]
 pub use crate::model::{Counts, HostState};
+// The public types as they were released. The keeper itself uses those of `view.rs` and `roster/settings.rs`.
 pub use crate::released::fleet::{FailureGroup, FleetOverview, HostPage, HostQuery, HostView};
 pub use crate::released::roster::{RetryPolicy, RosterSettings};
 
@@ -117,6 +118,7 @@ impl roster::RosterSettings {
         roster.count_cycles_from(found.next_cycle);
 
         for host in found.hosts {
+            // Earlier releases stored in this row, and not in the record, whether the server is in service.
             records.complete(&host.host, host.server.state);
             roster.restore(host, clocks);
         }
@@ -149,6 +151,7 @@ struct RunningCycle {
     thread: u64,
     /// The number of pings since the actor's last answer.
     unanswered: u32,
+    /// Shared with the attempt's actor, which notes its steps and failures there.
     progress: CycleProgress,
     span: tracing::Span,
 }
@@ -161,9 +164,13 @@ pub struct FleetKeeper {
     /// The running attempts, by their unique number (`CycleTurn::cycle`).
     running: HashMap<u64, RunningCycle>,
     threads: Vec<HostThread>,
+    /// Counts the attempts that were started, to assign them to `threads` in turn.
     next_thread: usize,
+    /// The number of the newest thread. A blocked thread is replaced by one with a new number.
     threads_started: u64,
+    /// The timer for the roster's earliest timeout, and when it fires.
     timer: Option<(Instant, SpawnHandle)>,
+    /// Whether this instance was the leader when the keeper last looked. Always true without an election.
     was_leading: bool,
     /// Whether the journal has room for the entries of new attempts.
     room: watch::Receiver<bool>,
@@ -171,6 +178,7 @@ pub struct FleetKeeper {
     recount: Recount,
     /// Signals that the roster has changed since the last count.
     needs_recount: Arc<Notify>,
+    /// Tells the supervisor that the keeper has ended, when it is dropped.
     _notice: ExitNotice,
 }
 
@@ -211,6 +219,7 @@ impl FleetKeeper {
         if roster.keeper() != self.number {
             return None;
         }
+        // This instance is the leader, if there is an election, and is neither paused by an operator nor stopping.
         if state.admits() {
             return roster.admit(now);
         }
@@ -222,6 +231,7 @@ impl FleetKeeper {
         {
             return Some(turn);
         }
+        // `has_called`: some reprovisioned servers are not configured yet.
         if state.has_called && state.starts_helpers() {
             return roster.admit_returned(now);
         }
@@ -270,6 +280,7 @@ impl FleetKeeper {
     }
 
     fn publish(&self) {
+        // The last full count, adjusted by what has changed in the roster since.
         let counts = self.recount.with(self.roster().counts());
         let sees_restarts = self.recount.sees_restarts;
 
@@ -316,6 +327,7 @@ impl FleetKeeper {
         // First record which provider steps are finished. Otherwise the journal could contain steps without
         // their server.
         self.record_finished_steps();
+        // `None` deletes the server's row.
         let server = self.roster().saved(identity, self.clocks());
         self.settings.cycles.journal.change(|journal| journal.save(identity.clone(), server));
     }

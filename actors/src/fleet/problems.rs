@@ -33,6 +33,7 @@ impl FleetKeeper {
         self.for_each_counted(roster, |host| {
             let recorded = host.recorded.filter(|_| is_shared);
             let reason = host.problem.map(|(_, reason)| reason).or_else(|| host.reason_of_state());
+            // The other instances already know a healthy server that is in the state of its shared record.
             let is_news = reason.is_some() || recorded != Some(host.state);
             let list = if reason.is_some() { &mut needing_attention } else { &mut others };
             if !is_news || list.len() > MAX_LISTED {
@@ -55,6 +56,7 @@ impl FleetKeeper {
         HostListing { hosts: needing_attention.into_iter().chain(others).take(MAX_LISTED).collect(), is_cut }
     }
 
+    /// One problem per reason. Unlike the state `retrying`, a problem also lasts while the next attempt runs.
     fn failing_or_pending(&self, now: Instant) -> Vec<Problem> {
         let roster = self.roster();
         let mut groups: BTreeMap<FailureReason, Vec<_>> = BTreeMap::new();

@@ -4,6 +4,9 @@
 //! The view of a server combines two sources. Its entry in the roster covers provisioning mode, and its stored
 //! record covers the time from its `configure` on. A roster entry is *hidden* if another instance has tried the
 //! server more recently. Hidden entries are not listed here, because the other instance reports them.
+//!
+//! A failure has a *cause*, which says where the attempt failed (such as `helper`), and a *reason*, which says what
+//! happened (such as `no_reply`). Filters accept either.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -62,6 +65,7 @@ impl FleetKeeper {
             ago_ms: since(failure.at),
             helper: failure.helper.clone(),
         });
+        // A provider step with `once` that is still to be done from the server's first provisioning.
         let outstanding_step = record.as_ref().and_then(|record| record.outstanding_step.clone());
         let outstanding_step_failure =
             || Some(self.outstanding_step_failure(identity, &outstanding_step?, in_state_ms));
@@ -70,6 +74,8 @@ impl FleetKeeper {
             identity: identity.clone(),
             state,
             result: entry.state.result(),
+            // Extends the note if this machine has the host key of a reprovisioned server that did not come back
+            // under its own name.
             note: self.rollout().records.with_missing_server(identity, note),
             in_state_ms,
             attempt: entry.attempt(),
@@ -99,6 +105,7 @@ impl FleetKeeper {
     /// The failure to show for a server that is in service while this step is still outstanding.
     fn outstanding_step_failure(&self, host: &Identity, step: &str, ago_ms: u64) -> FailureView {
         let error = format!("step {step} is still outstanding");
+        // `sees_servers`: there is a fleet connection, without which no server can be reprovisioned.
         let remedy = if self.rollout().sees_servers() {
             format!("fix the step, then run: quartermaster reprovision {host} --reason outstanding")
         } else {
@@ -113,6 +120,7 @@ impl FleetKeeper {
     /// configured.
     fn binding_view(&self, identity: &Identity, entry: &RosterEntry) -> Option<BindingView> {
         let NameBinding { key, labels, .. } = self.rollout().admissions()?.binding(identity);
+        // `refusal` is why admission last refused the machine, and `shown_key` the host key that it presented then.
         let pending_key = if entry.refusal().is_some() { entry.shown_key.as_ref() } else { None };
 
         Some(BindingView {
@@ -124,6 +132,7 @@ impl FleetKeeper {
 
     /// A short explanation of the server's state, if its record has none.
     fn note(&self, identity: &Identity, entry: &RosterEntry, state: HostState) -> Option<String> {
+        // The words "the rules" or "the helper".
         let decider = decider(self.settings.cycles.helper.is_rules());
         let note = match entry.state {
             ServerState::Left { how: Departure::Told(LastCommand::ShutDown), .. } => {
@@ -194,6 +203,7 @@ impl FleetKeeper {
         self.page(hosts, total, query, |_| true)
     }
 
+    /// Like `hosts`, but only considers these servers.
     pub(super) fn hosts_among(&self, names: &BTreeSet<Identity>, query: &HostQuery) -> HostPage {
         if query.selects_shutdowns() {
             return self.shut_down_hosts(query, |host| names.contains(host));
@@ -262,6 +272,7 @@ impl FleetKeeper {
         })
     }
 
+    /// The known names that equal one of `names` if case is ignored.
     pub(super) fn spellings(&self, names: &[String]) -> BTreeSet<Identity> {
         let is_named = |host: &Identity| names.iter().any(|name| name.eq_ignore_ascii_case(host.as_str()));
 
@@ -282,6 +293,7 @@ impl FleetKeeper {
             problems,
             shutdowns,
             is_approximate: false,
+            // If other instances provision the same fleet, the merge needs names in order to count each server once.
             listing: self.rollout().records.has_peers().then(|| self.listing(&roster)),
             has_rules: self.settings.cycles.helper.is_rules(),
             counts: self.recount.with(roster.counts()),
@@ -356,6 +368,7 @@ impl FleetKeeper {
     /// has checked it. Returns false if the server is unknown.
     fn requeue(&self, identity: &Identity) -> bool {
         let mut roster = self.roster();
+        // True if there was such a step. The journal then records the operator's decision as `Decided`.
         let decided = roster.mark_steps_checked(identity);
         let is_known = roster.retry(identity, now());
         drop(roster);
@@ -412,6 +425,8 @@ impl FleetKeeper {
         self.forget_machine(identity, may_be_running, ctx)
     }
 
+    /// Stops the server's attempt, and removes the server from the roster and the journal. Also deletes its stored
+    /// record, unless `keeps_record` is true. Changes nothing if the attempt is committed.
     fn forget_machine(
         &mut self,
         identity: &Identity,
@@ -427,6 +442,7 @@ impl FleetKeeper {
 
         if outcome != ForgetOutcome::Committed {
             let context = &self.settings.cycles;
+            // True if the server had a stored record.
             let had_credential = if keeps_record { false } else { context.rollout.forget(identity) };
             let had_history = context.journal.forget(identity);
             if had_history || had_credential {

@@ -5,6 +5,8 @@
 //! Servers that another instance has configured or forgotten leave the roster, and servers whose restart is
 //! confirmed leave the queue. In the other direction, records learn about outstanding `once` steps. Each pass
 //! depends only on current state, so it can be repeated at any time.
+//!
+//! A `once` step is a provider step that runs only one time for each server, whichever instance provisions it.
 
 use quartermaster_proto::choria::Identity;
 
@@ -28,6 +30,8 @@ impl FleetKeeper {
 
         let roster = self.roster();
         for (host, entry) in roster.entries().filter(|(_, entry)| entry.may_have_outstanding_steps()) {
+            // The record has no `once` steps yet, and its latest change is not from another instance. The *ledger* is
+            // this instance's list of the steps that have run.
             if let Some(log) = &entry.steps
                 && records.once_steps(host).is_none()
                 && records.is_changed_here(host)
@@ -46,6 +50,7 @@ impl FleetKeeper {
             return;
         }
 
+        // `served_for` is `Some` if the server was seen to come up, and was not changed or lost after that.
         let has_come_up =
             |host: &Identity| records.served_for(host).is_some() && records.is_changed_here(host);
         let confirmed: Vec<_> = self
@@ -57,6 +62,7 @@ impl FleetKeeper {
 
         let now = self.clocks().now;
         for host in confirmed {
+            // Marks the server as in service, as if its `restart` had been answered now.
             self.roster().serve(&host, Departure::Told(LastCommand::Restart), now, now);
             self.save_server(&host);
         }
@@ -78,6 +84,7 @@ impl FleetKeeper {
             .collect();
 
         for host in superseded {
+            // Removes the server, unless an attempt here is already at work on it.
             self.provisioned_elsewhere(&host);
         }
     }
@@ -96,6 +103,7 @@ impl FleetKeeper {
             return false;
         }
 
+        // When the server was last seen according to its record, if another instance has configured it.
         let Some(configured_ms) = records.configured_elsewhere(host) else { return false };
         let unseen_for = clocks.now.saturating_duration_since(entry.history.last_seen);
         let Ok(unseen_ms) = i64::try_from(unseen_for.as_millis()) else { return true };

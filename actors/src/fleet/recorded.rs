@@ -46,6 +46,7 @@ impl Recount {
         let retired = self.roster.deferred.saturating_sub(self.all.deferred);
 
         Counts {
+            // The states that depend on records come from the recount, and the others from the roster.
             restarting: self.all.restarting + newly_left,
             serving: self.all.serving,
             unconfirmed: self.all.unconfirmed,
@@ -75,6 +76,7 @@ pub(super) fn shown_state(entry: &RosterEntry, record: Option<HostState>) -> Hos
             Some(HostState::Absent) => HostState::Absent,
             _ => HostState::Deferred,
         },
+        // `name` is `None` for a server that has left provisioning mode.
         state => state.name().or(record).unwrap_or(HostState::Unconfirmed),
     }
 }
@@ -85,6 +87,7 @@ pub(super) struct CountedHost<'a> {
     pub state: HostState,
     /// The state according to the server's record alone.
     pub recorded: Option<HostState>,
+    /// `None` if only the record lists the server.
     pub entry: Option<&'a RosterEntry>,
     /// The cause and the reason of the server's failure.
     pub problem: Option<(&'a str, FailureReason)>,
@@ -114,6 +117,7 @@ impl FleetKeeper {
         // An entry is hidden if another instance has tried the server since, and lists it.
         let is_listed = |host: &Identity| roster.get(host).is_some_and(|entry| !entry.is_hidden);
 
+        // The sorted names of the servers that still have a `once` provider step to do.
         let with_outstanding_steps = self.rollout().records.with_outstanding_steps();
         let outstanding_step_failure = |name: &Identity| {
             with_outstanding_steps

@@ -25,6 +25,7 @@ impl FleetKeeper {
         let mut shutdowns = self.settings.cycles.journal.shutdowns_since(since_ms);
 
         shutdowns.retain(|shutdown| {
+            // When the server was last seen, if another instance has configured it.
             let seen_ms = self.rollout().records.configured_elsewhere(&shutdown.name);
             seen_ms.is_none_or(|seen_ms| seen_ms <= shutdown.at_ms)
         });
@@ -32,6 +33,8 @@ impl FleetKeeper {
     }
 
     /// The page for a query with the cause `shut_down`.
+    ///
+    /// `is_among` restricts the servers that are considered.
     pub(super) fn shut_down_hosts(
         &self,
         query: &HostQuery,
@@ -58,6 +61,7 @@ impl FleetKeeper {
 
     fn view_of_shutdown(&self, shutdown: &HostShutdown) -> HostView {
         let ago_ms = age_ms(shutdown.at_ms, self.clocks().wall_ms);
+        // The view of a server that neither the roster nor the records know.
         let gone = || HostView {
             attempt: 1,
             in_state_ms: ago_ms,

@@ -26,6 +26,7 @@ impl FleetKeeper {
                 let unix_seconds = (self.settings.cycles.wall_ms)().div_euclid(1000);
                 self.seen_waiting(&host, Sighting::Started { event, stamp, now: unix_seconds }, now)
             }
+            // A server that was told to reprovision or to update has answered a ping in provisioning mode.
             SeenHost::Returned(host) if self.is_reprovisioning(&host) => {
                 self.roster().returned(&host, now);
                 true
@@ -49,6 +50,7 @@ impl FleetKeeper {
             }
             SeenHost::Confirmed(host) => self.confirmed(&host, now),
             SeenHost::Elsewhere(host) => self.provisioned_elsewhere(&host),
+            // Another instance is provisioning the server or will retry it, so this one stops listing it.
             SeenHost::RetriedElsewhere(host) => self.roster().retried_elsewhere(&host),
             SeenHost::InstanceGone => {
                 // Failing servers were hidden here while another instance retried and listed them.
@@ -65,6 +67,7 @@ impl FleetKeeper {
     /// Whether the server was sent a reprovision request, and this instance has to provision it. Also notes the
     /// server's arrival in the records.
     fn is_reprovisioning(&self, host: &Identity) -> bool {
+        // `is_responsible`: no other instance is the leader.
         let is_responsible = self.settings.cycles.run_state.borrow().is_responsible();
         is_responsible && self.rollout().records.note_arrival(host)
     }
@@ -78,6 +81,7 @@ impl FleetKeeper {
             let has_outstanding_steps =
                 self.roster().get(host).is_some_and(RosterEntry::may_have_outstanding_steps);
             if has_outstanding_steps {
+                // Queues the server with priority, unless it is in an attempt or has to wait for a retry.
                 self.roster().returned(host, now);
                 return true;
             }
@@ -135,6 +139,7 @@ impl FleetKeeper {
             return false;
         }
 
+        // The time since the attempt began. `None` if there is no new success to report.
         let took = self.roster().confirm(host, now);
         let has_changed = saved_state(self) != before;
         if has_changed {
@@ -174,6 +179,7 @@ impl FleetKeeper {
             return false;
         }
 
+        // The number of an attempt that was still waiting for the server's first answer, and is now obsolete.
         let ended = self.roster().provisioned_elsewhere(host);
         if let Some(cycle) = ended
             && let Some(running) = self.running.remove(&cycle)

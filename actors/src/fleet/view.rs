@@ -72,6 +72,8 @@ pub struct HostQuery {
     pub outdated: bool,
 }
 
+// `serde(remote = "Self")` turns the derived code into inherent functions. This impl and the next call those, and
+// don't recurse.
 impl Serialize for HostQuery {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         Self::serialize(self, serializer)
@@ -83,6 +85,7 @@ impl<'de> Deserialize<'de> for HostQuery {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut fields = Map::deserialize(deserializer)?;
         let state = fields.get("state").and_then(Value::as_str);
+        // A group is a name such as `cooling`, which stands for `retrying` and `deferred`.
         let any_of = state.and_then(state_group);
         if any_of.is_some() || state == Some("") {
             fields.remove("state");
@@ -164,6 +167,9 @@ impl HostQuery {
     }
 
     /// Whether a server passes the filters. `causes` has the cause and the reason for which it is failing.
+    ///
+    /// The *cause* says where an attempt failed, such as `helper`. The *reason* says what happened, such as
+    /// `no_reply`. The filters `expires_within` and `outdated` are not applied here.
     pub(super) fn matches(&self, identity: &Identity, state: HostState, causes: &[&str]) -> bool {
         // Some states count as a reason by themselves.
         let of_state = match state {
@@ -218,6 +224,8 @@ pub struct HostPage {
 impl HostPage {
     /// Adds the pages of other instances for the same query.
     pub fn join(&mut self, others: Vec<Self>, query: &HostQuery) {
+        // The number of instances with matches beyond the shared records. If there are several, they may have counted
+        // the same server.
         let with_own_hosts = others.iter().chain([&*self]).filter(|page| page.total != page.shared).count();
         let mut total = self.total;
         let mut shared = 0_usize;
@@ -349,6 +357,7 @@ impl HostView {
 /// See [`HostView::rank`]. Instances compare these numbers, so their meaning must not change between releases.
 pub(super) fn rank(state: HostState, has_failure: bool, has_result: bool) -> u8 {
     // The most important criterion comes first. The last ones let all instances settle a tie alike.
+    // Each criterion becomes one bit. `is_recorded`: the state comes from a stored record, not from a roster.
     let knows_less = [
         state.is_recorded(),
         state != HostState::Provisioning,
@@ -463,6 +472,7 @@ impl FleetOverview {
         let slowest = self.slowest_step.take().into_iter().chain(other.slowest_step);
         self.slowest_step = slowest.max_by_key(|slowest| slowest.took_ms);
 
+        // False if the merged number of shutdowns may be wrong.
         let is_exact = self.shutdowns.join(other.shutdowns);
         self.is_approximate |= other.is_approximate || !is_exact;
         self.has_rules |= other.has_rules;
@@ -521,6 +531,7 @@ pub struct FailureGroup {
 }
 
 impl FailureGroup {
+    /// Converts a group from an earlier release, which reports no reason. The reason is inferred from the message.
     fn problem(&self) -> Problem {
         let HostView { identity, failure, .. } = &self.example;
         let error = failure.as_ref().map_or("", |failure| &failure.error);

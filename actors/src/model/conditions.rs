@@ -7,24 +7,40 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+// `RehearsalReason` is the released name for the reason of a preflight check's result.
 use super::RehearsalReason;
 
 /// The values of [`RenewalCondition::reason`] that are not names of a [`RehearsalReason`].
 pub const CONDITION_REASONS: [&str; 15] = [
+    // The condition is true. The server passed an authorization check.
     "answered",
+    // True: there is no such answer, but the action policy that the server was sent allows our request.
     "sent_policy",
+    // True: the preflight check passed.
     "rehearsed",
+    // True: the server was confirmed in service after its last attempt.
     "confirmed",
+    // The condition is unknown. The server has had no recent authorization check.
     "not_asked",
+    // Unknown: the latest authorization check got no clear answer.
     "no_answer",
+    // Unknown: authorization checks are off, and the server's last answer was a refusal or unclear.
     "did_not_agree",
+    // The information that the check needs is missing, such as the server's provisioning.jwt.
     "not_observed",
+    // The condition is false. New credentials would not last longer, or the last renewal did not extend them.
     "gains_no_time",
+    // False: Quartermaster's own credentials expire before the renewal is due.
     "login_ends",
+    // False: the rules or the helper would shut the server down.
     "shuts_down",
+    // False: renewal is stopped, and a failed server received the change that this one would get.
     "change_is_held",
+    // False: the server's broker network, or the one to which it would move, is unreachable.
     "network_unreachable",
+    // False: the server's broker network is not monitored.
     "not_monitored",
+    // False: any other obstacle, such as a failed last attempt or a lockout.
     "failed",
 ];
 
@@ -50,6 +66,7 @@ pub enum ConditionKind {
 }
 
 impl ConditionKind {
+    /// The label of the condition in the command line and the web UI.
     pub const fn statement(self) -> &'static str {
         match self {
             Self::Obeys => "Accepts reprovision requests",
@@ -160,6 +177,7 @@ pub struct FactsVersion {
 /// Everything that one preflight check has found. The published result only names the most severe problem.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PreflightChecks {
+    /// The reason and message of each check that failed or had no result.
     pub problems: Vec<(RehearsalReason, String)>,
     /// The conditions that were checked with complete input. For `Obeys`, that is the check of the provisioning
     /// token.
@@ -189,6 +207,7 @@ impl PreflightChecks {
         reason.may_depend_on_facts() && !is_outage && self.reads_facts.contains(&ConditionKind::of(reason))
     }
 
+    /// Whether the result may rest on the facts from the server's last attempt, which can be out of date.
     pub const fn uses_stored_facts(&self) -> bool {
         !self.reads_facts.is_empty() && self.current_facts.is_none()
     }

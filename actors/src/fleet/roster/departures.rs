@@ -59,6 +59,7 @@ impl Roster {
         if let Some(entry) = self.hosts.get_mut(identity) {
             entry.succeed();
             entry.decision = None;
+            // A startup event or a confirmation from an earlier departure says nothing about this one.
             entry.announced_return = None;
             entry.is_confirmed = false;
         }
@@ -123,6 +124,7 @@ impl Roster {
     /// this instance explains why the server is in service.
     pub(crate) fn confirm(&mut self, identity: &Identity, now: Instant) -> Option<Duration> {
         let entry = self.hosts.get_mut(identity)?;
+        // The server runs, but the provider steps after `configure` may not have. Another attempt finishes them.
         if entry.may_have_outstanding_steps() && !matches!(entry.state, ServerState::Provisioning { .. }) {
             self.finish_steps_in_service(identity, now);
             return None;
@@ -199,8 +201,10 @@ impl Roster {
         let Some(entry) = self.hosts.get(identity) else { return };
         match entry.state {
             ServerState::Provisioning { .. } => {}
+            // Already queued with this priority or a better one, which sorts lower.
             ServerState::Waiting { position, .. } if position.priority() <= Priority::Returned => {}
             ServerState::Retrying { since, .. } if now.saturating_duration_since(since) < requested_ago => {}
+            // An undo was given up, and only an operator may restart it.
             _ if entry.needs_operator() && entry.must_undo() => {}
             // A machine that was just refused admission would otherwise be tried again after each ping.
             ServerState::Pending { .. }
@@ -211,6 +215,8 @@ impl Roster {
 
     /// Handles the discovery reply of a server that has left. Returns `None` if the reply means nothing yet.
     /// `random` varies the delay of a retry.
+    ///
+    /// `unseen_for` is the time since the server's previous sighting.
     pub(super) fn reappeared(
         &mut self,
         identity: &Identity,

@@ -4,6 +4,9 @@
 //! Instances that share the work take turns with a server that keeps failing, each with its own retry delays. Only
 //! the instance that tried the server last lists and counts it, so that operators see it once. On the other
 //! instances, the server's entry is *hidden*.
+//!
+//! An entry's `commitment.resume()` is what an interrupted attempt has left to finish or undo, and `steps` is its log
+//! of provider steps.
 
 use quartermaster_proto::choria::identity::Identity;
 
@@ -53,6 +56,7 @@ impl Roster {
             return None;
         }
 
+        // This also abandons the server's provider steps, without undoing them.
         let (_, ended_cycle) = self.forget(identity);
         ended_cycle
     }

@@ -115,6 +115,8 @@ impl AttemptFailure<Instant> {
     /// is not shown as one.
     pub(super) const DEFERRED: &str = "deferred";
 
+    /// What happened, such as `no_reply`. In contrast, `cause` says where the attempt failed, such as `helper`.
+    /// `parts` is the structured form of the message, which failures from earlier releases lack.
     pub(crate) fn reason(&self) -> FailureReason {
         match &self.parts {
             Some(parts) => parts.reason,
@@ -143,6 +145,7 @@ impl AttemptFailure<Instant> {
 #[derive(Debug)]
 pub struct RosterEntry {
     pub state: ServerState,
+    /// Failures and sightings, which the journal saves with the state.
     pub history: ServerHistory<Instant>,
     /// The host key that the machine presented when it was last found pending.
     pub shown_key: Option<MachineKey>,
@@ -221,6 +224,7 @@ impl RosterEntry {
     /// The number of the running or next attempt, starting at 1. Attempts that were lost in a crash count
     /// too.
     pub const fn attempt(&self) -> u32 {
+        // `lost` counts the attempts that don't lengthen the backoff: interrupted ones, and those before a `retry`.
         self.history.failures.saturating_add(self.history.lost).saturating_add(1)
     }
 

@@ -10,6 +10,9 @@
 //! concurrency slots, called *lanes*. An attempt whose server doesn't answer soon is *silent*: it keeps waiting,
 //! but frees its lane. *Urgent* servers go first: those with an interrupted attempt, and those told to reprovision
 //! or to update.
+//!
+//! Entries that are *hidden* are left out of `counts`, because another instance has tried the server more recently
+//! and reports it. An entry's `commitment` says what an interrupted attempt has left to finish or undo.
 
 mod departures;
 mod elsewhere;
@@ -112,8 +115,11 @@ pub struct Roster {
     departed: VecDeque<(Instant, Identity)>,
     /// The servers that were removed since [`Self::take_removed`] was called.
     removed: Vec<Identity>,
+    /// This list and the next two collect changes until the keeper takes them, because the roster does no I/O.
     events: Vec<RosterEvent>,
+    /// The servers whose provider steps are final or undone, so that the journal can drop them.
     finished_steps: Vec<Identity>,
+    /// Provider steps that will not be undone, which the keeper logs.
     abandoned_steps: Vec<AbandonedSteps>,
 }
 
@@ -216,6 +222,7 @@ impl Roster {
             let identity = next(&mut self.queue)?;
             let Some(entry) = self.hosts.get_mut(&identity) else { continue };
 
+            // `interval` is the time between two discoveries. Provider steps that are due need no reachable server.
             let gone = now.saturating_duration_since(entry.history.last_seen) >= 2 * self.settings.interval;
             if gone && !entry.has_steps_due() {
                 // Discovery should have seen the server again by now. It is gone, and a call would only time
@@ -296,6 +303,7 @@ impl Roster {
         let mut gone = Vec::new();
         for identity in idle {
             // The server stays if this instance has to finish or undo its provider steps later.
+            // `yield_cycle` drops the interrupted attempt, which the new leader may take over.
             self.yield_cycle(&identity);
             if self.get(&identity).is_some_and(RosterEntry::has_steps_due) || self.resume_with_undo(&identity)
             {
@@ -336,6 +344,7 @@ impl Roster {
     /// Makes room for another server. If the new server has answered, it can replace the least important one
     /// in the queue. Returns false if the roster is full.
     fn make_room(&mut self, answered: bool) -> bool {
+        // Room for a full queue, as many servers again in other states, and those that have left provisioning mode.
         let max_servers = self.settings.queue.saturating_mul(2).saturating_add(departures::MAX_DEPARTED);
         if self.counts.waiting < self.settings.queue && self.hosts.len() < max_servers {
             return true;
@@ -430,6 +439,7 @@ impl Roster {
             }
         }
 
+        // `name` is `None` for a server that has left provisioning mode and was not shut down.
         let state = entry.state.name().unwrap_or(HostState::Restarting);
         *self.counts.of_mut(state) += 1;
         if entry.is_hidden {
@@ -461,6 +471,7 @@ impl Roster {
             self.queue.remove(position);
         }
 
+        // Reverts `pending_undo` and `undecided`.
         entry.uncount(&mut self.counts);
         let state = entry.state.name().unwrap_or(HostState::Restarting);
         *self.counts.of_mut(state) -= 1;

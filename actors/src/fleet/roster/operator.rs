@@ -96,6 +96,7 @@ impl Roster {
         let Some(entry) = self.hosts.get_mut(identity) else { return false };
         if !matches!(entry.state, ServerState::Provisioning { .. } | ServerState::Waiting { .. }) {
             // The backoff starts over, but the attempt numbers continue.
+            // `lost` counts toward the attempt number, but not toward the delay.
             let failures = std::mem::take(&mut entry.history.failures);
             entry.history.lost = entry.history.lost.saturating_add(failures);
             entry.history.failing_since = None;

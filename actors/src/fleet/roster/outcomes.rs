@@ -99,6 +99,8 @@ impl Roster {
             return AfterCycle::Unknown;
         }
 
+        // `committed`: `configure` may have been sent. `update_steps` drops or keeps the log of provider steps, and
+        // may make the next attempt undo them.
         let committed = entry.must_continue();
         self.update_steps(&identity, &outcome, serves);
 
@@ -110,6 +112,8 @@ impl Roster {
         let serves = serves && !has_outstanding_steps;
 
         match outcome {
+            // Queue an attempt that only finishes those steps. If that was this attempt's task already
+            // (`has_steps_due`), the failure gets the usual backoff below.
             CycleOutcome::Failed(_) if has_outstanding_steps && !entry.has_steps_due() => {
                 self.finish_steps_in_service(&identity, now);
                 AfterCycle::Requeued
@@ -140,6 +144,7 @@ impl Roster {
                 self.depart(&identity, Departure::Told(command), began, now);
                 AfterCycle::Done { serves }
             }
+            // `Undone`: the attempt only undid the provider steps of an earlier one, so the server can start over.
             CycleOutcome::Interrupted | CycleOutcome::Undone => {
                 self.enqueue(&identity, now, Priority::Retry);
                 AfterCycle::Requeued
@@ -148,6 +153,7 @@ impl Roster {
             // done.
             CycleOutcome::Elsewhere if entry.has_steps_due() => {
                 self.set_retrying(&identity, began, with_jitter(self.settings.interval, random), now);
+                // Hides the server here, because the other instance lists it.
                 self.retried_elsewhere(&identity);
                 AfterCycle::Requeued
             }
@@ -159,6 +165,8 @@ impl Roster {
                 let deferral = AttemptFailure::new(AttemptFailure::DEFERRED, None, message, now);
                 entry.note_failure(AttemptFailure { helper, ..deferral });
 
+                // A server that is being reprovisioned is out of service, so it doesn't wait a whole discovery
+                // interval.
                 let wait = if is_reprovisioning { REPROVISION_RETRY_CAP / 2 } else { self.settings.interval };
                 let retry_in = with_jitter(wait, random);
                 let until = now + retry_in;
@@ -231,6 +239,7 @@ impl Roster {
             let ServerState::Provisioning { since, .. } = entry.state else { continue };
 
             let committed = entry.must_continue();
+            // `false`: the server is not known to be in service.
             self.update_steps(identity, &CycleOutcome::Interrupted, false);
             if committed {
                 self.lost_restart(identity, since, None, now);

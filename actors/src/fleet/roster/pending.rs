@@ -32,6 +32,7 @@ impl Roster {
         // A machine keeps its place in the list while it is rechecked. A known machine always gets a place: its
         // name belongs to one of our servers, so it can't be invented.
         let is_listed = self.hosts.get(identity).is_some_and(|entry| entry.is_rechecking);
+        // During a recheck, a pending machine is counted as waiting or provisioning, so those are added.
         let listed = self.counts.pending + self.rechecking.waiting + self.rechecking.provisioning;
         if listed >= self.settings.max_pending && !machine.is_known && !is_listed {
             self.remove(identity);

@@ -6,6 +6,10 @@
 //! fails. The entry's `commitment` tells the next attempt whether to start over, to continue after a `configure`
 //! that may have arrived, or only to undo. Steps that will not be undone are handed to the `FleetKeeper`, which
 //! logs them.
+//!
+//! The commitment's values are `Resume::Configure` (send the same `configure` again), `Resume::Restart` (the server
+//! is configured; `sent` says whether `restart` may have been sent) and `Resume::Undo`. A `StepLog` is the shared
+//! handle of a ledger, which `look` reads under its lock.
 
 use std::time::Instant;
 
@@ -74,6 +78,7 @@ impl RosterEntry {
     /// Restores the provider steps of an earlier run of this instance. They are continued, kept until the
     /// server is seen after its restart, or undone. Returns false if they are finished.
     pub(super) fn restore_steps(&mut self, ledger: Ledger, state: &SavedState) -> bool {
+        // The ledger has an undo reason once an undo has begun.
         let undoing = ledger.undo_reason().is_some();
         let is_unfinished = !ledger.left().is_empty() || self.must_continue();
         if matches!(state, SavedState::Serving { .. }) || !is_unfinished {
@@ -138,6 +143,7 @@ impl Roster {
             return false;
         };
 
+        // `asks_operator`: only an operator can find out whether the step or its undo took effect.
         let needs_decision = log.look(|ledger| ledger.left().iter().any(UnresolvedStep::asks_operator));
         if needs_decision {
             log.decide();
@@ -242,6 +248,7 @@ impl Roster {
     pub(super) fn undo_or_age_out(&mut self, identity: &Identity, now: Instant) {
         let configured = self.get(identity).filter(|entry| entry.may_rely_on_steps());
         if let Some(since) = configured.map(|entry| entry.state.since()) {
+            // The server stays listed with its steps, as one that has left provisioning mode.
             self.set_left(identity, Departure::Vanished, since, now);
         } else if self.resume_with_undo(identity) {
             self.enqueue(identity, now, Priority::Unfinished);

@@ -55,7 +55,9 @@ impl QueuePosition {
 #[derive(Debug, Default)]
 pub struct Queue {
     waiting: BTreeMap<QueuePosition, Identity>,
+    /// The number of the next arrival.
     next: u64,
+    /// Counts the calls of `take`, modulo `RETRY_EVERY`.
     turn: u32,
     discovery: LatestDiscovery,
 }
@@ -123,6 +125,7 @@ impl Queue {
     /// reserve capacity while many servers don't respond.
     pub fn take(&mut self, announced: bool) -> Option<Identity> {
         self.turn = (self.turn + 1) % RETRY_EVERY;
+        // Turn 0 goes to a retry, and turns 1 and 3 to the earliest answers to the latest discovery.
         let preferred = match self.turn {
             0 => self.first(Priority::Retry),
             turn if turn % 2 == 1 => self.first_answer(),

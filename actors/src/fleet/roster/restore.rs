@@ -67,6 +67,7 @@ impl Roster {
         Some(SavedServer {
             state,
             history: entry.history.clone().map_times(wall),
+            // `sent` says whether `restart` may have been sent.
             unfinished: match entry.commitment.resume() {
                 Some(Resume::Configure(_)) => Some(Unfinished::Configure),
                 Some(Resume::Restart { sent: false }) => Some(Unfinished::Restart),
@@ -102,6 +103,7 @@ impl Roster {
             }
         }
 
+        // The next attempt has to continue an earlier one, or to undo its provider steps.
         let unfinished = entry.commitment.resume().is_some();
         self.insert(&host, entry);
 
@@ -147,6 +149,7 @@ impl Roster {
     }
 
     fn restore_state(&mut self, host: &Identity, state: SavedState, unfinished: bool, clocks: Clocks) {
+        // Converts a saved wall-clock time to an instant of this process.
         let past = |wall_ms| clocks.past(wall_ms);
         match state {
             // `saved` writes a vanished server as `Unconfirmed`. The work that is left identifies it.

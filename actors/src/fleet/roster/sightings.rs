@@ -161,6 +161,7 @@ impl Roster {
         Some(SightingOutcome::Queued)
     }
 
+    /// Whether the sighting is a startup event that is older than two discovery intervals.
     fn is_stale(&self, sighting: Sighting) -> bool {
         let Sighting::Started { stamp, now, .. } = sighting else { return false };
         let age = now.saturating_sub(stamp);

@@ -40,9 +40,11 @@ impl Roster {
         let is_there = now.saturating_duration_since(entry.history.last_seen) < 2 * self.settings.interval;
 
         match entry.state {
+            // The server is being reprovisioned, and so out of service. It is retried with priority, even if unseen.
             ServerState::Retrying { .. } if self.reprovisions.has(identity) => {
                 self.enqueue(identity, now, Priority::Returned);
             }
+            // Provider steps that are due only involve other systems, so the server need not be there.
             ServerState::Retrying { .. } if is_there || entry.has_steps_due() => {
                 self.enqueue(identity, now, Priority::Retry);
             }
