@@ -30,6 +30,8 @@ const SOON: UnixSeconds = UnixSeconds(1);
 /// The result of an authorization check, as the server's record stores it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerAnswer {
+    /// `Allows`, `Refuses`, `Unclear` for silence or another reply, or `Obeyed` if the server took the check for a
+    /// real request.
     pub says: CallAnswer,
     pub at: UnixSeconds,
     /// A digest of the client identity that sent the check.
@@ -75,6 +77,7 @@ impl AuthorizationSchedule {
         }
 
         self.remove(host);
+        // The server is back from a renewal, which only succeeds after this check.
         if record.is_some_and(ServerRecord::awaits_check) {
             return self.insert(host, AFTER_RENEWAL);
         }
@@ -115,6 +118,7 @@ impl AuthorizationSchedule {
         }
     }
 
+    /// Brings a server's check forward. `is_urgent` means that an operator waits for the answer.
     pub fn request(&mut self, host: &Identity, is_urgent: bool) {
         if !self.is_awaited(host) {
             self.move_to(host, if is_urgent { URGENT } else { SOON });

@@ -21,6 +21,7 @@ const MAX_UNREADABLE: usize = 100_000;
 /// Identifies the value that the bucket has for one server.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct RecordStamp {
+    /// The bucket's sequence number of the write. Unlike `version`, it also orders removals.
     pub sequence: u64,
     /// The version of the record, or 0 if it was removed.
     pub version: i64,
@@ -29,6 +30,7 @@ pub struct RecordStamp {
 /// What this instance knows about the bucket.
 #[derive(Default)]
 pub struct BucketState {
+    /// The latest value that the bucket is known to have for each server.
     pub stored: HashMap<Identity, RecordStamp>,
     /// For each removal that is not written yet: the versions that it may delete, which are ours and the one
     /// that the bucket had then. Any other is a new record of another instance.
@@ -47,9 +49,10 @@ pub struct BucketState {
     forgotten: HashSet<Identity>,
     /// The whole bucket has been read once, so this instance knows about any pause.
     is_read: bool,
-    /// `pause_changed` of the last order that this instance has followed.
+    /// The time (`pause_changed`) of the last order to pause or resume all instances that this one has carried out.
     followed_pause: UnixMillis,
     bucket_error: Option<String>,
+    /// Why the *governor* can't be used, the stream from which all instances take the canary rollout's slots.
     governor_error: Option<String>,
 }
 
@@ -59,7 +62,7 @@ impl BucketState {
         self.stored.get(host).map_or(0, |stamp| stamp.version)
     }
 
-    /// The servers that have an empty value in the bucket.
+    /// The servers that have an empty value in the bucket, which is how a removal is written.
     pub fn empty_values(&self) -> Vec<(Identity, RecordStamp)> {
         let empty = self.stored.iter().filter(|(_, stamp)| stamp.version == 0);
         empty.map(|(host, stamp)| (host.clone(), *stamp)).collect()
@@ -190,6 +193,7 @@ impl RolloutState {
         self.wake(&[Waiter::Sharing, Waiter::Canary]);
     }
 
+    /// Notes that another instance has removed this server for good.
     pub fn note_forgotten(&mut self, host: &Identity) {
         self.bucket.forgotten.insert(host.clone());
         self.wake(&[Waiter::Readers]);

@@ -16,6 +16,9 @@
 //! Broken machines tend to come in batches, so the probe is the server whose name differs most from those of the lost
 //! ones. The first probe starts `confirm_within` after the latest loss. That wait doubles with each failed probe, up
 //! to an hour.
+//!
+//! `canary`, `pause_at`, `confirm_within` and `max_unconfirmed` are keys of the section `staging`. `confirm_within`
+//! is the time that a server has to come into service, and `max_unconfirmed` is the highest limit.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -72,6 +75,7 @@ pub struct CanaryLimit {
 
 /// The automatic pause of a revision with which too many servers did not come into service.
 pub struct CanaryPause<'a> {
+    /// The limit and the results of the paused revision.
     pub brake: &'a CanaryLimit,
     /// The reason for the pause, for operators.
     pub pause_cause: String,
@@ -116,6 +120,7 @@ impl CanaryLimit {
 
         // Slow servers may still be lost, so the limit only grows if that would cause no pause.
         let Tally { confirmed, lost, slow } = self.tally(now, settings);
+        // `is_too_many(bad, all)`: at least two results are bad, and more than the share `pause_at`.
         if settings.is_too_many(lost + slow, confirmed + lost + slow) {
             return;
         }
@@ -150,6 +155,7 @@ impl CanaryLimit {
         self.is_proven || losses.all(|loss| loss.is_configuration_blameless)
     }
 
+    /// How many new servers this revision may have unconfirmed now, or whether it is paused.
     pub fn clearance(&self, now: UnixMillis, settings: &StagingSettings) -> Clearance {
         if self.results.lost() == 0 {
             return Clearance::Open(self.limit);
@@ -265,6 +271,7 @@ impl CanaryLimits {
         self.all.iter().rfind(|canary| canary.revision == revision)
     }
 
+    /// The limits of all revisions that begin with this digest of the rules or the helper and our settings.
     pub fn of_digest(&self, digest: &str) -> impl Iterator<Item = &CanaryLimit> {
         self.all.iter().filter(move |canary| canary.revision.starts_with(digest))
     }

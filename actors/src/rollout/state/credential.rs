@@ -44,8 +44,8 @@ pub struct ServerCredential {
     /// The earliest expiry of the CAs in the certificate's chain.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca_expires: Option<UnixSeconds>,
-    /// The credential resulted from a renewal, but expires no later than the previous one, and the CA is not the
-    /// cause.
+    /// The credential resulted from a renewal, but expires at the same time as the previous one, and the CA is not
+    /// the cause. This blocks further automatic renewals.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub not_extended: bool,
 }
@@ -53,6 +53,8 @@ pub struct ServerCredential {
 impl ServerCredential {
     /// Describes what a server is about to get: the certificate in the helper's `reply`, and the new `token`. The
     /// expiry is the earliest of these and of their CAs. `issued` is not set here.
+    ///
+    /// `provisioning` has the claims of the server's provisioning.jwt. If that never expires, its expiry is `END`.
     pub fn new(reply: &HelperReply, token: Option<&str>, provisioning: Option<&ProvisioningClaims>) -> Self {
         let token = token.and_then(|token| token_expiry(&parse_server(token).ok()?.standard));
 
@@ -129,7 +131,8 @@ impl ServerCredential {
     }
 }
 
-/// The effective expiry of a token. Brokers also refuse a token once the token that signed it has expired.
+/// The effective expiry of a token. Brokers also refuse a token once the token that signed it has expired, which is
+/// the claim `issexp`.
 fn token_expiry(claims: &StandardClaims) -> Option<UnixSeconds> {
     claims.exp.into_iter().chain(claims.issexp).min().map(UnixSeconds)
 }

@@ -5,6 +5,10 @@
 //! whether the server has an [`Obstacle`], and whether it has to wait. It doesn't read a server's answer to the
 //! authorization check, which could be forged. An *emergency renewal*, of credentials that are about to expire,
 //! overrides most obstacles and delays.
+//!
+//! `rehearsal` is the result of a server's preflight check, and `put_back` its last rollback. provisioning.jwt is the
+//! file on a server without which it can't be provisioned again. The *signer* is `jwt_signing_token`, whose expiry
+//! limits that of every token that we issue.
 
 use super::assessment::Obstacle;
 use super::diffs::ReplyDiff;
@@ -44,6 +48,7 @@ pub enum WaitReason {
     Window,
     #[error("the server is not responding, and will be reprovisioned when it is back")]
     Silent,
+    /// The server is in its backoff after a reprovision request, although it is not silent.
     #[error("the last reprovision request had no effect")]
     Refused,
     #[error("provisioning is paused")]
@@ -53,8 +58,10 @@ pub enum WaitReason {
         progress"
     )]
     UnpredictableInProgress,
+    /// Renewal is stopped or backing off for the whole fleet.
     #[error(transparent)]
     Hold(RenewalHold),
+    /// Too many other renewals are in progress.
     #[error("the server is queued for reprovisioning")]
     Turn,
 }
@@ -126,6 +133,7 @@ impl RenewalSubject<'_> {
             .map(|found| ReplyDiff::of(&found.changes))
     }
 
+    /// Whether a failed server has received the same diff that this one would get, and that diff has not worked.
     pub fn has_known_bad_change(&self, tally: &RenewalTally) -> bool {
         tally.has_known_bad_changes() && self.diff().is_some_and(|diff| tally.known_bad(&diff).is_some())
     }
@@ -158,13 +166,15 @@ impl RenewalSubject<'_> {
 #[derive(Debug, Clone)]
 pub struct FleetState<'a> {
     pub schedule: &'a RenewalSchedule,
-    /// The latest revision of helper and configuration.
+    /// The latest revision of the rules or the helper, and our settings.
     pub revision: String,
     /// When an operator last ran `resume`.
     pub resumed: UnixMillis,
     /// When the rules' lookup table or our keys last changed.
     pub data_changed: UnixMillis,
+    /// Provisioning is paused.
     pub is_paused: bool,
+    /// The present limits of renewal: stops, backoffs, slow start and the failure limit.
     pub pace: Pace,
     /// A server with an unpredictable outcome is being reprovisioned, and has not come back yet.
     pub is_unpredictable_in_progress: bool,
@@ -173,6 +183,7 @@ pub struct FleetState<'a> {
 }
 
 impl FleetState<'_> {
+    /// What may have changed in the deployment since a rollback, and so allows another retry.
     pub fn changes(&self) -> RetryTriggers<'_> {
         RetryTriggers { revision: &self.revision, resumed: self.resumed, data_changed: self.data_changed }
     }
@@ -237,6 +248,7 @@ fn check_obstacles<'a>(
 
     // New credentials would not last longer, but with expired ones the server could not even be reprovisioned. So it
     // is sent to wait in provisioning mode for a new signing key.
+    // The `false` below evaluates the dates as if no operator had requested the renewal.
     let waits_for_signer = is_emergency
         && credential.provisioning_expires.is_some()
         && schedule.may_lock_out(credential)
@@ -259,6 +271,8 @@ fn check_obstacles<'a>(
 
     let is_requested = server.request.is_some();
     if let Some(obstacle) = date_obstacle(server.record, schedule, is_requested, now) {
+        // A renewal that seems to gain no time still goes ahead to discover a replaced CA, or if an operator wants it
+        // for another effect.
         let may_get_new_ca = obstacle == Obstacle::CaEndsFirst && schedule.may_have_new_ca(now);
         let brings_a_change = is_requested && obstacle.gains_no_time() && server.gains_more_than_time();
         if !(waits_for_signer || may_get_new_ca || brings_a_change) {
@@ -278,6 +292,8 @@ fn check_obstacles<'a>(
             && server.is_due(now)
             && schedule.is_short_of_time(credential, now);
 
+        // Not even an emergency overrides a failure with which the server might never reach the provisioning broker,
+        // or might get the configuration of another kind of machine.
         return if is_emergency && !reason.forbids_emergency_renewal() {
             Ok(urgency)
         } else if is_worth_a_try {
@@ -291,6 +307,7 @@ fn check_obstacles<'a>(
         return Err(Obstacle::WouldShutDown);
     }
 
+    // `retry_at` is `None` once the retries after a rollback are used up.
     let rollback = server.record.put_back.as_ref().filter(|_| !is_emergency);
     match rollback {
         Some(rollback) if rollback.retry_at(fleet.changes(), schedule.confirm_within).is_none() => {
@@ -325,6 +342,8 @@ fn date_obstacle(
 }
 
 /// Whether the server's provisioning.jwt would outlast a reprovisioning at this time, as far as we know.
+///
+/// `confirm_within` is the time that a server has to enter provisioning mode.
 pub(super) fn can_return(record: &ServerRecord, schedule: &RenewalSchedule, at: UnixSeconds) -> bool {
     record.credential.provisioning_expires.is_none_or(|expires| expires > at + schedule.confirm_within)
 }
@@ -403,6 +422,7 @@ fn fleet_delay(
         return Some(WaitReason::UnpredictableInProgress);
     }
 
+    // An emergency renewal that is nearly out of time skips slow start.
     let is_late =
         urgency.is_emergency() && fleet.schedule.is_too_late_for_slow_start(&server.record.credential, now);
     let has_room = if is_late {

@@ -34,6 +34,7 @@ pub struct ReplyDiff {
 }
 
 impl ReplyDiff {
+    /// Summarizes the parts that differ. A Choria upgrade and a shutdown are left out.
     pub fn of(changes: &[PartChange]) -> Self {
         let parts = changes.iter().filter(|change| change.is_configuration_change());
         let names: Vec<_> = parts.clone().map(|change| change.name.as_str()).collect();
@@ -56,6 +57,7 @@ fn shortened(text: &str) -> String {
         return text.to_owned();
     }
 
+    // Leaves room for the ellipsis and eight hex digits.
     let start: String = text.chars().take(MAX_TEXT - 10).collect();
     format!("{start}…{:08x}", short_digest(text.as_bytes()) >> 32)
 }
@@ -76,6 +78,7 @@ impl fmt::Display for ReplyDiff {
 pub struct WorkingChanges(BTreeMap<(String, ReplyDiff), UnixMillis>);
 
 impl WorkingChanges {
+    /// Remembers the diff of a confirmed renewal. Other results are ignored.
     pub fn note(&mut self, result: &ChangeResult) {
         let renewal = &result.change;
         let Some(diff) = renewal.diff.as_ref().filter(|diff| result.is_confirmed() && !diff.is_empty())

@@ -30,7 +30,8 @@ pub struct RenewalTally {
     /// When each uncleared failure happened.
     failures: Vec<UnixMillis>,
     pub in_progress: usize,
-    /// Of those in progress, the servers that bulk renewal counts: no dry run has shown their change to be safe.
+    /// Of those in progress, the servers that bulk renewal counts: no preflight check has predicted a diff for them
+    /// that is empty or has worked before.
     pub in_progress_unproven: usize,
     /// Of those in progress, the servers that slow start counts: they are expected to come back.
     pub in_slow_start: usize,
@@ -38,6 +39,7 @@ pub struct RenewalTally {
     pub changes_on_trial: BTreeSet<ReplyDiff>,
     /// Each known bad change, with a failed server that received it.
     known_bad: BTreeMap<ReplyDiff, Identity>,
+    /// Set while the failure limit is reached.
     pub stop: Option<RenewalStop>,
 }
 
@@ -111,6 +113,9 @@ impl fmt::Display for RenewalStop {
 
 impl ServerRecord {
     /// Whether we have reprovisioned the server, and the result is still open.
+    ///
+    /// With `sends_checks`, it stays open until the server's first authorization check has a result. A server that
+    /// `--force` has handed over, by sending it out of our reach, or whose network is unreachable, is not waited for.
     fn is_renewal_in_progress(&self, sends_checks: bool) -> bool {
         let is_out_of_service = self.is_in_renewal() && self.phase().is_under_way() && !self.is_suspended();
         (is_out_of_service && !self.is_handed_over()) || (sends_checks && self.awaits_check())
@@ -119,6 +124,8 @@ impl ServerRecord {
     /// The change that the server is known to have received in its latest renewal. `None` if nothing changed.
     fn received_change(&self) -> Option<&ReplyDiff> {
         let renewal = self.change.as_ref().filter(|change| change.is_renewal)?;
+        // The server doesn't run with the new configuration if it still waits for it, was shut down or rolled back
+        // (`put_back`), or was never told to restart.
         let was_applied = !self.is_reprovisioning()
             && !self.is_retired()
             && self.put_back.is_none()
@@ -194,7 +201,7 @@ impl RolloutState {
         self.renewal_tally().stop.clone().filter(|_| has_work)
     }
 
-    /// `renewal.max_failures`, or its default.
+    /// `renewal.max_failures`, or its default, which is `staging.canary`.
     pub fn max_failures(&self) -> usize {
         self.records.schedule.max_failures().unwrap_or(self.staging.canary)
     }

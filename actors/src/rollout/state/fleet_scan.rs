@@ -26,7 +26,8 @@ pub struct FleetScanState {
     pub ambiguous: BTreeSet<Identity>,
     /// The first fleet scan of this process has not ended yet, so clones are unknown.
     pub is_first_pending: bool,
-    /// The names under which a machine has answered in the last scan, although it was removed or replaced.
+    /// The names under which a machine has answered in the last scan, although it was removed or replaced. Choria
+    /// can't disconnect such an *ousted* machine.
     pub ousted: BTreeSet<Identity>,
     /// Servers that are being reprovisioned although another machine waits in provisioning mode under their name. The
     /// name is bound to one host key, which tells the two apart.
@@ -40,7 +41,8 @@ pub struct FleetScanState {
     pub doubted: BTreeSet<Identity>,
     /// Without the fleet connection: a startup event has shown that some server came into service.
     pub has_seen_restart: bool,
-    /// A scan by this instance has ended. Until then, a name without a record may well be that of a running server.
+    /// A scan by this instance has ended without losing replies. Until then, a name without a record may well be that
+    /// of a running server.
     pub(super) was_taken: bool,
     /// When the last scan began.
     pub began: UnixMillis,

@@ -59,7 +59,7 @@ impl TakenSlot {
 pub struct GovernorState {
     /// Slots that this instance is to free.
     pub to_free: Vec<u64>,
-    /// Slots in use at the last count.
+    /// Slots in use at the last count, without our spare ones.
     pub used: usize,
     counted_at: Option<Instant>,
     /// Since when the governor has had more slots than the records name, and its highest slot number then.
@@ -68,6 +68,7 @@ pub struct GovernorState {
     pub was_busy: bool,
     /// The slot after the last one that was freed as an orphan.
     swept_until: u64,
+    /// Slots that this instance has taken, and not yet granted to an attempt.
     pub spare: VecDeque<TakenSlot>,
     /// When the latest block was requested, and its size. `None` once its spare slots are too old.
     block: Option<(Instant, usize)>,
@@ -113,6 +114,9 @@ impl GovernorState {
     }
 
     /// Stores a count of the governor's slots, and queues orphans for freeing, whichever instance took them.
+    ///
+    /// `usage` has the number of slots in use (`messages`), and the numbers of the oldest and the latest.
+    /// `has_all_records` means that the shared bucket has been read; until then, no slot counts as an orphan.
     pub fn note_count(&mut self, usage: &GovernorUsage, records: &RecordTable, has_all_records: bool) {
         self.used = usage.messages.saturating_sub(self.spare.len());
         self.counted_at = Some(Instant::now());

@@ -1,6 +1,6 @@
 //! The data behind the rollout's one lock, and the decisions that follow from it. The rollout's loops reach
-//! [`RolloutState`] through `Records::read` and `Records::change`. Nothing here waits or reads the wall clock, so
-//! callers pass in `now`.
+//! [`RolloutState`] through `Records::read`, or `Records::change` to modify it; both take the lock. Nothing here
+//! waits or reads the wall clock, so callers pass in `now`.
 //!
 //! The authoritative data is one *record* per server (`record/`). `table.rs` holds the records, and derives its
 //! indexes, the canary limits (`canary_limit.rs`) and the renewal schedule (`schedule.rs`) from them. `decision.rs`
@@ -8,6 +8,9 @@
 //!
 //! A field that a loop waits on is private. The methods that change such a field note which [`Waiter`] is affected,
 //! and the guard of `Records::change` wakes those loops when it is dropped. So no caller can forget to wake one.
+//!
+//! `digest` identifies the present rules or helper and our settings. A revision is that digest, plus anything that
+//! the helper adds to it.
 
 pub(super) mod assessment;
 pub(super) mod authorization;
@@ -76,18 +79,23 @@ pub enum Waiter {
 pub struct RolloutState {
     /// The records of all servers. Only this module can replace or remove one, so that the loops are always woken.
     pub records: RecordTable,
+    /// How the records compare with the JetStream bucket in which a cluster shares them.
     pub bucket: BucketState,
+    /// What is known of the semaphore from which a cluster's instances take the slots of the canary rollout.
     pub governor: GovernorState,
     /// What the latest fleet scan has found.
     pub fleet_scan: FleetScanState,
+    /// Which broker networks are reachable, and have been scanned.
     pub networks: NetworkState,
     /// The provisioning attempts that wait for a slot of the canary rollout.
     pub queue: SlotQueue,
     staging: StagingSettings,
+    /// The operators' pause, their last `resume`, and the time of the last restore from a backup.
     orders: OperatorOrders,
     /// The reason of an automatic pause that an earlier release has stored.
     inherited_pause: Option<String>,
     renewal: RenewalState,
+    /// The latest count of renewals that have failed or are in progress.
     tally_cache: TallyCache,
     to_wake: Vec<Waiter>,
 }
@@ -123,6 +131,7 @@ impl RolloutState {
             self.fleet_scan.silent.remove(host);
         }
         self.renewal.backoffs.remove(host);
+        // `doubted` has the names that answered in provisioning mode after their restart, and are not attested yet.
         self.fleet_scan.doubted.remove(host);
         // A second machine with its name is only tolerated while the server is on its way back to
         // provisioning mode.
@@ -234,6 +243,7 @@ impl RolloutState {
 
         std::iter::once(latest.as_str()).chain(self.queue.revisions(digest)).find_map(|revision| {
             let brake = self.records.canary_limits.get(revision)?;
+            // `brake` is the canary limit of the paused revision.
             Some(CanaryPause { brake, pause_cause: brake.pause_cause(now, &self.staging)? })
         })
     }
@@ -255,6 +265,8 @@ impl RolloutState {
     }
 
     /// Whether the record's credentials were last issued or seen before the records were restored.
+    ///
+    /// `orders.restored` is when an instance last found its journal to be from a backup, or to lack writes.
     pub fn predates_restore(&self, record: &ServerRecord) -> bool {
         let known_at = record.credential.issued.max(record.verified);
         !known_at.is_unset() && known_at < self.orders.restored.seconds()

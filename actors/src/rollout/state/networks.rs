@@ -18,6 +18,7 @@ use crate::rollout::time::UnixMillis;
 
 #[derive(Default)]
 pub struct NetworkState {
+    /// The networks that our configuration declares, and the addresses of their brokers.
     pub directory: Arc<NetworkDirectory>,
     /// The unreachable networks, in which no server is reprovisioned. Always empty if there is only one network.
     unreachable: BTreeSet<NetworkName>,
@@ -58,6 +59,7 @@ impl NetworkState {
             return None;
         }
 
+        // The new brokers that the preflight check predicts. If no network lists them, `default` is assumed.
         let brokers = rehearsal?.changes.iter().find(|change| change.name == BROKERS)?.to.as_deref()?;
         let destination = self.directory.find(brokers).unwrap_or(NetworkName::of_default());
         self.unreachable.contains(destination).then(|| Obstacle::DestinationUnreachable(destination.as_str()))
@@ -92,6 +94,9 @@ impl RolloutState {
     }
 
     /// Selects the running names about which a scan with this coverage says nothing.
+    ///
+    /// A running name is the one under which a server answers. Its configuration may have changed that from the name
+    /// of its record.
     pub fn uncovered(&self, names: &BTreeSet<Identity>, coverage: &ScanCoverage) -> Vec<Identity> {
         let is_covered = |name: &Identity| {
             let record = self.records.get(self.records.recorded_name(name));

@@ -61,6 +61,9 @@ impl OnceSteps {
     }
 
     /// Marks a step as done. Keeps all outputs if they fit, and otherwise those that are `referenced` by steps.
+    ///
+    /// `outputs` is the JSON object that the step has returned. An `OutputPath` is a step's name, followed by the
+    /// keys that lead to one value.
     pub fn finish(&mut self, step: &str, outputs: Option<&Members>, referenced: &BTreeSet<OutputPath>) {
         self.owed.remove(step);
         let is_news = self.done.insert(step.to_owned());
@@ -79,6 +82,7 @@ impl OnceSteps {
             let selected = select_outputs(&all, paths.iter().copied());
             selected.values().map(|value| Zeroizing::new(value.to_json()).len()).sum()
         };
+        // A value that an earlier trim has dropped, even in part, can't be kept.
         let is_whole = |path: &&OutputPath| {
             let Some(step) = path.first().filter(|step| all.contains_key(*step)) else { return false };
             self.trimmed.get(step).is_none_or(|kept| kept.iter().any(|kept| path.starts_with(kept)))
@@ -129,6 +133,7 @@ impl OnceSteps {
 
         for step in steps {
             let outputs = stored.remove(step);
+            // `incomplete` lists the values that were kept. A step that reads another one fails with `why_dropped`.
             if self.done.contains(step) && (outputs.is_none() || self.trimmed.contains_key(step)) {
                 earlier
                     .incomplete

@@ -12,7 +12,8 @@ use crate::rollout::time::UnixMillis;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct OperatorOrders {
-    /// The pause of all instances.
+    /// The pause of all instances, and who ordered it. `paused_at` and `unpaused` also cover pauses of single
+    /// instances.
     pub pause: Option<PausedBy>,
     /// When `pause` was last set or cleared.
     pub pause_changed: UnixMillis,
@@ -53,6 +54,7 @@ impl OperatorOrders {
         self.paused_at = now.max(self.paused_at).max(UnixMillis(self.unpaused_at().0.saturating_add(1)));
     }
 
+    /// Notes that a pause has ended. `command` is the ID of the `resume` command, if it has one.
     pub fn note_end_of_pause(&mut self, command: Option<u64>, now: UnixMillis) {
         self.unpaused = Some((now.max(self.paused_at).max(self.unpaused_at()), command));
     }

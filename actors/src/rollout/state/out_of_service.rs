@@ -64,8 +64,10 @@ impl OutOfService {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct StoredOutOfService {
+    /// A reprovision request was sent, and the server has not been configured since.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     called_back: bool,
+    /// The record as of the reprovision request, with the snapshot to which the server can be rolled back.
     #[serde(skip_serializing_if = "Option::is_none")]
     call: Option<Box<ServerRecord>>,
 }

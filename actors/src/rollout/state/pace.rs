@@ -6,6 +6,9 @@
 //!
 //! A [`RenewalHold`] stops or delays renewal for the whole fleet. It never delays an emergency renewal, which is that
 //! of a server whose credentials are about to expire.
+//!
+//! `confirm_within` and `canary` are keys of the section `staging`: the time that a server has to come back, and the
+//! number of servers with which a canary rollout begins.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -52,12 +55,16 @@ impl Urgency {
 /// Why no server is reprovisioned, except in an emergency.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RenewalHold {
+    /// The failure limit has been reached.
     #[error("{0}")]
     Stopped(RenewalStop),
+    /// The helper or our signing keys have recently failed for a server, with this message.
     #[error("renewal is backing off while provisioning fails: {0}")]
     Failing(String),
     #[error("renewal is waiting, because the canary rollout of this configuration revision is paused")]
     RevisionPaused,
+    /// `at` is the time of the latest rollback. `is_repeated` means `canary` or more rollbacks since the last
+    /// success.
     #[error("renewal is backing off, because {host} had to be rolled back: {cause}")]
     RolledBack { host: Identity, cause: String, at: UnixMillis, is_repeated: bool },
 }
@@ -74,12 +81,14 @@ impl RenewalHold {
 pub struct Pace {
     /// Why renewal is stopped or backing off, the most serious reason first.
     pub holds: Vec<RenewalHold>,
+    /// The renewals that have failed or are in progress.
     pub tally: Arc<RenewalTally>,
     /// About how long the due servers take without bulk renewal.
     pub backlog_takes: Duration,
     pub max_failures: usize,
     /// The number of servers that slow start allows.
     pub concurrency: usize,
+    /// `staging.max_unconfirmed`, which limits even emergency renewals.
     pub max_concurrency: usize,
 }
 
@@ -111,6 +120,8 @@ impl Pace {
     pub fn has_room(&self, urgency: Urgency, request: Option<ReprovisionRequest>, now: UnixSeconds) -> bool {
         let tally = &self.tally;
         let within_slow_start = tally.in_slow_start < self.concurrency;
+        // Servers in progress count as if they would fail. Bulk renewal leaves out those whose predicted diff is
+        // empty or has worked before, so it can be faster.
         let within_limit = |in_progress| self.failures_for(request, now) + in_progress < self.max_failures;
 
         self.is_below_max_concurrency()
@@ -126,6 +137,7 @@ impl Pace {
 #[derive(Debug, Default)]
 pub struct RenewalPace {
     results: ChangeResults,
+    /// The diffs with which a server has come back, by revision.
     working_changes: WorkingChanges,
     /// Only the successes of renewals that began later raise the concurrency.
     slow_start_since: UnixMillis,
@@ -262,6 +274,8 @@ impl RenewalPace {
         let (host, latest, cause) = self.rollbacks(revision).next()?;
 
         let pairs = self.rollbacks(revision).zip(self.rollbacks(revision).skip(1));
+        // A repetition is a renewal that began after the previous rollback. So there were `repetitions + 1` rounds,
+        // and round number `canary` is the first to double the delay.
         let repetitions =
             pairs.filter(|((_, later, _), (_, earlier, _))| later.change.started >= earlier.at).count();
         let doublings = u32::try_from((repetitions + 2).saturating_sub(settings.canary)).unwrap_or(u32::MAX);
@@ -285,11 +299,15 @@ fn rollback_cause(result: &ChangeResult) -> Option<&str> {
 
 impl RolloutState {
     /// The limits for the latest revision with this digest, while `backlog` servers are due.
+    ///
+    /// `digest` identifies the present rules or helper and our settings. A revision is that digest, plus anything
+    /// that the helper adds to it.
     pub(super) fn pace(&self, digest: &str, revision: &str, backlog: usize, now: UnixMillis) -> Pace {
         let history = &self.records.pace;
         let tally = self.renewal_tally();
         let max_failures = self.max_failures();
         // A revision that has worked before is paused because of its machines, which says nothing about renewals.
+        // `may_probe` is true for such a revision, and if its configuration is not to blame for the losses.
         let is_revision_paused = self.canary_pause(digest, now).is_some_and(|pause| !pause.brake.may_probe());
 
         let holds = [

@@ -17,7 +17,7 @@ use crate::snapshot::RecentSnapshots;
 
 #[derive(Default)]
 pub struct PreflightResults {
-    /// Each result, and when its check began. Boxed, because the nodes of the map are often half empty.
+    /// Each result (`Rehearsal`), and when its check began. Boxed, because the nodes of the map are often half empty.
     found: BTreeMap<Identity, (Box<Rehearsal>, UnixMillis)>,
     /// The servers that need a new check, including those without a result.
     stale: BTreeSet<Identity>,
@@ -29,6 +29,7 @@ pub struct PreflightResults {
     edition_changed: UnixMillis,
     /// Increases with each change, so that cached summaries can be invalidated.
     generation: u64,
+    /// Snapshots that are stored nowhere else, such as those of failed attempts, for `quartermaster helper test`.
     pub recent: RecentSnapshots,
 }
 

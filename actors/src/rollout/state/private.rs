@@ -16,7 +16,7 @@ use super::record::{RecordPhase, ServerRecord};
 #[serde(default)]
 pub struct PrivatePart {
     texts: ForeignTexts,
-    /// The texts of the nested record that is kept for a rollback.
+    /// The texts of the nested record `call`: the record as of the reprovision request, which is kept for a rollback.
     texts_of_call: ForeignTexts,
     once: Option<Box<OnceSteps>>,
 }
@@ -25,8 +25,11 @@ pub struct PrivatePart {
 #[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct ForeignTexts {
+    /// Why the server is out of service, or its last reprovision request failed.
     failure: Option<String>,
+    /// The server's refusal of a reprovision request.
     refusal: Option<String>,
+    /// The cause of a rollback.
     put_back: Option<String>,
 }
 
@@ -36,12 +39,16 @@ impl ServerRecord {
     }
 
     /// Whether the record has an outstanding step in a private part that this instance can't decrypt.
+    ///
+    /// `sealed` is the ciphertext, which only stays in memory if it can't be decrypted. `sealed_debt` is set if that
+    /// has an outstanding step, and is the issue time of the credentials with which it was written.
     pub const fn has_unreadable_steps(&self) -> bool {
         self.sealed.is_some() && self.sealed_debt.is_some()
     }
 
     /// Removes and returns the private part, and leaves what anybody may read. `None` if nothing is private.
     pub fn take_private(&mut self) -> Option<PrivatePart> {
+        // Reduces `away` to what is stored, so that a nested record can only be in `Reconfigured`.
         self.away = self.away.as_stored();
         let mut part =
             PrivatePart { texts: self.take_texts(), once: self.once.take(), ..PrivatePart::default() };

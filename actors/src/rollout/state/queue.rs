@@ -7,6 +7,9 @@
 //! A request that has waited during a pause is never granted, because its configuration may be the cause of the
 //! pause. It is *refreshed* instead: the request is dropped, so that its attempt starts over and runs the helper
 //! again.
+//!
+//! `digest` identifies the present rules or helper and our settings. A revision is that digest, plus anything that
+//! the helper adds to it. A *probe* is a single server that tests whether a pause can end.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -32,6 +35,7 @@ const MAX_EARLIER: usize = 4096;
 /// An attempt's request to configure its server.
 pub struct SlotRequest {
     pub host: Identity,
+    /// What the attempt is about to send, with its revision and a digest of its settings.
     pub planned: PlannedChange,
     /// The request has waited during a pause, so its configuration may be the cause of that pause. Such a request is
     /// never granted.
@@ -96,6 +100,8 @@ impl SlotQueue {
         revisions
     }
 
+    /// Takes the digest of the settings in the server's refreshed request. Comparing it with that of the new request
+    /// shows whether the rules or the helper now produce other settings.
     pub fn take_earlier_settings(&mut self, host: &Identity) -> Option<u64> {
         self.earlier_settings.remove(host)
     }
@@ -134,6 +140,8 @@ impl SlotQueue {
 
 impl RolloutState {
     /// Refreshes the outdated requests whose turn has come, and returns the clearance of each revision in the queue.
+    ///
+    /// `is_draining` means that the instance is stopping.
     pub fn refresh_outdated_requests(
         &mut self,
         digest: &str,
@@ -142,6 +150,8 @@ impl RolloutState {
     ) -> BTreeMap<String, Clearance> {
         let Self { records, queue, inherited_pause, staging, .. } = self;
         let SlotQueue { waiting, last_refresh, refreshing, earlier_settings } = queue;
+        // `inherited_pause` is an automatic pause that an earlier release has stored, and `brake` is a revision's
+        // canary limit. `staging.canary` is the limit with which a revision begins.
         let clearance_of = |revision: &str| match records.canary_limits.get(revision) {
             _ if inherited_pause.is_some() => Clearance::Paused,
             Some(brake) => brake.clearance(now, staging),

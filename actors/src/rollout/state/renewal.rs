@@ -3,6 +3,9 @@
 //! The methods here gather the inputs of a decision, and take due servers from the schedule. A due server that is
 //! taken is always scheduled again, so a renewal that is blocked or fails is retried. [`RenewalState`] holds the few
 //! inputs that are only in memory, such as the backoff of each server.
+//!
+//! `digest` identifies the present rules or helper and our settings. A revision is that digest, plus anything that
+//! the helper adds to it. `Rehearsal` is the result of a preflight check.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -27,14 +30,17 @@ pub(super) struct RenewalState {
     /// Servers that did not respond or refused their reprovision request: when that was, and the length of their
     /// backoff.
     pub backoffs: HashMap<Identity, (UnixSeconds, Duration)>,
+    /// A server with an unpredictable outcome has come back, so bulk renewal may take such servers together.
     has_unpredictable_returned: bool,
     signer_error: Option<String>,
+    /// The expiry of each of this instance's own tokens and certificates.
     logins: Vec<OwnCredential>,
 }
 
 impl ServerRecord {
     /// Whether too little is known to predict if the server would come back from reprovisioning.
     pub(super) fn is_unpredictable(&self, rehearsal: Option<&Rehearsal>) -> bool {
+        // The expiry of its provisioning.jwt, its facts, or whether it can reach the provisioning broker is unknown.
         let reason = rehearsal.and_then(|found| found.reason);
         self.credential.provisioning_expires.is_none()
             || matches!(reason, Some(RehearsalReason::FactsUnknown | RehearsalReason::RouteUnknown))
@@ -52,6 +58,7 @@ const fn next_evaluation(
     decision: &RenewalDecision<'_>,
     emergency_from: Option<UnixSeconds>,
 ) -> NextEvaluation {
+    // `is_held`: the server waits for a fleet-wide stop or backoff, and is evaluated again as soon as that ends.
     let (longest, until, is_held) = match decision {
         _ if decision.is_held() => (MAX_OBSTACLE_DELAY, emergency_from, true),
         RenewalDecision::Blocked { .. } => (MAX_OBSTACLE_DELAY, emergency_from, false),
@@ -125,6 +132,8 @@ impl RolloutState {
         }
     }
 
+    /// What may have changed since a rollback, and so allows another retry. The *edition* stands for the inputs that
+    /// all preflight checks share, such as the rules and our keys.
     pub const fn retry_triggers<'a>(&self, revision: &'a str) -> RetryTriggers<'a> {
         let data_changed = self.records.preflight_results.edition_changed();
         RetryTriggers { revision, resumed: self.orders.resumed, data_changed }
@@ -157,6 +166,7 @@ impl RolloutState {
     /// Every server that is evaluated is scheduled again, in case it gets no new credentials. Servers that are not
     /// responding are returned too, but don't count toward `count`.
     pub fn take_due(&mut self, digest: &str, count: usize, now: UnixMillis) -> Vec<Identity> {
+        // Only the pace is needed, which doesn't depend on a pause (`false`). No server has been taken yet (0).
         let pace = self.fleet_state(digest, false, 0, now).pace;
         if pace.holds.is_empty() {
             self.records.schedule.release_held();
@@ -170,6 +180,7 @@ impl RolloutState {
         {
             // Taking a server changes the schedule, which the state of the fleet borrows.
             let RetryTriggers { resumed, data_changed, .. } = self.retry_triggers(&revision);
+            // The flags are false, because a server that waits for a pause or for another server is in line anyway.
             let fleet = FleetState {
                 schedule: &self.records.schedule,
                 revision: revision.clone(),

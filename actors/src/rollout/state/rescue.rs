@@ -36,6 +36,7 @@ named_enum! {
 }
 
 impl RescueCause {
+    /// The message for operators.
     pub const fn note(self) -> &'static str {
         match self {
             Self::Configuration => {

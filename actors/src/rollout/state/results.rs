@@ -51,12 +51,12 @@ impl ChangeResult {
             return None;
         }
 
-        // Such a change can be neither confirmed nor failed.
+        // The server's network is unmonitored or unreachable, so the change can be neither confirmed nor failed.
         if record.is_unmonitored() || record.is_suspended() {
             return None;
         }
 
-        // The cause of this loss is gone.
+        // The rules or the helper now produce other settings for this lost server, so the cause seems to be gone.
         if record.corrected_at().is_some() {
             return None;
         }
@@ -75,6 +75,7 @@ impl ChangeResult {
             // one was not seen by an instance that can't ping servers, which is no sign of a failure.
             RecordPhase::Serving | RecordPhase::Unverified | RecordPhase::Absent => match &record.put_back {
                 Some(put_back) => ChangeOutcome::Rollback(put_back.cause.clone()),
+                // A renewal only succeeds after the server's first authorization check, and fails if that is refused.
                 None if record.awaits_check() => ChangeOutcome::UnderWay,
                 None if record.failed_at().is_some() => {
                     ChangeOutcome::Lost("the server refuses reprovision requests".to_owned())
@@ -89,6 +90,8 @@ impl ChangeResult {
         };
 
         let change = record.change.clone()?;
+        // `NoReturn`: the server never reached provisioning mode. `ReplyWorks`: others are in service with the same
+        // configuration. `NotRestarted`: the server was never told to restart with it.
         let is_configuration_blameless = record.failure_kind == Some(RecordFailureKind::NoReturn)
             || matches!(change.insight, Some(LossInsight::ReplyWorks | LossInsight::NotRestarted));
         Some(Self { change, outcome, at: record.since, is_configuration_blameless })
@@ -126,6 +129,7 @@ pub struct ChangeResults {
     ordered: BTreeMap<(UnixMillis, Identity), ChangeResult>,
     /// The start of each server's change, by which its result is found in `ordered`.
     started: HashMap<Identity, UnixMillis>,
+    /// The numbers of results in `ordered` that are under way, and that are lost.
     under_way: usize,
     lost: usize,
     /// Changes that began before this no longer count.

@@ -47,6 +47,7 @@ impl Rollback {
 
     /// When the server may be reprovisioned again. `None` if something has to change first.
     pub fn retry_at(&self, triggers: RetryTriggers<'_>, confirm_within: Duration) -> Option<UnixMillis> {
+        // Without a rollback that counts, the retry time is the start of the epoch, which means at once.
         let Some(retries) = self.failures(triggers).checked_sub(1) else {
             return Some(UnixMillis::default());
         };

@@ -7,6 +7,9 @@
 //!
 //! Shortly before the expiry, *emergency renewal* begins. If many servers expire together, it begins earlier, by the
 //! *lead time* that is needed to reprovision all of them at `renewal.rate`.
+//!
+//! `renewal.between` is a range of percentages, and `credential.at(percent)` is the time at which that share of the
+//! lifetime is over. `renewal.rate` is in servers per minute.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -71,7 +74,7 @@ pub struct RenewalSchedule {
     /// The CA that the helper has returned last.
     pub ca: Option<KnownCa>,
     own_ca: Option<OwnCa>,
-    /// Expiry of `jwt_signing_token`.
+    /// Expiry of `jwt_signing_token`. No token that we issue is accepted after that.
     pub signer_expires: Option<UnixSeconds>,
     /// `server_jwt_validity`; `None` if no tokens are issued.
     pub token_validity: Option<Duration>,
@@ -96,11 +99,12 @@ impl RenewalSchedule {
         self.settings.enabled
     }
 
+    /// `renewal.max_failures`. `None` if it is not set.
     pub const fn max_failures(&self) -> Option<usize> {
         self.settings.max_failures
     }
 
-    /// Plans the renewal of a server whose record has changed.
+    /// Plans the renewal of a server whose record has changed, and notes its CA if that is the latest one seen.
     pub fn add(&mut self, host: &Identity, record: &ServerRecord) {
         let credential = &record.credential;
         if let Some(expires) = credential.ca_expires {
@@ -244,6 +248,7 @@ impl RenewalSchedule {
         self.lead_times.clear();
         self.lead_times_at = now;
 
+        // `start` is when reprovisioning must begin for all servers that expire at `expires` or later.
         let mut start = UnixSeconds::END.millis();
         for (&expires, &count) in counts.range(now..).rev() {
             start = start.min(expires.millis()) - self.time_for(count);
@@ -254,6 +259,8 @@ impl RenewalSchedule {
     /// Whether the server may be unable to return once its credential has expired. With an expired certificate, a
     /// server can't connect. What it does with an expired token depends on its version.
     pub fn may_lock_out(&self, credential: &ServerCredential) -> bool {
+        // Without tokens, servers use certificates. `returns_by_itself`: Choria enters provisioning mode when it
+        // starts with an expired token.
         self.settings.enabled && (self.token_validity.is_none() || credential.returns_by_itself != Some(true))
     }
 
@@ -284,11 +291,12 @@ impl RenewalSchedule {
         if self.due.is_empty() {
             self.planned.first().into_iter().chain(self.held.first()).map(|(at, _)| *at).min()
         } else {
+            // The start of the epoch, which means at once.
             Some(UnixSeconds::default())
         }
     }
 
-    /// Removes and returns the due server that expires first, with its expiry. [`Self::schedule_evaluation`] schedules it
+    /// Removes and returns the due server that expires first, with its expiry. `schedule_evaluation` schedules it
     /// again.
     pub fn pop_due(
         &mut self,
@@ -360,7 +368,7 @@ impl RenewalSchedule {
     }
 }
 
-/// The time until the next attempt. Attempts are most frequent around the expiry.
+/// The time until the next attempt: a tenth of the distance to the expiry, so attempts are most frequent around it.
 fn retry_delay(expires: UnixSeconds, now: UnixSeconds, longest: Duration) -> Duration {
     let distance = expires.since(now).max(now.since(expires));
     (distance / 10).clamp(MIN_RETRY_DELAY, longest)

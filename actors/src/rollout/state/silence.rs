@@ -57,6 +57,7 @@ impl SilentServers {
         was_silent
     }
 
+    /// Keeps the servers for which `holds` is true, given their name and the start of their silence.
     pub fn retain(&mut self, holds: impl Fn(&Identity, UnixMillis) -> bool) {
         let ended = self.since.iter().filter(|(host, since)| !holds(host, **since));
         for host in ended.map(|(host, _)| host.clone()).collect::<Vec<_>>() {

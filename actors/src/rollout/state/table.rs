@@ -4,6 +4,9 @@
 //! Only the map `servers` is authoritative. [`RecordTable::set`] keeps the derived parts consistent with it: the
 //! indexes, the schedules of renewals and authorization checks, and the results that feed the canary limits and slow
 //! start. This module does no I/O; the rollout's `records/` stores the records.
+//!
+//! A record is kept under the name with which its server was provisioned. If the configuration gives the server
+//! another `identity`, that *running name* is the record's `serves_as`.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -21,6 +24,7 @@ use crate::model::RehearsalReason;
 use crate::model::network::{NetworkName, Placement};
 use crate::rollout::time::{UnixMillis, UnixSeconds};
 
+/// The number of records at which `is_full` becomes true. `set` doesn't enforce it.
 const MAX_SERVERS: usize = 500_000;
 
 /// The timers of a server that the confirmation loop is waiting for.
@@ -46,7 +50,9 @@ pub struct RecordTable {
     /// mode.
     lacks_fleet_connection: bool,
     pub(super) canary_limits: CanaryLimits,
+    /// The results of recent renewals, for slow start and the backoffs.
     pub(super) pace: RenewalPace,
+    /// When each server is renewed.
     pub(super) schedule: RenewalSchedule,
     /// The latest preflight check of each server, which predicts what reprovisioning would lead to.
     pub preflight_results: PreflightResults,
@@ -197,7 +203,7 @@ impl RecordTable {
         self.schedule.pop_due(&self.servers, now)
     }
 
-    /// Makes a server that was due a candidate again.
+    /// Puts a server back into the renewal schedule at its regular time. If that has passed, it is due at once.
     pub(super) fn plan_again(&mut self, host: &Identity) {
         if let Some(record) = self.servers.get(host) {
             self.schedule.add(host, record);
@@ -273,6 +279,7 @@ impl RecordTable {
         }
         let awaited = self.awaited.remove(host);
 
+        // A loss is *corrected* once the rules or the helper produce other settings for the lost server.
         let corrected_at = |record: Option<&ServerRecord>| record.and_then(ServerRecord::corrected_at);
         if corrected_at(old.as_ref()).is_none() && corrected_at(new.as_ref()).is_some() {
             self.canary_limits.note_correction(host);
@@ -313,6 +320,7 @@ impl RecordTable {
 
     /// Passes the result of the server's first provisioning to the canary limits.
     fn update_canary_limits(&mut self, host: &Identity, new: Option<&ServerRecord>) {
+        // "Admission" here means the first provisioning.
         let result = new.and_then(ChangeResult::of_admission);
         let result = match new.map(ServerRecord::phase) {
             Some(RecordPhase::Restarting) if self.lacks_fleet_connection => {
@@ -330,6 +338,7 @@ impl RecordTable {
     /// Passes the result of the server's renewal to slow start. The canary limits get it too, because it may show
     /// that a revision works.
     fn update_pace(&mut self, host: &Identity, new: Option<&ServerRecord>) {
+        // A failure restarts slow start, unless we expected that the server would not come back.
         if let Some(at) = new.filter(|new| !new.is_foreseen()).and_then(ServerRecord::failed_at) {
             self.pace.note_failure(at);
         }
@@ -357,6 +366,8 @@ impl RecordTable {
 
         let old = self.servers.get(host);
 
+        // `remove` drops the preflight result, `mark_stale` keeps it until a new check, and `reset` drops it and
+        // queues a new check.
         match (old, new) {
             (_, None) => self.preflight_results.remove(host),
             (_, Some(new)) if new.is_unmonitored() => self.preflight_results.remove(host),
@@ -383,6 +394,7 @@ impl RecordTable {
 
         self.authorization_checks.note(host, new);
 
+        // A server that is out of sight was sent to a network that we don't monitor.
         let in_service = new.filter(|new| {
             (new.is_configured() || new.is_out_of_sight()) && new.has_served() && !new.is_in_renewal()
         });

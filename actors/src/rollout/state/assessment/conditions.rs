@@ -3,6 +3,10 @@
 //! `RolloutState::assess` gathers the [`Observations`], and the pure function [`conditions`] evaluates them. As in
 //! Kubernetes, a condition is true, false or unknown. It is only true if an observation supports it. An obstacle
 //! makes it false, even if the obstacle will only arise on the day of the renewal.
+//!
+//! The conditions are `Obeys` (accepts reprovision requests), `Returns` (can reach the provisioning broker),
+//! `Decided` (gets a usable configuration), `Signed` (can get credentials with a later expiry), `Steps` (its provider
+//! steps are valid) and `LastAttempt` (its last provisioning succeeded). `rehearsal` is the preflight result.
 
 use std::time::Duration;
 
@@ -25,6 +29,7 @@ const ANSWER_LASTS: Duration = Duration::from_hours(3 * 24);
 pub struct Condition<'a> {
     pub kind: Kind,
     pub state: ConditionState<'a>,
+    /// The time of the observation from which `state` follows.
     pub observed: Option<UnixSeconds>,
 }
 
@@ -42,6 +47,7 @@ pub enum Support {
     Answered,
     /// The action policy that the server was sent allows reprovision requests.
     SentPolicy,
+    /// The preflight check has tested the condition with complete input, and found no problem.
     Preflight,
     /// The server was seen in service after its last provisioning.
     Confirmed,
@@ -58,6 +64,7 @@ pub enum UnknownReason<'a> {
     NoAnswer,
     /// Authorization checks are off, and the server's last answer was a refusal or unclear.
     DidNotAgree,
+    /// Nothing supports the condition, and nothing refutes it.
     NotObserved,
 }
 
@@ -81,6 +88,7 @@ pub struct Observations<'a> {
 pub fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Condition<'a>; 6] {
     let Observations { server, schedule, .. } = known;
     let record = server.record;
+    // When the server would be renewed. `None` without automatic renewal, or if its record is from a backup.
     let due = server.renews.filter(|_| !server.may_be_outdated).map(|due| due.max(now));
 
     // We extend Vault's token ourselves, and the credentials for a network only matter to its servers.
@@ -94,6 +102,7 @@ pub fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Condition<
         .map(|_| Obstacle::ProvisioningJwtEnds { is_now: !can_return(record, schedule, now) });
     // A shorter validity only delays a renewal, so the gain is evaluated as of the expiry.
     let last_moment = due.and(record.credential.expires);
+    // The `false` means an automatic renewal, and not one that an operator has requested.
     let no_gain = last_moment.and_then(|at| why_no_time_is_gained(record, schedule, false, at.max(now)));
 
     [
@@ -128,6 +137,7 @@ impl<'a> Observations<'a> {
 
         let reasons = found.checks.problems.iter().map(|(reason, detail)| (*reason, detail));
         let reasons = reasons.chain(found.reason.map(|reason| (reason, &found.detail)));
+        // A lookup that failed on an exhausted inventory quota counts as not checked yet, and not as a failure.
         let mut reasons = reasons.map(|(reason, detail)| (found.checks.for_renewal_forecast(reason), detail));
         let state = match reasons.find(|(reason, _)| Kind::of(*reason) == kind) {
             Some((reason, detail)) if reason.is_failure() => {
@@ -148,6 +158,7 @@ impl<'a> Observations<'a> {
 
         let preflight = self.preflight(Kind::Obeys);
         let last = self.server.record.answer;
+        // `login` is the digest of the client identity that sent the check. `answer` is an answer to our own.
         let answer = last.filter(|answer| Some(answer.login) == self.checks_as);
         if let Some(refusal) = answer.filter(|answer| answer.says == CallAnswer::Refuses) {
             return preflight.blocked_by(Some(Obstacle::WouldRefuse), refusal.at);
@@ -163,6 +174,7 @@ impl<'a> Observations<'a> {
         // Such an answer shows that the server may no longer have what it was sent.
         let objection = last.filter(|last| matches!(last.says, CallAnswer::Refuses | CallAnswer::Unclear));
 
+        // Whether the server is expected to have a recent answer to our own check.
         let is_asked =
             self.checks_as.is_some() && found.checks.supports_authorization_check && !agrees_with_other;
         let (state, observed) = match answer.filter(is_recent) {

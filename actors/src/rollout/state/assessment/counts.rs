@@ -3,6 +3,10 @@
 //!
 //! `outlook/summary.rs` passes each record to [`OutlookCounts::add`], and then calls [`OutlookCounts::finish`]. Each
 //! server is counted for at most one problem.
+//!
+//! `Rehearsal` is the result of a preflight check. A *gap* is a renewal condition that is false or unknown for a
+//! server that isn't counted for another problem. A result is *superseded* if the rules or other shared inputs have
+//! changed since its check, and a server is *outdated* if a renewal would change its configuration.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +22,7 @@ use crate::rollout::time::UnixMillis;
 
 /// Number of servers that a summary names for each reason.
 const NAMED: usize = 5;
-/// See [`FleetOutlook::blocked`].
+/// A renewal that would gain no time counts in `FleetOutlook::blocked` if it is due within this time.
 const BLOCKED_WITHIN: Duration = Duration::from_hours(30 * 24);
 
 /// A renewal forecast that is being added up.
@@ -51,6 +55,8 @@ impl OutlookCounts {
             self.summary.limited_rollback_example.get_or_insert_with(|| host.to_string());
         }
 
+        // An exhausted inventory quota counts as not checked yet. `complete` then adds an obstacle that the preflight
+        // check can't detect, such as a refused request.
         let found = found.for_renewal_forecast(host.as_str());
         let found = assessment.complete(&found);
         let is_shutdown_meant = record.request.is_some_and(|request| request.expects_shutdown);
@@ -100,6 +106,7 @@ impl OutlookCounts {
             ConditionStatus::Unknown => !is_counted_as_unknown,
             ConditionStatus::True => false,
         };
+        // `False` sorts before `Unknown`.
         let weakest = assessment.conditions.iter().filter(is_gap).min_by_key(|condition| condition.status());
         let Some(weakest) = weakest else { return };
 

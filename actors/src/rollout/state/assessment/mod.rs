@@ -23,7 +23,9 @@ use crate::rollout::time::UnixMillis;
 
 /// Everything that operators are told about the renewal of one server.
 pub struct Assessment<'a> {
+    /// The server's inputs to a renewal decision, such as its record and its preflight result.
     pub server: RenewalSubject<'a>,
+    /// What must be true for a renewal, in the order in which `quartermaster host` lists it.
     pub conditions: [Condition<'a>; 6],
     /// Set if the server is not running with what we last sent it.
     pub out_of_service: Option<Obstacle<'a>>,
@@ -53,6 +55,7 @@ impl RolloutState {
         let server = self.subject(host, record, now);
         let preflight_results = &self.records.preflight_results;
         let schedule = self.records.schedule();
+        // The renewals that have failed or are in progress. Its `stop` is set when the failure limit is reached.
         let tally = self.renewal_tally();
 
         let known = Observations {

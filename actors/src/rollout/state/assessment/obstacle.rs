@@ -3,6 +3,8 @@
 //! `decision.rs`, `conditions.rs` and `networks.rs` detect obstacles. All commands and the web UI take their wording
 //! from here, so an obstacle reads the same everywhere. The names are part of the JSON interface, and must not
 //! change.
+//!
+//! `RehearsalReason` is the reason why a preflight check fails or has no result.
 
 use std::fmt;
 
@@ -20,6 +22,7 @@ pub enum Obstacle<'a> {
     ProvisioningJwtEnds {
         is_now: bool,
     },
+    /// The expiry of the server's provisioning.jwt is unknown, so only an operator's request renews the server.
     ProvisioningJwtUnknown,
     /// A new token would not last longer than the present one.
     SignerEndsFirst,
@@ -47,7 +50,9 @@ pub enum Obstacle<'a> {
     RolledBack(&'a str),
     /// The server's last attempt ended in another way, for example with a shutdown.
     Failed(&'a str),
+    /// The server did not come back, or is stuck in provisioning mode, for this reason.
     OutOfService(&'a str),
+    /// The server's credentials expired while it was absent: a token with `has_token`, and otherwise a certificate.
     LockedOut {
         has_token: bool,
     },

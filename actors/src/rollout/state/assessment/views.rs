@@ -4,6 +4,10 @@
 //! Each command has its own method, but all read the same assessment, so their outputs can't contradict each other.
 //! All functions here are pure. The wording of true and unknown conditions is here, and that of obstacles in
 //! `obstacle.rs`.
+//!
+//! `Rehearsal` is the result of a preflight check, and `put_back` is a server's last rollback. The conditions are
+//! `Obeys` (accepts reprovision requests), `Returns` (can reach the provisioning broker), `Decided` (gets a usable
+//! configuration), `Signed` (can get new credentials), `Steps` (its provider steps are valid) and `LastAttempt`.
 
 use std::borrow::Cow;
 
@@ -25,6 +29,7 @@ const RENEWAL_STOPPED: &str = "renewal is stopped; see `quartermaster status`";
 /// What `reprovision` does with a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RequestOutcome {
+    /// The request is stored, and the server is reprovisioned in its turn.
     Planned,
     /// The server is being provisioned already.
     InProgress,
@@ -65,6 +70,7 @@ impl<'a> Assessment<'a> {
     fn checked_data(&self, condition: &Condition<'_>) -> Option<(&'static str, UnixSeconds)> {
         let checks = &self.server.rehearsal?.checks;
         let stored_at = UnixSeconds(checks.stored_at?);
+        // `OtherToken`: the token in the server's provisioning.jwt is not one that we are configured with.
         let has_other_token =
             matches!(condition.obstacle(), Some(Obstacle::Preflight(RehearsalReason::OtherToken, _)));
 
@@ -85,6 +91,7 @@ impl<'a> Assessment<'a> {
     /// Adds an obstacle to a preflight result that has no failure. An obstacle from the last attempt is preferred,
     /// because it is the most informative.
     pub(super) fn complete<'r>(&self, found: &'r Rehearsal) -> Cow<'r, Rehearsal> {
+        // In reverse, because `LastAttempt` is the last condition.
         let mut obstacles = self.conditions.iter().rev().filter_map(Condition::obstacle);
         let failure = obstacles.find_map(|obstacle| Some((obstacle.as_preflight_reason()?, obstacle)));
 
@@ -110,6 +117,7 @@ impl<'a> Assessment<'a> {
         now: UnixMillis,
     ) -> RequestOutcome {
         let would_fail = self.server.rehearsal.is_some_and(Rehearsal::would_fail) && !request.is_forced;
+        // What the renewal loop would decide if the request were stored.
         let decision = self.if_requested(request, fleet, now);
         let is_stopped =
             matches!(fleet.pace.hold_for(Some(request), now.seconds()), Some(RenewalHold::Stopped(_)));
@@ -207,6 +215,7 @@ impl Condition<'_> {
         }
     }
 
+    /// The condition's `reason` in JSON.
     pub const fn reason(&self) -> &'static str {
         match self.state {
             ConditionState::Met(support) => support.name(),

@@ -4,6 +4,9 @@
 //! `Records::apply` calls it for provisioning attempts and for the rollout's loops, and stores the result. The
 //! function is pure, and every event raises the record's version. It also decides when a server begins and ceases to
 //! count against the failure limit of renewal.
+//!
+//! Two fields of a record recur here. `away` says why we have taken the server out of service, and may hold the
+//! record from `before` that, which is restored if the change has no effect. `put_back` describes a rollback.
 
 use quartermaster_proto::internal::CallAnswer;
 
@@ -26,11 +29,12 @@ use crate::snapshot::SealedSnapshot;
 pub enum RecordEvent {
     /// `reprovision` is about to be sent.
     Reprovisioning(ServerChange),
-    /// An emergency renewal does not send this change now.
+    /// An emergency renewal does not send the configuration with this diff now, so the server waits in provisioning
+    /// mode.
     Withheld(ReplyDiff),
     /// `configure` is about to be sent.
     Configuring(ServerChange, Box<PlannedChange>, Option<CanarySlot>),
-    /// The reprovision request or the provisioning attempt has changed nothing.
+    /// The reprovision request or the provisioning attempt has changed nothing, so the earlier record is restored.
     Unchanged,
     /// The server was told to upgrade Choria instead of being configured.
     Updating,
@@ -38,7 +42,7 @@ pub enum RecordEvent {
     Configured,
     /// The server may have been configured, but has not answered `configure`, and so is not told to restart.
     ConfigureUnanswered,
-    /// The server was not seen in time, and this instance can't ping it.
+    /// The server was not seen in time, and this instance can't ping it. So it becomes `Unverified`, and not `Lost`.
     Unseen,
     /// The server is stuck in provisioning mode after a reprovision request, for this reason.
     Returned(RecordFailure),
@@ -84,6 +88,8 @@ pub enum RecordEvent {
 
 impl ServerRecord {
     /// The phase and record after an attempt that changed nothing. `None` if the record is to be deleted.
+    ///
+    /// `has_steps` means that the record tracks provider steps with `once`. `same` is the base for a new phase.
     fn unchanged(&self, has_steps: bool, same: Self, now: UnixMillis) -> Option<(RecordPhase, Self)> {
         let version = same.version;
         Some(match self.away.before() {
@@ -179,6 +185,7 @@ impl ServerRecord {
                 (RecordPhase::Absent, record.failed(RecordFailure::retired()))
             }
             RecordEvent::Requested(request) => {
+                // `times` counts the rollbacks in a row, so a request grants new retries.
                 let put_back = self.put_back.clone().map(|put_back| Rollback { times: 0, ..put_back });
                 let version = version.max(now.0);
                 (self.phase(), Self { version, request: Some(request), put_back, ..self.clone() })
@@ -223,10 +230,12 @@ impl ServerRecord {
         };
 
         match event {
+            // We have kept the server in provisioning mode ourselves, or knew that it would be shut down.
             RecordEvent::Returned(_) if self.is_withheld() => earlier,
             RecordEvent::Retired if self.is_foreseen() => earlier,
             RecordEvent::Lost(_) | RecordEvent::Returned(_) | RecordEvent::Retired => failed,
             RecordEvent::AuthorizationChecked(answer) => match answer.says {
+                // Only the first authorization check after a renewal can fail that renewal.
                 CallAnswer::Refuses if self.awaits_check() => failed,
                 CallAnswer::Allows => None,
                 _ if self.awaits_check() => None,
@@ -257,6 +266,7 @@ impl ServerRecord {
     /// Completes the next record with what follows from its phase.
     fn followed_by(&self, mut next: Self) -> Option<Self> {
         let has_done_steps = next.once.as_ref().is_some_and(|once| !once.done().is_empty());
+        // A server that was never configured needs no record, unless a step with `once` was done for it.
         if next.is_only_for_steps() && !has_done_steps {
             return None;
         }
@@ -278,6 +288,7 @@ impl ServerRecord {
             && !next.is_in_attempt()
             && let Some(once) = &mut next.once
         {
+            // Wipes the steps' outputs, unless a step is still outstanding.
             once.note_service();
         }
         Some(next.with_derived_out_of_service())
@@ -399,6 +410,7 @@ impl ServerRecord {
 
     /// A server that upgrades Choria is not configured, so it keeps what it had before this attempt.
     fn updating(&self, next: Self) -> Self {
+        // `call` is the change of an open reprovision request, if any, and `way_back` is its rollback target.
         let Self { credential, away, snapshot, request, put_back, placement, change: call, .. } =
             self.away.before().cloned().unwrap_or_default();
         let way_back = call.and_then(|call| call.way_back);
@@ -454,6 +466,7 @@ impl ServerRecord {
         record
     }
 
+    /// This record, and the earlier one inside it, without the previous configuration as a rollback target.
     fn without_rollback_target(&self) -> Self {
         let closed = |before: &Self| Box::new(before.without_rollback_target());
         let away = match &self.away {

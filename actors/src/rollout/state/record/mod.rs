@@ -7,6 +7,9 @@
 //!
 //! Of two records of a server, the one with the higher `version` wins. A change begins with the current time as its
 //! version, and each later event adds one, so an instance that was frozen can't overwrite a newer change.
+//!
+//! A server is *unmonitored* if its configuration sends it to a broker network that this instance is set not to
+//! watch. A step with `once` is a provider step that belongs only to a server's first provisioning.
 
 mod events;
 
@@ -96,7 +99,7 @@ pub struct CanarySlot {
 #[serde(default)]
 pub struct ServerChange {
     pub started: UnixMillis,
-    /// Identifies the helper and the configuration with which the change was made.
+    /// Identifies the rules or the helper, and our own settings, with which the change was made.
     pub revision: String,
     /// The instance that made the change.
     pub by: String,
@@ -106,7 +109,8 @@ pub struct ServerChange {
     pub is_probe: bool,
     /// The revision had already worked for enough servers when the change began.
     pub is_proven: bool,
-    /// The server is not expected to come back into service, so slow start ignores the change.
+    /// The server is not expected to come back into service, so slow start ignores the change. The server is to be
+    /// shut down, to wait in provisioning mode, or to leave our reach.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_foreseen: bool,
     /// The operator's request that this change fulfills, identified by its `ReprovisionRequest::at`.
@@ -128,10 +132,10 @@ pub struct ServerChange {
     /// preflight check. `None` if it is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub diff: Option<ReplyDiff>,
-    /// A preflight check that passed has shown the server's change before it was reprovisioned.
+    /// A preflight check that passed has predicted `diff` before the server was reprovisioned.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_dry_run: bool,
-    /// An emergency renewal did not send that diff, so the server waits in provisioning mode.
+    /// An emergency renewal did not send the configuration with `diff`, so the server waits in provisioning mode.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_withheld: bool,
     /// The renewal only succeeds when the server accepts an authorization check, or when that times out.
@@ -180,15 +184,17 @@ impl ReprovisionRequest {
 #[derive(Debug, Clone, Default)]
 pub struct PlannedChange {
     pub revision: String,
+    /// The dates of the new token or certificate.
     pub credential: ServerCredential,
     /// Digest of the token with which the server will sign its replies.
     pub token: Option<String>,
-    /// The `identity` in the new configuration.
+    /// The `identity` in the new configuration, which may differ from the name that the server was provisioned under.
     pub serves_as: Option<Identity>,
     /// The network to which the new configuration sends the server.
     pub placement: Placement,
     pub snapshot: Option<SealedSnapshot>,
-    /// The facts that those of `snapshot` replace. They are stored again if the attempt changes nothing.
+    /// The server's previous facts, which are encrypted separately from its snapshot. Those of `snapshot` replace
+    /// them, and they are stored again if the attempt changes nothing.
     pub earlier_facts: Option<SealedFacts>,
     pub rescue: Option<ServerRescue>,
     /// See [`ServerChange::settings`].
@@ -224,13 +230,16 @@ pub struct ServerRecord {
     pub since: UnixMillis,
     /// When the server last answered. An answer alone doesn't cause a write.
     pub seen: UnixMillis,
-    /// When the server presented its token, if the record was created from that token or was in doubt.
+    /// When the running server presented its token, if the record was created from that token or was in doubt, for
+    /// example after a restore from a backup.
     #[serde(skip_serializing_if = "UnixSeconds::is_unset")]
     pub verified: UnixSeconds,
     #[serde(flatten)]
     pub credential: ServerCredential,
+    /// Why we have taken the server out of service, and the record from before that.
     #[serde(flatten)]
     pub away: OutOfService,
+    /// The broker network in which the server is expected.
     #[serde(flatten)]
     pub placement: Placement,
     /// The server was in service before its present phase.
@@ -255,6 +264,7 @@ pub struct ServerRecord {
     /// Why the server is out of service, or why the last reprovision request failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
+    /// The kind of `failure`. Decisions use the kind, and operators read the text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure_kind: Option<RecordFailureKind>,
     /// When the server failed a renewal. The time stays until the server works again; see [`Self::failed_at`].
@@ -269,7 +279,8 @@ pub struct ServerRecord {
     /// The server's latest answer to an authorization check since it was configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answer: Option<ServerAnswer>,
-    /// Why the last reprovision request had no effect.
+    /// The server's refusal of its last reprovision request. Unlike `failure`, it stays when the phase changes, until
+    /// the server is configured again.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,
     /// Set if the server's last renewal was rolled back.
@@ -282,7 +293,8 @@ pub struct ServerRecord {
     /// decrypted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sealed: Option<String>,
-    /// Set if `sealed` contains an outstanding step: the time of the provisioning to which `sealed` is bound.
+    /// Set if `sealed` contains an outstanding step: the `credential.issued` with which `sealed` was encrypted, and
+    /// which is needed to decrypt it.
     ///
     /// An instance that can't decrypt `sealed` reports the step and keeps the data. Anybody could have written this
     /// field, so it never starts a step.
@@ -416,7 +428,8 @@ impl ServerRecord {
         self.is_reprovisioning() && self.change.as_ref().is_some_and(|change| change.is_withheld)
     }
 
-    /// See [`PlannedChange::is_handover`].
+    /// Whether `--force` has let through a configuration that takes the server out of our reach. Its silence is then
+    /// no failure of renewal.
     pub fn is_handed_over(&self) -> bool {
         !self.is_reprovisioning()
             && self.change.as_ref().is_some_and(|change| change.is_forced && change.is_foreseen)
@@ -441,6 +454,7 @@ impl ServerRecord {
         self.failed_at.or(is_lost.then_some(self.since))
     }
 
+    /// What is known about why the server did not come back from its latest change.
     pub fn insight(&self) -> Option<LossInsight> {
         self.change.as_ref()?.insight
     }
@@ -534,6 +548,7 @@ impl ServerRecord {
             own.clone_from(theirs);
         }
 
+        // `other` only replaces the record to restore if it is newer than that record, and older than our change.
         let is_between = self
             .away
             .before()
