@@ -20,8 +20,10 @@ impl Rollout {
         }
     }
 
-    /// The keys of the first server after this name, whatever its state. Retired servers, which we have shut
-    /// down, are left out, and so are those in unmonitored networks, which no rotation can reach.
+    /// The keys of the first server after this name, whatever its state, so that callers can page through all.
+    ///
+    /// Retired servers, which we have shut down, are left out, and so are those in unmonitored networks, which no
+    /// rotation can reach.
     pub fn next_host_keys(&self, after: Option<&Identity>) -> Option<(Identity, HostKeys)> {
         let digest = self.digest();
         let state = self.records.read();
@@ -30,9 +32,11 @@ impl Rollout {
         let (host, record) = later.find(|(_, record)| !record.is_retired() && !record.is_unmonitored())?;
 
         let now = self.records.now_ms();
+        // The fleet-wide inputs of a renewal decision. `false, 0`: as if not paused, and with no server chosen yet.
         let fleet = state.fleet_state(&digest, false, 0, now);
         let obstacle = state.assess(host, record, now).why_not_reprovisioned(&fleet, now);
-        // A server that was rolled back needs a new configuration before it counts for a rotation.
+        // A record from before a restore may be outdated. A server that was rolled back needs a new configuration
+        // before it counts for a rotation.
         let has_known_keys = !state.may_be_outdated(record) && !record.is_rolled_back();
         let is_silent = state.is_silent(host);
         let host = host.clone();

@@ -113,10 +113,12 @@ pub struct Rollout {
     pub(crate) records: Arc<Records>,
     pub(crate) canary: Arc<CanaryRollout>,
     pub(crate) fleet_scan: Arc<FleetScanner>,
+    /// Runs the preflight checks, and sums them up in the renewal forecast.
     pub outlook: Arc<Outlook>,
     pub(crate) renewal: Arc<Renewal>,
     /// The clock skew of servers. It is only displayed, and no decision uses it.
     pub(crate) clock_skews: Arc<ClockSkews>,
+    /// The cached summary of the servers' credential expiries.
     credentials: Mutex<Option<report::CachedCredentials>>,
     /// The instance is about to exit or to hand over, so servers that are being reprovisioned no longer wait for the
     /// rules or the helper.
@@ -216,6 +218,8 @@ impl Rollout {
         self.records.expects(host)
     }
 
+    /// `renewal.put_back_within`: how long a reprovisioned server may wait for its configuration before it is rolled
+    /// back.
     pub(crate) fn put_back_within(&self) -> Option<Duration> {
         self.settings.renewal.put_back_within
     }
@@ -259,7 +263,7 @@ impl Rollout {
         self.records.complete(host, row);
     }
 
-    /// Stores a pause of all instances. This instance's own run state is up to the caller.
+    /// Stores a pause of all instances, or with `None` its end. This instance's own run state is up to the caller.
     pub async fn pause_all(&self, pause: Option<PausedBy>) -> Result<(), String> {
         self.records.pause_all(pause).await
     }

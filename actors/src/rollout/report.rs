@@ -1,9 +1,12 @@
 //! Reports on the canary rollout and on credential expiry, for operator commands and for the metrics. Reports never
 //! change a server's record.
 //!
-//! [`Rollout::view`] has the figures. Messages have three levels: *obstacles* stop provisioning, *warnings* include
-//! the obstacles and need a fix, and *advice* can wait. The figure `stranded` counts the servers that are out of
-//! service since we changed them, and those whose credentials have expired while they were not absent.
+//! [`Rollout::view`] has the figures, and `summarize` explains those about credentials. Messages have three levels:
+//! *obstacles* stop provisioning, *warnings* include the obstacles and need a fix, and *advice* can wait.
+//!
+//! The `digest` identifies the helper and our configuration. A *revision* is that digest, followed by the helper's own
+//! `revision` if it returns one. `staging` holds the settings of the canary rollout, `has_brake` says that it is
+//! enforced, and a `brake` is the canary limit of one revision.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -37,12 +40,13 @@ struct CredentialLifetime {
     what: String,
     /// Seconds until it expires; negative afterwards.
     left: i64,
+    /// The fix that messages suggest.
     remedy: &'static str,
 }
 
 /// The last summary of the servers' credentials.
 pub(super) struct CachedCredentials {
-    /// The generation of the records from which the summary was computed.
+    /// The generation of the records from which the summary was computed. It grows whenever a record changes.
     generation: u64,
     /// Until this time, the summary is reused even if records change.
     fresh_until: Instant,
@@ -64,12 +68,14 @@ impl Rollout {
         let revision = state.records.canary_limits().latest(&digest);
         let credentials = self.cached_summary(state);
 
+        // During an automatic pause: the lost servers of the revision that has caused it.
         let not_serving = match state.canary_pause(&digest, now) {
             Some(applied) => {
                 applied.brake.lost().take(MAX_NOT_SERVING).map(|(host, _)| host.to_string()).collect()
             }
             None => Vec::new(),
         };
+        // How many servers may be unconfirmed at once.
         let limit = match state.records.canary_limits().get(&revision) {
             Some(brake) => brake.limit,
             None => staging.initial_limit(),
@@ -83,12 +89,15 @@ impl Rollout {
 
         RolloutView {
             limit: staging.has_brake().then_some(limit),
+            // The governor's last count also includes slots that no record here names yet.
             unconfirmed: state.records.slots().len().max(state.governor.used) + renewing,
             not_serving,
+            // Servers with an operator's open request to reprovision them.
             requested: state.records.requested().len(),
             renewal_held: self.renewal_hold(state, &digest, &credentials),
             is_partial: self.settings.is_partial,
             has_admission: self.admissions().is_some(),
+            // Reprovisioned servers that wait in provisioning mode, because admission has not accepted their machines.
             pending_after_call: state
                 .records
                 .awaited_records()
@@ -106,6 +115,7 @@ impl Rollout {
         digest: &str,
         credentials: &CredentialsView,
     ) -> Option<String> {
+        // The failure limit has stopped renewal, and automatic renewal is enabled or requests are open.
         if let Some(stop) = state.reported_stop() {
             return Some(stop.to_string());
         }
@@ -119,11 +129,15 @@ impl Rollout {
             return Some(format!("renewal is suspended, because server tokens cannot be issued: {error}"));
         }
 
+        // A hold stops all but emergency renewals. `false, 0`: as if not paused, and with no server already chosen.
         let holds = state.fleet_state(digest, false, 0, self.records.now_ms()).pace.holds;
         holds.first().map(ToString::to_string)
     }
 
-    /// A summary visits every record, so it is reused until a record changes or [`Self::report`] discards it.
+    /// The summary of credentials, which is cached because it visits every record.
+    ///
+    /// It is always reused until `fresh_until`, for 50 ms per thousand servers. After that, it is reused while no
+    /// record has changed, until the next round of `report` discards it.
     fn cached_summary(&self, state: &RolloutState) -> CredentialsView {
         let mut last = self.credentials.lock();
         let generation = state.records.generation();
@@ -139,6 +153,9 @@ impl Rollout {
         summary
     }
 
+    /// Counts the servers by the state of their credentials, except those in networks that we don't monitor.
+    ///
+    /// `known` counts the records with an expiry date. `logins` are this instance's own tokens and certificates.
     fn summarize(&self, state: &RolloutState) -> CredentialsView {
         let now = self.records.now();
         let schedule = state.records.schedule();
@@ -153,16 +170,19 @@ impl Rollout {
 
         for (host, record) in state.records.all().iter().filter(|(_, record)| !record.is_unmonitored()) {
             let credential = &record.credential;
+            // The server is in service with credentials whose dates we have never seen, or that it may have replaced.
             if self.records.has_unknown_expiry(state, record) {
                 view.expiry_unknown += 1;
             }
             if credential.expires.is_some() {
                 view.known += 1;
             }
+            // The record predates a restore from a backup, so its dates count for none of the figures below.
             if state.may_be_outdated(record) {
                 continue;
             }
 
+            // The server is out of service since we changed it, or its credentials have expired and it is not absent.
             if record.is_stuck_out_of_service(now) {
                 view.stranded += 1;
                 continue;
@@ -172,9 +192,11 @@ impl Rollout {
             }
             let Some(expires) = credential.expires else { continue };
 
+            // We don't know when the server's provisioning.jwt expires, which it needs to be provisioned again.
             if credential.provisioning_expires.is_none() {
                 view.token_unknown += 1;
             }
+            // `renewal.between` is over, and so is the first maintenance window that the server could have used.
             if schedule.is_overdue(host, credential, now) {
                 view.overdue += 1;
             }
@@ -183,8 +205,8 @@ impl Rollout {
         view
     }
 
-    /// The servers whose credentials expire within this time, those that are out of service, and those that are
-    /// locked out because their certificate expired while they were absent.
+    /// The servers whose credentials expire within this time, those that are out of service, and those whose
+    /// credentials expired while they were absent and that won't enter provisioning mode by themselves.
     pub fn expiring(&self, within: Duration) -> BTreeSet<Identity> {
         let now = self.records.now();
         let until = now + within;
@@ -265,6 +287,7 @@ impl Rollout {
     fn has_expired_signer(&self) -> bool {
         let now = self.records.now();
         let state = self.records.read();
+        // `token_validity` is `None` if this instance issues no tokens.
         let token = self.settings.token_validity.and(state.records.schedule().signer_expires);
         let ca =
             state.logins().iter().find(|login| login.key == CA_CERTIFICATE).map(|ca| UnixSeconds(ca.expires));
@@ -281,6 +304,7 @@ impl Rollout {
         let state = self.records.read();
         warnings.extend(self.settings.instance.pki_problem());
         warnings.extend(view.renewal_held);
+        // Problems with storing or reading the facts of servers.
         warnings.extend(self.records.facts_warnings());
         if view.has_admission && !self.records.is_shared() && !self.settings.journal.is_durable() {
             warnings.push(
@@ -385,6 +409,7 @@ impl Rollout {
         let state = self.records.read();
         let mut advice = Vec::new();
 
+        // Other instances provision servers too, and don't share their records with this one.
         if self.settings.is_partial {
             advice.push(
                 "this instance only knows the servers that it provisioned itself; add the section `fleet`, \
@@ -458,7 +483,8 @@ impl Rollout {
             self.renewal.refresh_own_credentials();
             self.credentials.lock().take_if(|cached| Instant::now() >= cached.fresh_until);
             {
-                // The lock prevents a reprovision request from being recorded between this check and `set_reprovision_in_progress`.
+                // The lock prevents a reprovision request from being recorded between this check and
+                // `set_reprovision_in_progress`. `before_attempt` includes servers that are being configured by now.
                 let state = self.records.read();
                 let mut awaited = state.records.awaited_records();
                 control.set_reprovision_in_progress(
@@ -484,7 +510,8 @@ impl Rollout {
     }
 }
 
-/// Adds one server's expiry to the histograms.
+/// Adds one server's expiry to `next_expiry` (the earliest), `expiring` (within 1, 7 and 30 days, cumulative) and
+/// `by_week` (one count for each week from now).
 fn count_expiry(view: &mut CredentialsView, expires: UnixSeconds, now: UnixSeconds) {
     view.next_expiry = Some(view.next_expiry.unwrap_or(expires.0).min(expires.0));
 

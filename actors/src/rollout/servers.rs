@@ -47,6 +47,7 @@ pub enum PingResult {
         route: ServerRoute,
         token: Option<String>,
     },
+    /// No valid reply has arrived in time.
     Silent,
     /// The ping failed for a reason that says nothing about the server.
     Unknown,
@@ -57,9 +58,11 @@ pub trait RunningServers: Send + Sync {
     /// Why servers can't be reached.
     fn problem(&self) -> Option<String>;
 
+    /// Pings a running server.
     fn ping<'a>(&'a self, host: &'a Identity) -> BoxFuture<'a, PingResult>;
 
-    /// Pings one of several machines with this name.
+    /// Pings one of several machines with this name. The `Addressee` selects it by a mark in its facts, or ignores
+    /// replies that are signed with older tokens.
     fn ping_only<'a>(&'a self, host: &'a Identity, _: Addressee) -> BoxFuture<'a, PingResult> {
         self.ping(host)
     }
@@ -99,6 +102,7 @@ pub struct FleetLogin {
     pub token: SecretString,
 }
 
+/// Builds an RPC request for the machine that `addressee` selects among those named `host`.
 fn call(
     host: &Identity,
     agent: &'static str,
@@ -196,6 +200,7 @@ impl FleetLogin {
         // While the token is being replaced, a server may have either. The previous one comes first, because
         // Choria logs each token that it refuses.
         for token in previous.into_iter().chain([&self.token]) {
+            // `reprovision` takes the same input as `shutdown`.
             let input = ShutdownInput { token: token.expose_secret().into() }.to_json();
             let request = call(host, "choria_provision", action, input, &route.addressee);
             let Ok(reply) = link.call_with_offset(request, route.clock_offset).await else {
@@ -220,12 +225,14 @@ impl FleetLogin {
 ///
 /// Unlike [`FleetLogin`], this type doesn't have the provisioning token.
 pub struct AuthorizationChecker {
+    /// What we know of the broker networks, including our client identity in each.
     pub network: Arc<KnownNetwork>,
 }
 
 impl AuthorizationChecker {
     /// A digest of everything in our client identity on which a server bases its answer.
     pub(super) fn login(&self) -> u64 {
+        // For each monitored network: our caller ID, and the agents that our token may call.
         let logins = self.network.monitored().map(KnownNetwork::login);
         let mut words: Vec<Vec<_>> = logins
             .map(|login| login.id.into_iter().chain(login.agents.unwrap_or_default()).collect())
@@ -241,6 +248,8 @@ impl AuthorizationChecker {
         route: ServerRoute,
         question: CallQuestion,
     ) -> Option<CallAnswer> {
+        // The check is a `reprovision` request that is not meant to take effect. `question` has the input that suits
+        // the server's Choria version.
         let data = Zeroizing::new(question.data().to_owned());
         let request = call(host, "choria_provision", "reprovision", data, &route.addressee);
         match route.link?.call_with_offset(request, route.clock_offset).await {
@@ -262,6 +271,7 @@ pub(super) enum InventoryAnswer {
     Inventory(Box<RawValue>),
     /// The server's action policy doesn't allow the request, or its reply is invalid.
     Refused,
+    /// The request failed, or got no reply.
     None,
 }
 

@@ -95,6 +95,7 @@ impl Rollout {
         };
 
         let settings = RolloutSettings {
+            // The canary rollout then neither delays nor pauses provisioning.
             staging: StagingSettings { only_warns: true, ..StagingSettings::default() },
             clock: Arc::new(now),
             ..RolloutSettings::for_tests(control, journal.clone(), recorder.clone())

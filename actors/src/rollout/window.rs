@@ -17,7 +17,7 @@ use super::time::UnixSeconds;
 
 /// In the order of [`Weekday::to_monday_zero_offset`].
 const DAYS: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
-/// The length of a day's short name.
+/// The fewest letters to which a day's name may be shortened.
 const SHORT: usize = 3;
 
 section! {

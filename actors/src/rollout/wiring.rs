@@ -23,6 +23,7 @@ use crate::model::network::{NetworkDirectory, NetworkName};
 pub struct RolloutSettings {
     /// The name of this instance.
     pub identity: String,
+    /// The settings of the canary rollout.
     pub staging: StagingSettings,
     pub renewal: RenewalSettings,
     pub duplicates: DuplicatePolicy,
@@ -46,6 +47,7 @@ pub struct RolloutSettings {
     /// Tells the actor that schedules provisioning attempts about confirmed and reprovisioned servers. Despite its
     /// name, this is not the fleet connection.
     pub fleet: Arc<dyn SeenPort>,
+    /// This instance's run state: whether it is paused, stopping or the leader.
     pub control: ControlHandle,
     pub journal: JournalHandle,
     pub recorder: Recorder,

@@ -8,6 +8,9 @@
 //! the next second, which carry the instance's name instead of a server's. Far below the limit, it takes them
 //! regardless of what other instances do meanwhile, and works out from their sequence numbers whether it may use
 //! them. A slot is only used if fewer slots than the revision's limit were in use when it was taken.
+//!
+//! A revision's *clearance* says how many slots it may use, or that it is paused or may send one probe.
+//! `records.change()` takes the write lock on the rollout's state.
 
 use std::collections::BTreeMap;
 
@@ -51,6 +54,7 @@ impl CanaryRollout {
         let state = &mut *self.records.change();
 
         while let Some(slot) = state.governor.next_spare() {
+            // `ahead` is the most slots that can have been in use when this one was taken.
             let used = slot.ahead.max(state.records.slots().len());
             let Some(cleared) = state.queue.next_request(clearances, used) else { break };
 
@@ -72,6 +76,7 @@ impl CanaryRollout {
     fn needs_count(&self, clearances: &BTreeMap<String, Clearance>) -> bool {
         let state = &mut *self.records.change();
         let held = state.records.slots().len();
+        // This makes a count due once no record holds a slot any more, to find orphans: slots that no record names.
         state.governor.was_busy |= held > 0;
 
         // If the records alone reach the limit, the governor can't permit more.
@@ -102,6 +107,7 @@ impl CanaryRollout {
             return Ok(());
         };
         let room = limit.saturating_sub(used);
+        // One slot for each request, plus spare ones. The spare slots of the previous block are released.
         let size = self.records.change().governor.begin_block(requests.len(), room);
 
         // Close to the limit, each request names the expected previous sequence number, so that it fails instead of
@@ -114,6 +120,7 @@ impl CanaryRollout {
         let results = join_all((0..size).zip(usage.last_seq..).map(take)).await;
 
         let slots = results.iter().map(|result| match result {
+            // `ahead` becomes `used`, plus all slots that anybody has taken between the count and this one.
             Ok(Some(number)) => Some(TakenSlot::new(*number, used, usage.last_seq)),
             Ok(None) | Err(_) => None,
         });

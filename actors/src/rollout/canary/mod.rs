@@ -1,8 +1,8 @@
 //! The canary rollout: limits how many new machines a bad configuration can reach.
 //!
-//! Before a provisioning attempt sends `configure`, it queues for a *slot* in [`CanaryRollout::take_slot`], and the loop
-//! [`CanaryRollout::manage_slots`] grants it. The machine's record holds the slot until the machine is confirmed in service
-//! or lost. No slot is granted while the limit is reached.
+//! Before a provisioning attempt sends `configure`, it queues for a *slot* in [`CanaryRollout::take_slot`], and the
+//! loop [`CanaryRollout::manage_slots`] grants it. The machine's record holds the slot until the machine is confirmed
+//! in service or lost. No slot is granted while the limit is reached.
 //!
 //! Each *revision*, which is a version of the rules or the helper and of our configuration, has its own limit
 //! (`state/canary_limit.rs`). The limit grows as machines are confirmed, and provisioning pauses automatically if too
@@ -13,6 +13,11 @@
 //!
 //! In a cluster, slots come from a shared Choria governor (`governor.rs`). Other instances derive their limits from
 //! the records, so an attempt only continues once its record is in the shared bucket, unless the limit is disabled.
+//!
+//! `staging` holds the settings of the canary rollout, `has_brake` says that the limit is enforced, and a `brake` is
+//! the limit of one revision. A revision begins with the `digest` of helper and configuration, to which the helper may
+//! add. *Orders* are the operators' pause and last `resume`, which all instances share. `records.change()` takes the
+//! write lock on the rollout's state.
 
 mod governor;
 mod rescue;
@@ -62,6 +67,7 @@ impl CanaryRollout {
     /// Waits until the server may be configured, and stores its record. Returns false if the attempt has to start
     /// over later. `FleetScanner::cycle_ended` must be called in any case.
     pub async fn take_slot(&self, host: &Identity, planned: PlannedChange) -> bool {
+        // Whether we have reprovisioned the server. If so, only the loss of leadership ends its wait, and no pause.
         let is_called = self.records.note_arrival(host);
         let began = Instant::now();
         let grant = self.request_slot(host, planned);
@@ -81,6 +87,7 @@ impl CanaryRollout {
         if let Some(running) = &planned.serves_as {
             self.records.move_record(state, running, host);
         }
+        // A rollback resends an old configuration, so it doesn't show that the rules or the helper work.
         if planned.put_back.is_none() {
             state.note_configuration_produced(host, &planned.revision);
             self.note_correction(state, host, &planned);
@@ -88,6 +95,7 @@ impl CanaryRollout {
 
         let record = state.records.get(host);
         let issued = record.map(|record| record.credential.issued);
+        // The slot that the server still holds from an earlier attempt, if it may be used for this revision.
         let slot = record.and_then(|record| record.slot_for(&planned.revision));
         let is_renewal = record.is_some_and(ServerRecord::is_in_renewal);
         let needs_slot = self.settings.staging.has_brake() && slot.is_none() && !is_renewal;
@@ -104,6 +112,7 @@ impl CanaryRollout {
         if needs_slot {
             state.wait_for_slot(request);
         } else {
+            // `false`: this is no probe.
             self.grant(state, request, slot, false);
         }
         grant
@@ -114,12 +123,14 @@ impl CanaryRollout {
     ///
     /// This detects a fix in the helper's data, which doesn't start a new revision.
     fn note_correction(&self, state: &mut RolloutState, host: &Identity, planned: &PlannedChange) {
+        // The digest of the settings with which a new machine was lost in this revision, unless that is corrected.
         let lost_with = |record: &ServerRecord| {
             let change = record.change.as_ref();
             let change = change.filter(|change| !change.is_renewal && change.revision == planned.revision)?;
             change.settings.filter(|_| record.phase() == RecordPhase::Lost && record.corrected_at().is_none())
         };
 
+        // The settings of this machine's previous request, if `refresh_outdated_requests` has restarted its attempt.
         let refreshed = state.queue.take_earlier_settings(host);
         let earlier = refreshed.or_else(|| state.records.get(host).and_then(lost_with));
         if earlier.is_none() || earlier == planned.settings {
@@ -205,19 +216,25 @@ impl CanaryRollout {
         // A renewal starts with its reprovision request. After a rescue, that renewal has failed and a new one
         // starts.
         let continues_renewal = is_renewal && planned.rescue.is_none();
+        // The change that the reprovision request began.
         let call = if continues_renewal { known.and_then(|known| known.change.as_ref()) } else { None };
+        // Whether the server can be sent an authorization check. `checks_as` is `None` if those are off or suspended.
         let can_be_checked = planned.accepts_checks
             && planned.snapshot.is_some()
             && state.records.authorization_checks.checks_as().is_some();
         let change = ServerChange {
             diff: planned.diff.take(),
+            // A preflight check has passed, and predicted the diff before the request.
             has_dry_run: call.is_some_and(|call| call.has_dry_run),
+            // The renewal only succeeds once the server accepts an authorization check, or that times out.
             needs_check: is_renewal && can_be_checked && planned.put_back.is_none() && !planned.is_handover,
+            // In a handover, `--force` takes the server out of our reach, so it is not expected back.
             is_foreseen: planned.is_handover,
             started: call.map_or_else(|| self.records.now_ms(), |call| call.started),
             by: self.settings.identity.clone(),
             is_renewal,
             is_probe,
+            // The revision has worked for enough servers to get probes during a pause.
             is_proven: state
                 .records
                 .canary_limits()
@@ -225,11 +242,13 @@ impl CanaryRollout {
                 .is_some_and(|brake| brake.is_proven),
             revision: planned.revision.clone(),
             rescue: planned.rescue,
+            // For a rollback: the name under which the previous configuration is encrypted.
             way_back: planned.put_back.is_some().then(|| host.clone()),
             settings: planned.settings,
             ..ServerChange::default()
         };
 
+        // The record only stores the configured name if that renames the server.
         if planned.serves_as.as_ref() == Some(&host) {
             planned.serves_as = None;
         }
@@ -281,6 +300,7 @@ impl CanaryRollout {
         }
 
         loop {
+            // Brings the canary limits and slow start up to date with the results so far.
             self.records.change().advance(self.records.now_ms());
             self.republish_own_pause();
             self.update_automatic_pause();
@@ -335,6 +355,7 @@ impl CanaryRollout {
         }
 
         let state = self.records.read();
+        // An automatic pause that an earlier release has stored.
         if let Some(reason) = state.inherited_pause() {
             return Some(reason.to_owned());
         }
@@ -349,6 +370,8 @@ impl CanaryRollout {
         let digest = self.records.digest();
         let state = self.records.read();
         let now = self.records.now_ms();
+        // `false, 0`: as if not paused, and with no server chosen for renewal. `holds` are the reasons why renewal is
+        // stopped or backing off.
         let pace = state.fleet_state(&digest, false, 0, now).pace;
 
         state.inherited_pause().is_some()
@@ -361,6 +384,7 @@ impl CanaryRollout {
     /// Ends an automatic pause and clears failed renewals, on all instances. With `ends_pause`, also ends an
     /// operator's pause of the whole cluster.
     pub async fn resume(&self, ends_pause: bool) -> Result<(), String> {
+        // `order_pause(None)` lifts the cluster's pause in memory. It returns false on a single instance.
         let is_ordered = if ends_pause { self.records.order_pause(None) } else { false };
 
         let is_braked = self.is_braked();
@@ -391,11 +415,13 @@ impl CanaryRollout {
     /// Carries out the command `resume`. It ends an operator's pause if there is one, and only otherwise calls
     /// [`Self::resume`].
     ///
-    /// `command` is the time at which the command was sent, and identifies it. Returns whether anything has changed,
-    /// and whether that change is stored.
+    /// `is_for_all` means that the command is for all instances. `command` is the time at which it was sent, and
+    /// identifies it. Returns whether anything has changed, and whether that change is stored.
     pub async fn handle_resume(&self, is_for_all: bool, command: Option<u64>) -> (bool, Result<(), String>) {
         let control = &self.settings.control;
         let is_paused = control.state().paused.is_some_and(|pause| !pause.automatic);
+        // Some instance was paused by an operator. That stays true if another instance has already ended the pause for
+        // this same command, so that one `resume` doesn't also clear failures.
         let is_any_paused =
             self.records.is_shared() && self.records.read().orders().is_pause_ended_by(command);
 
@@ -459,11 +485,14 @@ impl CanaryRollout {
     /// Grants the slot with this number to a request that the canary limit has let through.
     fn grant_slot(&self, state: &mut RolloutState, cleared: ClearedRequest, number: u64) {
         let is_probe = cleared.limit.is_none();
+        // `resumes` is only stored because earlier releases require it.
         self.grant(state, cleared.request, Some(CanarySlot { number, resumes: 0 }), is_probe);
     }
 
     /// Restarts the attempts whose configuration may be outdated, so that they ask the rules or the helper again.
     /// Returns the clearance of each revision for which attempts are waiting.
+    ///
+    /// A request that has waited during a pause is outdated, because its configuration may be the cause.
     fn refresh_outdated_requests(&self) -> BTreeMap<String, Clearance> {
         if self.records.read().queue.is_empty() {
             return BTreeMap::new();

@@ -23,6 +23,7 @@ use crate::snapshot::SealedSnapshot;
 /// How long a configuration is withheld. The cause may lie elsewhere, and be repaired without our noticing.
 const WITHHELD_FOR: Duration = Duration::from_hours(24);
 
+/// The planned configuration is not sent. "Reply" is the released term for the configuration.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "this configuration has locked the server out twice, and the rescue script had to recover it. Correct the \
@@ -48,7 +49,7 @@ impl CanaryRollout {
         let Some((cause, record)) = self.note_rescue(host) else { return Ok(None) };
 
         let has_same_revision = record.change.as_ref().is_some_and(|old| old.revision == planned.revision);
-        // In both cases, the revision that the server gets now is not to blame.
+        // The server was locked out by expired credentials or by another revision, so this revision is not to blame.
         if cause == RescueCause::Expired || !has_same_revision {
             return Ok(Some(ServerRescue { cause, is_repetition: false, is_counted: false }));
         }
@@ -61,7 +62,8 @@ impl CanaryRollout {
             return Err(ReplyWithheld);
         }
 
-        // After `resume`, or after successful probes have ended the pause, earlier losses no longer count.
+        // `brake` is the revision's canary limit, which lists its lost servers. After `resume`, or after successful
+        // probes have ended the pause, earlier losses no longer count.
         let brake = state.records.canary_limits().get(&planned.revision);
         let is_lost_as_new = brake.is_some_and(|brake| brake.lost().any(|(lost, _)| lost == host));
         let is_lost_in_renewal = state.uncleared_failure(&record).is_some();
@@ -98,6 +100,7 @@ impl CanaryRollout {
         let is_back = record.failure_kind == Some(RecordFailureKind::Rescued);
         let has_failed_twice = is_back && record.rescue().is_some_and(|rescue| rescue.is_repetition);
 
+        // An operator has run `resume` since the configuration was sent.
         let is_resumed = record.change.as_ref().is_some_and(|change| change.started < state.orders().resumed);
         let is_recent = self.records.now_ms().since(record.since) < WITHHELD_FOR;
 

@@ -18,6 +18,9 @@
 //!
 //! Pings need the optional fleet connection (`sees_servers`). Without it, a startup event counts as the reply, and a
 //! server that isn't seen in time becomes `Unverified` instead of `Lost`.
+//!
+//! `records.change()` takes the write lock on the rollout's state, and has nothing to do with a server's change.
+//! `records.apply` moves a record on by one event and stores it. `tell_fleet` notifies the fleet actor.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -68,9 +71,12 @@ enum ServerLocation {
 
 /// A server that is to be pinged now, with what its record says before the ping.
 struct DuePing {
+    /// The name in the server's record.
     host: Identity,
-    /// The name under which the server answers once it is in service.
+    /// The name under which the server answers once it is in service. Its configuration may have renamed it, and the
+    /// record then has that name in `serves_as`.
     running: Identity,
+    /// The record's version, which every event raises.
     version: i64,
     phase: RecordPhase,
 }
@@ -81,11 +87,15 @@ impl FleetScanner {
     pub fn expect_restart(&self, host: &Identity) {
         let state = &mut *self.records.change();
         let awaits_restart = |record: &ServerRecord| {
+            // An earlier attempt ended in `configure_unanswered`, and this one finishes it. `insight` is what the
+            // record notes about why the server may not come back.
             let is_resumed = record.phase() == RecordPhase::Restarting
                 && record.insight() == Some(LossInsight::NotRestarted);
             record.is_in_attempt() || is_resumed
         };
 
+        // `is_in_attempt` means that an attempt of this process is configuring the server. `Configured` moves the
+        // record to `Restarting`.
         if self.records.sees_servers() && state.records.get(host).is_some_and(awaits_restart) {
             self.records.apply(state, host, RecordEvent::Configured);
         }
@@ -102,6 +112,8 @@ impl FleetScanner {
             return;
         }
 
+        // The event moves the record to `Restarting`, which would start the deadline anew. `await_from` sets the start
+        // of the deadline.
         let began = state.records.awaited_since(host);
         self.records.apply(state, host, RecordEvent::ConfigureUnanswered);
 
@@ -114,6 +126,7 @@ impl FleetScanner {
     /// have been sent, so the next attempt would only finish this one.
     pub fn cycle_ended(&self, host: &Identity, outcome: &CycleOutcome, may_be_configured: bool) {
         let state = &mut *self.records.change();
+        // Admission has not accepted the machine. The record only changes if we have reprovisioned this server.
         if let CycleOutcome::Pending(machine) = outcome {
             self.records.machine_pending(state, host, machine);
             return;
@@ -167,8 +180,10 @@ impl FleetScanner {
         }
 
         let event = match outcome {
+            // The server upgrades Choria instead of being configured, and is `Expected` in provisioning mode again.
             CycleOutcome::Updating => RecordEvent::Updating,
             _ if is_configured => RecordEvent::Configured,
+            // The server was not configured, so the record goes back to what it was before the attempt.
             _ => RecordEvent::Unchanged,
         };
         self.records.apply(state, host, event);
@@ -179,6 +194,7 @@ impl FleetScanner {
     /// A *foreseen* failure, which was expected when the server was reprovisioned, says nothing about other servers.
     /// Nor does a configuration that an emergency renewal has withheld.
     fn slow_down_renewal(&self, state: &mut RolloutState, host: &Identity, error: &CycleError) {
+        // `is_reprovisioning`: the server was sent a reprovision request, and has not been configured since.
         let called = state.records.get(host).filter(|record| record.is_reprovisioning());
         let is_foreseen = called.is_some_and(|record| record.is_foreseen() || record.is_withheld());
         let has_returned_with_bad_token = called.is_some() && matches!(error, CycleError::Token(_));
@@ -203,6 +219,7 @@ impl FleetScanner {
             RecordPhase::Expected | RecordPhase::Returned
                 if matches!(outcome, CycleOutcome::ShutDown { .. }) =>
             {
+                // The rules or the helper have decommissioned the server. Its record stays, as `Absent`.
                 self.settings.recorder.host_retired(host.as_str());
                 self.records.apply(state, host, RecordEvent::Retired);
             }
@@ -254,6 +271,7 @@ impl FleetScanner {
         let state = &mut *self.records.change();
         // Without pings, this is the only sign that the server is back from its Choria upgrade.
         if !self.records.sees_servers() && state.records.phase(host) == Some(RecordPhase::Expected) {
+            // `Unseen` moves the record to `Unverified`, which ends the wait.
             self.records.apply(state, host, RecordEvent::Unseen);
         }
     }
@@ -265,8 +283,9 @@ impl FleetScanner {
     pub fn announced(&self, host: &Identity, may_have_left: bool) {
         let state = &mut *self.records.change();
 
-        // `silent` lists the servers that missed the last fleet scan. The event may be forged, so the server stays on
-        // that list. But its renewal backoff ends, so that renewal pings it again.
+        // `silent` lists the servers that missed the last fleet scan, by the names in their records. The event may be
+        // forged, so the server stays on that list. But if it was in a renewal backoff (`was_resting`), that ends, and
+        // `plan_again` makes the renewal loop reconsider the server and ping it.
         let recorded = state.records.recorded_name(host).clone();
         if state.fleet_scan.silent.contains(&recorded) {
             let was_resting = state.end_backoff(&recorded);
@@ -304,7 +323,8 @@ impl FleetScanner {
             // A vacant name was taken from its machine by an operator. That machine may still run, but must not get a
             // record.
             None if state.records.is_full() || self.records.is_vacant(host) => {}
-            // The next fleet scan verifies this.
+            // `adopt` keeps this record, which only says that the server runs, in memory without storing it. The next
+            // fleet scan verifies it.
             None if self.records.sees_servers() => {
                 self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms())));
             }
@@ -321,6 +341,7 @@ impl FleetScanner {
 
         let host = state.records.recorded_name(running).clone();
         let Some(record) = state.records.get(&host) else { return false };
+        // Whether this instance started the server's latest change.
         let is_own = self.records.is_own(record);
         let phase = record.phase();
         // An absent server went silent without a change of ours, so it is not awaited yet.
@@ -340,6 +361,7 @@ impl FleetScanner {
 
     /// Records that a server did not come back after a change.
     fn mark_lost(&self, state: &mut RolloutState, host: &Identity, why: RecordFailure) {
+        // Unlike `is_reprovisioning`, `is_in_renewal` stays true after `configure`, until the server is in service.
         if state.records.get(host).is_some_and(ServerRecord::is_in_renewal) {
             self.settings.recorder.renewal_ended(host.as_str(), RenewalResult::Lost, &why.text);
         }
@@ -391,6 +413,8 @@ impl FleetScanner {
         let mut next = now + MAX_IDLE;
         let mut due = Vec::new();
 
+        // The closure gets each awaited server whose ping is due or has no time yet. `planned` is the earliest ping
+        // among the others.
         let planned = self.records.change().records.plan_checks(now, |host, record, awaited| {
             let open = (host.clone(), record.version);
             if pinged.contains(&open) {
@@ -479,6 +503,7 @@ impl FleetScanner {
             return;
         }
 
+        // A deployment can have several broker networks. While we can't reach the server's, no deadline passes.
         let is_network_unreachable = self.records.is_network_unreachable(record);
         let is_late = sent >= self.deadline(record, since) && !is_network_unreachable;
         // An answer with another token doesn't show that this change has worked.
@@ -508,6 +533,7 @@ impl FleetScanner {
             (_, RecordPhase::Expected) if !is_late => {}
             (_, RecordPhase::Configuring) if !is_late && record.is_in_attempt() => {}
             (_, RecordPhase::Expected) if is_serving && record.is_reprovisioning() => {
+                // The server still runs at the deadline. This reverts its record, and postpones its renewal.
                 self.records.reprovision_refused(
                     state,
                     host,
@@ -531,7 +557,8 @@ impl FleetScanner {
         self.update_suspension(state, host, is_network_unreachable);
     }
 
-    /// Suspends a change while the server's network is unreachable, so that the other networks can continue.
+    /// Suspends a change while the server's network is unreachable. A suspended change gives up its canary slot and
+    /// counts against no limit, so that the other networks can continue.
     fn update_suspension(&self, state: &mut RolloutState, host: &Identity, is_network_unreachable: bool) {
         let Some(record) = state.records.get(host).filter(|record| record.phase().is_under_way()) else {
             return;
@@ -577,8 +604,8 @@ impl FleetScanner {
     }
 }
 
-/// Pings a server. If it is expected in provisioning mode, it is pinged there first, because discovery doesn't run
-/// during a pause.
+/// Pings a server. If it is expected in provisioning mode, it is pinged there first (`ping_waiting`), because discovery
+/// doesn't run during a pause. A renamed server may be there under either name.
 async fn locate(records: &Records, servers: &dyn RunningServers, ping: &DuePing) -> ServerLocation {
     let DuePing { host, running, version, phase } = ping;
 

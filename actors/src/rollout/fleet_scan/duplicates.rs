@@ -34,9 +34,11 @@ const FIRST_SCAN_POLL: Duration = Duration::from_millis(100);
 /// What a provisioning attempt does with its machine, after the check for duplicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DuplicateAction {
+    /// The machine is no duplicate, or duplicates are allowed.
     Provision,
     /// The machine is a duplicate, and is left unconfigured in provisioning mode.
     Wait,
+    /// The machine is a duplicate, and is shut down.
     ShutDown,
     /// The name may be that of a server, and we can't reach running servers to find out.
     Unknown,
@@ -44,6 +46,7 @@ pub enum DuplicateAction {
 
 /// A ping for the original, which runs concurrently with the first steps of a provisioning attempt.
 pub struct DuplicateCheck {
+    /// `None` without a fleet connection, or if no ping is needed.
     ping: Option<JoinHandle<PingResult>>,
     /// Whether we have a record of a server with this name, so that an answer is worth waiting for.
     is_known: bool,
@@ -131,6 +134,7 @@ impl FleetScanner {
     /// Pings for a duplicate that would block this server's renewal. A duplicate that `remove_duplicate` has decided
     /// to tolerate counts as silent.
     pub async fn ping_duplicate(&self, servers: &dyn RunningServers, host: &Identity) -> PingResult {
+        // `contested` has the names of those duplicates.
         let is_tolerated = self.records.read().fleet_scan.contested.contains(host);
         if is_tolerated { PingResult::Silent } else { servers.ping_waiting(host).await }
     }
@@ -138,6 +142,7 @@ impl FleetScanner {
     /// Starts checking whether a machine in provisioning mode is a duplicate.
     pub fn check_duplicate(self: &Arc<Self>, host: &Identity) -> DuplicateCheck {
         let policy = self.settings.duplicates;
+        // `was_taken`: this instance has completed a fleet scan of its own.
         let is_early = !self.records.read().fleet_scan.was_taken();
 
         let state = self.records.read();
@@ -210,8 +215,8 @@ impl FleetScanner {
 
     /// Whether former owners of this name may also answer its pings.
     ///
-    /// A ping can only exclude them by the server's *mark*: a part of its host key attestation on which a request can
-    /// filter.
+    /// A name has an `addressee` if it has passed from one machine to another. A ping can only exclude former owners by
+    /// the server's *mark*: a part of its host key attestation on which a request can filter.
     fn former_owners_may_answer(&self, running: &Identity) -> bool {
         self.records.addressee(running).is_some_and(|addressee| addressee.mark.is_none())
     }
@@ -234,6 +239,7 @@ impl FleetScanner {
                 let is_allowed = self.settings.duplicates == DuplicatePolicy::Allow;
                 self.settings.recorder.duplicate_found(host.as_str(), is_allowed);
                 if is_allowed {
+                    // The duplicate will be provisioned, so add its name to those to which several machines answer.
                     let clones = state.fleet_scan.cloned.iter().cloned().chain([host]).collect();
                     self.records.note_clones(state, clones);
                 }
@@ -286,6 +292,7 @@ impl FleetScanner {
     /// provisioning mode. Tolerates it if admission can tell them apart.
     pub async fn remove_duplicate(&self, host: &Identity) -> Result<(), DuplicateRemains> {
         // The running machine may be a former owner of the name, and the one in provisioning mode the rightful owner.
+        // `is_bound`: admission has bound the name to a host key.
         let is_ambiguous = self.records.is_bound(host) && self.former_owners_may_answer(host);
         if !is_ambiguous {
             let result = self.shut_down_duplicate(host).await;

@@ -35,6 +35,7 @@ impl FleetScanner {
             return;
         };
 
+        // The host key of each name in the previous round.
         let mut known = HashMap::new();
         loop {
             let machines: HashMap<_, _> = admissions.ephemeral_machines().into_iter().collect();
@@ -68,10 +69,12 @@ impl FleetScanner {
             return;
         }
 
+        // Lets other ephemeral machines take the name. False if they could already.
         let is_newly_away = admissions.mark_reclaimable(name, key);
         if is_newly_away {
             let state = &mut *self.records.change();
             if state.records.phase(name) == Some(RecordPhase::Serving) {
+                // This moves the record to `Absent`.
                 self.records.apply(state, name, RecordEvent::Silent);
             }
             // Drop any machine that was refused this name from the queue, so that the next discovery finds it and
@@ -83,10 +86,12 @@ impl FleetScanner {
             return;
         }
 
-        // The name's entry is kept for one more interval. If JetStream fails, the next round tries again.
+        // `release` ends the binding to the host key, and keeps the name's entry for one more interval. If JetStream
+        // fails, the next round tries again.
         let released = admissions.release(name, key, seconds(interval)).await;
         if released == Ok(true) {
             self.settings.recorder.ephemeral_forgotten(name.as_str());
+            // Deletes the record and the server's history, like the command `forget`.
             self.records.erase(name);
         }
     }
@@ -102,6 +107,7 @@ impl FleetScanner {
         // A server that we are provisioning, or have sent back to provisioning mode, can't answer.
         let is_being_changed =
             phase.is_some_and(|phase| phase.is_under_way() || phase == RecordPhase::Returned);
+        // Nor can one in a broker network that we don't monitor.
         let is_unmonitored =
             state.records.get(state.records.recorded_name(name)).is_some_and(ServerRecord::is_unmonitored);
         let is_silent = matches!(result, PingResult::Silent) && !is_being_changed && !is_unmonitored;
@@ -113,6 +119,7 @@ impl FleetScanner {
 
     /// Pings a silent machine one last time, because another machine is about to take its name.
     pub async fn look_for_ephemeral(&self, name: &Identity) {
+        // The name as its owner spells it, if other machines may take it. The case may differ from `name`.
         let owner = self.records.admissions().and_then(|admissions| admissions.reclaimable_name(name));
         if let Some(owner) = owner.filter(|_| self.records.sees_servers()) {
             self.stays_silent(&owner).await;

@@ -4,6 +4,9 @@
 //! An incomplete scan shows which servers are running, but says nothing about the others. It therefore never marks a
 //! server as silent or absent: `networks.rs` leaves its network out of the scan's coverage. Nor is it shared with
 //! other instances.
+//!
+//! Each network's connection (`servers`) has a `scan_loss`, which says why its latest scan lost replies, and a
+//! `problem`, which says why it is down.
 
 use std::time::Duration;
 

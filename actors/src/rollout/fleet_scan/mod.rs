@@ -20,6 +20,9 @@
 //! - `shared` lets one instance of a cluster scan for all.
 //! - `networks` merges the scans of several broker networks, and `restored` corrects a network after a restore.
 //! - `incomplete` handles a scan that has lost replies.
+//!
+//! `records.change()` takes the write lock on the rollout's state. `records.apply` moves a record on by one event and
+//! stores it, `replace` stores a record or with `None` deletes it, and `adopt` does the same in memory only.
 
 mod confirm;
 pub(super) mod duplicates;
@@ -52,6 +55,7 @@ use crate::rollout::time::{UnixMillis, UnixSeconds};
 use crate::rollout::wiring::RolloutSettings;
 
 const NOBODY_ANSWERS: &str = "no server answered the fleet scan";
+/// The delay before a failed scan is repeated, and the longest wait for connections before the first scan.
 const RETRY_EVERY: Duration = Duration::from_secs(10);
 /// The time that servers need to reconnect after a broker outage. A second scan follows after this time.
 const RECONNECT_TIME: Duration = Duration::from_secs(30);
@@ -108,6 +112,7 @@ impl FleetScanner {
         }
         {
             let fleet_scan = &mut self.records.change().fleet_scan;
+            // Renewal waits for the first scan. `was_taken` is already true if only this task has restarted.
             fleet_scan.is_first_pending = !fleet_scan.was_taken();
         }
 
@@ -121,6 +126,7 @@ impl FleetScanner {
 
         let mut is_new_connection = true;
         let mut connected_at = self.records.now_ms();
+        // The result of another instance's scan, which replaces our own in the next round.
         let mut report = None;
         let mut reconnected = self.reconnected();
         loop {
@@ -160,6 +166,7 @@ impl FleetScanner {
             };
             report = tokio::select! {
                 () = due => None,
+                // The last scan has turned out to have lost replies.
                 () = self.rescan_due() => None,
                 report = self.next_report(), if !has_failed => report,
             };
@@ -252,6 +259,7 @@ impl FleetScanner {
         if let Some(example) = found.twice.first() {
             self.settings.recorder.names_shared(example.as_str(), found.twice.len());
         }
+        // `twice` has the names to which several machines have answered.
         self.records.note_scanned_clones(&mut self.records.change(), found.twice, &coverage);
 
         let mut running = HashSet::new();
@@ -269,6 +277,7 @@ impl FleetScanner {
         let state = &mut *self.records.change();
         state.networks.scanned.extend(coverage.networks.iter().cloned().chain(incomplete));
         match (scope, &found.loss) {
+            // `false`: this is our own scan, and not another instance's report.
             (ScanScope::AllNetworks, None) => state.note_fleet_scan(false),
             (ScanScope::AllNetworks, Some(_)) => state.note_incomplete_scan(),
             (ScanScope::FailedNetworks, _) => {}
@@ -287,6 +296,7 @@ impl FleetScanner {
         let is_expected = |record: &ServerRecord| match record.phase() {
             RecordPhase::Serving => record.since < began,
             // These servers may be running: they would also seem silent if we could not hear them.
+            // A retired server is one that we have shut down. A lost one without a change fell silent after its expiry.
             RecordPhase::Absent => !record.is_retired(),
             RecordPhase::Lost => record.change.is_none(),
             _ => false,
@@ -330,8 +340,10 @@ impl FleetScanner {
         }
 
         let is_cloned = state.is_cloned(host);
+        // The token of the reply, if the record doesn't describe it. `Discovered` then starts the record afresh.
         let other = credential
             .filter(|shown| known.is_none_or(|known| has_other_token(known, shown, is_cloned, asked)));
+        // A record from a backup is in doubt until its server shows the recorded token. `Verified` ends the doubt.
         let verifies_restored_record = known.zip(credential).is_some_and(|(known, shown)| {
             state.may_be_outdated(known) && known.credential.is_same_as(&shown)
         });
@@ -383,6 +395,7 @@ impl FleetScanner {
 
             match record.phase() {
                 RecordPhase::Serving | RecordPhase::Unverified => {
+                    // `note` returns when the silence began, which may be an earlier scan.
                     let since = state.fleet_scan.silent.note(host, began);
                     if began.since(since) >= self.records.scan_interval() {
                         missing.push(MissingServer {
@@ -402,6 +415,7 @@ impl FleetScanner {
         for host in gone {
             self.settings.recorder.absent_dropped(host.as_str());
             self.records.replace(state, &host, None);
+            // This makes the fleet actor drop the name from its roster too.
             self.records.tell_fleet(SeenHost::Elsewhere(host));
         }
         missing
@@ -422,6 +436,7 @@ impl FleetScanner {
             self.records.apply(state, host, RecordEvent::Expired);
         } else if record.is_some_and(ServerRecord::is_stored) {
             self.settings.recorder.host_absent(host.as_str());
+            // This moves the record to `Absent`.
             self.records.apply(state, host, RecordEvent::Silent);
         } else {
             // The record only said that the server was running, so it is dropped.
@@ -446,7 +461,7 @@ fn has_other_token(
     is_newer || (is_settled && known.credential.token_id.is_some() && !known.credential.is_same_as(shown))
 }
 
-/// Until when the record of an absent server is kept.
+/// Until when the record of an absent server is kept. `life` is the whole lifetime of its credentials.
 fn kept_until(record: &ServerRecord) -> UnixSeconds {
     match record.credential.expires.zip(record.credential.life()) {
         Some((expires, life)) => expires + life.min(KEEP_ABSENT),

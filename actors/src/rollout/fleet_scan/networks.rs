@@ -59,6 +59,7 @@ impl FleetScanner {
             scans.push(async move {
                 let found = match self.records.network_problem(network) {
                     Some(problem) => Err(problem),
+                    // `census` broadcasts the ping, and collects the replies.
                     None => servers.census().await.map_err(|error| chain(&error)),
                 };
                 (network, found)
@@ -103,6 +104,7 @@ impl FleetScanner {
         };
 
         for (network, mut found) in scans {
+            // `loss` says why replies may have been lost.
             if let Some(loss) = found.loss.take() {
                 tracing::warn!(component = "rollout", %network, "the fleet scan is incomplete: {loss}");
                 joined.incomplete.push(network.clone());
@@ -129,9 +131,11 @@ impl FleetScanner {
     ) {
         let mut foreign = BTreeSet::new();
 
+        // `twice` has the names to which several machines have answered.
         let ScanReplies { running, twice, .. } = found;
         running.retain(|(name, _)| {
             let state = self.records.read();
+            // A server that its configuration has renamed answers under another name than that of its record.
             let record = state.records.get(state.records.recorded_name(name));
             let expected = match record.and_then(|record| record.placement.network.as_ref()) {
                 Some(recorded) => recorded,

@@ -38,7 +38,7 @@ impl FleetScanner {
                     continue;
                 }
 
-                // Another instance may just have admitted the next machine.
+                // Read the name's entry again, because another instance may just have admitted the next machine.
                 let is_refreshed = admissions.refresh(&name).await.is_ok();
                 if is_refreshed && admissions.is_removed(&name) {
                     self.records.erase(&name);
@@ -68,11 +68,13 @@ impl FleetScanner {
                 continue;
             };
 
-            // A second reply is attributed to the former owner, so the name isn't reported as a duplicate.
+            // `twice` has the names to which several machines have answered. The second reply is attributed to the
+            // former owner, so the name isn't reported as a duplicate.
             if found.twice.contains(&name) {
                 ousted.insert(name.clone());
             }
 
+            // Tokens that were issued before `issued_since` belong to former owners.
             let is_from_owner = match addressee.issued_since {
                 Some(since) => credential.is_some_and(|credential| credential.issued.0 >= since),
                 None => true,
@@ -100,6 +102,7 @@ impl FleetScanner {
 
         found.twice.retain(|name| !ousted.contains(name));
         let state = &mut *self.records.change();
+        // Keep the names in broker networks that this scan has not covered.
         ousted.extend(state.uncovered(&state.fleet_scan.ousted, coverage));
         state.fleet_scan.ousted = ousted;
         found
@@ -128,6 +131,7 @@ impl FleetScanner {
         let fleet_scan = Arc::clone(self);
         let host = host.clone();
         spawn(async move {
+            // `reject` only shuts down the machine in provisioning mode, and only while the running one answers.
             if fleet_scan.reject(&host).await.is_err() {
                 return;
             }

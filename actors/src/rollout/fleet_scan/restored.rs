@@ -29,6 +29,7 @@ impl FleetScanner {
             .cloned()
             .collect();
 
+        // `records.ping` uses the network in the server's record, which is the old one.
         let ping = async |(name, shown): (Identity, Option<ServerCredential>)| {
             (self.records.ping(&name).await, name, shown)
         };
@@ -37,6 +38,7 @@ impl FleetScanner {
             let state = &mut *self.records.change();
             // The record may have changed during the ping.
             if matches!(result, PingResult::Silent) && may_have_moved(state, &name, network, shown.as_ref()) {
+                // `name` differs from the name in the record if the server's configuration has renamed it.
                 let host = state.records.recorded_name(&name).clone();
                 let placement = self.settings.directory.placement_in(network);
                 self.records.apply(state, &host, RecordEvent::Located(placement));
@@ -59,6 +61,7 @@ fn may_have_moved(
         let is_elsewhere = record.placement.network.as_ref().is_some_and(|recorded| recorded != network);
         is_elsewhere
             && !record.is_unmonitored()
+            // The record's credentials were last issued or seen before the restore.
             && state.predates_restore(record)
             && shown.is_none_or(|shown| shown.issued > record.credential.issued)
     })

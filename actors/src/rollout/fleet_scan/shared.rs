@@ -14,6 +14,10 @@
 //! - A scan is due, and no report follows within half an interval (5 to 60 s). Earlier releases write no report. Nor
 //!   is one written if it would exceed `MAX_REPORT_BYTES` (about 2,500 names), and it is ignored if the clocks differ
 //!   by a minute.
+//!
+//! A server is *only sighted* if it has answered a scan and has no stored record: each instance then keeps a record in
+//! memory alone. A scan's *coverage* is the set of broker networks that it has scanned completely. `records.change()`
+//! takes the write lock on the rollout's state.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
@@ -64,6 +68,7 @@ impl FleetScanner {
 
         // The report only makes sense together with the records that this scan has changed.
         self.records.write_records().await?;
+        // Overwrites the previous report, whatever it contains.
         shared.update::<serde::de::IgnoredAny>(SCAN_REPORT_KEY, None, |_| Some(report.clone())).await?;
         Ok(())
     }
@@ -82,6 +87,7 @@ impl FleetScanner {
             .collect();
 
         let network_report = |name: &NetworkName| {
+            // The network `default` lists no names, because it has all that no other network lists.
             let is_there = |host: &&Identity| {
                 !name.is_default()
                     && state.records.get(host).is_some_and(|record| state.networks.of(record) == Some(name))
@@ -89,6 +95,7 @@ impl FleetScanner {
             NetworkReport {
                 name: name.clone(),
                 unrecorded: unrecorded.iter().filter(is_there).cloned().collect(),
+                // Names that have answered here, although their records name another network.
                 foreign: state.networks.foreign_names.get(name).cloned().unwrap_or_default(),
             }
         };
@@ -100,8 +107,10 @@ impl FleetScanner {
             ended: self.records.now_ms(),
             silent,
             unrecorded,
+            // Names to which several machines answer, and names under which a removed or replaced machine answers.
             cloned: state.fleet_scan.cloned.clone(),
             ousted: state.fleet_scan.ousted.clone(),
+            // Unlike 0.5.0, this instance also finds facts that are stored outside of the records.
             reads_separate_facts: true,
         }
     }
@@ -128,6 +137,7 @@ impl FleetScanner {
             sleep(CHECK_EVERY).await;
             let expects_reports = self.expects_reports();
             let fleet_scan = &mut self.records.change().fleet_scan;
+            // `is_reported`: the latest scan that we have applied is another instance's.
             if fleet_scan.is_reported() && !expects_reports {
                 return None;
             }
@@ -146,8 +156,9 @@ impl FleetScanner {
     pub(super) fn adopt_report(&self, report: CensusReport) {
         let CensusReport { began, silent, unrecorded, cloned, mut ousted, mut networks, .. } = report;
 
-        // The other instance may already be configured with networks that this one doesn't know.
+        // A report without networks is about `default` alone.
         let is_about_default = networks.is_empty();
+        // The other instance may already be configured with networks that this one doesn't know.
         networks.retain(|network| self.records.connections().any(|(name, _)| *name == network.name));
         let scanned = networks
             .iter()
@@ -173,6 +184,7 @@ impl FleetScanner {
         for host in &running {
             let state = &mut *self.records.change();
             if matches!(state.records.phase(host), None | Some(RecordPhase::Serving)) {
+                // `None`: a report doesn't have the tokens that signed the replies.
                 self.found_running(state, host, None, began);
             }
         }
@@ -191,9 +203,11 @@ impl FleetScanner {
         }
 
         self.records.note_scanned_clones(state, cloned, &coverage);
+        // Keep the names in networks that the report doesn't cover.
         ousted.extend(state.uncovered(&state.fleet_scan.ousted, &coverage));
         state.fleet_scan.ousted = ousted;
         state.fleet_scan.began = began;
+        // `true`: this scan was only reported to us.
         state.note_fleet_scan(true);
     }
 

@@ -7,6 +7,10 @@
 //!
 //! An answer may be forged, so it never blocks the renewal of its server. But the first check after a renewal decides
 //! whether that renewal has succeeded, so a refusal then counts against `renewal.max_failures`.
+//!
+//! `authorization_checks` is that schedule: `open` has the checks in flight, `move_to` sets a server's next time, and
+//! `note` derives it from the record. A record `awaits_check` from the confirmation of its renewal until that first
+//! check has a result. `records.change()` takes the write lock on the rollout's state.
 
 use std::time::Duration;
 
@@ -46,6 +50,8 @@ impl Renewal {
         self.records.change().records.authorization_checks.open.clear();
 
         loop {
+            // A digest of our client identity. Answers to another identity don't count, so if it has changed,
+            // `check_as` reschedules all checks.
             let login = authorization_checker.login();
             self.records.change().records.check_as(login);
 
@@ -123,10 +129,11 @@ impl Renewal {
 
         let says = match says {
             Ok(says) => says,
-            // The check stays due. No server is reprovisioned meanwhile.
+            // We can't send checks now, so the check that the renewal waits for stays due instead of timing out.
             Err(_) if record.awaits_check() && !can_send_checks => return,
             Err(delay) => {
                 if record.awaits_check() {
+                    // The renewal stops waiting for the check, and doesn't count as failed.
                     self.records.apply(state, &host, RecordEvent::CheckTimedOut);
                 }
                 return state.records.authorization_checks.move_to(&host, now + delay);
@@ -142,7 +149,7 @@ impl Renewal {
             &host,
             RecordEvent::AuthorizationChecked(ServerAnswer { says, at: now, login }),
         );
-        // One reply may have been lost.
+        // `Unclear` includes a timeout. One reply may have been lost, so the first such result is retried soon.
         if says == CallAnswer::Unclear && repeated.is_none() {
             state.records.authorization_checks.move_to(&host, now + RETRY_AFTER);
         }
@@ -155,13 +162,15 @@ impl Renewal {
         host: &Identity,
         record: &ServerRecord,
     ) -> Result<CallAnswer, Duration> {
-        // The version comes from the encrypted snapshot, because the rest of the record could be forged.
+        // The version comes from the encrypted snapshot, because the rest of the record could be forged. `rehearser`,
+        // which runs preflight checks, has the keys.
         let question = || {
             let snapshot = self.settings.rehearser.as_ref()?.keys().open(host, record.snapshot.as_ref()?)?;
             CallQuestion::for_version(&snapshot.version)
         };
         let question = question().ok_or(DAY)?;
 
+        // The server's configuration may have renamed it. `ping_owner` ignores former owners of the name.
         let running = record.serves_as.as_ref().unwrap_or(host);
         let PingResult::Answered { route, token } = self.fleet_scan.ping_owner(running).await else {
             return Err(RETRY_AFTER);
@@ -195,6 +204,7 @@ impl Renewal {
             let has_accepted = answer
                 .is_some_and(|answer| answer.says == CallAnswer::Allows && now.since(answer.at) < RECENT);
             if are_few || !has_accepted {
+                // With `are_few`, the check is urgent, because the caller waits for it.
                 state.request_authorization_check(host, are_few);
             }
         }

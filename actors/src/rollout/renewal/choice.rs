@@ -4,6 +4,9 @@
 //! credentials expire first become *candidates*: a short list that the loop checks and reprovisions in that order.
 //! While renewal is stopped or backing off (a *hold*), the affected servers leave the list, so that they can't crowd
 //! out an emergency renewal.
+//!
+//! `digest` identifies the current helper and configuration. `records.change()` takes the write lock on the rollout's
+//! state. A *silent* server is one that has missed its last ping or fleet scan.
 
 use std::collections::VecDeque;
 
@@ -47,7 +50,8 @@ impl Renewal {
         is_emergency_renewal && schedule.may_lock_out(new) && ends_no_later && !is_forced
     }
 
-    /// The state of the fleet, with this many candidates on the list.
+    /// The fleet-wide inputs of a renewal decision. `candidates` is the length of the list, which adds to the backlog
+    /// that sets the pace. Callers that don't depend on the pace pass 0.
     pub(super) fn fleet_state<'a>(
         &self,
         state: &'a RolloutState,
@@ -104,6 +108,7 @@ impl Renewal {
         let digest = self.records.digest();
         let now = self.records.now_ms();
         let state = &mut *self.records.change();
+        // Brings slow start and the canary limits up to date with the results so far.
         state.advance(now);
 
         let kept = self.keep_in_line(state, &digest, candidates.drain(..));
@@ -111,6 +116,7 @@ impl Renewal {
             kept.into_iter().partition(|host| state.is_silent(host));
         let room = size.saturating_sub(chosen.len());
 
+        // Silent servers are returned too, and don't count against `room`.
         for host in state.take_due(&digest, room, now) {
             if state.is_silent(&host) { &mut silent } else { &mut chosen }.push(host);
         }
@@ -143,9 +149,11 @@ impl Renewal {
         let mut is_another_waiting = false;
         for (position, host) in candidates.iter().enumerate() {
             match state.decision(host, &fleet, now) {
+                // `Turn`: only the pace holds this server back.
                 Some(RenewalDecision::Wait { because: WaitReason::Turn | WaitReason::Paused, .. }) => {
                     is_another_waiting = true;
                 }
+                // Servers whose return can't be predicted go one at a time, and others may overtake them.
                 Some(RenewalDecision::Wait { because: WaitReason::UnpredictableInProgress, .. }) => {}
                 Some(RenewalDecision::Reprovision { urgency }) if urgency.is_emergency() => {
                     return Some(position);

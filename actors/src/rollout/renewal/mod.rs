@@ -14,6 +14,10 @@
 //! No server is reprovisioned while the connection to its network is down, and afterwards renewal restarts with a
 //! single server. While `jwt_signing_token` is unusable, preflight checks fail and block everything but emergency
 //! renewals. An instance without preflight checks then reprovisions no server at all.
+//!
+//! A server's configuration can rename it: `host` is the name in its record, and `running` the one under which it
+//! answers. `outlook` runs the preflight checks, through the port `rehearser`. `records.change()` takes the write lock
+//! on the rollout's state, and `plan_again` returns a server to the schedule, so that the loop reconsiders it.
 
 mod authorization;
 mod choice;
@@ -154,6 +158,7 @@ impl Renewal {
         // another instance's report could be forged.
         if self.records.is_shared() {
             let state = self.records.read();
+            // `is_reported`: the latest scan is another instance's.
             if !state.is_current() || state.fleet_scan.is_reported() {
                 return false;
             }
@@ -190,13 +195,15 @@ impl Renewal {
     fn idle_time(&self) -> Duration {
         let records = &self.records.read().records;
         let until_due = records.schedule().next_due().map_or(MAX_IDLE, |at| at.since(self.records.now()));
-        // No notification marks the end of a backoff, so poll while any server is waiting.
+        // No notification marks the end of a backoff, so poll while any server is waiting. `has_held`: due servers were
+        // set aside while renewal is stopped or backing off.
         let is_anybody_waiting = !records.requested().is_empty() || records.schedule().has_held();
         let longest = if is_anybody_waiting { POLL } else { MAX_IDLE };
         until_due.clamp(POLL, longest)
     }
 
-    /// Returns the candidates that are running and have passed a preflight check.
+    /// Returns the candidates that are running, and still *in line* after their preflight check: due or requested, and
+    /// blocked by nothing but the pace of renewal.
     async fn check_candidates(
         self: &Arc<Self>,
         servers: &Arc<dyn RunningServers>,
@@ -228,8 +235,8 @@ impl Renewal {
         host: Identity,
     ) -> Option<Identity> {
         let running = self.records.read().records.running_name(&host);
-        // `running` differs from `host` if the server's configuration has renamed it. The server isn't reprovisioned
-        // if a machine that an operator has removed could return in its place.
+        // The server isn't reprovisioned if a machine that an operator has removed could return in its place.
+        // `reprovision_failed` reports that, and postpones the server by one fleet scan interval.
         if let Some(why) = self.records.removal_obstacle(&running) {
             self.records.reprovision_failed(&mut self.records.change(), &host, RenewalResult::Refused, &why);
             return None;
@@ -301,6 +308,7 @@ impl Renewal {
         } else {
             Ok(None)
         };
+        // `has_met_quota`: the check ran into the inventory's rate limit.
         let (Some(has_met_quota), Ok(for_rollback)) = (checked, for_rollback) else {
             // The stored facts can't be read, so the preflight check or a rollback would lack them.
             self.records.change().plan_again(&host);
@@ -358,8 +366,10 @@ impl Renewal {
         let records = Arc::clone(&self.records);
         spawn(async move {
             match network.reprovision(&running, route).await {
+                // This tells the fleet actor that the server was sent a reprovision request.
                 Ok(()) => records.tell_fleet(SeenHost::CalledBack(host)),
                 Err(why) => {
+                    // This reverts the record, and stores the refusal.
                     records.reprovision_refused(&mut records.change(), &host, RenewalResult::Refused, &why);
                 }
             }
@@ -383,6 +393,7 @@ impl Renewal {
         let state = &mut *self.records.change();
         let Some(record) = state.records.get(host) else { return false };
 
+        // The inputs of the decision: those about this server, and those about the whole fleet.
         let server = state.subject(host, record, now);
         let fleet = self.fleet_state(state, &digest, candidates);
         let RenewalDecision::Reprovision { urgency } = decide(&server, &fleet, now) else {
@@ -390,6 +401,7 @@ impl Renewal {
             return false;
         };
 
+        // The server will probably get no configuration, but waits in provisioning mode instead of being locked out.
         let is_expected_to_wait = urgency == Urgency::Emergency { is_expected_to_wait: true };
         if is_expected_to_wait {
             self.settings.recorder.emergency_renewal_started(host.as_str());
@@ -403,16 +415,20 @@ impl Renewal {
         let diff = server.diff();
         let change = ServerChange {
             started: now,
+            // A preflight check (`rehearsal`) has passed, and predicted what the renewal changes.
             has_dry_run: diff.is_some() && !server.rehearsal.is_some_and(Rehearsal::would_fail),
             diff,
             revision: fleet.revision,
             by: self.settings.identity.clone(),
             is_renewal: true,
+            // The server is not expected back in service, so slow start ignores it.
             is_foreseen: is_expected_to_wait || server.is_meant_to_shut_down(),
+            // Permits a rollback. This is the name under which the previous configuration is encrypted.
             way_back: can_roll_back.then(|| host.clone()),
             ..ServerChange::default()
         };
         self.records.apply(state, host, RecordEvent::Reprovisioning(change));
+        // Facts are normally stored apart from the record, but a rollback needs them with the snapshot.
         if let Some(loaded) = for_rollback.filter(|_| can_roll_back) {
             self.outlook.move_facts_into_record(state, host, loaded);
         }

@@ -5,6 +5,9 @@
 //! renewal loop in `mod.rs` acts on it later, within its usual limits. The operator immediately gets a [`CallPlan`],
 //! which is based on each server's latest preflight check, and can then poll the [`CallProgress`]. In these released
 //! type names, "call" means a reprovision request.
+//!
+//! `records.change()` takes the write lock on the rollout's state. `outlook` has the results of the preflight checks,
+//! which the field `rehearsal` of the plan shows in groups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -207,7 +210,9 @@ impl Renewal {
             state.set_unpredictable_returned(false);
         }
 
+        // The fleet-wide inputs of a renewal decision. 0: no candidates add to the backlog.
         let fleet = self.fleet_state(state, &digest, 0);
+        // A name without a record is assessed as a running server of which nothing else is known.
         let unrecorded = ServerRecord::sighted(now);
         let mut accepted = Vec::new();
         for host in hosts {
@@ -221,6 +226,7 @@ impl Renewal {
                     response.plan.hosts += 1;
                     response.plan.unknown += usize::from(state.has_unknown_token(host));
                 }
+                // The server is blocked for now, but its request is stored and waits.
                 RequestOutcome::Held(why) => {
                     response.held += 1;
                     left_out.add(host, &why);
@@ -302,6 +308,7 @@ impl Renewal {
         let mut stopped = 0;
 
         for (host, record) in state.records.all() {
+            // An open request still waits for its server to be configured, and a met one has got that far.
             let is_open = record.request.is_some_and(|open| open.at == request);
             let is_met = record.change.as_ref().is_some_and(|change| change.request == Some(request));
             if !is_open && !is_met {
@@ -309,6 +316,8 @@ impl Renewal {
             }
 
             let failure = record.failure.as_deref().unwrap_or_default();
+            // Unless the request was forced, the server should also pass an authorization check afterwards. `says` is
+            // its answer.
             let must_accept = is_met && record.change.as_ref().is_some_and(|change| !change.is_forced);
             let says = state.records.authorization_checks.answer(record).map(|answer| answer.says);
             let awaits_authorization = must_accept
@@ -343,6 +352,8 @@ impl Renewal {
         }
 
         // Emergency renewals and forced requests continue while renewal is stopped.
+        // A hold is a reason why renewal is stopped or backing off. `stopped` counts the servers that wait for a hold
+        // that only an operator can end.
         let needs_operator = fleet.pace.holds.iter().any(RenewalHold::needs_operator);
         progress.is_stopped = fleet.is_paused || (needs_operator && stopped == progress.waiting);
         progress.stuck = stuck.into_list();

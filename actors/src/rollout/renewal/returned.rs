@@ -27,12 +27,15 @@ pub enum ChangeRefusal {
 impl Renewal {
     /// How the configuration `new` differs from the server's previous one. `None` unless the server is being renewed.
     pub(crate) fn diff_of(&self, host: &Identity, new: impl FnOnce() -> SentParts) -> Option<ReplyDiff> {
+        // From the record as it was before this attempt: its encrypted snapshot, the diff of its change, and whether
+        // the server has not been configured since its reprovision request.
         let (sealed, earlier, is_reprovisioning) = {
             let records = &self.records.read().records;
             let record = records.get(host).filter(|record| record.is_in_renewal())?.before_attempt();
             (record.snapshot.clone(), record.change.as_ref()?.diff.clone(), record.is_reprovisioning())
         };
 
+        // `rehearser`, which runs preflight checks, has the keys of the snapshots.
         let old = sealed.and_then(|sealed| self.settings.rehearser.as_ref()?.keys().open(host, &sealed));
         // Without a snapshot, everything may be new.
         let diff = ReplyDiff::of(&old.unwrap_or_default().sent.changes_to(&new()));
@@ -56,6 +59,7 @@ impl Renewal {
         };
 
         let is_emergency = state.records.schedule().is_about_to_expire(&record.credential, now);
+        // An operator's `--force` is valid for a day.
         let is_forced = record.request.is_some_and(|request| request.forces(now));
         if !is_emergency || is_forced || change.is_empty() {
             return Ok(());
@@ -63,6 +67,7 @@ impl Renewal {
 
         let refusal = match state.renewal_tally().known_bad(change) {
             Some(known_bad) => ChangeRefusal::KnownBad(known_bad),
+            // The change has already worked in this revision, or no other server is trying it now.
             None if state.has_room_for_change(revision, change) => return Ok(()),
             None => ChangeRefusal::SlowStart(change.clone()),
         };

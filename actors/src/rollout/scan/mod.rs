@@ -44,8 +44,10 @@ pub struct ScanReplies {
 /// The replies whose tokens have not been verified yet.
 #[derive(Default)]
 struct Backlog {
+    /// Each server's name, and the token that signed its reply.
     replies: VecDeque<ShownToken>,
     token_bytes: usize,
+    /// Some tokens were dropped at `MAX_BACKLOG_BYTES`, which makes the scan incomplete.
     has_overflowed: bool,
     is_scan_over: bool,
 }
@@ -118,6 +120,7 @@ pub(super) async fn scan_collective(
     let overflow = queue.backlog.lock().has_overflowed.then_some(ScanLoss::Overloaded);
     if let Some(loss) = scanned.loss.or(unverified).or(overflow) {
         found.loss.get_or_insert_with(|| loss.to_string());
+        // The link remembers the loss, for warnings and so that the scan is repeated.
         link.note_scan_loss(loss);
     }
     Ok(())
