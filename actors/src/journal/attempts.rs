@@ -182,7 +182,7 @@ impl AttemptHistory {
         gone
     }
 
-    /// Adds an attempt from the file.
+    /// Adds an attempt without applying the limits, as is needed for those that are read from the file.
     pub fn put(&mut self, host: &Identity, cycle: u64, attempt: &AttemptRecord, json: String) {
         let began_ms = attempt.began_ms;
         if attempt.ending == AttemptResult::ShutDown {
@@ -239,7 +239,7 @@ impl AttemptHistory {
         }
     }
 
-    /// Brings the released attempts back into memory, and drops those that `read` doesn't find.
+    /// Loads the JSON that `release` has freed back into memory, and drops the attempts that `read` doesn't find.
     pub(super) fn reload(&mut self, read: impl Fn(u64) -> Option<Box<str>>) {
         let mut missing = Vec::new();
         for (cycle, stored) in self.attempts.iter_mut().filter(|(_, stored)| stored.json.is_none()) {

@@ -18,6 +18,7 @@ use utoipa::ToSchema;
 use super::value::StoredValue;
 use super::{Journal, JournalHandle};
 
+/// The prefix of the keys among the journal's values. The server's name follows.
 const PREFIX: &str = "details.";
 pub const REDACTED: &str = "[redacted]";
 /// Maximum size of the facts of one server, and of what it was sent, in bytes.
@@ -84,7 +85,8 @@ impl ServerDetails {
         Self { at, version: escape_bounded(version, MAX_TEXT), ..Self::default() }
     }
 
-    /// Flattens the facts of an inventory into dotted names, and redacts those that may be secret.
+    /// Flattens the facts into dotted names, and redacts those that may be secret. `inventory` is the JSON response
+    /// of Choria's RPC action of that name.
     pub(crate) fn with_facts(self, inventory: &str) -> Self {
         #[derive(Deserialize)]
         struct Outputs {
@@ -176,6 +178,7 @@ fn looks_secret(text: &str) -> bool {
     let has_credentials =
         text.split_once('@').is_some_and(|(before, after)| before.contains(':') || after.contains(':'));
     let sets_secret = text.rsplit_once('=').is_some_and(|(before, _)| is_secret_name(before));
+    // A JWT begins with `eyJ`, which is Base64 for the start of a JSON object.
     has_credentials || sets_secret || text.contains("PRIVATE KEY") || text.contains("eyJ")
 }
 
@@ -260,6 +263,7 @@ impl JournalHandle {
     /// The attempt may have ended before `configure`, or have resumed an earlier one without asking for facts, so
     /// the part that `new` lacks keeps its stored value.
     pub(crate) fn save_details(&self, host: &Identity, new: ServerDetails) {
+        // `at` stays 0 if the attempt has not asked the server for its facts.
         let has_facts = new.at != 0;
         let is_complete = has_facts && new.sent_at.is_some();
         let old = if is_complete { None } else { self.stored_details(host) };

@@ -72,9 +72,10 @@ pub struct ServerHistory<T> {
 /// Why an attempt failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptFailure<T> {
-    /// One of a fixed set of causes, also used as a metric label.
+    /// One of a fixed set of causes, also used as a metric label. A deferral has one too.
     pub cause: Cow<'static, str>,
-    /// What has happened. `None` if the helper has deferred the server.
+    /// The problem by which operators see servers grouped, and which selects the runbook. `None` if the helper has
+    /// deferred the server.
     pub reason: Option<crate::model::FailureReason>,
     /// The full error message, limited in length and without control characters.
     pub error: String,
@@ -167,12 +168,12 @@ pub enum SavedState {
     /// `rollout`. `began_ms` is the start of its attempt.
     Restarting { command: LastCommand, since_ms: i64, began_ms: i64 },
     /// The server has reported that it left provisioning mode. Earlier releases also stored this state if an event
-    /// had shown that.
+    /// had shown that, and then set `by_event`.
     Serving { since_ms: i64, by_event: bool },
     /// The server has disappeared with an unfinished attempt. Earlier releases also stored this state if the server
     /// was not seen in time.
     Unconfirmed { command: LastCommand, since_ms: i64, began_ms: i64 },
-    /// Waiting for the next attempt.
+    /// Waiting for the next attempt, until `until_ms`. `deferred` says that the last one ended in a deferral.
     Retrying { since_ms: i64, until_ms: i64, began_ms: i64, deferred: bool },
     /// Not retried automatically.
     Failed { since_ms: i64 },

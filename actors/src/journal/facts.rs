@@ -67,6 +67,7 @@ impl Journal {
 }
 
 impl JournalHandle {
+    /// The server's encrypted facts: a change that is not written yet, or else those in the file.
     pub(crate) fn facts(&self, host: &Identity) -> Result<Option<Arc<[u8]>>, StoreError> {
         let file = {
             let state = self.lock();

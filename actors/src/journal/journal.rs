@@ -80,6 +80,7 @@ pub(super) struct OpenCycle {
     done: Option<String>,
     /// The attempt's entries as they are stored.
     written: Vec<String>,
+    /// One of the attempt's stored entries could not be parsed at startup, so its progress is uncertain.
     has_unreadable_entry: bool,
 }
 
@@ -139,7 +140,9 @@ pub struct InterruptedCycle {
 /// The state of the journal.
 #[derive(Debug, Default)]
 pub struct Journal {
+    /// The saved part of the roster: the state and the failures of each server.
     pub(super) servers: BTreeMap<Identity, SavedServer>,
+    /// The running attempts, by number. `history` has the finished ones.
     pub(super) cycles: BTreeMap<u64, OpenCycle>,
     materials: BTreeMap<Identity, Vec<u8>>,
     pub(super) history: AttemptHistory,
@@ -149,15 +152,16 @@ pub struct Journal {
     /// What other modules store by key, as JSON. The values include the *details*: what each server has reported
     /// and was sent.
     pub(super) values: BTreeMap<String, StoredValue>,
-    /// The changes of facts that are not in the file yet.
+    /// The encrypted facts that are not in the file yet. `None` is a deletion.
     pub(super) unwritten_facts: BTreeMap<Identity, Option<Arc<[u8]>>>,
     /// How many bytes of details may be written before their size is checked.
     pub(super) details_room: usize,
     pub(super) paused: Option<PausedBy>,
+    /// The highest attempt number that has been used.
     last_cycle: u64,
-    /// Rows that can't be read. A new file gets them, too.
+    /// Rows that can't be read and are still in their own tables. A new file gets them, too.
     pub(super) unreadable: Vec<RowChange>,
-    /// Copies of all rows that ever were unreadable, by table and key.
+    /// Copies of all rows that ever were unreadable, by table and key. Unlike `unreadable`, they outlast the row.
     pub(super) copies: BTreeMap<(String, String), String>,
     /// Changes that are not in the file yet.
     pub(super) writes: Vec<RowChange>,
@@ -256,7 +260,8 @@ impl Journal {
         self.save(host, server);
     }
 
-    /// Removes an attempt whose host never answered, and everything about the host.
+    /// Removes an attempt whose host never answered, without adding it to the history. Also removes the host's saved
+    /// state and material.
     pub(crate) fn drop_vanished(&mut self, host: Identity, cycle: u64) {
         self.drop_cycle(cycle);
         self.save(host, None);
@@ -324,12 +329,13 @@ impl Journal {
         self.paused = pause;
     }
 
+    /// Stores a JSON text under this key. `None` deletes the value.
     pub(crate) fn set_value(&mut self, key: String, text: Option<String>) {
         let value = text.map(|text| StoredValue::new(&key, text.into()));
         self.share_value(key, value);
     }
 
-    /// Like [`Self::set_value`], without a copy.
+    /// Like [`Self::set_value`], for a value whose memory the caller may share. An unchanged value is not written.
     pub(super) fn share_value(&mut self, key: String, value: Option<StoredValue>) {
         if self.values.get(&key) != value.as_ref() {
             let text = value.as_ref().and_then(StoredValue::text);
@@ -374,6 +380,7 @@ impl Journal {
     fn add_attempt(&mut self, host: &Identity, explained: &ExplainedAttempt, now_ms: i64) {
         let attempt = &explained.record;
         self.last_cycle = self.last_cycle.max(attempt.cycle);
+        // `gone` has the numbers of the attempts that the limits of the history have pushed out.
         let gone = self.history.add(host, explained, now_ms);
 
         if let Some(text) = self.history.stored(attempt.cycle) {
@@ -407,6 +414,7 @@ impl Journal {
             RowChange::Attempt { cycle, host, text } => {
                 self.last_cycle = self.last_cycle.max(*cycle);
                 let attempt: AttemptRecord = parse("the record of a finished provisioning attempt", text)?;
+                // Unlike `add`, this applies no limits. `expire` does that once all rows are read.
                 self.history.put(host, *cycle, &attempt, text.clone());
             }
             RowChange::Material { host, sealed: Some(sealed) } => {
@@ -460,7 +468,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Removes attempts that are too old.
+    /// Removes the oldest finished attempts, as far as they exceed the limits on age, total number and size.
     pub(super) fn expire(&mut self, now_ms: i64) {
         let gone = self.history.expire(now_ms);
         self.writes.extend(gone.into_iter().map(|cycle| RowChange::DropAttempt { cycle }));
@@ -525,6 +533,7 @@ impl Journal {
             let OpenCycle { host, started: CycleStarted { mut server, .. }, intent, .. } = open;
             self.add_attempt(&host, &attempt.into(), now_ms);
 
+            // Counted apart from `failures`, because a lost attempt doesn't lengthen the retry delay.
             server.history.lost = server.history.lost.saturating_add(1);
             server.unfinished = unfinished;
             self.save(host.clone(), Some(server));

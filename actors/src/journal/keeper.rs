@@ -37,14 +37,19 @@ const REPORT_EVERY: Duration = Duration::from_secs(30);
 pub struct JournalKeeper {
     journal: JournalHandle,
     recorder: Recorder,
+    /// Returns the Unix time in milliseconds, for the name of a file that is set aside (renamed) after an error.
     wall_ms: fn() -> i64,
+    /// `None` while there is no usable file. Each commit then tries to write a new one.
     file: Option<JournalFile>,
     generation: u64,
     /// A commit is scheduled, and further entries are collected until then.
     gathering: bool,
     last_commit: Instant,
+    /// The earliest time for the next try to write a new file.
     next_attempt: Instant,
+    /// The earliest time at which another failure to write a new file is reported.
     next_report: Instant,
+    /// Tells the supervisor that the actor has ended, when it is dropped.
     _notice: ExitNotice,
 }
 
@@ -138,6 +143,8 @@ impl JournalKeeper {
         }
     }
 
+    /// Frees the memory of the written facts, details and finished attempts, which are read from the file from now
+    /// on.
     fn note_written(&self, writes: &[RowChange]) {
         self.if_current(|state| state.journal.note_written(writes));
     }
@@ -160,6 +167,7 @@ impl JournalKeeper {
     fn continue_in_memory(&mut self) -> bool {
         self.file = None;
         let Some(mut state) = self.begin_batch() else { return false };
+        // Stop queuing changes. A new file gets the whole state instead.
         state.durable = false;
         state.queue.clear();
         self.journal.publish_room(&state);
@@ -208,7 +216,9 @@ impl JournalKeeper {
         }
 
         let writes = self.begin_batch().map(|mut state| {
+            // Load the details and attempts that only the old file has, so that `all` includes them.
             state.journal.reload(&reader);
+            // Queue changes again from here on. Callers are only told of success by `end_batch`.
             state.durable = true;
             state.queue.clear();
             state.journal.all()

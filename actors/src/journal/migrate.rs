@@ -23,7 +23,10 @@ use super::store::{
 };
 use crate::model::reason::FailureReason;
 
-/// Converts the journal in the state directory to the current format. After an error, the old one is unchanged.
+/// Converts the journal in the state directory from the format `old` to the current one. After an error, the old
+/// journal is unchanged.
+///
+/// `split` separates the facts from a server's *snapshot*, the encrypted copy of what it reported and was sent.
 pub(super) fn convert(directory: &StateDirectory, old: u64, split: SplitSnapshot) -> Result<(), StoreError> {
     if old < 5 {
         directory.replace_by_copy(|path| convert_file(directory, path, old, split))?;
@@ -52,20 +55,25 @@ pub(super) fn convert_file(
             drop_overtaken_cycles(&transaction)?;
             convert_rows(&transaction)?;
         }
-        // Format 3 has one record for each server, where format 2 had a second value while it was unconfirmed.
-        // Format 4 adds which machine owns each name. That changes no row, but a version that would ignore the
-        // ownership must not open the file.
+        // Format 3 has one record for each server, where format 2 had a second value while it was unconfirmed. The
+        // merge also runs on files of format 3, where it changes nothing unless such a value is left.
         if old < 4 {
             merge_pending(&transaction)?;
         }
+        // Format 4 adds which machine owns each name. That needs no conversion, but a version that would ignore the
+        // ownership must not open the file.
+
         // Format 5 stores the reason of each failure. Its records also have new fields, but `rollout` reads their
         // earlier forms, because a cluster's bucket has them too. What `admission` has added for removed and
         // short-lived machines changes none of its rows either.
         if old < 5 {
             add_reasons(&transaction)?;
         }
-        // Format 6 has the rows that 0.4.0 wrote under the number 5. Version 0.3.0 would drop their outstanding
-        // steps. Format 7 has the facts in a table of their own.
+        // Format 6 needs no conversion either. It has the rows that 0.4.0 wrote under the number 5, and keeps out
+        // version 0.3.0, which would drop their outstanding steps.
+        //
+        // Format 7 has the facts in a table of their own. Without `seal`, the journal's encryption key, the snapshots
+        // can't be decrypted and stay as they are.
         if let Some(seal) = &directory.seal {
             split_snapshots(&transaction, seal, split)?;
         }
@@ -123,8 +131,10 @@ fn merge_pending(transaction: &WriteTransaction) -> Result<(), redb::Error> {
 /// replaces, which the new version has to exceed.
 fn pending_record(pending: &mut Value, known: i64) -> Option<()> {
     let mut record = pending.get("credential")?.as_object()?.clone();
+    // The old version number also serves as the time at which the change began.
     let started = record.get("version")?.as_i64()?;
     let phase = match pending.get("phase")?.as_str()? {
+        // `called` is the stored name of the phase `expected`: the server should enter provisioning mode.
         "returning" => "called",
         "undecided" => "returned",
         "lost" => "lost",
@@ -150,7 +160,8 @@ fn pending_record(pending: &mut Value, known: i64) -> Option<()> {
     Some(())
 }
 
-/// A server's last failure is in its own row, and in the first row of its running attempt.
+/// Adds a `reason` to each server's last failure, which is in the server's own row and in the first row of its
+/// running attempt.
 fn add_reasons(transaction: &WriteTransaction) -> Result<(), redb::Error> {
     convert_table(&mut transaction.open_table(ROSTER)?, add_reason)?;
     convert_table(&mut transaction.open_table(CYCLES)?, |row| add_reason(row.pointer_mut("/started/server")?))
@@ -164,6 +175,8 @@ fn add_reason(server: &mut Value) -> Option<()> {
         return None;
     }
 
+    // `cause` is a metric label. The reason, by which operators see servers grouped, is derived from it and from the
+    // text of the error.
     let reason = FailureReason::of_old_message(cause, failure.get("error")?.as_str()?);
     failure.insert("reason".to_owned(), reason.name().into());
     Some(())
@@ -252,6 +265,8 @@ fn parsed(text: &str) -> Value {
 }
 
 /// The state of a server in format 1.
+///
+/// `Held` follows a successful attempt, and `Cooling` is the delay before a retry.
 #[derive(Debug, Deserialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 enum Format1State {

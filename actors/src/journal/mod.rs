@@ -13,6 +13,14 @@
 //! converts the file of an earlier release, and `unreadable.rs` handles rows that can't be read.
 //!
 //! In names, `cycle` is a provisioning attempt or its unique number, and `seal` is the key that encrypts secrets.
+//!
+//! A disk error doesn't stop provisioning. The file is *set aside* (renamed), and the journal continues in memory
+//! until all of it can be written to a new file. Meanwhile, the methods that wait for the disk return although their
+//! entry is not saved.
+//!
+//! A journal that comes from a backup may be older than the state of the servers, so the instance then starts paused.
+//! `origin.rs` detects that by the *stamp* of the file (its birth time or inode), which the journal stores and a copy
+//! doesn't keep, or by a *marker*: a file named `restored` that an operator creates in the state directory.
 
 pub(crate) mod attempts;
 mod details;
@@ -77,7 +85,8 @@ pub use crate::model::AttemptResult;
 /// Maximum number of queued changes. Beyond that, new attempts and steps that change a host wait for the disk.
 const MAX_QUEUED: usize = 8192;
 
-/// A host that was restored from the journal at the start.
+/// A host as the journal had it at the start. In the names of these types, *restored* means loaded, and doesn't imply
+/// a backup.
 #[derive(Debug)]
 pub struct RestoredServer {
     pub host: Identity,
@@ -87,7 +96,7 @@ pub struct RestoredServer {
     /// The input of `configure`, the request with the host's settings and credentials, if it may have to be
     /// sent again and can be decrypted.
     pub material: Option<Zeroizing<String>>,
-    /// The host's unfinished provider steps; `None` if there are none.
+    /// The *ledger* of the host: the state of its unfinished provider steps. `None` if there are none.
     pub steps: Option<Ledger>,
 }
 
@@ -114,12 +123,15 @@ struct JournalState {
     batch_waiters: Vec<oneshot::Sender<bool>>,
     /// Number of the actor instance that may write. An older instance that was blocked must not.
     generation: u64,
-    /// Whether to write changes to disk. False without a state directory, and after a disk error.
+    /// Whether changes are queued for the disk. False without a state directory, and after a disk error. True again
+    /// as soon as the actor begins a new file, so that the file misses no later change.
     durable: bool,
-    /// The last write has failed. Remains set while a new file is being tried.
+    /// The last write has failed, or there is no file. This is what `is_durable` reports. Unlike `durable`, it only
+    /// changes back once a new file has been written.
     has_failed: bool,
     /// The file opened at the start, for the first instance of the actor.
     file: Option<JournalFile>,
+    /// Reads the rows that are not kept in memory. After a disk error, it reads the file that was set aside.
     reader: JournalReader,
 }
 
@@ -127,7 +139,9 @@ struct JournalState {
 #[derive(Debug, Clone)]
 pub struct JournalHandle {
     state: Arc<Mutex<JournalState>>,
+    /// The address of the actor that writes the file. It stays valid when the actor is restarted.
     slot: Slot<JournalKeeper>,
+    /// `None` for a journal that is never saved.
     directory: Option<Arc<StateDirectory>>,
     /// Whether there is room in the queue.
     room: watch::Sender<bool>,
@@ -139,7 +153,8 @@ impl JournalHandle {
         Self::new(Journal::default(), None, None)
     }
 
-    /// Implements [`Self::open`]. `split` converts the snapshots of an earlier release.
+    /// Locks the state directory at `path`, and loads its journal. The public `open` (`snapshot/in_journal.rs`) calls
+    /// this. `split` moves the facts out of a snapshot that an earlier release has stored.
     pub(crate) fn open_with(
         path: &Path,
         limits: HistoryLimits,
@@ -148,6 +163,8 @@ impl JournalHandle {
     ) -> Result<(Self, RestoredState), StateDirError> {
         let directory = StateDirectory::acquire(path)?;
         let old_format = journal_format(path)?.filter(|format| *format < FORMAT);
+        // Look at the file before a conversion changes it. Old releases don't remove the marker, so if one of them
+        // has used the file since the marker was created, the marker is a leftover and means no new restore.
         let found = origin::FoundFile {
             stamp: origin::stamp(&path.join(FILE)),
             has_outlived_marker: old_format.is_some() && origin::has_run_since_restore(path),
@@ -176,24 +193,32 @@ impl JournalHandle {
             Err(error) => (Journal::new(limits), start_over(&directory, &error, now_ms)),
         };
 
-        // A host is in doubt if a row that can't be read may say that it uses the results of its provider steps.
-        // Such a host is not continued, but marked as failed until an operator decides.
+        // Pauses if the marker declares a restore, or if the stamp differs from the stored one and no file `moved`
+        // declares the copy to be the latest state. Removes both files once the pause and the present stamp are
+        // saved.
         origin::pause_if_restored(&mut journal, path, &found, file.as_ref(), now_ms);
 
+        // A host is in doubt if a row that can't be read may say that it uses the results of its provider steps. Such
+        // a host is not continued, but marked as failed until an operator decides.
         let in_doubt = journal.hosts_in_doubt();
+        // Attempts that were running when the last process ended are recorded as lost.
         let mut interrupted = journal.interrupt_cycles(now_ms);
         interrupted.retain(|host, _| !in_doubt.contains(host));
         journal.fail_until_operator_decides(&in_doubt, now_ms);
+        // Drops the finished attempts that exceed the limits of the history.
         journal.expire(now_ms);
 
         let restored = restored(&journal, interrupted, directory.seal.as_ref(), now_ms);
         Ok((Self::new(journal, Some(directory), file), restored))
     }
 
+    /// With a `directory` but no `file`, the disk has failed at startup, and the actor keeps trying to write a new
+    /// file.
     fn new(mut journal: Journal, directory: Option<StateDirectory>, file: Option<JournalFile>) -> Self {
         let durable = file.is_some();
         let writes = journal.take_writes();
         if durable {
+            // Frees the memory of the details and attempts that the file has.
             journal.note_read(&writes);
         }
         let queue = if durable { writes } else { Vec::new() };
@@ -213,6 +238,7 @@ impl JournalHandle {
 
         Self {
             state: Arc::new(Mutex::new(state)),
+            // The number limits the callers that wait for a response from the actor. `flush` only sends wake-ups.
             slot: Slot::new("journal", 1),
             directory: directory.map(Arc::new),
             room: watch::Sender::new(true),
@@ -257,8 +283,11 @@ impl JournalHandle {
         }
     }
 
-    /// Records that a step is about to change the host. Waits until the entry is on disk, however long that
-    /// takes. `secret` is the input of `configure`; it is encrypted before it is written.
+    /// Records that a step is about to change the host. `secret` is the input of `configure`; it is encrypted before
+    /// it is written.
+    ///
+    /// Waits, without a time limit, until the entry is on disk or the write has failed. The caller isn't told which,
+    /// because provisioning continues from memory after a disk error.
     pub async fn intend(&self, host: &Identity, cycle: u64, intent: Intent, secret: Option<&str>) {
         let material = match (self.seal(), secret) {
             (Some(seal), Some(secret)) => seal.close(host.as_str(), secret),
@@ -267,8 +296,9 @@ impl JournalHandle {
         self.commit(|journal| journal.intend(cycle, intent, material)).await;
     }
 
-    /// Records a provider step, before or after its execution. Waits until the entry is on disk, however long
-    /// that takes. Secrets are encrypted before they are written.
+    /// Records a provider step, before or after its execution. Secrets are encrypted before they are written.
+    ///
+    /// Waits like `intend`: until the entry is on disk or the write has failed, without telling which.
     pub(crate) async fn commit_step(&self, host: &Identity, record: &LedgerRecord) {
         let text = encode_record(record, host.as_str(), self.seal());
         self.commit(|journal| journal.add_step(host.clone(), text)).await;
@@ -287,8 +317,7 @@ impl JournalHandle {
         is_known
     }
 
-    /// Saves an operator's pause, or its end. Waits until it is on disk. Returns false if it is in memory
-    /// only.
+    /// Saves an operator's pause, or its end, and waits for the write. Returns false if the change is in memory only.
     pub async fn pause(&self, pause: Option<PausedBy>) -> bool {
         // Changes the state immediately, so that the pause is written later even if the caller stops waiting.
         self.change(|journal| journal.pause(pause));
@@ -394,6 +423,7 @@ impl JournalHandle {
         self.attempts(host)
     }
 
+    /// Like `history`, with what providers have said about failed steps.
     pub(crate) fn explained_history(&self, host: &Identity) -> Vec<attempts::ExplainedAttempt> {
         self.attempts(host)
     }
@@ -413,11 +443,13 @@ impl JournalHandle {
         self.lock().journal.history.shutdowns_since(since_ms)
     }
 
+    /// The encryption key. `None` without a state directory, or if no key could be created and saved.
     pub(crate) fn seal(&self) -> Option<&Seal> {
         self.directory.as_ref()?.seal.as_ref()
     }
 
-    /// Changes the journal and waits until the change is on disk. Returns false if it is in memory only.
+    /// Waits for room in the queue, changes the journal, and waits for the write. Returns false if the change is in
+    /// memory only.
     async fn commit(&self, change: impl FnOnce(&mut Journal)) -> bool {
         let mut room = self.room();
         // Waiting can't fail, because this handle keeps the sender alive.
@@ -426,8 +458,8 @@ impl JournalHandle {
         self.flushed().await
     }
 
-    /// Writes everything that is queued at once. The receiver gets whether it is on disk. Returns `None` if there
-    /// is no state directory.
+    /// Wakes the actor to write the queue within milliseconds. The receiver gets whether it is on disk. Returns
+    /// `None` if there is no state directory.
     fn flush(&self) -> Option<oneshot::Receiver<bool>> {
         self.directory.as_ref()?;
         let (waiter, written) = oneshot::channel();
@@ -439,7 +471,8 @@ impl JournalHandle {
         Some(written)
     }
 
-    /// Waits until all changes so far are on disk. Returns false if they are in memory only.
+    /// Waits until all changes so far are on disk, or writing them has failed. Returns false if they are in memory
+    /// only.
     pub async fn flushed(&self) -> bool {
         while let Some(written) = self.flush() {
             if let Ok(durable) = written.await {
@@ -451,7 +484,8 @@ impl JournalHandle {
     }
 }
 
-/// Returns the saved state, and its file unless the disk is full.
+/// Returns the saved state and its open file. There is no file if the disk is full, or if a file that was set aside
+/// can't be replaced yet.
 fn read(
     directory: &StateDirectory,
     limits: HistoryLimits,
@@ -468,6 +502,7 @@ fn read(
 
     let file = match directory.open() {
         Err(StoreError::Io(error)) if is_full(&error) => {
+            // Opening a database writes to it. `inspect` reads it without doing so.
             let Ok(journal) = inspect::contents(&directory.path.join(FILE), limits) else {
                 return Err(StoreError::Io(error));
             };
@@ -496,7 +531,7 @@ fn salvage(outdated: Journal, limits: HistoryLimits) -> Journal {
     journal
 }
 
-/// Renames the file and creates a new one. Returns `None` if that fails too; it is then retried later.
+/// Sets an unusable file aside and creates an empty one. Returns `None` if that fails too; it is then retried later.
 fn start_over(directory: &StateDirectory, error: &StoreError, now_ms: i64) -> Option<JournalFile> {
     let kept = directory.set_aside(now_ms);
     tracing::error!(

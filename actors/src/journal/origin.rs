@@ -21,7 +21,9 @@ pub const MOVED_FILE: &str = "moved";
 
 /// Keys among the journal's values. The times are Unix milliseconds.
 const STAMP: &str = "origin.file";
+/// When a restore or a copy was last detected.
 pub(super) const RESTORED_AT: &str = "origin.restored";
+/// When the state was last recovered from a file that lacks the changes after a disk error.
 pub(super) const OUTDATED_AT: &str = "origin.outdated";
 
 /// The stamp that distinguishes this file from a copy, as JSON. The birth time is preferred, because some file
@@ -49,6 +51,8 @@ pub(super) fn has_run_since_restore(directory: &Path) -> bool {
         let journal = directory.join(FILE).metadata()?;
         let written = journal.modified()?;
 
+        // A backup that was copied in after the marker was created is newer than the marker too, without having been
+        // used.
         let was_copied_later = journal.created().is_ok_and(|born| marked <= born && born <= written);
         Ok(marked < written && !was_copied_later)
     };
@@ -75,7 +79,8 @@ pub(super) fn pause_if_restored(
     let stored = journal.values.get(STAMP).and_then(StoredValue::text);
     let is_copy =
         stored.as_ref().zip(found.stamp.as_deref()).is_some_and(|(stored, found)| &**stored != found);
-    // Each release that writes a stamp also removes the marker.
+    // Each release that writes a stamp also removes the marker. So only a journal without a stamp can have a marker
+    // that is left over from an earlier restore.
     let is_leftover = stored.is_none() && found.has_outlived_marker;
 
     if (is_marked_restored && !is_leftover) || (is_copy && !is_moved) {
@@ -92,6 +97,7 @@ pub(super) fn pause_if_restored(
                 who: "quartermaster".to_owned(),
                 why,
                 since: now_ms / 1000,
+                // Like an operator's pause. `automatic` is for the pause after too many servers did not come back.
                 automatic: false,
             }));
         }

@@ -21,11 +21,12 @@ use super::value::StoredValue;
 
 #[derive(Debug, Clone, Default)]
 pub(super) enum JournalReader {
+    /// There is no file, so every row counts as missing.
     #[default]
     None,
     /// The journal's file or, after a disk error, the one that was set aside.
     Open(Arc<Database>),
-    /// The writer has stopped.
+    /// The writer has closed the file, because it has stopped or is setting the file aside (renaming it). Reads fail.
     Closed,
 }
 
@@ -77,6 +78,7 @@ impl Journal {
                 }
                 RowChange::Value { key, text: Some(text) } => {
                     let is_current = |value: &&mut StoredValue| matches!(&**value, StoredValue::Text(own) if Arc::ptr_eq(own, text));
+                    // `release_details` only frees the details of servers. Other values stay in memory.
                     if let Some(value) = self.values.get_mut(key).filter(is_current) {
                         release_details(key, value);
                     }
@@ -125,6 +127,7 @@ impl JournalHandle {
     fn read_row<T>(&self, read: impl FnOnce(&JournalReader) -> Result<Option<T>, redb::Error>) -> Option<T> {
         let reader = self.lock().reader.clone();
         let reader = match (reader, &self.directory) {
+            // Open the journal, or else the last file that was set aside, for this one read.
             (JournalReader::Closed, Some(directory)) => directory.last_reader(),
             (reader, _) => reader,
         };

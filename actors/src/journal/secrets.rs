@@ -79,6 +79,7 @@ struct StoredRecord {
 
 /// Encodes a record. Without an encryption key, its secrets are omitted.
 pub(super) fn encode_record(record: &LedgerRecord, host: &str, seal: Option<&Seal>) -> String {
+    // `open` is the JSON of the record without its secrets, and is stored unencrypted.
     let (open, secret) = record.split();
     let sealed = secret.zip(seal).and_then(|(secret, seal)| seal.close(host, &secret));
 
@@ -117,6 +118,7 @@ pub(super) fn decode_ledger<'r>(
 
 /// Decodes a record without its secrets; `None` if it can't be read.
 pub(super) fn public_part(text: &str) -> Option<LedgerRecord> {
+    // Without a key nothing is decrypted, so the host's name doesn't matter.
     decode(&serde_json::from_str(text).ok()?, "", None)
 }
 

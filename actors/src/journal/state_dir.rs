@@ -88,6 +88,7 @@ pub(super) struct StateDirectory {
     pub(super) path: PathBuf,
     /// `None` if the encryption key could not be saved.
     pub(super) seal: Option<Seal>,
+    /// `None` if the disk was too full to create the lock file. The directory is then not locked.
     _lock: Option<File>,
 }
 
@@ -140,7 +141,8 @@ impl StateDirectory {
         JournalFile::open(&path)
     }
 
-    /// Writes a new journal with these contents and their facts, and replaces the old one.
+    /// Writes a new journal with these rows, and replaces the old one. Facts are not kept in memory, so they are
+    /// copied from `old`.
     pub(super) fn rewrite(
         &self,
         writes: &[RowChange],
@@ -151,6 +153,7 @@ impl StateDirectory {
             let store = JournalFile::open(path)?;
             old.copy_facts(&store, writes)?;
             store.write(writes)?;
+            // Store the identity of the new file, or the next start would take it for a restored backup and pause.
             store.write(&[origin::stamp_change(path)])?;
             Ok(store)
         })
@@ -233,6 +236,8 @@ impl StateDirectory {
 
     /// Reads the last file that was set aside, if no new one could be written since. That file is out of date, but
     /// still says when the credentials of servers expire and whether the instance was paused.
+    ///
+    /// A file of an earlier format is converted first, for which `split` moves the facts out of its snapshots.
     pub(super) fn read_set_aside(&self, limits: HistoryLimits, split: SplitSnapshot) -> Option<Journal> {
         let last = self.files_aside().ok()?.pop()?;
         if self.path.join(FILE).exists() {

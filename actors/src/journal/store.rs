@@ -111,6 +111,7 @@ impl JournalFile {
         Ok(Self { database: Arc::new(database) })
     }
 
+    /// The size of the pages that are in use, in bytes.
     fn allocated(database: &Database) -> Result<u64, redb::Error> {
         let transaction = database.begin_write()?;
         let stats = transaction.stats()?;
@@ -123,6 +124,7 @@ impl JournalFile {
         let transaction = self.database.begin_read()?;
         let mut unreadable = Vec::new();
         let restore = |table: &str, key: String, text: &str, write: Result<RowChange, String>| {
+            // `restore` loads the row into memory, and fails if its JSON can't be parsed.
             if let Err(why) = write.and_then(|write| journal.restore(write)) {
                 tracing::error!(
                     table,
@@ -179,6 +181,7 @@ impl JournalFile {
             let host = key.value();
             let write =
                 name(host).map(|host| RowChange::Material { host, sealed: Some(value.value().to_vec()) });
+            // The text to keep is empty, because the row is binary.
             restore("materials", host.to_owned(), "", write);
         }
 
@@ -191,6 +194,7 @@ impl JournalFile {
 
             // The journal takes any text as a step, so that a damaged one keeps its place and counts as
             // unknown. This second call logs it and keeps a copy.
+            // `public_part` parses the record without decrypting its secrets.
             if public_part(text).is_none() {
                 let why = "the row is not a valid record of a provider step".to_owned();
                 restore("steps", format!("{host} {number}"), text, Err(why));

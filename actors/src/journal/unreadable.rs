@@ -120,6 +120,7 @@ fn has_unreadable_step(records: &BTreeMap<u32, String>) -> bool {
     for text in records.values().rev() {
         match public_part(text) {
             None => return true,
+            // `Decided` records that an operator has settled all steps whose outcome was unknown.
             Some(LedgerRecord::Decided) => return false,
             Some(_) => {}
         }

@@ -6,6 +6,9 @@
 //!
 //! The first rule whose `names` and `when` match applies. Its *endings*, `defer` and `shutdown`, may defer the server
 //! or shut it down. Otherwise the rule produces a configuration from its `own` keys and the `shared` ones of `all`.
+//!
+//! A `StepTemplate` is a value with `${…}` expressions. It is evaluated in a `Scope`, whose *roots* are the top-level
+//! variables, to a `PartialValue`, of which parts may be unknown. A `reply` is the response that a rule produces.
 
 use quartermaster_kit::provider::{Field, Segment, Type, Value};
 use quartermaster_kit::text::escape_bounded;
@@ -38,6 +41,7 @@ const CLAIMED_PERMISSIONS: [&str; 4] = ["submission", "streams", "governor", "se
 const OPEN_REGO: &str = "default allow := true";
 
 impl RuleSet {
+    /// Adds the mistakes to `faults`. `steps` has the expressions of the provider steps, which may read `row` too.
     pub(super) fn check(&self, steps: &[StepTemplate], faults: &mut Faults) {
         let scope = self.unknown_scope(faults);
         self.check_lookup(steps, faults);
@@ -90,6 +94,8 @@ impl RuleSet {
             part(&rule.shared).zip(part(&rule.own))
         };
 
+        // A rule is evaluated twice: its brokers select the network, and the values of `fleet` depend on that
+        // network.
         let reply = |rule: &Rule| {
             let (shared, own) = known(rule, &scope)?;
             let network = site.destination(&merge(shared, own));
@@ -102,6 +108,7 @@ impl RuleSet {
                 ("configuration", brokers.collect()),
                 ("action_policies", RulesSite::default_policies(network)),
             ]);
+            // In `merge`, the second argument overrides the first.
             let written = merge(merge(defaults, shared), own);
             let mut reply = reply_of_outputs(&normalize_reply(&written)).ok()?;
             if let Some(collective) = network.current().collectives.first() {
@@ -174,6 +181,7 @@ impl RuleSet {
             faults.warning("lookup", "the lookup has no effect, because no rule refers to `row`", help);
         }
 
+        // `names` is `None` unless the inventory is a file whose keys are the names of servers.
         let Some(mut keys) = lookup.names().map(Iterator::peekable) else { return };
         let patterns: Vec<_> = self.rules.iter().flat_map(|rule| &rule.names).collect();
         let is_named = |key: String| {
@@ -221,6 +229,7 @@ fn is_wording(part: &StepTemplate) -> bool {
 impl Rule {
     /// False if it defers or shuts down every server that it matches.
     pub(super) fn may_configure(&self, scope: &Scope) -> bool {
+        // `ending` returns a message if the ending is known to apply.
         !self.endings.iter().any(|(name, template)| matches!(ending(name, template, scope), Ok(Some(_))))
     }
 
@@ -271,6 +280,7 @@ fn check_reply(key: &str, reply: &StepTemplate, scope: &Scope, faults: &mut Faul
         Ok(value) => normalize_reply(&known_parts(&value)),
         Err(errors) => return report(key, errors, faults),
     };
+    // `reply_of_outputs` parses the value as a helper's response.
     if value.as_object().is_some()
         && let Err(error) = reply_of_outputs(&value)
     {
@@ -321,6 +331,7 @@ fn part<'t>(template: &'t StepTemplate, path: &[&str]) -> Option<&'t StepTemplat
     })
 }
 
+/// Whether the template reads a field that a server chooses freely, or all of `server`.
 fn uses_facts(template: &StepTemplate) -> bool {
     template.references().iter().any(|reference| match reference.path.as_slice() {
         [Segment::Key(root), Segment::Key(member), ..] => {

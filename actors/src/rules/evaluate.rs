@@ -61,6 +61,7 @@ impl RuleSet {
         self.first_match_among(&self.rules, input, site, verdicts).await
     }
 
+    /// Like `first_match`, but only tries these `rules`.
     pub(super) async fn first_match_among(
         &self,
         rules: &[Rule],
@@ -84,6 +85,7 @@ impl RuleSet {
             let needs_row = !scope.roots.contains_key("row")
                 && rule.templates().any(|template| refers_to(template, "row"));
             if needs_row && let Some(lookup) = &self.lookup {
+                // The lookup adds `row`, which is null for a server that the inventory doesn't list.
                 let found = lookup.roots(&scope).await?;
                 scope.roots.extend(found.into_iter().map(|(name, value)| (name, PartialValue::Known(value))));
             }
@@ -94,6 +96,7 @@ impl RuleSet {
             }
 
             note(true, "matches");
+            // The rule's brokers may select another network, whose names `fleet` must then have.
             if let Some(network) = rule.destination_network(&scope, site) {
                 self.set_fleet(&mut scope, network);
             }
@@ -140,6 +143,7 @@ impl RuleSet {
     }
 }
 
+/// Parses the value as a helper's response. `place` names the rule in an error.
 fn reply(place: &str, value: Value) -> Result<RulesReply, RulesError> {
     let reply =
         reply_of_outputs(&value).map_err(|source| RulesError::Reply { place: place.to_owned(), source })?;
@@ -229,6 +233,7 @@ impl Rule {
         let has_no_row = scope.roots.get("row").and_then(PartialValue::known).is_some_and(Value::is_null);
 
         let mut missing: Vec<_> = self.templates().flat_map(StepTemplate::references).collect();
+        // Keep the references that fail with one of these errors when they are evaluated alone.
         missing.retain(|reference| errors.iter().any(|error| reference.causes(error, scope)));
         let help = if has_no_row && missing.iter().any(|reference| reference.below("row").is_some()) {
             "; the lookup found no row for this server"
@@ -264,6 +269,7 @@ pub(super) fn ending(
     Ok(Some(message.known().and_then(Value::as_str).unwrap_or_default().to_owned()))
 }
 
+/// Whether an expression in the template reads this top-level variable, or a part of it.
 pub(super) fn refers_to(template: &StepTemplate, root: &str) -> bool {
     template
         .references()

@@ -5,6 +5,10 @@
 //!
 //! Anything that isn't understood is an error with its line, and rejects the whole file, because a rule that is half
 //! understood may match too much.
+//!
+//! `Faults` collects errors and warnings, and its `may_start` is true while there is no error. `Map` reads a YAML
+//! mapping key by key, and `close` reports the keys that were not read. A `StepTemplate` is a value with `${…}`
+//! expressions.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -150,6 +154,7 @@ impl RuleSet {
             ..ConfigSchema::default()
         };
         let mut faults = Faults::of(schema, path, Path::new(""));
+        // Unknown, repeated and differently capitalized keys are errors instead of warnings.
         faults.strict = true;
         let mut seen = TrackedFiles::default();
         seen.add(path);
@@ -189,6 +194,7 @@ impl RuleSet {
             );
         }
 
+        // `table` is the file from `--table`, which replaces `lookup.file`.
         if let Some(table) = table {
             let Some(file) = lookup.as_mut().and_then(|keys| keys.file.as_mut()) else {
                 return faults.reject(
@@ -237,6 +243,8 @@ impl RuleSet {
             None => None,
         };
 
+        // The caller IDs of the admins are a part of the digest, so that a change of them is rolled out like a change
+        // of the rules.
         let admins = fleet::read_admins(&rules, sources.admins.as_ref(), faults, seen);
         let mut hash = Context::new(&SHA256);
         hash.update(text.as_bytes());
@@ -348,6 +356,7 @@ fn prepare(node: &mut YamlNode, text: &str, file: &Path, faults: &mut Faults) {
                 }
 
                 if TEXT_KEYS.contains(&name) {
+                    // Values that YAML would change, such as `1.10`, `0640` and `no`, become text.
                     node.keep_as_written(text);
                 }
                 prepare(node, text, file, faults);

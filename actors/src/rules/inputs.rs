@@ -39,6 +39,7 @@ impl Rules {
 
         for rule in set.rules.iter().filter(|rule| rule.allows_name(Some(name))) {
             templates.extend(rule.templates());
+            // This rule matches for certain, so no later one is tried.
             if rule.when.is_none() {
                 break;
             }

@@ -6,6 +6,9 @@
 //!
 //! `file` parses the rules and `check` looks for mistakes in them. `lookup` finds a server's row in a `table` or over
 //! HTTP. `evaluate` finds the matching rule, `inserted` checks the values that it inserts, and `reply` adds defaults.
+//!
+//! In names, a `reply` is a helper's response, `site` is what the default response needs to know about the
+//! deployment, and `Faults` is a list of errors and warnings with their places in the files.
 
 mod cells;
 mod check;
@@ -83,6 +86,8 @@ impl From<RulesError> for RulesFailure {
 }
 
 /// The files that an attempt to read the rules has used, each with its metadata from just before it was read.
+///
+/// The metadata is `None` for a missing file, so that its creation counts as a change too.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct TrackedFiles(Vec<(PathBuf, Option<Stamp>)>);
 
@@ -173,7 +178,8 @@ impl Rules {
         RulesDecision { verdicts, reply: reply.map_err(|failure| failure.error) }
     }
 
-    /// Looks a server up in the inventory, and returns the variables that its provider steps can read.
+    /// Looks a server up in the inventory, and returns the top-level variables, such as `row`, that this adds for its
+    /// provider steps.
     pub(crate) async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesError> {
         self.in_use().row_roots(input).await.map_err(|failure| failure.error)
     }
@@ -194,7 +200,9 @@ impl Rules {
         self.in_use().lookup.as_ref().is_some_and(lookup::RowLookup::is_over_http)
     }
 
-    /// The digest of the rules in use. A new digest starts a canary rollout. A new row in the inventory should not
+    /// The SHA-256 of the rules in use, and of `fleet.admins` if they read it.
+    ///
+    /// It is a part of the revision, so a new digest starts a canary rollout. A new row in the inventory should not
     /// cause that, so the table is left out.
     pub fn digest(&self) -> Vec<u8> {
         self.in_use().digest.clone()
@@ -216,7 +224,7 @@ impl Rules {
         self.in_use().known_replies(&self.site)
     }
 
-    /// Why the rules in use are not those in the files.
+    /// Why the rules in use are not those in the files. `None` if they are.
     pub(crate) async fn unapplied(&self) -> Option<String> {
         self.refresh().await;
 
@@ -257,6 +265,7 @@ impl Rules {
         let sources = Arc::clone(&self.sources);
         let reading = spawn_blocking(move || RuleSet::read(&path, &sources));
         let Ok((set, faults, read)) = reading.await else { return };
+        // A file has changed while it was being read.
         if read.now() != read {
             return;
         }

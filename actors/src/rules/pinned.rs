@@ -43,6 +43,7 @@ impl<'a> PinnedRules<'a> {
         let refers_to_labels = |template: &StepTemplate| {
             let references = template.references();
             let mut paths = references.iter().filter_map(|reference| reference.below("machine"));
+            // `machine.labels`, or `machine` as a whole.
             paths.any(|path| !matches!(path.first(), Some(Segment::Key(member)) if member != "labels"))
         };
 
@@ -54,6 +55,7 @@ impl<'a> PinnedRules<'a> {
             if rule.templates().any(reads) {
                 return true;
             }
+            // This rule matches for certain, so no later one is tried.
             if rule.when.is_none() {
                 break;
             }
@@ -61,6 +63,7 @@ impl<'a> PinnedRules<'a> {
         false
     }
 
+    /// Looks the server up in the inventory, and returns the variables that this adds, such as `row`.
     pub async fn row_roots(&self, input: &HelperInput) -> Result<Members, RulesFailure> {
         self.set.row_roots(input).await
     }

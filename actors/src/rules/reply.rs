@@ -16,10 +16,11 @@ use crate::vault::KnownNetwork;
 /// What the default response needs to know about the deployment.
 #[derive(Debug, Clone, Default)]
 pub struct RulesSite {
+    /// The default Choria network. Its `directory` lists the others, if the deployment has several.
     pub network: Arc<KnownNetwork>,
     /// The settings with which servers find their brokers.
     pub brokers: Vec<(&'static str, String)>,
-    /// `choria_insecure`.
+    /// The setting `choria_insecure`. Servers then get no settings for a token.
     pub is_insecure: bool,
 }
 
@@ -30,6 +31,7 @@ impl RulesSite {
         let mut brokers =
             brokers.filter(|_| self.network.directory().has_several()).cloned().unwrap_or_default();
         to_text(&mut brokers);
+        // The network that lists one of these brokers, or else the default one.
         self.network.of_brokers(brokers.as_str())
     }
 
@@ -37,6 +39,7 @@ impl RulesSite {
     /// network.
     pub(super) fn defaults(&self, input: &HelperInput, written: &Value) -> Value {
         let destination = self.destination(written);
+        // The network's collectives and type of credentials, as its files describe them now.
         let network = destination.current();
         let mut reply = Members::new();
         let mut settings = Members::new();
@@ -87,6 +90,7 @@ impl RulesSite {
     /// The policy that allows our instances, and nobody else, to reprovision the server. Renewal depends on it.
     pub(super) fn default_policies(network: &KnownNetwork) -> Value {
         let callers = network.callers().join(" ");
+        // The fields are the callers (the IDs of all our instances), the action, and any facts and classes.
         let policy = format!("policy default deny\nallow\t{callers}\treprovision\t*\t*\n");
         Value::object([("choria_provision.policy", policy.into())])
     }

@@ -2,6 +2,10 @@
 //!
 //! The rules are evaluated for every row of their inventory file. The row is known, and so is the server's name if
 //! that is the key. What a server reports is unknown, so a failure is only an error if it can't depend on that.
+//!
+//! A rule has `own` keys, `shared` ones from the section `all`, and *endings*: the conditions `defer` and `shutdown`.
+//! Expressions are evaluated in a `Scope`, whose `roots` are the top-level variables, to a `PartialValue`, of which
+//! parts may be unknown.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,7 +28,7 @@ use super::fleet::{self, AdminList};
 use super::reply::{merge, normalize_reply};
 use super::{RulesError, RulesSources};
 
-/// Dummy values of `fleet`.
+/// Dummy values of `fleet.collective`, `fleet.admins` and `fleet.callers`.
 const COLLECTIVE: &str = "choria";
 const ADMIN: &str = "choria=admin";
 const CALLER: &str = "choria=quartermaster";
@@ -56,7 +60,8 @@ pub fn validate_rules(path: &Path) -> (Option<RowCounts>, Faults) {
     (counts, faults)
 }
 
-/// The problems of all rows. Rows with the same problem are reported together.
+/// The problems of all rows, by key in the rules file, severity and text. Rows with the same problem are reported
+/// together.
 #[derive(Default)]
 struct RowProblems<'r>(BTreeMap<(&'r str, Severity, String), AffectedRows>);
 
@@ -92,7 +97,7 @@ impl RuleSet {
         for rule in self.rules.iter().filter(|rule| rule.may_configure(&scope)) {
             rule.validate_constants(&scope, faults);
         }
-        // An error in a constant would be reported again for the rows.
+        // Stop after an error in a constant, which would be reported again for the rows.
         if !faults.may_start() {
             return None;
         }
@@ -100,6 +105,7 @@ impl RuleSet {
         let lookup = self.lookup.as_ref()?;
         let mut counts = RowCounts::default();
         let mut problems = RowProblems::default();
+        // This hidden variable is only true for a response of an HTTP inventory that lists no match.
         scope.roots.insert(EMPTY_PAGE.to_owned(), PartialValue::Known(false.into()));
 
         for (key, row) in lookup.rows()? {
@@ -141,6 +147,7 @@ impl RuleSet {
         let mut is_reached = true;
 
         for rule in self.rules.iter().filter(|rule| name.is_none() || rule.allows_name(name)) {
+            // `is_named`: the rule's `names` certainly allow the server. `matches`: the whole rule certainly applies.
             let is_named = name.is_some() || rule.names.is_empty();
             let (matches, result) = match rule.condition(scope) {
                 Ok(Some(false)) => continue,
@@ -204,6 +211,7 @@ impl Rule {
 
         // A list of which no item is known would look empty.
         if !self.has_computed_list(scope) {
+            // Settings with which a server would not come into service, whatever its network and credentials are.
             for problem in problems_in_every_network(&reply) {
                 faults.error(&self.key, problem, "");
             }
@@ -215,6 +223,7 @@ impl Rule {
         }
     }
 
+    /// Whether the rule's output has a list whose items all depend on unknown values.
     fn has_computed_list(&self, scope: &Scope) -> bool {
         [&self.shared, &self.own]
             .iter()
@@ -229,6 +238,7 @@ impl Rule {
 
     /// What the rule does with a server that it matches.
     fn result(&self, scope: &Scope, name: Option<&Identity>) -> Result<RowResult, RuleProblem> {
+        // True once an earlier ending depends on unknown values, and so may or may not apply.
         let mut may_end = false;
         for (key, template) in &self.endings {
             match ending(key, template, scope) {

@@ -8,6 +8,10 @@
 //! as syntax*. A value that a server reports never is. See docs/rules.md#inserted-values.
 //!
 //! `check_word` and `refuse` take the name of the syntax, for the error message, and the forbidden characters.
+//!
+//! `between` cuts the text around a value at the nearest separators, and `without_final_break` drops the line breaks
+//! at the end of a value that ends its text. `check_path_part` refuses a value that forms `..`, and an untrusted one
+//! that adds or empties a path component. `check_path` does the same, but accepts any value at the start of the path.
 
 mod policy;
 mod rego;
@@ -24,6 +28,8 @@ pub(super) fn check(reply: &StepTemplate, scope: &Scope) -> Result<(), Insertion
         return Ok(());
     }
 
+    // A `TracedValue` is the evaluated value, and knows which parts of its texts were inserted. Its `check` calls the
+    // given function for each of them, and names the first argument as the place of an error.
     for (key, value) in TracedValue::of(reply, scope).members() {
         let key = key.as_str();
         match key {

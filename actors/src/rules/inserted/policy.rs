@@ -9,6 +9,9 @@
 //!
 //! A value that operators control, such as an inventory cell, is *trusted*: if it fills a whole word or line, it is
 //! meant as syntax. A value that a server reports never is.
+//!
+//! `is_meant_as_syntax` is true for a trusted value that has only white space around it. `refuse` fails if the value
+//! has a character that the closure selects, and names its first argument in the error.
 
 use quartermaster_providers::steps::{Insertion, InsertionProblem, InsertionResult};
 
@@ -70,6 +73,7 @@ pub(super) fn check_groups(groups: Insertion<'_>) -> InsertionResult {
 /// Checks that the value stays in its line and field. Returns the line, unless there is nothing more to
 /// check.
 fn statement(file: Insertion<'_>) -> Result<Option<Insertion<'_>>, InsertionProblem> {
+    // `without_final_break` drops the line breaks at the end of a value that ends its line.
     let line = file.between(&['\n']).without_final_break();
     // Whole lines from a trusted value are policy that an operator has written.
     if is_trusted_lines(file) || line.text().is_empty() {

@@ -7,6 +7,10 @@
 //!
 //! A value that operators control, such as an inventory cell, is *trusted*, and is meant as syntax if it is a whole
 //! item. A value that a server reports never is.
+//!
+//! An `Insertion` is one value with the text around it, and is *whole* if that text is blank. `refuse` fails if the
+//! value has a character that the closure selects, and `check_word` if it has white space, a control character or one
+//! of the given characters. Their first argument names the syntax in the error.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_providers::steps::{
@@ -19,11 +23,15 @@ use super::syntax::{check_collective, check_line_length, check_pattern, check_su
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ItemKind {
     Text,
+    /// The server's own host name.
     Name,
     /// A name that becomes a part of NATS subjects, such as that of a group of servers.
     Collective,
+    /// A NATS subject.
     Subject,
+    /// A URL or `HOST:PORT`.
     Address,
+    /// A regular expression or a glob.
     Pattern,
     Path,
 }
@@ -104,6 +112,7 @@ pub(super) fn check(place: &str, name: &str, value: &TracedValue<'_>) -> Result<
     // In the setting's line, `=` or a comma precedes each item.
     let length = name.len() + value.texts().iter().map(|text| 1 + text.as_str().len()).sum::<usize>();
 
+    // The closure is called once for each value that was inserted into the setting.
     value.check(place, |insertion| {
         check_line_length(length)?;
         if is_list {

@@ -5,6 +5,16 @@
 //! operators control is *trusted* (`is_from_site`), and a whole one is meant as syntax; a value that a server reports
 //! never is. Where dots are syntax, only trusted values and the server's host name may have them, unless the value is
 //! a whole subject.
+//!
+//! The checks use these methods of `Insertion`, whose fields are `before`, `value` and `after`:
+//!
+//! - `text()` joins the three. `between(separators)` cuts `before` and `after` at the nearest separators, which
+//!   leaves the value in its line, item or word. The value itself is never cut.
+//! - `refuse(name, test)` fails if a character of the value passes `test`. `name` names the syntax in the error.
+//! - `check_word(name, characters)` refuses white space, control characters and `characters`.
+//! - `is_meant_as_syntax()` means trusted and whole. `may_have_dots()` means trusted, or equal to the server's name.
+//!
+//! `InsertionProblem::Effect` completes the message "the value of … would".
 
 use quartermaster_providers::steps::{Insertion, InsertionProblem, InsertionResult};
 
@@ -20,13 +30,15 @@ pub(super) const fn check_line_length(bytes: usize) -> InsertionResult {
     Ok(())
 }
 
-/// Whether the value is trusted, and consists of whole lines.
+/// Whether the value is trusted, and consists of whole lines: it is alone on its lines, or it begins a line and is
+/// empty or ends with a line break.
 pub(super) fn is_trusted_lines(text: Insertion<'_>) -> bool {
     let line = text.between(&['\n']);
     let is_complete = line.value.is_empty() || line.value.ends_with('\n');
     line.is_meant_as_syntax() || (line.is_from_site() && line.before.is_empty() && is_complete)
 }
 
+/// Checks a value in a NATS subject, which has *tokens* between dots. The tokens `*` and `>` are wildcards.
 pub(super) fn check_subject(subject: Insertion<'_>) -> InsertionResult {
     if subject.is_meant_as_syntax() {
         return Ok(());
@@ -37,7 +49,7 @@ pub(super) fn check_subject(subject: Insertion<'_>) -> InsertionResult {
 /// The names of a server's collectives (Choria's groups of servers) and of its organization become a part of the
 /// subjects that the broker permits to it, so a wildcard in them would permit more.
 pub(super) fn check_collective(name: Insertion<'_>) -> InsertionResult {
-    // The check of the reply reports a missing name, where one is needed.
+    // If a name is needed, the later validation of the whole response reports that it is missing.
     if name.text().trim().is_empty() {
         return Ok(());
     }
@@ -46,6 +58,8 @@ pub(super) fn check_collective(name: Insertion<'_>) -> InsertionResult {
     check_tokens(name, name.may_have_dots())
 }
 
+/// Refuses a value that adds a wildcard, or a token unless `allows_dots`. Also refuses one that leaves its token
+/// empty, or leaves only a wildcard from the text around it.
 fn check_tokens(subject: Insertion<'_>, allows_dots: bool) -> InsertionResult {
     subject.check_word("a NATS subject", if allows_dots { "*>" } else { "*>." })?;
 
@@ -63,11 +77,13 @@ pub(super) fn check_pattern(pattern: Insertion<'_>) -> InsertionResult {
     }
 
     // A trusted value may be a whole pattern, or a whole alternative of one.
+    // `opens` and `closes` say that the value begins and ends at such a boundary. `~` is from the operator `=~`.
     let opens = pattern.before.trim().is_empty() || pattern.before.ends_with(['/', '^', '(', '|', '~']);
     let closes = pattern.after.trim().is_empty() || pattern.after.starts_with(['/', '$', ')', '|']);
     if pattern.is_from_site() && opens && closes {
         return Ok(());
     }
 
+    // Any other value may have no metacharacters, except for the dots of a trusted value or of the server's name.
     pattern.refuse("a pattern", |c| "\\+*?()|[]{}^$/".contains(c) || (c == '.' && !pattern.may_have_dots()))
 }

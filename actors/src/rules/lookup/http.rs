@@ -102,6 +102,7 @@ impl HttpRows {
             seen.add(path);
         }
 
+        // Plain HTTP only counts as confidential if it stays on this machine.
         if !is_confidential(&example) {
             if token_file.is_some() {
                 return faults.reject("lookup.url", "the token would be sent without TLS", "use https://");
@@ -136,6 +137,7 @@ impl HttpRows {
     /// The value of the header `Authorization`.
     pub fn authorization(&self) -> Result<Option<Zeroizing<String>>, String> {
         let Some(file) = &self.token_file else { return Ok(None) };
+        // `is_closed_to_others` decides whether the file's permissions are strict enough for a secret.
         let text = read_credential(file, is_closed_to_others).map_err(|error| chain(&error))?;
 
         let (scheme, token) = match text.trim().split_once(' ') {
@@ -170,6 +172,7 @@ impl HttpRows {
 
         match error {
             Status(429) => Some(InventoryOutage::Limited),
+            // The inventory has asked for a pause with `Retry-After`, which has not ended yet.
             Request(_) if is_paused(&self.client) => Some(InventoryOutage::Limited),
             Request(_) | Denied(_) | Status(408 | 500..) => Some(InventoryOutage::Down),
             _ => None,
@@ -252,6 +255,7 @@ fn next_page(
     link: Option<String>,
     count: usize,
 ) -> Result<Option<Url>, HttpLookupError> {
+    // `page` has what the body says about pagination: the next page, the total of rows, and its own number.
     let page = table.page.clone().unwrap_or_default();
     let mut next = url.clone();
 
@@ -269,7 +273,8 @@ fn next_page(
         return Ok(Some(next));
     }
 
-    // Beside an empty first page, a total counts all hosts and not the matches.
+    // Beside an empty first page, a total counts all hosts and not the matches. The exception is
+    // `lacks_counted_rows`: the page is empty although its field `count` is not 0.
     let lacks_rows = (count > 0 || page.lacks_counted_rows) && page.total.is_some_and(|total| total > count);
     if !lacks_rows && page.next.is_none() {
         return Ok(None);

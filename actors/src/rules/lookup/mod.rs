@@ -78,6 +78,9 @@ enum FoundRow {
 impl LookupKeys {
     /// Opens the inventory. Paths are relative to `directory`. `audit` knows which columns the rules read, and checks
     /// their values. `seen` collects the files to watch for changes.
+    ///
+    /// With `skips_secrets`, the token and the CA file of an HTTP inventory are not read, for a check of the rules
+    /// alone.
     pub(super) fn open(
         mut self,
         directory: &Path,
@@ -102,6 +105,7 @@ impl LookupKeys {
             column: self.column.clone(),
             wanted: audit.wanted(),
             wants_all: audit.reads_whole_row,
+            // `HttpRows::open` sets this from the URL.
             has_key_in_path: false,
             is_by_name: key.references().into_iter().all(is_identity),
         };
@@ -121,6 +125,7 @@ impl LookupKeys {
                     self.ca = None;
                 }
                 let rows = HttpRows::open(&self, layout, directory, faults, seen)?;
+                // Read the token once now, so that a mistake is found before the first lookup.
                 if !skips_secrets && let Err(what) = rows.authorization() {
                     return faults.reject("lookup.token_file", what, "");
                 }

@@ -4,6 +4,10 @@
 //!
 //! Most rules see that row as `row`. Some read the page around it instead, as in `row.results[0]`. They get
 //! the first page, changed so that it lists only the matching row.
+//!
+//! Each response is parsed into a `Table`. `layout` has what the rules say about the inventory: the `column` with the
+//! keys, whether keys are server names (`is_by_name`), and whether the key is in the URL's path, and not in its query
+//! (`has_key_in_path`).
 
 use quartermaster_kit::provider::Value;
 
@@ -40,7 +44,8 @@ pub(super) struct Search<'a> {
     example: Option<String>,
     /// Only kept if the rules read the page itself.
     first_page: Option<FirstPage>,
-    /// What the first response means if no row matches.
+    /// What the first response means if no row matches: that the server is unknown, that the response is itself the
+    /// server's row, or either of them (`Unclear`).
     without_match: Unmatched,
     /// The first response as a whole, if it counts as the server's row when no row in it matches.
     own_row: Option<Value>,
@@ -81,6 +86,7 @@ impl<'a> Search<'a> {
         }
 
         if self.unread_error.is_none() {
+            // This fails if a part that could not be parsed mentions the key.
             self.unread_error = table.confirm_absent(&[self.key]).err();
         }
 

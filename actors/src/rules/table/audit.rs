@@ -5,6 +5,9 @@
 //!
 //! A *probe* is a part of a rule's expression that reads nothing but one column, such as `row.site == "ams"`. It can
 //! be evaluated without a server, so that a cell such as `AMS` gets a warning.
+//!
+//! A `StepTemplate` is a parsed value with `${…}` expressions, and a `reply` is the output of a rule. A `Span` is the
+//! position of a row in the inventory's text.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -105,6 +108,7 @@ impl CellAudit {
     /// Runs the probes on the cells of a row, except on those that it shares with an earlier one.
     pub(super) fn audit_row(&mut self, cells: &DecodedCells, row: Span, layout: &TableLayout) {
         for (name, cell) in cells {
+            // Rows can share a decoded cell. This is only true the first time that the cell is seen under this name.
             if cell.begin_audit(name, layout) {
                 self.audit_cell(name, &cell.value, row);
             }
@@ -183,6 +187,7 @@ fn refusal(reply: &StepTemplate, scope: &Scope) -> Option<CellProblem> {
     // A probe reports a cell that can't be evaluated.
     reply.evaluate(scope).ok()?;
 
+    // This fails if the cell would become syntax, such as a comma that adds an item to a list.
     let error = inserted::check(reply, scope).err()?;
     Some((
         format!("the server in this row cannot be provisioned, because its rule fails: {error}"),
@@ -250,6 +255,7 @@ fn examine(probe: &StepTemplate, scope: &Scope) -> Option<CellProblem> {
         }
     };
 
+    // What remains is a comparison that is false, although the cell may have been meant to match.
     let StepTemplate::Call(_, arguments) = probe else { return None };
     if result.known()?.as_bool()? {
         return None;

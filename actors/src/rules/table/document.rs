@@ -5,6 +5,9 @@
 //! `layout` has what the rules say about the inventory, such as the columns that they read.
 //!
 //! A row with a defect is indexed too, so that its server gets an error and doesn't count as unknown.
+//!
+//! `note_unread` and `unread.add_pattern` mark text that may name a server without giving it a row. If such a server
+//! has no other row, its lookup fails too. A `Member` is the name and the JSON text of a field.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -197,6 +200,8 @@ fn wanted_cells<'t>(
     let mut cells = DecodedCells::new();
     for member in row.iter().filter(|(name, _)| layout.wants(name)) {
         let (name, _) = member;
+        // `recent` caches large values that several rows repeat. `Refuse` makes it a defect if an object within the
+        // cell has different values for one name.
         let cell = recent
             .get_or_decode(member, |text| json::value(text, Repeats::Refuse).map(DecodedCell::plain))?;
         if cells.get(&**name).is_some_and(|earlier| earlier.value != cell.value) {

@@ -159,7 +159,8 @@ impl Table {
         // Inventories also list things such as patch panels, whose names no server can have.
         let may_be_asked =
             |key: &&str| !self.layout.is_by_name || Identity::parse(&normalize_key(key)).is_ok();
-        // A key is doubtful unless the index has exactly one plain row for it.
+        // A key is doubtful unless the index has exactly one plain row for it. So every Ansible host is, and
+        // `examine` audits its variables.
         let keys = self.index.doubtful_keys().filter(may_be_asked);
 
         let mut hosts = match &self.decoder {

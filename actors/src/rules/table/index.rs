@@ -91,6 +91,7 @@ pub(super) enum EntryKind {
 
 /// One place in the text that belongs to a key.
 pub(super) struct Entry {
+    /// A span of `RowIndex::keys`, whereas `row` is a span of the inventory's text.
     key: Span,
     pub row: Span,
     pub kind: EntryKind,

@@ -116,6 +116,7 @@ struct TableReader<'t> {
     requested: Option<&'t str>,
     /// Collects warnings about values that the rules may misread.
     audit: &'t mut CellAudit,
+    /// A cache of large values that several rows repeat, so that each is decoded once.
     recent: RecentCells<'t>,
     index: RowIndex,
     remarks: BTreeMap<Remark, RemarkedRows>,
@@ -190,6 +191,7 @@ impl Table {
         Self::parse(text, format, Some(key), layout, &mut CellAudit::default())
     }
 
+    /// `requested` is the lookup key if the text is an HTTP response, and `None` for a file.
     fn parse(
         text: Zeroizing<String>,
         format: TableFormat,
@@ -232,6 +234,7 @@ impl Table {
 
         let TableReader { mut index, recent, remarks, unread, page, count, last_row, .. } = reader;
         drop(recent);
+        // Sorts the index for searching.
         index.finish();
         Ok(Self { text, layout: layout.clone(), decoder, index, remarks, unread, last_row, page, count })
     }
@@ -351,6 +354,7 @@ fn convert(
         TableFormat::Ansible if !ansible::is_yaml(&text) => Ok((text, Syntax::AnsibleIni)),
         TableFormat::Ansible => Ok((ansible::to_json(text)?, Syntax::AnsibleJson)),
         TableFormat::Yaml => {
+            // `as_written` keeps values such as `no` and `1.10` as text.
             let json = yaml::to_json(&text, yaml::as_written)?;
             if !ansible::is_inventory(&json, layout) {
                 return Ok((json, Syntax::Json));

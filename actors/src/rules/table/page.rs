@@ -7,6 +7,10 @@
 //! matches.
 //!
 //! The *envelope* is the fields that describe the response itself. Values are slices of JSON text.
+//!
+//! `layout` also has the settings `lookup.rows` (the path of the list) and `lookup.column` (the column with the
+//! keys), and `has_key_in_path`: the URL addresses one server, instead of searching for it in the query. A `Member`
+//! is the name and the JSON of a field, and `json::at` finds a field by its dotted path, ignoring case.
 
 use std::borrow::Cow;
 
@@ -59,6 +63,7 @@ pub(in crate::rules) struct Page {
     pub lacks_counted_rows: bool,
     /// The number of this page.
     pub number: Option<usize>,
+    /// The address of the next page, or a cursor or flag which says that there is one.
     pub next: Option<String>,
     /// The rules refer to the page itself, as in `row.results[0]` or `row.count`.
     pub is_read_by_rules: bool,
@@ -92,6 +97,7 @@ impl Unmatched {
         let parent = inner.as_deref().unwrap_or(object);
         let neighbours =
             || parent.iter().map(|(name, _)| name).filter(|name| *name != list && !is_total(name));
+        // The list may be one value (a *cell*) in the server's own row, and not a list of rows.
         let may_be_cell = !is_usual || is_among(list, AMBIGUOUS_LISTS);
         let may_describe_server = neighbours().any(|name| !is_envelope(name) || (may_be_cell && !is_counted));
         let is_read = path.first().is_some_and(|first| layout.wants(first));

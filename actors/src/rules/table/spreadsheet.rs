@@ -3,6 +3,9 @@
 //!
 //! The reader finds the header and the column with the lookup keys, and adds each row to the table's index. A row
 //! with a *defect* fails only its own server, which must not count as unknown. A *remark* is just a warning.
+//!
+//! `TableReader` collects the results. Its `note_unread` and `unread.add_pattern` mark text that may name a server
+//! without giving it a row. If such a server has no other row, its lookup fails instead of finding it unknown.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -60,6 +63,7 @@ impl Spreadsheet {
             reader.note_unread(title.text);
         }
 
+        // `rest` is all text after the header.
         reader.index.reserve_lines(header.rest);
         sheet.add_rows(header.rest, reader)?;
         Ok(sheet)
@@ -258,6 +262,7 @@ impl Spreadsheet {
     }
 }
 
+/// The titles that the column with the keys may have, in lower case and in order of preference.
 fn key_names(layout: &TableLayout) -> Vec<String> {
     match &layout.column {
         Some(column) => vec![column.to_lowercase()],
@@ -335,7 +340,7 @@ fn key_column(header: &Record<'_>, reader: &TableReader<'_>) -> Result<usize, Ta
         (None, None) => names.iter().position(|name| !name.is_empty()).unwrap_or_default(),
     };
 
-    // A page of HTML or a message would pass for a header without rows.
+    // In an HTTP response (`requested`), a page of HTML or a message would pass for a header without rows.
     let has_known_name = found.is_some() || names.iter().any(|name| layout.wants(name));
     if reader.requested.is_some() && !has_known_name && header.rest.trim().is_empty() {
         return refuse("this line is not a table header", NEEDS_HEADER);

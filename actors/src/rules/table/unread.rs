@@ -10,7 +10,8 @@ use super::index::{Span, normalize_key};
 #[derive(Default)]
 pub(super) struct UnreadParts {
     spans: Vec<Span>,
-    /// Patterns of hosts, each with its place.
+    /// Names or ranges of hosts, each with the place to report. For `spans`, the text at the place itself is
+    /// searched.
     patterns: Vec<(String, Span)>,
 }
 

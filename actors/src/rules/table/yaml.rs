@@ -23,6 +23,7 @@ const MAX_DEPTH: usize = 32;
 const MAX_COPIED: usize = 64 << 20;
 /// Maximum number of values in a file that is read as a tree.
 const MAX_TREE_VALUES: usize = 2_000_000;
+/// A scalar with one of these tags, such as `!!int`, is typed like an unquoted one. Any other tag makes it text.
 const TYPE_TAGS: [&str; 4] = ["int", "float", "bool", "null"];
 
 /// Gives text without quotes its type.
@@ -110,6 +111,7 @@ impl JsonWriter {
         Self { out, line: 1, open: Vec::new(), anchors: HashMap::new(), copied: 0 }
     }
 
+    /// Writes the JSON from the events of libyaml. After `None`, the caller reads the text as a tree instead.
     fn stream(&mut self, text: &str, plain: PlainScalar) -> Option<()> {
         // The parser copies the prefix of this directive into every tag, so it needs the limits of the tree.
         if text.contains("%TAG") {

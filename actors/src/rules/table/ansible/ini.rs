@@ -4,6 +4,9 @@
 //! Reading only notes the line of each host; [`host_variables`] parses it when the host's row is needed.
 //!
 //! `Table::parse` calls this reader. A mistake in a host's line fails only that host, and any other rejects the file.
+//!
+//! `remark` adds a warning. `note_unread` marks text that may name a host without listing it, so that its lookup
+//! fails instead of finding it unknown.
 
 use std::collections::BTreeSet;
 

@@ -5,6 +5,9 @@
 //! `ini` and `tree` read groups and hosts, whose names can be `patterns`. `vars_directories` adds `group_vars` and
 //! `host_vars`, and `literal` gives values their types. `variables` holds what each of these places defines, and
 //! `rows` combines that for a host.
+//!
+//! `layout.keeps` says whether the rules need a variable, by its name or because they use the whole row. A *cell* is
+//! the decoded value of a variable.
 
 mod ini;
 mod literal;
@@ -123,6 +126,7 @@ impl AnsibleInventory {
     fn add_hosts<'t>(&mut self, pattern: &str, row: &'t str, kind: EntryKind, reader: &mut TableReader<'t>) {
         let (pattern, port) = patterns::split_port(pattern);
         let Some(hosts) = patterns::expand(pattern, MAX_EXPANDED.saturating_sub(self.expanded)) else {
+            // A server that the pattern may mean then gets an error, instead of counting as unknown.
             reader.unread.add_pattern(pattern, Span::of(row, reader.text));
             return reader.remark(row, INVALID_HOST);
         };

@@ -107,6 +107,7 @@ impl<'t> HostRows<'t> {
             cells.insert("ansible_port".to_owned(), DecodedCell::plain((*port).into()));
         }
 
+        // `wants` selects the variables that the rules name. `keeps` selects all if the rules use the row as a whole.
         let keeps = |name: &str| if are_whole { table.layout.keeps(name) } else { table.layout.wants(name) };
         for entry in entries {
             let failed = |defect| table.defect(entry, defect);
@@ -137,6 +138,7 @@ impl<'t> HostRows<'t> {
     }
 }
 
+/// The numbers of the groups that list the host, except for `all` and `ungrouped`, which are 0 and 1.
 fn listed_groups(entries: &[&Entry]) -> BTreeSet<u32> {
     let listed = entries.iter().filter_map(|entry| match entry.kind {
         EntryKind::Member(group) if group > UNGROUPED => Some(group),

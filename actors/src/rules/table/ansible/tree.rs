@@ -3,6 +3,9 @@
 //!
 //! YAML is converted to JSON first. Both are a map of groups, each with `hosts`, `children` and `vars`.
 //! Values are passed around as slices of the JSON text, whose positions give the lines for messages.
+//!
+//! `remark` adds a warning. `note_unread`, `note_nested_hosts` and `unread.add_pattern` mark text that may name a
+//! host without listing it, so that its lookup fails instead of finding it unknown.
 
 use std::collections::HashMap;
 
@@ -128,6 +131,7 @@ impl AnsibleInventory {
             reader.index.finish();
             for (host, variables) in hosts {
                 if reader.index.find(&host).next().is_some() {
+                    // A further entry for the host, in the group `all`, through which its row gets these variables.
                     reader.add(&host, variables, EntryKind::Member(ALL));
                 }
             }

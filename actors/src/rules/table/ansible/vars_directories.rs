@@ -57,6 +57,7 @@ impl AnsibleInventory {
             // host.
             let mut host_faults = Faults::default();
             let variables = Variables::of(read(path, 0, layout, &mut host_faults, seen), layout);
+            // `may_start` is true if there are no errors, whatever the warnings.
             let is_valid = host_faults.may_start();
             self.from_vars_files.insert(host.to_owned(), is_valid.then_some(variables));
 
