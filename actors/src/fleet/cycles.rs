@@ -109,6 +109,7 @@ impl FleetKeeper {
             span.in_scope(|| self.record_end(cycle, &progress, outcome));
         }
 
+        // `was_leading`: this instance was the leader when the keeper last looked. Always true without an election.
         if !self.was_leading {
             // Another instance is the leader now, so this one must not continue the server later.
             self.forget_idle();
@@ -168,6 +169,10 @@ impl FleetKeeper {
     }
 
     /// Records the result of an attempt in the roster, the journal and the log.
+    ///
+    /// The roster first moves the server to its next state, and returns an `AfterCycle` that decides what is
+    /// recorded. Then `rollout` is told, the attempt is added to the journal's history, and its outcome is counted
+    /// and logged.
     fn record_end(&self, cycle: u64, progress: &CycleProgress, outcome: CycleOutcome) {
         let now = now();
         let random = rand::rng().random();
@@ -198,8 +203,10 @@ impl FleetKeeper {
         let retry_in = match after {
             // The roster no longer has this attempt.
             AfterCycle::Unknown => return,
-            // The server did not answer and may not exist, so no attempt is recorded.
+            // The server did not answer and may not exist, so the roster has removed it and no attempt is recorded.
+            // If it exists, the next discovery finds it again.
             AfterCycle::Gone => {
+                // Counts and logs the removal, as for a server that discovery no longer finds.
                 recorder.host_aged_out(identity.as_str());
                 return journal.change(|journal| journal.drop_vanished(identity, cycle));
             }
@@ -209,7 +216,11 @@ impl FleetKeeper {
                 recorder.cycle_ended(identity.as_str(), &outcome, attempt, took, None);
                 return journal.change(|journal| journal.drop_vanished(identity, cycle));
             }
+            // The attempt failed, or the server has to wait, as after a deferral. `None` if the server is given up.
             AfterCycle::Retry { retry_in } => retry_in,
+            // `Done`: nothing is left to do for now. `Requeued`: the server gets another attempt under the same
+            // number, for example after a pause. `Elsewhere`: another instance works on the server, so the roster
+            // removed it.
             AfterCycle::Done { .. } | AfterCycle::Requeued | AfterCycle::Elsewhere => None,
         };
 
@@ -233,6 +244,8 @@ impl FleetKeeper {
         self.record_finished_steps();
 
         // The server may have started with its new configuration while the attempt was still waiting for a reply.
+        // After a failure, the roster only returns `Done` if the server was seen in service during the attempt. The
+        // history above keeps the error, but the counters and the log don't report a failure.
         let serves_despite_error =
             matches!(after, AfterCycle::Done { .. }) && outcome.error().is_some() && !is_rolled_back;
         let outcome = if serves_despite_error { CycleOutcome::AlreadyServing } else { outcome };
@@ -353,6 +366,9 @@ impl HostThread {
 
     /// Stops the thread when all these attempts have ended. Checks them once per `every`, and does not wait for
     /// attempts that stopped responding.
+    ///
+    /// The keeper calls this when it stops, because an attempt that has configured its server must still restart it.
+    /// The method returns at once, and the waiting runs on the thread itself.
     pub(super) fn stop_after(&self, cycles: Vec<Addr<HostProvisioner>>, every: Duration) {
         let thread = self.handle.clone();
         self.handle.spawn(async move {

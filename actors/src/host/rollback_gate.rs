@@ -45,6 +45,8 @@ impl Cycle {
         }
 
         match self.provision().await {
+            // An open gate is not enough: `roll_back` first asks `recoverable_failure` below, and returns any other
+            // `stop` unchanged.
             Err(stop) if self.rollback_gate.is_open => self.roll_back(stop).await,
             result => result,
         }
@@ -89,6 +91,8 @@ impl Cycle {
 
 /// The outcome of an attempt that ends without a usable new configuration, although the server and our keys are in
 /// order. `None` for any other end, which a rollback can't help.
+///
+/// `is_committed` says that `configure` may have been sent.
 pub(super) fn recoverable_failure(stop: &CycleStop, is_committed: bool) -> Option<CycleOutcome> {
     let error = match stop {
         CycleStop::End(deferred @ CycleOutcome::Deferred { .. }) if !is_committed => {

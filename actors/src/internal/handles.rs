@@ -16,6 +16,8 @@ pub trait ElectionExt {
 
 impl ElectionExt for ElectionHandle {
     fn has_successor(&self) -> bool {
+        // Not recursive: Rust prefers the handle's inherent `pub(crate)` method of the same name, which this trait
+        // exposes to other crates.
         Self::has_successor(self)
     }
 }
@@ -28,6 +30,7 @@ pub trait JournalExt {
 
 impl JournalExt for JournalHandle {
     fn explained_history(&self, host: &Identity) -> Vec<ExplainedAttempt> {
+        // Calls the inherent method, as above.
         Self::explained_history(self, host)
     }
 }

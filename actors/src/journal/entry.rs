@@ -54,6 +54,9 @@ pub struct ServerHistory<T> {
     pub failures: u32,
     /// Number of attempts since the last success that don't lengthen the wait: those that a restart of the
     /// instance or of the roster's actor has interrupted, and those before an operator's `retry`.
+    ///
+    /// The next attempt has the number `failures + lost + 1`, but only `failures` sets the backoff. This has nothing
+    /// to do with a server that did not come back.
     #[serde(default)]
     pub lost: u32,
     /// Time of the first of the consecutive failures.
@@ -72,14 +75,18 @@ pub struct ServerHistory<T> {
 /// Why an attempt failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptFailure<T> {
-    /// One of a fixed set of causes, also used as a metric label. A deferral has one too.
+    /// The kind of error, from a fixed set that is also used as a metric label. A deferral has one too.
     pub cause: Cow<'static, str>,
     /// The problem by which operators see servers grouped, and which selects the runbook. `None` if the helper has
     /// deferred the server.
+    ///
+    /// This is the released `FailureReason`, which can't gain variants. The type of that name imported above is the
+    /// current one. `new` converts it, and a reason that the release lacks becomes `Internal`.
     pub reason: Option<crate::model::FailureReason>,
     /// The full error message, limited in length and without control characters.
     pub error: String,
-    /// The parts of the message. Missing if the message has none, or is from an earlier release.
+    /// The message in structured form: the unconverted reason, the failed step, our own text, and that of the server,
+    /// helper or provider. Missing if the message has no parts, or is from an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) parts: Option<Failure>,
     #[serde(rename = "at_ms")]
@@ -164,14 +171,17 @@ pub enum LastCommand {
 pub enum SavedState {
     /// Waiting in the queue, or in an attempt.
     Waiting,
-    /// Told to restart, update itself or shut down. Whether the server came up is stored separately, by the module
-    /// `rollout`. `began_ms` is the start of its attempt.
+    /// Sent a `LastCommand`: to restart, update itself, reprovision or shut down. Whether the server came up is
+    /// stored separately, by the module `rollout`. `began_ms` is the start of its attempt.
     Restarting { command: LastCommand, since_ms: i64, began_ms: i64 },
     /// The server has reported that it left provisioning mode. Earlier releases also stored this state if an event
     /// had shown that, and then set `by_event`.
     Serving { since_ms: i64, by_event: bool },
-    /// The server has disappeared with an unfinished attempt. Earlier releases also stored this state if the server
-    /// was not seen in time.
+    /// The server has disappeared after an attempt that may have configured it. `command` is then always `Restart`,
+    /// even if none was sent, and `SavedServer::unfinished` says what is left to do.
+    ///
+    /// Earlier releases also stored this state if the server was not seen in time. Without `unfinished`, it is
+    /// restored like `Restarting`.
     Unconfirmed { command: LastCommand, since_ms: i64, began_ms: i64 },
     /// Waiting for the next attempt, until `until_ms`. `deferred` says that the last one ended in a deferral.
     Retrying { since_ms: i64, until_ms: i64, began_ms: i64, deferred: bool },
@@ -185,9 +195,9 @@ pub enum SavedState {
 pub enum Unfinished {
     /// `configure` may have been sent, but no reply is known.
     Configure,
-    /// The server is configured, but has not been told to restart.
+    /// The server is configured, and `restart` has certainly not been sent.
     Restart,
-    /// The server is configured and may have been told to restart.
+    /// The server is configured, and `restart` may have been sent. Despite the name, no restart is confirmed.
     Restarted,
 }
 

@@ -22,10 +22,12 @@ pub const SNAPSHOT: &str = "snapshot.";
 /// The key of the journal value that lists the encryption keys of a cluster's snapshots.
 pub const DEPLOYMENT_KEYS: &str = "site_keys";
 
-/// Takes the journal's key, the value of [`DEPLOYMENT_KEYS`], and the snapshot of a server.
+/// Separates the facts from a snapshot of format 6, when an old journal is converted. The module `snapshot` supplies
+/// the function (`split_stored`), because it knows how snapshots are encrypted.
 ///
-/// Returns that snapshot without its facts, and the facts. `None` if the snapshot has no facts, or can't be
-/// decrypted.
+/// Takes the journal's key, the value of [`DEPLOYMENT_KEYS`], and the name and encrypted snapshot of a server.
+/// Returns that snapshot without its facts, and the facts, both encrypted. `None` if the snapshot has no facts, or
+/// can't be decrypted.
 pub type SplitSnapshot = fn(&Seal, Option<&str>, &Identity, &str) -> Option<(Arc<str>, Arc<[u8]>)>;
 
 impl JournalReader {

@@ -26,13 +26,20 @@ pub struct RolloutSettings {
     /// The settings of the canary rollout.
     pub staging: StagingSettings,
     pub renewal: RenewalSettings,
+    /// What happens to a machine in provisioning mode whose name also answers as a running server: it is provisioned
+    /// anyway, has to wait, or is shut down.
     pub duplicates: DuplicatePolicy,
     /// `server_jwt_validity`; `None` if no tokens are issued.
     pub token_validity: Option<Duration>,
     /// Whether servers get a token or a certificate.
     pub issues_credentials: bool,
     /// Other instances provision servers too, and the records are not shared with them.
+    ///
+    /// This instance then only knows the servers that it provisioned itself. Its reports say so, and its fleet
+    /// summary lists names, so that merging the summaries of all instances counts each server once.
     pub is_partial: bool,
+    /// Answers questions about this instance: the digest of its configuration and helper, its own credentials, and
+    /// whether it can sign, provision and renew.
     pub instance: Arc<dyn InstancePort>,
     /// Reaches the network `default`, and machines in provisioning mode. `None` without the section `fleet`.
     pub servers: Option<Arc<dyn RunningServers>>,
@@ -61,5 +68,8 @@ pub struct RolloutSettings {
     /// Runs preflight checks. If `None`, there are none, and records contain nothing that must be encrypted.
     pub rehearser: Option<Arc<dyn RehearsalPort>>,
     /// Returns what earlier releases would return for [`InstancePort::digest`], the latest release first.
+    ///
+    /// Canary limits are stored by digest. If one exists for an earlier digest, that digest normally stays in use, so
+    /// that upgrading Quartermaster doesn't look like a change of the configuration.
     pub earlier_digests: Box<dyn Fn() -> Vec<String> + Send + Sync>,
 }

@@ -3,6 +3,9 @@
 //!
 //! `fleet.collective` and `fleet.callers` are those of the network to which a rule sends the server. `fleet.admins`
 //! is read together with the rules, so a change of the admins is handled like a change of the rules.
+//!
+//! `fleet.callers` has the caller IDs with which Quartermaster's instances send requests to servers, for use in action
+//! policies. They are this instance's own and those of the setting `fleet.callers`, sorted and separated by spaces.
 
 use std::path::{Path, PathBuf};
 

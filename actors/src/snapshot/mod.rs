@@ -46,6 +46,7 @@ pub struct ServerSnapshot {
     pub(crate) version: String,
     /// The server has reported that it can upgrade Choria on request.
     pub(crate) is_upgradable: bool,
+    /// What we knew about the server's connectivity to the provisioning brokers when the snapshot was taken.
     pub(crate) route: RouteNote,
     /// A summary of what the server was sent, which `diff` compares with what the server would get now.
     pub(crate) sent: SentParts,

@@ -17,8 +17,12 @@ use zeroize::Zeroize as _;
 #[derive(Clone, Serialize, Deserialize)]
 pub struct RollbackConfiguration {
     /// When the credentials that came with this configuration expire, in Unix seconds.
+    ///
+    /// A rollback is refused from then on. Before that, the credentials that a rollback issues expire by this time.
     pub expires: i64,
-    /// A digest of our own brokers when the configuration was sent.
+    /// A digest of Quartermaster's broker addresses and SRV domain when the configuration was sent.
+    ///
+    /// If it has changed since, a rollback is refused unless the configuration leads to one of the current brokers.
     pub own_brokers: u64,
     configuration: BTreeMap<String, String>,
     action_policies: BTreeMap<String, String>,

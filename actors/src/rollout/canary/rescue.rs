@@ -6,6 +6,10 @@
 //! like a server that did not come back, so too many of them pause new machines or stop renewal until an operator
 //! runs `resume`.
 //!
+//! A server doesn't report its rescue, so `rescue_cause` infers it from the record. The server is in provisioning
+//! mode without our request, and either went missing right after its last configuration, or has expired credentials.
+//! A manual reset looks the same.
+//!
 //! A configuration that has locked the same server out twice in a row is withheld for a day. The server's last
 //! configuration is known from its snapshot, the encrypted copy of what it was sent.
 
@@ -38,8 +42,12 @@ impl CanaryRollout {
     /// `differs` says whether two snapshots hold different configurations. That happens within one revision if the
     /// table is corrected in which the rules look servers up.
     ///
-    /// In the result, `is_repetition` says that the server gets the same configuration again. With `is_counted`, it
-    /// counts as lost until it is in service, so that its return alone doesn't end a pause.
+    /// In the result, `is_repetition` says that the server gets the same configuration again. The caller adds the
+    /// result to the planned change, which is stored in the server's record. At the next rescue, `record.rescue()`
+    /// returns it from there.
+    ///
+    /// With `is_counted`, `state/results.rs` reports the new change as lost until the server is in service, so that
+    /// its return alone doesn't end a pause.
     pub fn check_for_rescue(
         &self,
         host: &Identity,
@@ -97,11 +105,14 @@ impl CanaryRollout {
     /// Whether the server must not get its last configuration again, because it was already resent after one rescue
     /// and has led to another. Always false if the canary limit is disabled.
     pub(super) fn withholds_reply(&self, state: &RolloutState, record: &ServerRecord) -> bool {
+        // The server is back in provisioning mode, and `note_rescue` has recorded that as a rescue. `record.rescue()`
+        // is the rescue before that one, which led to the server's last configuration.
         let is_back = record.failure_kind == Some(RecordFailureKind::Rescued);
         let has_failed_twice = is_back && record.rescue().is_some_and(|rescue| rescue.is_repetition);
 
         // An operator has run `resume` since the configuration was sent.
         let is_resumed = record.change.as_ref().is_some_and(|change| change.started < state.orders().resumed);
+        // `record.since` is the start of the record's phase, which after a rescue is `Lost`.
         let is_recent = self.records.now_ms().since(record.since) < WITHHELD_FOR;
 
         self.settings.staging.has_brake() && has_failed_twice && is_recent && !is_resumed

@@ -8,7 +8,8 @@
 //! copy of its snapshot, and never reach its record, on which rollback and admission rely. A failure that doesn't
 //! occur with the stored facts gets the reason `facts_changed`, which still allows emergency renewal.
 //!
-//! In this file, an `inventory` value is the reply to Choria's `rpcutil#inventory`, which contains the facts.
+//! In this file, an `inventory` value is the reply to Choria's `rpcutil#inventory`, which contains the facts. The
+//! *inventory service* and `InventoryOutage` are unrelated, and mean the service in which the rules look servers up.
 //!
 //! A `Rehearsal` is the result of a preflight check, and the `rehearser` runs the checks. A *case* is the input of one:
 //! a server's name and its encrypted snapshot. `records.read()` takes the lock on the rollout's state.
@@ -56,6 +57,9 @@ pub(super) fn is_blocked_by_facts(found: &Rehearsal) -> bool {
     let has_changed_facts = found.checks.facts_digest() != 0;
     let mut reasons = found.checks.problems.iter().map(|(reason, _)| *reason);
 
+    // `reason.may_depend_on_facts()` says that facts can cause this kind of failure at all. `reads_facts` lists the
+    // conditions whose checks may have read this server's facts. `depends_on_facts` requires both, and excludes a
+    // lookup that failed in an outage of the inventory service.
     reasons.any(|reason| found.checks.depends_on_facts(reason))
         || (found.shuts_down() && found.checks.reads_facts.contains(&ConditionKind::Decided))
         || (found.would_fail() && has_changed_facts)
@@ -84,13 +88,16 @@ fn attribute_to_facts(host: &Identity, mut current: Rehearsal, stored: &Rehearsa
     let failure = decision_failure(&current).filter(|reason| Some(*reason) != decision_failure(stored));
 
     if current.shuts_down() && !stored.shuts_down() {
-        // Unlike a failure, an expected shutdown would prevent emergency renewal.
+        // Unlike a failure, an expected shutdown would prevent emergency renewal. `changes` lists what reprovisioning
+        // would change, and here its only entry is the shutdown. Replace that with a failure.
         current.changes.clear();
         current.checks.problems.push(changed("would be shut down"));
     } else if let Some(problem) =
         current.checks.problems.iter_mut().find(|(reason, _)| Some(*reason) == failure)
     {
         *problem = changed(&problem.1);
+        // The failure now counts as this server's own. With `outage` set, `results.rs` would treat it as one of the
+        // inventory service, and might postpone the result.
         current.checks.outage = None;
     }
     Rehearsal::of_checks(current.checks, current.changes, host.as_str())
@@ -152,7 +159,8 @@ impl Outlook {
     pub(crate) async fn fetch_facts(&self, hosts: &[Identity]) {
         let Some(rehearser) = &self.settings.rehearser else { return };
 
-        // This reads changed rules, which may have begun to read facts.
+        // `edition` returns a version string of the rules, which we don't need. As a side effect it reloads changed
+        // rules, which may have begun to read facts.
         rehearser.edition().await;
         self.fetch_where(hosts, |_, _| true).await;
     }
@@ -326,7 +334,8 @@ impl Outlook {
         let Some(stored) = keys.open(host, &sealed) else { return };
 
         let answer = if !stored.has_facts() {
-            // Without stored facts to merge into, those that only exist in provisioning mode might be missing.
+            // Without stored facts to merge into, those that only exist in provisioning mode might be missing. So the
+            // server is not asked. `Refused` is borrowed for its effect: the facts count as `Unavailable`.
             InventoryAnswer::Refused
         } else if Instant::now() < batch_end {
             let end = batch_end.min(Instant::now() + ANSWER_WITHIN);

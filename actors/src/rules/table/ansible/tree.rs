@@ -6,6 +6,9 @@
 //!
 //! `remark` adds a warning. `note_unread`, `note_nested_hosts` and `unread.add_pattern` mark text that may name a
 //! host without listing it, so that its lookup fails instead of finding it unknown.
+//!
+//! `layout.wants` says that a rule refers to a column by name. `layout.keeps` says that the column must be decoded,
+//! which is also true of every column if the rules use the row as a whole.
 
 use std::collections::HashMap;
 
@@ -91,6 +94,7 @@ fn entries(text: &str) -> Option<Vec<Member<'_>>> {
     let Some(members) = json::members(text) else {
         let names =
             json::items(text).unwrap_or_else(|| vec![text]).into_iter().filter(|name| *name != "null");
+        // `name.get(..0)` is empty, as the name has no value. Unlike `""`, it points into the text, so it has a line.
         return names.map(|name| Some((json::scalar(name)?, name.get(..0)?))).collect();
     };
 
@@ -160,6 +164,8 @@ impl AnsibleInventory {
             match &*key {
                 "hosts" => {
                     for (pattern, variables) in entries(value).ok_or_else(|| invalid(reader))? {
+                        // A host that is indented too far becomes a variable of the previous one. This marks each
+                        // variable that has a dotted host name as its name, and a mapping or null as its value.
                         reader.note_nested_hosts(&json::members(variables).unwrap_or_default(), variables);
                         self.add_hosts(&pattern, variables, EntryKind::Member(group), reader);
                     }
@@ -180,8 +186,10 @@ impl AnsibleInventory {
                 }
                 _ => {
                     reader.remark(value, UNKNOWN_KEY);
+                    // Marks the skipped value, in which any word may be a host.
                     reader.note_unread(value);
-                    // It may be a host without `hosts` above it.
+                    // Marks the key too, which may be a host or a range of hosts without `hosts` above it. The span
+                    // only gives the line for the message.
                     reader.unread.add_pattern(&key, Span::of(value, reader.text));
                 }
             }
