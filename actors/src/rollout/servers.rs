@@ -43,10 +43,7 @@ pub struct ServerRoute {
 #[expect(clippy::large_enum_variant, reason = "nearly every ping is answered, and no result is stored")]
 pub enum PingResult {
     /// The server has answered. `token` is the token with which it signed the reply.
-    Answered {
-        route: ServerRoute,
-        token: Option<String>,
-    },
+    Answered { route: ServerRoute, token: Option<String> },
     /// No valid reply has arrived in time.
     Silent,
     /// The ping failed for a reason that says nothing about the server.
