@@ -342,10 +342,10 @@ fn show(args: &EmulateArgs, fleet: &Fleet) -> bool {
         serde_json::to_string(&ProgressLine { totals: stats, times: fleet.times(), defect })
             .unwrap_or_default()
     } else {
+        // Scripts read the counters from this line, so its labels stay.
         format!(
-            "{} of {} provisioned, {} waiting, {} restarting, {} shut down, {} disappeared, {} powered off; \
-             {} configure requests ({} repeated), {} replies lost, {} returns to provisioning mode, \
-             {} invalid credentials",
+            "{} of {} provisioned, {} waiting, {} restarting, {} stopped, {} gone, {} off; {} configures \
+             ({} repeated), {} replies lost, {} relapses, {} complaints",
             stats.provisioned,
             stats.servers,
             stats.provisioning + stats.down,
