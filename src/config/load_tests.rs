@@ -117,7 +117,7 @@ mod refused {
     #[test] fn a_reversed_range() { yaml("renewal: {between: [80%, 50%]}\n").fault(Error, "renewal.between", "range") }
     #[test] fn a_share_without_percent_sign() { yaml("staging: {pause_at: 10}\n").fault(Error, "staging.pause_at", "percentage") }
     #[test] fn more_canaries_than_the_limit() { yaml("staging: {canary: 9, max_unconfirmed: 8}\n").fault(Error, "staging.canary", "greater") }
-    #[test] fn the_provisioning_collective_for_running_servers() { yaml("fleet: {collectives: [provisioning]}\n").fault(Error, "fleet.collectives[0]", "cannot be used") }
+    #[test] fn the_provisioning_collective_for_running_servers() { yaml("fleet: {collectives: [provisioning]}\n").fault(Error, "fleet.collectives[0]", "cannot be a collective of running servers") }
     #[test] fn network_without_brokers() { yaml("fleet: {networks: {east: {}}}\n").fault(Error, "fleet.networks.east", "no `server`") }
     #[test] fn network_named_default() { yaml("fleet: {networks: {default: {server: 'a:1'}}}\n").fault(Error, "fleet.networks.default", "reserved") }
     #[test] fn network_name_with_capitals() { yaml("fleet: {networks: {East: {server: 'a:1'}}}\n").fault(Error, "fleet.networks.East", "lower-case") }
@@ -125,7 +125,7 @@ mod refused {
     #[test] fn broker_in_two_networks() { yaml("fleet: {networks: {a: {server: 'x:1'}, b: {server: 'y:1,x:1'}}}\n").fault(Error, "fleet.networks.b.server", "x:1 is also a broker of the network `a`") }
     #[test] fn network_token_with_certificates() { yaml("fleet: {networks: {east: {server: 'a:1', token_file: t}}}\n").fault(Error, "fleet.networks.east.token_file", "issuer networks") }
     #[test] fn network_certificate_without_key() { yaml("fleet: {networks: {east: {server: 'a:1', certificate: c}}}\n").fault(Error, "fleet.networks.east.certificate", "without `key`") }
-    #[test] fn network_collective_with_a_dot() { yaml("fleet: {networks: {east: {server: 'a:1', collectives: [a.b]}}}\n").fault(Error, "fleet.networks.east.collectives[0]", "cannot be used") }
+    #[test] fn network_collective_with_a_dot() { yaml("fleet: {networks: {east: {server: 'a:1', collectives: [a.b]}}}\n").fault(Error, "fleet.networks.east.collectives[0]", "cannot be a collective of running servers") }
     #[test] fn credentials_of_an_unmonitored_network() { yaml("fleet: {networks: {east: {server: 'a:1', monitored: false, ca: c}}}\n").fault(Warning, "fleet.networks.east.ca", "no effect") }
     #[test] fn negative_workers() { yaml("workers: -1\n").fault(Error, "workers", "-1") }
     #[test] fn a_component_with_a_dot() { yaml("lifecycle_component: a.b\n").fault(Error, "lifecycle_component", "dot") }
