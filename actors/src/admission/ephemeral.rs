@@ -4,6 +4,9 @@
 //! The fleet scan (`rollout/fleet_scan/ephemeral.rs`) marks a name as *reclaimable* when its ephemeral owner has
 //! not responded for long enough. Another ephemeral machine may then take the name. That mark is only kept in
 //! memory, while `release` frees a name permanently in the store.
+//!
+//! The *store* has one `NameEntry` for each name, under its `name_key`. `binding.key` is the host key of the name's
+//! owner. `ephemeral` is only set if that owner is ephemeral, and has the name as the owner spells it.
 
 use std::collections::HashMap;
 
@@ -54,9 +57,13 @@ impl Admissions {
 
     /// The host key of the ephemeral owner that `applicant` would replace. `None` if the name is not reclaimable,
     /// or if the applicant is the owner itself.
+    ///
+    /// The applicant is a machine in provisioning mode that claims the name. Its `key` is an error if its attestation
+    /// has failed.
     pub(super) fn reclaimable_owner(&self, applicant: &Applicant, entry: &NameEntry) -> Option<MachineKey> {
         let absent_key = self.reclaimable().get(&name_key(&applicant.name))?.clone();
 
+        // The name may have passed to another machine since it was marked.
         let is_owner = entry.ephemeral.is_some() && entry.binding.key.as_ref() == Some(&absent_key);
         let is_applicant = applicant.key.as_ref() == Ok(&absent_key);
         if is_owner && !is_applicant { Some(absent_key) } else { None }
@@ -64,12 +71,16 @@ impl Admissions {
 
     /// Frees the name, unless it has passed to another machine, or an operator has accepted or removed the machine,
     /// which clears `ephemeral`. The entry is deleted after `keep_for` seconds.
+    ///
+    /// Returns whether the name was freed.
     pub(crate) async fn release(
         &self,
         name: &Identity,
         key: &MachineKey,
         keep_for: i64,
     ) -> Result<bool, BucketError> {
+        // The store applies this to the name's latest entry, and again after a conflicting write. `None` changes
+        // nothing.
         let free = |value: Option<&AdmissionValue>| {
             let old = NameEntry::of(value);
             if old.ephemeral.is_none() || old.binding.key.as_ref() != Some(key) {

@@ -3,6 +3,9 @@
 //!
 //! A machine attests all of its host keys, but a binding or a removal names only one. The keys are therefore ranked
 //! by what the store knows about them, so that adding a key neither costs a machine its name nor hides its removal.
+//!
+//! The *store* has an entry for each name (`name_key`), and entries for host keys (`fingerprint_key`). A host key's
+//! entry says whether an operator has *removed* its machine, or has also *revoked* it, which is final.
 
 use std::cmp::Reverse;
 
@@ -37,7 +40,8 @@ impl Admissions {
         name: &Identity,
         keys: &[MachineKey],
     ) -> Result<Option<MachineKey>, BucketError> {
-        // The choice between several keys must take into account what other instances have just written.
+        // The choice between several keys must take into account what other instances have just written, so `refresh`
+        // reads each entry from the cluster's bucket.
         if keys.len() > 1 {
             let store_keys: Vec<_> = keys.iter().map(fingerprint_key).chain([name_key(name)]).collect();
             let reads: Vec<_> = store_keys.iter().map(|key| self.store.refresh(key)).collect();

@@ -44,6 +44,8 @@ impl FleetKeeper {
         let selected = shutdowns.iter().filter(|shutdown| is_among(&shutdown.name));
         let by_name: BTreeMap<_, _> = selected.map(|shutdown| (&shutdown.name, shutdown)).collect();
 
+        // `select` filters and pages the servers that are passed to `each`, with their state and their causes. It
+        // returns the names on the requested page, and the number of all matches.
         let (names, total) = query.select(|each| {
             let roster = self.roster();
             self.rollout().records.read_states(|records| {
@@ -59,6 +61,7 @@ impl FleetKeeper {
         HostPage { next: query.next(&hosts), hosts, total, ..HostPage::default() }
     }
 
+    /// The server as `hosts` shows it anyway (`self.host`), with the shutdown as its result and note.
     fn view_of_shutdown(&self, shutdown: &HostShutdown) -> HostView {
         let ago_ms = age_ms(shutdown.at_ms, self.clocks().wall_ms);
         // The view of a server that neither the roster nor the records know.
@@ -89,6 +92,9 @@ impl FleetKeeper {
 
 /// The state of a server that was shut down. If only the shutdown is known, that is `deferred`, as it was in the
 /// roster.
+///
+/// `recorded` is the state according to its record. `shown_state` combines that with the roster's entry. An entry is
+/// *hidden* if another instance has tried the server more recently, and is then ignored.
 fn state_after_shutdown(entry: Option<&RosterEntry>, recorded: Option<HostState>) -> HostState {
     match entry.filter(|entry| !entry.is_hidden) {
         Some(entry) => shown_state(entry, recorded),

@@ -127,7 +127,8 @@ pub struct HelperRun {
 /// The result of a dry run for a preflight check.
 pub(crate) enum DryRun {
     Replied(Box<HelperReply>),
-    /// The helper was not run, because it would mistake the dry run for a real one. The text says why.
+    /// The helper is a provider and was not called, because it would mistake the dry run for a real one. The text says
+    /// why.
     Withheld(&'static str),
 }
 
@@ -147,15 +148,16 @@ impl From<HelperError> for FailedRun {
 /// A handle to the helper runner. Cheap to clone; stays valid when the runner is restarted.
 #[derive(Clone)]
 pub struct HelperHandle {
+    /// Holds the address of the runner that is running now.
     slot: Slot<HelperRunner>,
+    /// What survives a restart of the runner: its settings, the helper or rules, and the counters and permits.
     parts: Arc<HelperParts>,
 }
 
 impl HelperHandle {
     /// Creates a handle. Its owner has to supervise [`HelperHandle::child`].
     pub fn new(parts: HelperParts) -> Self {
-        // This `Slot` holds the actor's address and is unrelated to `HelperSettings::slots`. Only tests use
-        // its request limit.
+        // A `Slot` is unrelated to `HelperSettings::slots`. Only tests use its limit of 16 requests.
         Self { slot: Slot::new("helper", 16), parts: Arc::new(parts) }
     }
 
@@ -208,6 +210,7 @@ impl HelperHandle {
         let attempt_span = tracing::Span::current();
         runner.do_send(QueueRun { identity, input, since: Instant::now(), attempt_span, answer });
 
+        // `answer_of` returns `None` if this runner ends or is replaced before it answers. The run is then `Lost`.
         self.slot.answer_of(&runner, answered).await.unwrap_or(Err(HelperError::Lost.into()))
     }
 
@@ -218,6 +221,7 @@ impl HelperHandle {
         identity: Identity,
         input: &HelperInput,
     ) -> Result<DryRun, HelperError> {
+        // Dry runs may only have some of the slots. Unlike a real run, one beyond the limit waits instead of failing.
         let _permit = self.parts.dry_run_permits.acquire().await;
 
         let runner = self.slot.addr().ok_or(HelperError::Down)?;

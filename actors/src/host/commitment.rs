@@ -102,6 +102,9 @@ impl Commitment {
     }
 
     /// Whether the server may be configured. From then on, neither a pause nor a stop ends its attempt.
+    ///
+    /// This concerns the attempt that holds the commitment. Unlike `must_continue`, it is also true in the state
+    /// `Outdated`, in which there is nothing for a next attempt to resume.
     pub fn is_made(&self) -> bool {
         let shared = self.lock();
         shared.must_continue() || matches!(shared.progress, CommitmentState::Outdated)
@@ -119,11 +122,14 @@ impl Commitment {
 
     /// Records that the attempt is about to change its server, and where the next one continues if it is interrupted.
     /// Returns false if the roster has replaced the attempt, so that another one may be running.
+    ///
+    /// `resume` is `None` for a request that leaves no point to resume from, such as that for a new key.
     pub fn commit(&self, resume: Option<Resume>) -> bool {
         let shared = &mut *self.lock();
         match resume {
             Some(resume) => shared.progress = CommitmentState::Resume(resume),
-            // A request such as that for a new key invalidates the configuration that was sent.
+            // The server may be configured already, and a request such as that for a new key invalidates that
+            // configuration.
             None if shared.must_continue() => shared.progress = CommitmentState::Outdated,
             None => {}
         }
@@ -136,6 +142,9 @@ impl Commitment {
     }
 
     /// Like [`Self::revoke`], but returns false and changes nothing if the attempt has to finish.
+    ///
+    /// `forget` uses this. Under one lock, it checks that the attempt has not sent `configure`, and keeps it from doing
+    /// so.
     pub(crate) fn revoke_unless_unfinished(&mut self) -> bool {
         self.revoke_if(|shared| !shared.must_continue())
     }

@@ -1,9 +1,12 @@
 //! Works out what a renewal changes in a server's configuration, and keeps an emergency renewal from sending a change
 //! that has locked other servers out.
 //!
-//! An emergency renewal reprovisions a server whose credentials are about to expire, even while renewal is stopped.
-//! `canary_slot.rs` therefore asks here, just before the change is recorded. During slow start, a server waits for a
-//! limited time for the result of those that got the change first.
+//! An emergency renewal reprovisions a server whose credentials are about to expire, even while renewal is stopped. The
+//! failure limit doesn't protect such a server, so `canary_slot.rs` asks here just before it records the change.
+//!
+//! For example, a renewal gives servers a new broker address. If another server has failed with that change, it is
+//! *known bad*, and the attempt fails. If the change is still untested and other servers are trying it (*slow start*),
+//! the attempt waits a limited time for their result.
 
 use std::time::Duration;
 
@@ -22,6 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 impl Cycle {
     /// What the new configuration changes. `None` unless the server is being renewed.
     pub(super) fn diff_of(&self, reply: &HelperReply, token: Option<&str>) -> Option<ReplyDiff> {
+        // `SentParts` summarizes what a server is sent, including who has signed its token. Renewal compares it with
+        // the summary in the server's snapshot.
         let parts = || {
             let mut parts = SentParts::of(reply);
             parts.set_signer(token.and_then(Signer::of_token));
@@ -31,6 +36,9 @@ impl Cycle {
     }
 
     /// Waits until the server may get this change, and fails if renewal refuses it.
+    ///
+    /// Renewal only refuses in an emergency renewal that no operator has forced. `revision` identifies the rules or
+    /// helper and our settings. A refusal is reported as an unusable configuration (`UnfitReply`).
     pub(super) async fn admit_change(&self, diff: &ReplyDiff, revision: &str) -> Result<(), CycleStop> {
         let renewal = &self.context.rollout.renewal;
         let deadline = Instant::now() + FIRST_RESULT_WITHIN;

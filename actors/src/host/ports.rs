@@ -52,12 +52,16 @@ pub trait HelperPort: Send + Sync {
         self.run(identity, input.to_json())
     }
 
-    /// Whether these are rules. Rules parse the inventory only if they read it, and accept any order of its keys.
+    /// Whether the built-in rules produce the configuration, and not a helper.
+    ///
+    /// Rules only parse the server's reply to Choria's action `inventory` if they read it, and accept any order of its
+    /// fields.
     fn is_rules(&self) -> bool {
         false
     }
 
-    /// Whether these are rules that refer to `machine`. The attempt then has to verify the machine's host key first.
+    /// Whether these are rules that refer to `machine`, the root with the machine's verified host key and labels. The
+    /// attempt then has to verify that key first.
     fn reads_machine(&self) -> bool {
         false
     }
@@ -72,7 +76,7 @@ pub trait HelperPort: Send + Sync {
         Box::pin(async { false })
     }
 
-    /// Looks the server up in the inventory of the rules, and returns `row` as a root for steps.
+    /// Looks the server up in the operator's inventory. Returns the value `row`, to which provider steps can refer.
     fn look_up(&self, _input: HelperInput) -> Boxed<Result<Members, String>> {
         Box::pin(async { Ok(Members::new()) })
     }
@@ -380,7 +384,7 @@ pub enum ClaimEnd {
 
 /// A claim on one server, which stops other instances from working on it.
 pub trait ClaimedHost: Send + Sync {
-    /// True while no other instance can claim the server.
+    /// True while no other instance can claim the server: the claim has not expired, and is not known to be lost.
     fn holds(&self) -> bool;
     /// True if the claim may have expired. Then this instance must not even finish what it started.
     fn has_expired(&self) -> bool;

@@ -1,8 +1,15 @@
 //! Keeps a configuration that has locked a server out from being sent to it again and again.
 //!
-//! A *rescue* is a script on the machine returning a locked-out server to provisioning mode. `canary_slot.rs` asks
-//! here before it records a change. The canary rollout then compares the snapshots of the old and the new
-//! configuration, and counts the new one as corrected only if both can be decrypted and differ.
+//! In a *rescue*, a script on the machine returns a locked-out server to provisioning mode. `canary_slot.rs` asks here
+//! before it records a change. For example:
+//!
+//! 1. A server is locked out by its configuration, and is rescued.
+//! 2. It gets the same configuration once more, and is locked out and rescued again.
+//! 3. The next attempt fails here, and the server stays in provisioning mode. That ends when the configuration is
+//!    corrected, when an operator runs `resume`, or after a delay.
+//!
+//! The canary rollout keeps that history and decides. This file supplies the comparison of the old and the new
+//! configuration, which counts the new one as corrected only if both snapshots can be decrypted and differ.
 
 use quartermaster_proto::helper::HelperReply;
 
@@ -32,6 +39,7 @@ impl Cycle {
             rollout.outlook.preflight_for_snapshots()?.keys().open(&self.identity, sealed)
         };
         let differs = |old: &SealedSnapshot, new: &SealedSnapshot| match (open(old), open(new)) {
+            // `sent` is the summary of the configuration in a snapshot.
             (Some(old), Some(new)) => old.sent != new.sent,
             // A configuration only counts as corrected if both snapshots can be read.
             _ => false,

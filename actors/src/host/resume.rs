@@ -75,8 +75,8 @@ impl Cycle {
         resume: Option<Resume>,
     ) -> Result<CycleOutcome, CycleStop> {
         let resume = self.start_over_if_in_renewal(resume).await?;
-        // A provider step without a result, for a server that can be rolled back. That is then tried instead of an
-        // undo.
+        // This is set if an earlier process sent a provider step and got no result, and the server has a rollback
+        // target. Undoing such a step may need an operator, so a rollback is tried instead.
         let interrupted_step = self.interrupted_step();
         match resume {
             Some(Resume::Undo) if interrupted_step.is_none() => Ok(self.only_undo()),
@@ -86,11 +86,14 @@ impl Cycle {
                 self.run_steps_and_restart().await
             }
             Some(Resume::Restart { sent: false }) => self.run_steps_and_restart().await,
+            // With `true`, a missing reply is no failure, because the server may have restarted already.
             Some(Resume::Restart { sent: true }) => self.restart(true).await,
         }
     }
 
     /// Whether the server is configured, and the provider steps after `configure` are not known to be done.
+    ///
+    /// A server that was rolled back has none, because a rollback skips those steps.
     pub(super) fn has_unfinished_steps(&self) -> bool {
         self.resume.awaits_restart()
             && !self.context.settings.steps.after.is_empty()
@@ -106,13 +109,15 @@ impl Cycle {
         resume: Option<Resume>,
     ) -> Result<Option<Resume>, CycleStop> {
         if let Some(resume) = &resume {
+            // Copies what the ledger knows about steps with `once` to the server's record.
             self.resume_once_steps(resume).await;
         }
         if resume.is_none() || !self.has_unfinished_steps() || !self.is_in_renewal() {
             return Ok(resume);
         }
 
-        // One last try can still look up an unknown outcome, and clean up after a failure.
+        // Run the steps one last time, which can still find out the result of a step that has none, and clean up after
+        // a failed one. A step that fails again doesn't keep the attempt from starting over.
         match self.run_steps(Step::After).await {
             Ok(())
             | Err(CycleStop::Failed(
@@ -122,7 +127,8 @@ impl Cycle {
             Err(stop) => return Err(stop),
         }
 
-        // Make the steps so far final, so that starting over does not undo them.
+        // Make the steps so far final, so that starting over does not undo what the server may rely on. This only fails
+        // if a newer attempt has replaced this one.
         if !self.keep_steps().await {
             return Err(CycleStop::Replaced);
         }
@@ -134,6 +140,7 @@ impl Cycle {
     /// Only undoes what an earlier attempt left behind. `undo_unless_done` does the work when this attempt ends.
     fn only_undo(&mut self) -> CycleOutcome {
         self.steps.note_started();
+        // Without its leadership or claim, this instance must not undo anything: another one may have the server.
         if self.has_lost_authority() { CycleOutcome::Interrupted } else { CycleOutcome::Undone }
     }
 }

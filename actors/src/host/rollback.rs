@@ -4,8 +4,13 @@
 //! didn't have before. So `rollback_gate.rs` only leads here after the checks of provisioning.jwt, key, admission and
 //! duplicate names, and the new credentials expire when the old ones did.
 //!
-//! The server's record says whether there is a snapshot to roll back to, and [`ReturnedMachine::refusal`] whether
-//! this machine may have it. `rollback_trigger.rs` says after which failures the machine must attest its host key.
+//! The server's record says whether there is a snapshot to roll back to, and [`ReturnedMachine::refusal`] whether this
+//! machine may have it.
+//!
+//! A rollback issues credentials without a decision of the rules or helper. Another machine could provoke a failure in
+//! order to get them, for example by reporting other facts. So after any failure that the machine may have caused, it
+//! must attest the SSH host key that the server had before. `rollback_trigger.rs` derives this `AttestationNeed` from
+//! the kind of failure, the `RollbackTrigger`.
 
 use std::sync::Arc;
 
@@ -63,7 +68,7 @@ struct ReturnedMachine<'a> {
     machine: Option<&'a VerifiedMachine>,
     /// Admission is enabled, which binds names to host keys and gives machines their labels.
     has_admission: bool,
-    /// `None` if the machine can't have caused the failure.
+    /// Why the machine must attest the server's earlier host key. `None` if the machine can't have caused the failure.
     attestation_need: Option<AttestationNeed>,
     /// When the records were last restored from a backup. An older snapshot may be out of date.
     restored: UnixSeconds,
@@ -86,8 +91,9 @@ impl ReturnedMachine<'_> {
         // `serves_as` is the name that the stored configuration gives the server.
         let has_its_name =
             self.name == self.reprovisioned_as || reply.serves_as().as_ref() == Some(self.name);
-        // Brokers with other names than ours have worked until the reprovision request, and are accepted as long as
-        // our own list is unchanged.
+        // `own_brokers` is a digest of our own list of brokers when the configuration was sent. If that list is
+        // unchanged, the configuration is accepted whichever brokers it names, because it has worked until the
+        // reprovision request. Otherwise, it must lead to one of our current brokers.
         let has_our_brokers =
             kept.own_brokers == network.brokers_digest() || network.of_reply(&reply).is_reached_by(&reply);
 
@@ -110,6 +116,7 @@ impl Cycle {
     /// rollback has to sign new ones.
     pub(super) fn reply_to_keep(&self, credential: &ServerCredential) -> Option<RollbackConfiguration> {
         let settings = &self.context.settings;
+        // `is_certified`: we have signed the certificate, and not the helper. With `ed25519`, we sign a token.
         let is_signed_here = self.server.is_certified || settings.features.ed25519;
         if !is_signed_here || !self.context.rollout.records.stores_rollback_configuration(&self.identity) {
             return None;
@@ -165,6 +172,8 @@ impl Cycle {
             return Some(Err(RollbackRefusal::NetworkUnreachable));
         }
 
+        // `certifies`: we would sign a certificate for this name and configuration. `require_usable` is the check that
+        // a new configuration has to pass too: whether the server would come into service with it.
         let can_sign = settings.features.ed25519 || settings.certifies(&self.identity, &reply) == Ok(true);
         let is_usable = can_sign && settings.require_usable(&reply, self.recipient(), returned.now.0).is_ok();
         Some(if is_usable { Ok(last) } else { Err(RollbackRefusal::Unusable) })
@@ -172,6 +181,8 @@ impl Cycle {
 
     /// Rolls the server back if that is allowed. Otherwise, the attempt ends with `stop`.
     pub(super) async fn roll_back(&mut self, stop: CycleStop) -> Result<CycleOutcome, CycleStop> {
+        // A rollback only helps if the attempt ends without a usable new configuration although the server and our keys
+        // are in order. `failure` is that outcome, and has no error if the server was deferred.
         let Some(failure) = recoverable_failure(&stop, self.is_committed()) else { return Err(stop) };
         let is_deferred = failure.error().is_none();
         let trigger = self.rollback_trigger(&failure).await?;
@@ -224,6 +235,7 @@ impl Cycle {
         kept: &RollbackConfiguration,
     ) -> Result<(Arc<HelperReply>, Option<SecretString>), CycleStop> {
         let reply = Arc::new(kept.reply());
+        // As for a new configuration, admission binds the name to the machine's host key before anything is signed.
         self.bind_name(&reply).await?;
 
         let reply = self.with_certificate(reply, Some(kept.expires)).await?;
@@ -244,7 +256,8 @@ impl Cycle {
         token: Option<&SecretString>,
         cause: String,
     ) -> Result<(), CycleStop> {
-        // This snapshot has the facts of an earlier attempt.
+        // This snapshot has the facts of an earlier attempt. The journal therefore has to store this attempt's facts
+        // separately, for operators to see.
         self.server.has_facts_in_snapshot = false;
 
         let rollout = &self.context.rollout;

@@ -3,6 +3,12 @@
 //! The daemon builds these checks from its settings. `quartermaster check` and `helper test` run them too, so that
 //! they predict the daemon's decision with the daemon's own code. A network is *monitored* if we have a connection to
 //! it.
+//!
+//! A `KnownNetwork` is one broker network as our own files describe it: its brokers, its collectives (Choria's groups
+//! of servers), what it trusts, and our client identity there. `default` is the network of the fleet connection, and
+//! `fleet.networks` declares further ones. A `ReplyCheck` has the networks and settings against which a provisioning
+//! attempt checks a configuration (`reply`) before it sends it. Both types are released, so the root package reaches
+//! their private parts through these traits.
 
 use quartermaster_proto::helper::HelperReply;
 use quartermaster_proto::internal::PolicyCaller;
@@ -61,6 +67,7 @@ impl KnownNetworkExt for KnownNetwork {
     }
 
     fn outside_collectives(&self, reply: &HelperReply) -> Option<String> {
+        // Here and below, `Self::` selects the type's own method of the same name, so this is no recursion.
         Self::outside_collectives(self, reply)
     }
 
@@ -72,10 +79,15 @@ impl KnownNetworkExt for KnownNetwork {
 /// The unreleased methods of [`ReplyCheck`].
 pub trait ReplyCheckExt {
     /// Tells the check whether renewal is enabled. By default it is not.
+    ///
+    /// Only then does the check look for reasons why the server could not be reprovisioned.
     #[must_use]
     fn with_renewal(self, is_enabled: bool) -> Self;
 
     /// Tells the check whether the canary rollout is enabled. By default it is not.
+    ///
+    /// If it is, and `strict` is set, the check refuses a configuration that has none of its network's collectives,
+    /// because that server could never be confirmed.
     #[must_use]
     fn with_canary(self, is_enabled: bool) -> Self;
 }

@@ -26,7 +26,7 @@ use crate::vault::Login;
 /// Returns the messages to deliver in response to a published message.
 pub type Responder = Arc<dyn Fn(&str, &[u8]) -> Vec<RawMessage> + Send + Sync>;
 
-/// A recorded reply to a request.
+/// A reply that the code under test has sent with `Session::answer`, such as to an operator's command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answered {
     pub to: String,
@@ -46,7 +46,7 @@ struct FakeState {
     max_payload: usize,
     connections: usize,
     silent: bool,
-    /// The notices of the next connection.
+    /// The notices of the next connection: errors and warnings from the broker, such as a denied subscription.
     notices: Vec<String>,
     dropped_messages: u64,
 }
@@ -130,6 +130,7 @@ impl FakeBroker {
         self.state().answers.clone()
     }
 
+    /// Ends all subscriptions, as a lost connection does.
     #[cfg(test)]
     pub(crate) fn drop_connections(&self) {
         self.state().subscribers.clear();
@@ -169,6 +170,8 @@ impl Broker for FakeBroker {
     fn connect(&self, attempt: Attempt) -> BoxFuture<'static, Result<Arc<dyn Session>, ConnectFault>> {
         let broker = self.clone();
         async move {
+            // An `Attempt` is one try to connect to one address. The credentials are not checked, but are requested so
+            // that a failure to read them fails the connection.
             let login = attempt.credentials.login(None).await;
             login.map_err(|error| ConnectFault::Credentials(error.to_string()))?;
 
@@ -236,6 +239,7 @@ impl Session for FakeBroker {
         async { Ok(()) }.boxed()
     }
 
+    // The fake reports that unauthenticated clients may publish nowhere.
     fn is_open_to_all(&self, _subject: String) -> BoxFuture<'_, bool> {
         async { false }.boxed()
     }
@@ -333,8 +337,8 @@ impl SrvResolver for FakeResolver {
     }
 }
 
-/// Builds the reply of `identity` to an encoded request, ready to deliver. `None` if `request` can't be
-/// decoded.
+/// Builds the reply of the Choria server `identity` to an encoded request, for a `Responder` to return. `None` if
+/// `request` can't be decoded.
 pub fn reply_to(request: &[u8], identity: &str, payload: &[u8]) -> Option<RawMessage> {
     let open = envelope::open_request(request).ok()?;
 

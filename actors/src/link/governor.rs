@@ -5,6 +5,10 @@
 //! A governor is a JetStream stream with a maximum number of messages, so the broker enforces the limit. Publishing
 //! a message takes a *slot*, whose number is the message's sequence number, and deleting the message frees the
 //! slot. Slots expire, so a crashed instance doesn't keep its slots.
+//!
+//! The requests share their code and their error type `CasFault` with those for key-value buckets. Here, `NoBucket`
+//! means that the governor's stream doesn't exist or is not accessible, and `Conflict` that another instance has taken
+//! a slot first.
 
 use std::time::Duration;
 
@@ -111,6 +115,8 @@ impl LinkHandle {
                 }
             }
         };
+        // Without a configured number, this tries 3 replicas if the broker reports a cluster, and falls back to 1 if
+        // the broker refuses them. A Choria broker reports a cluster even if it has no peers.
         self.with_replicas(spec.replicas, create).await
     }
 
@@ -153,6 +159,7 @@ impl LinkHandle {
         slot: u64,
         timeout: Duration,
     ) -> Result<(), String> {
+        // `no_erase` spares the broker from overwriting the deleted message on disk.
         let request = json!({"seq": slot, "no_erase": true});
         let reply = self.request_governor::<IgnoredAny>(spec, "MSG.DELETE", request, timeout).await;
         let reply = reply.map_err(|fault| spec.error(&fault))?;

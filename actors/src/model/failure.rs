@@ -4,6 +4,8 @@
 //!
 //! [`CycleError`] has the complete message for the log and the API. No code parses that message to recover the
 //! parts. All text is escaped and truncated when a `Failure` is created.
+//!
+//! A *reason* is the kind of failure by which operators see servers grouped, and a *cause* is its metric label.
 
 use quartermaster_kit::text::escape_bounded;
 use serde::{Deserialize, Serialize};
@@ -44,7 +46,10 @@ impl Failure {
         Self { step: Some(FailedStep::Call { name: step.name().to_owned(), tries }), ..self }
     }
 
-    /// Takes the parts from the error, as far as it has them. The attempt may know more; see `CycleStop::Failed`.
+    /// Takes the parts from the error, as far as it has them.
+    ///
+    /// The released type `CycleError` has no fields for some parts, such as a helper's last line of output. An attempt
+    /// that knows those builds its own `Failure` instead, and passes it on in `CycleStop::Failed`.
     pub fn of(error: &CycleError) -> Self {
         let new = |what: &str| Self::new(error.reason(), what);
         let of_provider = |name: &str, what: &str, said: &str| Self {
@@ -53,6 +58,7 @@ impl Failure {
         };
 
         match error {
+            // In these variants, `reason` is a message, and not a `FailureReason`.
             CycleError::Call { step, tries, reason, .. } => new(reason).in_call(*step, *tries),
             CycleError::InvalidReply { step, reason } => {
                 new(&format!("{} returned an invalid reply", step.name())).quoting(Some(reason))

@@ -164,6 +164,8 @@ impl Rollout {
         task("rollout", RestartPolicy::standard().at_once(), move || {
             let rollout = Arc::clone(&rollout);
             async move {
+                // `fleet_scan.run` has five of the loops in the table above, from confirmation to ephemeral machines.
+                // `records.run` is the sharing.
                 let parts = [
                     rollout.canary.manage_slots().boxed_local(),
                     rollout.fleet_scan.run().boxed_local(),
@@ -257,8 +259,8 @@ impl Rollout {
         self.records.is_responsible()
     }
 
-    /// Completes a server's record from its row in the journal, where earlier releases stored whether it is in
-    /// service.
+    /// Adds to a server's record whether it is restarting or in service, which earlier releases only stored in its row
+    /// in the journal. Does nothing with a fleet connection or shared records.
     pub fn complete(&self, host: &Identity, row: SavedState) {
         self.records.complete(host, row);
     }
@@ -282,6 +284,9 @@ impl Rollout {
 
     /// Reprovisions these servers, after those requested earlier that expire sooner. Returns `None` if another
     /// instance is responsible. The error completes "this instance is …".
+    ///
+    /// This combines `takes_requests` and `request_calls`, without `--force`. It only stores the request, which the
+    /// renewal loop then carries out.
     pub async fn reprovision(
         &self,
         hosts: BTreeSet<Identity>,
@@ -295,13 +300,14 @@ impl Rollout {
         Ok(Some(calls.plan))
     }
 
-    /// Whether [`Self::request_calls`] may be used here. The error completes "this instance is …".
+    /// Whether [`Self::request_calls`] may be used here. False if another instance is responsible for renewal. The
+    /// error completes "this instance is …".
     pub async fn takes_requests(&self) -> Result<bool, String> {
         self.renewal.takes_requests().await
     }
 
-    /// Stores an operator's request to reprovision these servers. The plan follows from their latest preflight
-    /// checks.
+    /// Stores an operator's request to reprovision these servers. The returned plan says which of them will be
+    /// reprovisioned and which are left out, according to their latest preflight checks.
     pub async fn request_calls(&self, hosts: &BTreeSet<Identity>, options: CallOptions) -> CallPlan {
         self.renewal.request_calls(hosts, options).await
     }

@@ -31,7 +31,8 @@ const MAX_MESSAGE: usize = 200;
 /// How to address a server that has answered.
 #[derive(Debug, Clone, Default)]
 pub struct ServerRoute {
-    /// The link of the network and collective in which it has answered.
+    /// The link of the network and collective in which it has answered. `None` in the default route, which doesn't come
+    /// from a ping.
     link: Option<LinkHandle>,
     /// Seconds by which the server's clock is ahead. A request is valid so briefly that it has to carry the server's
     /// own time.
@@ -201,6 +202,8 @@ impl FleetLogin {
             let input = ShutdownInput { token: token.expose_secret().into() }.to_json();
             let request = call(host, "choria_provision", action, input, &route.addressee);
             let Ok(reply) = link.call_with_offset(request, route.clock_offset).await else {
+                // The server may be restarting, or may never have received the request, so the other token is still
+                // tried.
                 may_have_accepted = true;
                 continue;
             };
@@ -234,6 +237,7 @@ impl AuthorizationChecker {
         let mut words: Vec<Vec<_>> = logins
             .map(|login| login.id.into_iter().chain(login.agents.unwrap_or_default()).collect())
             .collect();
+        // A further network with the same client identity as the one before it doesn't change the digest.
         words.dedup();
         let parts = words.concat();
         short_digest(parts.join(" ").as_bytes())
@@ -245,8 +249,9 @@ impl AuthorizationChecker {
         route: ServerRoute,
         question: CallQuestion,
     ) -> Option<CallAnswer> {
-        // The check is a `reprovision` request that is not meant to take effect. `question` has the input that suits
-        // the server's Choria version.
+        // The check is a `reprovision` request with a number in place of the token. Choria first authorizes a request
+        // and then decodes its input, so the error shows whether we are allowed, and nothing happens. A `CallQuestion`
+        // only exists for the Choria versions that are known to behave like this.
         let data = Zeroizing::new(question.data().to_owned());
         let request = call(host, "choria_provision", "reprovision", data, &route.addressee);
         match route.link?.call_with_offset(request, route.clock_offset).await {

@@ -3,6 +3,9 @@
 //!
 //! Choria ignores a setting that it doesn't know, and `{{ … }}` is ordinary text, so both mistakes would otherwise
 //! only show on a server. `choria-settings.txt` has the names that Choria 0.30 reads.
+//!
+//! A `StepTemplate` is a parsed value of the file, which may contain `${…}` expressions. A *key* is its path in the
+//! file, which the warning names.
 
 use quartermaster_kit::provider::Value;
 use quartermaster_providers::steps::StepTemplate;
@@ -14,7 +17,10 @@ const CHORIA_SETTINGS: &str = include_str!("choria-settings.txt");
 pub(super) const BRACES_HELP: &str =
     "to insert a value, write `${…}` in quotes, as in \"${row.site}\"; `{{ … }}` has no meaning in rules";
 
-/// Checks the section `all` or a rule, whose key in the file is `key`.
+/// Checks what one rule, or the section `all` that applies to every server, adds to the response.
+///
+/// An unknown setting only gets a warning if it is within two edits of a known one, because a name that is not in the
+/// list may still be valid.
 pub(super) fn check_reply(key: &str, reply: &StepTemplate, faults: &mut Faults) {
     check_braces(key, reply, faults);
 
@@ -52,6 +58,7 @@ pub(super) fn check_braces(key: &str, value: &StepTemplate, faults: &mut Faults)
 /// `{{ .Name }}`, which a plugin on the server may evaluate.
 pub(super) fn has_placeholder_in_braces(text: &str) -> bool {
     let mut enclosed = text.split("{{").skip(1).filter_map(|rest| rest.split_once("}}"));
+    // The `-` is Jinja's whitespace control, as in `{{- name }}`.
     enclosed.any(|(inside, _)| inside.trim_start_matches([' ', '-']).starts_with(char::is_alphabetic))
 }
 

@@ -151,6 +151,7 @@ impl DiscoveryPort for FakeFleet {
         })
     }
 
+    // This would complete at a new connection to the broker. The fake never reconnects.
     fn connected(&self) -> Boxed<()> {
         Box::pin(std::future::pending())
     }

@@ -3,6 +3,13 @@
 //!
 //! The methods of [`Store`] read files and compute signatures, so they block, and `VaultKeeper` only calls them on
 //! its signing threads. Each key and token is read on first use, and again when its file changes.
+//!
+//! Several kinds of JWT occur here:
+//!
+//! - Our *client token* authenticates this instance. Its *seed* is the matching private key.
+//! - A server's *provisioning.jwt* shows that it may be provisioned. `verify_provisioning` checks it.
+//! - A *server token* is the credential that we issue to a server, and that a running server shows in its replies.
+//! - The *signing token* shows that our signing key may issue server tokens.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -67,11 +74,15 @@ pub(super) struct Store {
     environment: VaultEnvironment,
     signer: RequestSigner,
     nats: Option<WatchedFile<NatsCredentials>>,
+    /// The public key against which provisioning.jwt and server tokens are verified.
     verify: Option<VerifyKeySource>,
+    /// The provisioning.jwt tokens whose signatures were verified.
     verified: TokenCache,
+    /// The same for the tokens of running servers.
     server_tokens: ServerTokenCache,
     signing_key: Option<WatchedFile<SigningKey>>,
     signing_token: Option<WatchedFile<Token>>,
+    /// Issues server certificates. `None` without a section `certificates`.
     certifier: Option<Certifier>,
 }
 
@@ -167,6 +178,7 @@ impl Store {
         Ok(login)
     }
 
+    /// The caller ID in our requests, by which the policies of servers recognize us.
     pub(super) fn caller(&self) -> Result<String, VaultError> {
         match &self.signer {
             RequestSigner::Insecure | RequestSigner::File { .. } => {
@@ -217,12 +229,13 @@ impl Store {
         Ok(self.server_tokens.verify(shown, &self.verify_key()?, self.environment.now()))
     }
 
+    /// When the signing token expires, in Unix seconds. `None` if there is no such token, or it has no expiry.
     pub(super) fn signer_expires(&self) -> Result<Option<i64>, VaultError> {
         let Some(file) = &self.signing_token else { return Ok(None) };
         Ok(file.token(self.environment.now())?.claims.standard.exp)
     }
 
-    /// Signs a token for a server, and records it in the list of issued tokens.
+    /// Signs a token for a server, and records it in the audit log of issued credentials.
     pub(super) fn issue_server_token(
         &self,
         order: &ServerTokenOrder,
@@ -233,6 +246,8 @@ impl Store {
         Ok(token.jwt)
     }
 
+    /// Signs a server token without recording it, which is enough for a trial of the signing key.
+    ///
     /// With `until`, in Unix seconds, the token expires then instead of after `server_jwt_validity`.
     pub(super) fn sign_server_token(
         &self,

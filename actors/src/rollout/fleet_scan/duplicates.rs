@@ -99,6 +99,8 @@ impl DuplicateCheck {
 }
 
 /// Why a duplicate was not shut down.
+///
+/// Each message completes "this instance is …".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RejectError {
     #[error(
@@ -134,7 +136,7 @@ impl FleetScanner {
     /// Pings for a duplicate that would block this server's renewal. A duplicate that `remove_duplicate` has decided
     /// to tolerate counts as silent.
     pub async fn ping_duplicate(&self, servers: &dyn RunningServers, host: &Identity) -> PingResult {
-        // `contested` has the names of those duplicates.
+        // `contested` has the names of tolerated duplicates, until the original has left the phase `expected`.
         let is_tolerated = self.records.read().fleet_scan.contested.contains(host);
         if is_tolerated { PingResult::Silent } else { servers.ping_waiting(host).await }
     }
@@ -177,8 +179,9 @@ impl FleetScanner {
         self.records.sees_servers() && matches!(self.ping_owner(&running).await, PingResult::Answered { .. })
     }
 
-    /// Pings the name as a running server. `version` is that of its record; a name with a record gets two
-    /// tries.
+    /// Pings the name as a running server, and on an answer starts `found_original` in the background.
+    ///
+    /// `version` is that of the name's record, which grows with each update. A name with a record gets two tries.
     async fn look_for_original(
         self: Arc<Self>,
         servers: Arc<dyn RunningServers>,
@@ -205,7 +208,8 @@ impl FleetScanner {
         }
 
         match self.records.ping(running).await {
-            // Without a mark, only the age of the token that signs the reply could tell the two apart.
+            // The ping has reached all machines with this name. Only the age of the token that signs a reply can then
+            // show that it is from the current owner, and this reply has no token.
             PingResult::Answered { token: None, .. } if self.former_owners_may_answer(running) => {
                 PingResult::Silent
             }
@@ -244,7 +248,8 @@ impl FleetScanner {
                     self.records.note_clones(state, clones);
                 }
             }
-            // No machine with this name is in provisioning mode after all, so take it out of the queue.
+            // No machine with this name is in provisioning mode after all. `Elsewhere` tells the `FleetKeeper` that the
+            // server is provisioned already, which takes it out of the queue.
             PingResult::Silent if state.records.get(&host).map(|record| record.version) == version => {
                 self.records.tell_fleet(SeenHost::Elsewhere(host));
             }
@@ -258,6 +263,7 @@ impl FleetScanner {
         let running = self.records.read().records.running_name(host);
         let (original, duplicate) = tokio::join!(self.records.ping(&running), servers.ping_waiting(host));
 
+        // A reprovisioned original is itself in provisioning mode, where the shutdown would reach it too.
         let is_reprovisioning =
             self.records.read().records.get(host).is_some_and(ServerRecord::is_in_renewal);
         if is_reprovisioning {
@@ -296,7 +302,8 @@ impl FleetScanner {
         let is_ambiguous = self.records.is_bound(host) && self.former_owners_may_answer(host);
         if !is_ambiguous {
             let result = self.shut_down_duplicate(host).await;
-            // After a failure, renewal can only go on if a bound key identifies the running server.
+            // If the duplicate could not be shut down, renewal can only go on if the name is bound to the running
+            // server's host key. Under a vacant name, the running machine is not the owner.
             if result.is_ok() || !self.records.is_bound(host) || self.records.is_vacant(host) {
                 return result;
             }

@@ -12,6 +12,10 @@
 //! A `Rehearsal` is the result of a check, and the `rehearser` runs the checks. `records.read()` and `records.change()`
 //! take the lock on the rollout's state. The *responsible* instance is the one that renews servers. The event
 //! `Resealed` only replaces the snapshot in a record.
+//!
+//! A check needs the server's Choria facts. *Stored* facts are those of its last provisioning, and are kept apart from
+//! the snapshot (`stored_facts.rs`). *Current* facts are fetched from the running server (`facts.rs`). The *inventory*
+//! is the lookup table of the rules, which is a file or an HTTP service.
 
 mod fact_store;
 mod facts;
@@ -69,7 +73,8 @@ const ALL_EVERY: Duration = Duration::from_hours(24);
 /// change in DNS or an expiry.
 const SAMPLE_EVERY: Duration = Duration::from_secs(30);
 
-/// Whether the result blocks a renewal, and might stop doing so without a change of our files.
+/// Whether the result blocks a renewal, and might stop doing so without a change of our files. That is a predicted
+/// failure, or a predicted shutdown that the server's facts may have caused.
 fn is_blocked(found: &Rehearsal) -> bool {
     found.would_fail() || is_blocked_by_facts(found)
 }
@@ -101,8 +106,10 @@ impl Outlook {
         let mut last_good = None;
         let mut generation = self.records.read().records.generation();
         let mut pace = SweepPace::new(sample_every, Instant::now());
+        // The name at which the next batch of stale servers starts. Batches go round-robin in the order of names.
         let mut position = None;
         let mut is_sample_pending = false;
+        // The progress of `move_facts_out_of_records` through all records.
         let mut conversion = ConversionPass::default();
 
         loop {
@@ -119,8 +126,10 @@ impl Outlook {
             pace.note_batch(tally, Instant::now());
             position = self.position_after(&stale).or(position);
             self.rekey(&stale);
+            // An earlier release or a renewal may have left facts inside a record, where they take up memory.
             self.move_facts_out_of_records(&stale, &mut conversion);
 
+            // A sample that is due stays pending until `pace` allows checks again.
             let is_time_to_sample = sampled_at.elapsed() >= sample_every;
             is_sample_pending |= is_time_to_sample;
             if is_sample_pending && allowed > 0 {
@@ -144,9 +153,11 @@ impl Outlook {
                 if rehearser.have_routes_changed().await {
                     self.records.change().records.preflight_results.mark_all_stale();
                 }
-                // These two look for reasons why a new server that never came up need not pause provisioning.
+                // A new server that did not come up need not pause provisioning if it would now get other Choria
+                // settings (*corrected*), or if its configuration works on another server (*blameless*).
                 self.mark_corrected_losses();
                 self.mark_blameless_losses();
+                // Drops the current facts of servers that no longer have a record.
                 self.prune_facts();
                 sampled_at = Instant::now();
             }
@@ -279,9 +290,11 @@ impl Outlook {
         let edition = self.records.read().records.preflight_results.edition().to_owned();
         let began = self.records.now_ms();
         let cases: Vec<_> = hosts.iter().filter_map(|host| self.case(host)).collect();
+        // Each digest changes when the cluster's bucket receives other stored facts of that server.
         let digests: Vec<_> = hosts.iter().map(|host| self.records.shared_facts_digest(host)).collect();
         let (cases, unreadable) =
             if rehearser.needs_facts().await { self.load_facts(cases).await } else { (cases, Vec::new()) };
+        // Fetches current facts where they are needed, and returns one result for each case, in order.
         let found = self.check_cases(rehearser.as_ref(), trigger, &cases).await;
 
         let results = cases.into_iter().zip(found).collect();
@@ -349,6 +362,7 @@ impl Outlook {
         done
     }
 
+    /// How many batches `refresh` checks at once. One, if that would multiply the load on the helper or the inventory.
     fn threads(&self) -> usize {
         if self.uses_helper_or_http() {
             return 1;
@@ -376,8 +390,8 @@ impl Outlook {
         handle
     }
 
-    /// Like [`Self::refresh`], but starts with the servers whose results are stale. Returns how many of those are
-    /// left.
+    /// Checks these servers for an operator who waits: first those without a current result, and then, while `time`
+    /// lasts, all others. Returns how many servers are left with an outdated result.
     pub async fn catch_up(self: &Arc<Self>, hosts: &BTreeSet<Identity>, time: Duration) -> usize {
         let began = Instant::now();
         let now = self.records.now_ms();
@@ -387,7 +401,8 @@ impl Outlook {
             return left;
         }
 
-        // A change that no file shows may reveal itself here, and make the rest stale.
+        // The second pass rechecks the results that count as current. If one of them turns out different, such as after
+        // an edit in an HTTP inventory, all others become stale, so they are counted afterwards.
         self.refresh_older(hosts, now, time.saturating_sub(began.elapsed())).await;
         let preflight_results = &self.records.read().records.preflight_results;
         let is_behind = |host: &&Identity| {
@@ -442,12 +457,14 @@ impl Outlook {
 
     /// Who may reprovision a server, according to the configuration that it was last sent.
     pub(crate) fn last_policy(&self, host: &Identity) -> Option<CallAuthority> {
+        // While an attempt is configuring the server, `before_attempt` is the record from before that attempt.
         let sealed = self.records.read().records.get(host)?.before_attempt().snapshot.clone()?;
         Some(self.settings.rehearser.as_ref()?.keys().open(host, &sealed)?.authority())
     }
 
     /// Deletes the stored configuration from a server's snapshot, so that the server can't be rolled back to it.
     pub(crate) fn discard_reply(&self, name: &Identity) {
+        // A renewal that is under way has its own rollback target, which this rules out.
         self.records.forbid_rollback(name);
 
         let Some(rehearser) = &self.settings.rehearser else { return };

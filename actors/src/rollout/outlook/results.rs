@@ -8,6 +8,10 @@
 //!
 //! A `Rehearsal` is the result of a check. A *stale* result stays readable, and the background loop checks its server
 //! again. `records.change()` takes the lock on the rollout's state.
+//!
+//! A result has the `reason` of a predicted failure, and the `changes`: how the new configuration would differ from the
+//! one in the snapshot. Its `checks` say how it came about. They have any `outage` of the inventory, and the
+//! `current_facts` if the check used facts fetched from the running server instead of only the stored ones.
 
 use std::time::Duration;
 
@@ -27,7 +31,8 @@ use crate::rollout::time::UnixMillis;
 /// rate-limited.
 const DOWN_TOLERANCE: Duration = Duration::from_secs(30);
 const RATE_LIMIT_TOLERANCE: Duration = Duration::from_mins(10);
-/// A rate limit that allows no lookup of a server for this long counts as an outage of the inventory.
+/// A rate limit that allows no lookup of a server for this long counts as an outage of the inventory. Until then, the
+/// forecast counts the server as not checked yet, and not as failing.
 const LONGEST_QUOTA: Duration = Duration::from_hours(2);
 
 /// Why a preflight check runs.
@@ -68,6 +73,7 @@ impl FleetImpact {
         let has_other_facts = old.checks.facts_digest() != new.checks.facts_digest();
         let is_caused_by_facts = [old.reason, new.reason].contains(&Some(RehearsalReason::FactsChanged));
 
+        // A lookup that failed in an outage shows nothing about what other servers would get.
         if new.checks.outage.is_some() || is_caused_by_facts {
             Self::None
         } else if old.has_lookup_or_helper_failure() && !new.has_lookup_or_helper_failure() {
@@ -80,7 +86,8 @@ impl FleetImpact {
     }
 }
 
-/// Whether `other` uses newer facts than `found`, which were fetched after the check of `found` started at `began`.
+/// Whether the stored result `other` uses newer facts than `found`, fetched after the check of `found` started at
+/// `began`. Checks run concurrently, and a slow one must not replace such a result.
 fn has_newer_facts(other: &Rehearsal, found: &Rehearsal, began: UnixMillis) -> bool {
     let fetched = |result: &Rehearsal| result.checks.current_facts.map(|facts| UnixMillis(facts.fetched_ms));
     fetched(other) > fetched(found) && fetched(other) >= Some(began)
@@ -102,6 +109,7 @@ impl Outlook {
         let was_complete = state.records.preflight_results.stale().is_empty();
         let mut tally = BatchTally::default();
         let mut impact = FleetImpact::None;
+        // The servers whose new result is stored.
         let mut settled = Vec::new();
 
         for (RehearsalCase { host, snapshot }, mut found) in batch.results {
@@ -118,6 +126,7 @@ impl Outlook {
             if let Some(outage) = found.checks.outage {
                 // `note_failed_lookup` returns when this server's lookups began to fail.
                 let lasted = now.since(preflight_results.note_failed_lookup(&host, now));
+                // `unasked` counts the failed lookups. The background loop sets its pace by the tally.
                 tally.unasked += 1;
                 tally.is_limited |= outage == InventoryOutage::Limited;
 
@@ -150,7 +159,8 @@ impl Outlook {
             state.records.preflight_results.mark_stale(&host);
         }
 
-        // While other results are stale, a changed result is expected, and doesn't trigger another pass.
+        // If nothing was stale (`was_complete`), no known change explains a different result, so other servers are
+        // checked too. While other results are stale, a changed result is expected, and doesn't trigger another pass.
         let preflight_results = &mut state.records.preflight_results;
         match impact {
             FleetImpact::Change if was_complete => preflight_results.mark_all_stale(),
@@ -176,7 +186,9 @@ impl Outlook {
         at: UnixMillis,
     ) -> FleetImpact {
         let Some(record) = state.records.get(host) else { return FleetImpact::None };
-        // `may_be_outdated`: the records were restored from a backup, and the server may have changed since then.
+        // `may_be_outdated`: the records were restored from a backup, and the server may have changed since then. A
+        // predicted shutdown is kept, because it blocks the renewal. It is an entry of `changes`, and would be dropped
+        // with them.
         if state.may_be_outdated(record) && !found.shuts_down() {
             found = without_comparison(found);
         }
@@ -207,6 +219,7 @@ impl Outlook {
 fn without_comparison(mut found: Rehearsal) -> Rehearsal {
     if found.would_fail() {
         found.changes.clear();
+        // `observed` lists the conditions that were checked with complete input.
         found.checks.observed.clear();
         return found;
     }

@@ -2,9 +2,11 @@
 //! checks and rollbacks load them from here.
 //!
 //! A provisioning attempt attaches the facts to its snapshot, the encrypted copy of what the server reported and was
-//! sent. They go to the journal when the record is stored. In a cluster, `shared_facts.rs` then copies them to the
-//! bucket. Each store has one value for each server, so new facts replace the old ones. Facts are only used if the
-//! snapshot's key decrypts them, which shows that they belong to it.
+//! sent. They go to the journal when the record is stored. In a cluster (`is_shared`), `shared_facts.rs` then copies
+//! them to the bucket. Each store has one value for each server, so new facts replace the old ones.
+//!
+//! Two kinds of keys are involved. `keys()` decrypt snapshots, and each snapshot contains the key of its own facts.
+//! Facts are only used if that key decrypts them (`owns`), which shows that they belong to this snapshot.
 
 use std::time::Duration;
 
@@ -26,7 +28,8 @@ const ERROR_LASTS: Duration = Duration::from_mins(1);
 pub struct FactsUnreadable(String);
 
 impl Records {
-    /// Whether new facts have to stay in the record, because an earlier release renews the cluster's servers.
+    /// Whether new facts have to stay in the record, because the instance that renews the cluster's servers runs an
+    /// earlier release, which only finds them there.
     pub fn keeps_facts_in_records(&self) -> bool {
         // The *responsible* instance is the one that renews. If that is this one, the earlier release no longer does.
         self.shared_facts.has_earlier_renewer() && !self.is_responsible()
@@ -38,6 +41,8 @@ impl Records {
         let snapshot = state.records.get(host).and_then(|record| record.snapshot.as_ref());
         let Some(snapshot) = snapshot else { return };
 
+        // A cluster's records are in the bucket. The journal gets a copy of the snapshot, because it could not decrypt
+        // the facts without one.
         if let Some(keys) = self.keys().filter(|_| self.is_shared()) {
             journal.put_shared_snapshot(host, snapshot, keys);
         }
@@ -65,6 +70,7 @@ impl Records {
         host: &Identity,
         sealed: SealedSnapshot,
     ) -> Result<SealedSnapshot, FactsUnreadable> {
+        // `has_separate_facts` is false if the facts are inside the snapshot.
         let opened = self.keys().and_then(|keys| keys.open(host, &sealed));
         let Some(snapshot) = opened.filter(ServerSnapshot::has_separate_facts) else {
             return Ok(sealed);

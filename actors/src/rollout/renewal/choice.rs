@@ -5,6 +5,9 @@
 //! While renewal is stopped or backing off (a *hold*), the affected servers leave the list, so that they can't crowd
 //! out an emergency renewal.
 //!
+//! The *pace* limits how many renewals are in progress at once. The *schedule* is the queue of servers by the time at
+//! which each has to be considered next.
+//!
 //! `digest` identifies the current helper and configuration. `records.change()` takes the write lock on the rollout's
 //! state. A *silent* server is one that has missed its last ping or fleet scan.
 
@@ -36,6 +39,9 @@ fn sort_by_expiry(state: &RolloutState, hosts: &mut [Identity]) {
 impl Renewal {
     /// Whether a server in emergency renewal should stay in provisioning mode, because the `new` credentials would
     /// lock it out no later than its old ones.
+    ///
+    /// That happens if our own signing token or CA is about to expire, and so limits the new credentials. The attempt
+    /// then defers the server, unless an operator has requested the renewal with `--force`.
     pub(crate) fn should_keep_waiting(&self, host: &Identity, new: &ServerCredential) -> bool {
         let now = self.records.now();
         let records = &self.records.read().records;
@@ -47,6 +53,7 @@ impl Renewal {
         let is_forced = record.request.is_some_and(|request| request.forces(now));
         let ends_no_later = new.expires.zip(record.credential.expires).is_some_and(|(new, old)| new <= old);
 
+        // `may_lock_out` is false if Choria would return to provisioning mode by itself after its token has expired.
         is_emergency_renewal && schedule.may_lock_out(new) && ends_no_later && !is_forced
     }
 
@@ -58,6 +65,7 @@ impl Renewal {
         digest: &str,
         candidates: usize,
     ) -> FleetState<'a> {
+        // `admits` is false while this instance is paused or draining.
         let is_paused = !self.settings.control.state().admits();
         state.fleet_state(digest, is_paused, candidates, self.records.now_ms())
     }
@@ -116,7 +124,8 @@ impl Renewal {
             kept.into_iter().partition(|host| state.is_silent(host));
         let room = size.saturating_sub(chosen.len());
 
-        // Silent servers are returned too, and don't count against `room`.
+        // `take_due` takes the due servers that are in line from the schedule, the earliest expiry first. It also
+        // returns silent servers, which don't count against `room`.
         for host in state.take_due(&digest, room, now) {
             if state.is_silent(&host) { &mut silent } else { &mut chosen }.push(host);
         }
@@ -153,7 +162,7 @@ impl Renewal {
                 Some(RenewalDecision::Wait { because: WaitReason::Turn | WaitReason::Paused, .. }) => {
                     is_another_waiting = true;
                 }
-                // Servers whose return can't be predicted go one at a time, and others may overtake them.
+                // Servers with an inconclusive preflight check go one at a time, and others may overtake them.
                 Some(RenewalDecision::Wait { because: WaitReason::UnpredictableInProgress, .. }) => {}
                 Some(RenewalDecision::Reprovision { urgency }) if urgency.is_emergency() => {
                     return Some(position);

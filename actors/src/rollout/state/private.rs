@@ -4,6 +4,9 @@
 //! Running servers may be able to read and write the records that a cluster shares. So the steps with `once`, and all
 //! texts from a helper, a provider or a server, go into the [`PrivatePart`]. The public part gets fixed sentences in
 //! place of those texts, for instances that can't decrypt them.
+//!
+//! While a reprovisioned server is being configured, the record's field `away` (why the server is out of service) can
+//! hold a nested record, `call`. That is the record as of the reprovision request, and its texts are private too.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,8 +19,9 @@ use super::record::{RecordPhase, ServerRecord};
 #[serde(default)]
 pub struct PrivatePart {
     texts: ForeignTexts,
-    /// The texts of the nested record `call`: the record as of the reprovision request, which is kept for a rollback.
+    /// The texts of the nested record `call`, which is kept for a rollback.
     texts_of_call: ForeignTexts,
+    /// Which provider steps with `once` are done, and which are outstanding (`owed`).
     once: Option<Box<OnceSteps>>,
 }
 
@@ -40,15 +44,17 @@ impl ServerRecord {
 
     /// Whether the record has an outstanding step in a private part that this instance can't decrypt.
     ///
-    /// `sealed` is the ciphertext, which only stays in memory if it can't be decrypted. `sealed_debt` is set if that
-    /// has an outstanding step, and is the issue time of the credentials with which it was written.
+    /// `sealed` is the encrypted private part, which only stays in memory if it can't be decrypted. `sealed_debt` is a
+    /// public field that is set if that part has an outstanding step. Its value is the issue time of the credentials
+    /// that the server had when the part was encrypted.
     pub const fn has_unreadable_steps(&self) -> bool {
         self.sealed.is_some() && self.sealed_debt.is_some()
     }
 
     /// Removes and returns the private part, and leaves what anybody may read. `None` if nothing is private.
     pub fn take_private(&mut self) -> Option<PrivatePart> {
-        // Reduces `away` to what is stored, so that a nested record can only be in `Reconfigured`.
+        // In memory, several variants of `away` have a nested record. `as_stored` gives the value that a reader of the
+        // stored record would get, in which only `Reconfigured` has one.
         self.away = self.away.as_stored();
         let mut part =
             PrivatePart { texts: self.take_texts(), once: self.once.take(), ..PrivatePart::default() };
@@ -64,8 +70,8 @@ impl ServerRecord {
         self.sealed = None;
         self.once = part.once;
 
-        // If an instance without the key has provisioned the server since, the texts are outdated, and only the steps
-        // still apply.
+        // If the issue time has changed, an instance without the key has provisioned the server since, and has kept the
+        // ciphertext for the sake of its steps. Those still apply, but the texts are outdated.
         if self.sealed_debt.take().is_some_and(|issued| issued != self.credential.issued) {
             return;
         }
@@ -77,12 +83,14 @@ impl ServerRecord {
 
     /// Removes and returns the private texts, and leaves fixed sentences for instances that can't decrypt them.
     fn take_texts(&mut self) -> ForeignTexts {
+        // `own` is our fixed sentence. A text that equals it has nothing private, and stays.
         let take = |text: Option<&mut String>, own: &str| {
             text.filter(|text| *text != own).map(|text| std::mem::replace(text, own.to_owned()))
         };
         let own_failure = match (self.phase(), self.failure_kind) {
-            // These failures never quote anybody else.
+            // The server was not seen again, or was shut down (`Retired`). These texts never quote anybody else.
             (RecordPhase::Lost, _) | (_, Some(RecordFailureKind::Retired)) => None,
+            // The reprovisioned server waits for an operator to admit it.
             (_, Some(RecordFailureKind::Pending)) => Some(RecordFailure::pending("it was not admitted").text),
             (RecordPhase::Returned, _) => Some("it waits in provisioning mode".to_owned()),
             _ => Some("it could not be called back".to_owned()),

@@ -1,5 +1,8 @@
 //! Keeps the values that rules insert with `${…}` from becoming syntax, as in an injection attack.
 //!
+//! For example, a rule writes `${…}` into a line of an action policy. A server that reports a fact with a line break
+//! could then add a line that allows any caller.
+//!
 //! Every evaluation of a rule is checked here, and so is each cell of an inventory file when that is read. This file
 //! picks the check for each part of the response, by how Choria parses that part. An [`Insertion`] is one inserted
 //! value with the text before and after it, and is *whole* if that text is blank.
@@ -42,6 +45,11 @@ pub(super) fn check(reply: &StepTemplate, scope: &Scope) -> Result<(), Insertion
     Ok(())
 }
 
+/// Checks the names and values of a part of the response that is a map.
+///
+/// `configuration` has the server's settings, and `server_claims` the claims of its token. `action_policies` and
+/// `opa_policies` map the names of files on the server to their content. The file `groups` defines groups of callers,
+/// and has a syntax of its own.
 fn check_members(key: &str, map: &TracedValue<'_>) -> Result<(), InsertionError> {
     for (name, value) in map.members() {
         match key {
@@ -66,6 +74,9 @@ fn check_members(key: &str, map: &TracedValue<'_>) -> Result<(), InsertionError>
 }
 
 /// A line break could begin a further PEM block, and so make the server trust another CA.
+///
+/// A value may only have line breaks if it is the whole text, such as a certificate from the inventory, or if it is
+/// trusted and starts a line, such as one of several certificates in a bundle.
 fn check_pem(pem: Insertion<'_>) -> InsertionResult {
     let line = pem.between(&['\n']);
     let is_trusted_own_line = pem.is_from_site() && line.before.trim().is_empty();

@@ -5,6 +5,8 @@
 //! Most rules see that row as `row`. Some read the page around it instead, as in `row.results[0]`. They get
 //! the first page, changed so that it lists only the matching row.
 //!
+//! The distinction between an error and an unknown server matters because the rules may shut unknown servers down.
+//!
 //! Each response is parsed into a `Table`. `layout` has what the rules say about the inventory: the `column` with the
 //! keys, whether keys are server names (`is_by_name`), and whether the key is in the URL's path, and not in its query
 //! (`has_key_in_path`).
@@ -77,6 +79,7 @@ impl<'a> Search<'a> {
         }
     }
 
+    /// Adds the next response. Until a response has had rows (`count` is 0), each one counts as the first.
     pub fn add(&mut self, table: &Table) -> Result<(), RowSearchError> {
         if let Some(row) = table.listed_row(&[self.key]).map_err(RowSearchError::Row)? {
             if self.found.is_some() {
@@ -95,8 +98,10 @@ impl<'a> Search<'a> {
             let is_unclear_list =
                 self.layout.has_key_in_path && self.layout.column.is_none() && table.is_json_list();
             self.without_match = match &table.page {
+                // A list of plain values inside an object may be a field of the server's own row.
                 _ if table.has_non_object_rows() && !table.is_json_list() => Unmatched::Unclear,
                 Some(page) => page.without_match,
+                // Without a `page`, there is no object around the rows.
                 None if is_unclear_list && table.count > 0 => Unmatched::Unclear,
                 None => Unmatched::UnknownServer,
             };
@@ -121,6 +126,15 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
+    /// Returns the server's row, or says that the server is unknown.
+    ///
+    /// If no row has the key, the first of these cases applies:
+    ///
+    /// 1. The response is itself the server's row.
+    /// 2. The rules read the page, and its only row is not clearly that of another server. That row is taken.
+    /// 3. The response doesn't prove that the server is unknown, which is an error.
+    /// 4. The server is unknown. Rules that read the page get it without rows (`EmptyPage`), so that they can still
+    ///    test a field such as `row.count`.
     pub fn finish(mut self) -> Result<FoundRow, RowSearchError> {
         if self.found.is_none()
             && let Some(row) = self.own_row.take()
@@ -163,7 +177,8 @@ impl<'a> Search<'a> {
         })
     }
 
-    /// Whether the only row has the key in any field, or its name with or without a domain.
+    /// Whether the only row may be the server's: the key is the value of any of its fields, or the key and the row's
+    /// name are the short and the full form of one name, such as `web1` and `web1.example.net`.
     fn resembles(&self, row: &Value) -> bool {
         let key = normalize_key(self.key);
         let name = self.example.as_deref().unwrap_or_default();
@@ -189,6 +204,7 @@ impl FirstPage {
             return self.whole;
         }
 
+        // `is_total` recognizes the fields in which APIs give the number of matches, such as `count` or `total`.
         if let Value::Object(members) = &mut self.whole {
             for (_, total) in members.iter_mut().filter(|(name, _)| is_total(name)) {
                 *total = (rows.len() as u64).into();

@@ -3,6 +3,9 @@
 //!
 //! Rows share a [`DecodedCell`] if they inherit it from an Ansible group, or if they repeat its text, as YAML aliases
 //! and the output of `ansible-inventory --list` do. The cache of repeated texts is bounded.
+//!
+//! To *audit* a cell (`audit.rs`) is to try the rules' expressions on it while the inventory is read, in order to warn
+//! about values that they would fail on or misread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,6 +50,7 @@ impl DecodedCell {
 
     /// Notes that the cell is audited under this name. Returns false if it has been before.
     pub fn begin_audit(&self, name: &str, layout: &TableLayout) -> bool {
+        // `wanted` has the columns that the rules refer to, in lower case.
         let is_lower_case = layout.wanted.contains(name);
         let mark = if is_lower_case { &self.is_audited_in_lower_case } else { &self.is_audited_as_written };
         !mark.swap(true, Ordering::Relaxed)
@@ -62,7 +66,7 @@ pub(super) fn into_members(cells: DecodedCells) -> Members {
     cells.into_iter().map(|(name, cell)| (name, value(cell))).collect()
 }
 
-/// The large cells of recent rows, by their names and texts.
+/// The large cells of recent rows. Each is found by its `Member`: the field's name, and the JSON text of its value.
 #[derive(Default)]
 pub(super) struct RecentCells<'t> {
     cells: BTreeMap<Member<'t>, Arc<DecodedCell>>,

@@ -1,7 +1,11 @@
 //! The one reader of inventories, which `lookup` uses for files and for HTTP responses. See docs/inventories.md.
 //!
-//! A [`Table`] keeps its text and an `index` of the keys, and decodes a row when a server needs it. A server only
-//! counts as unknown if no defective or skipped part of the text may be about it.
+//! A [`Table`] keeps its text and an `index` of the keys, and decodes a row when a server needs it. A `Span` is a
+//! position in that text.
+//!
+//! The rules may shut unknown servers down. So a server only counts as unknown if no *unread* part of the text may be
+//! about it: a part that was skipped or may have been misread, such as a row without a name. Otherwise, its lookup
+//! fails.
 //!
 //! `spreadsheet` finds the rows in CSV, `document` those in JSON, and `ansible` the hosts of an Ansible inventory.
 //! `yaml` is converted to JSON first. `file` reads a table from disk and reports its problems. A *page* is the object
@@ -128,6 +132,9 @@ struct TableReader<'t> {
 
 impl TableReader<'_> {
     /// Indexes a row under this key. Here and below, `row` is a slice of the text.
+    ///
+    /// `kind` says whether it is an ordinary `Row`, has a `Defect`, is a `Quoted` line inside a CSV cell, or lists a
+    /// host as a `Member` of an Ansible group.
     fn add(&mut self, key: &str, row: &str, kind: EntryKind) {
         if key.trim().is_empty() {
             self.remark(row, NO_NAME);

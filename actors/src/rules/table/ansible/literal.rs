@@ -3,6 +3,8 @@
 //!
 //! Rules that look a server up in an Ansible inventory should see the same values as a playbook: in YAML,
 //! `yes` is true and `010` is 8, and in INI, `[1, 2]` is a list.
+//!
+//! Every number passes through `json::number`, which keeps it as text if a `Value` would spell it differently.
 
 use quartermaster_kit::provider::{Members, Value};
 
@@ -10,6 +12,7 @@ use crate::rules::reply::scalar_text;
 use crate::rules::table::json;
 use crate::rules::table::yaml::as_written;
 
+/// A value with deeper nesting stays text, so that the recursive parser can't overflow the stack.
 const MAX_DEPTH: usize = 32;
 
 /// Parses an unquoted YAML scalar.
@@ -17,6 +20,7 @@ pub(super) fn yaml(text: &str) -> Value {
     match text {
         "yes" | "Yes" | "YES" | "on" | "On" | "ON" => true.into(),
         "no" | "No" | "NO" | "off" | "Off" | "OFF" => false.into(),
+        // `as_written` recognizes `true`, `false` and the forms of null, and leaves other words as text.
         _ => yaml_number(text).unwrap_or_else(|| as_written(text)),
     }
 }
@@ -38,7 +42,7 @@ fn yaml_number(text: &str) -> Option<Value> {
     match digits.split_at_checked(2) {
         Some(("0x", digits)) => integer(sign, digits, 16),
         Some(("0b", digits)) => integer(sign, digits, 2),
-        // An exponent needs a sign.
+        // A float needs a dot, and its exponent needs a sign: `1.0e+3` is a number, but `1.0e3` is text.
         _ if digits.contains('.') && digits.contains(['e', 'E']) == digits.contains(['+', '-']) => {
             float(sign, &digits)
         }
@@ -104,7 +108,8 @@ impl PythonParser<'_> {
         true
     }
 
-    /// One value, or a list if a comma follows it.
+    /// Parses one value up to `end`, or a list if a comma follows it. As in Python, `(1)` is 1, while `(1,)` and `1, 2`
+    /// are tuples, which become lists.
     fn tuple(&mut self, end: Option<char>, depth: usize) -> Option<Value> {
         let first = self.value(depth)?;
         if !self.take(Some(',')) {
