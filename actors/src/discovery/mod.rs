@@ -6,6 +6,8 @@
 //! again.
 //!
 //! `plan.rs` decides when to send a discovery, and `clock_check.rs` detects clock skew.
+//!
+//! In this file, *the fleet* is the actor `FleetKeeper`, which queues servers and starts their provisioning attempts.
 
 pub(crate) mod clock_check;
 mod plan;
@@ -111,7 +113,7 @@ pub struct DiscoverySettings {
     pub link: Arc<dyn DiscoveryPort>,
     /// Receives the discovered hosts.
     pub seen: Arc<dyn SeenPort>,
-    /// Whether the instance may work.
+    /// Whether the instance may work. Its `admits` is false while the instance is paused or shutting down.
     pub run_state: RunStateReceiver,
     /// Receives events for the log and the metrics.
     pub recorder: Recorder,
@@ -122,8 +124,10 @@ pub struct Discoverer {
     settings: DiscoverySettings,
     plan: DiscoveryPlan,
     timer: Option<SpawnHandle>,
-    /// The table of servers with clock skew, and the TTL of our pings in seconds.
+    /// The table of servers with clock skew, and the TTL of our pings in seconds. A server is listed if its clock is
+    /// off by at least that TTL. `None` until `with_clock_check` enables the check.
     clock_check: Option<(Arc<ClockSkews>, u32)>,
+    /// Tells the supervisor when this actor ends.
     _notice: ExitNotice,
 }
 
@@ -177,8 +181,7 @@ impl Discoverer {
         }));
     }
 
-    /// Starts a discovery whenever the instance may work again. `watch_link` does the same for new
-    /// connections.
+    /// Starts a discovery whenever the run state changes and the instance may work, for example after a pause.
     fn watch(&self, ctx: &mut Context<Self>) {
         let mut run_state = self.settings.run_state.clone();
         let changed = async move { run_state.changed().await.is_ok() };
@@ -194,6 +197,7 @@ impl Discoverer {
         }));
     }
 
+    /// Starts a discovery after each new connection to the broker.
     fn watch_link(&self, ctx: &mut Context<Self>) {
         let connected = self.settings.link.connected().into_actor(self);
         ctx.spawn(connected.map(|(), me, ctx| {

@@ -12,6 +12,9 @@
 //! after its start to create its streams.
 //!
 //! This file has the handle and what it reports. `plan.rs` has the state machine, and `elector.rs` runs it.
+//!
+//! In this module, a *renewal* is a write by which the leader keeps its key, and has nothing to do with the credentials
+//! of servers. Another instance is *heard* when this one sees it write the key, or try to.
 
 mod elector;
 mod plan;
@@ -129,6 +132,8 @@ impl ElectionHandle {
         matches!(answer, Ok(Ok(notified)) if *notified == Some(true))
     }
 
+    /// Whether another instance is the leader, or has just tried to become it. An instance that is shutting down uses
+    /// this to wait until another one can take over.
     pub(crate) fn has_successor(&self) -> bool {
         self.0.other_heard.borrow().is_some_and(|at| at.elapsed() < JUST_HEARD)
     }

@@ -11,6 +11,11 @@
 //! The merge is in `joined_overview` (`src/operate/cluster_requests.rs`). It calls `settle_duplicates`, adds up the
 //! counts of all instances, and subtracts the counts of the shared records for all instances but one. The sum is
 //! right if at most one instance counts a server differently from its shared record.
+//!
+//! An overview counts a server in up to three places: by its state in `counts`, by the `cause` of its last failed
+//! attempt in `failures`, and by the `reason` for which it needs attention in `problems`. Each problem names one server
+//! as its `example`. A row's `rank` is lowest on the instance that is provisioning the server, or has tried to, and
+//! highest on those that only have its record.
 
 use std::collections::HashMap;
 

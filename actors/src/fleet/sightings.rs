@@ -6,6 +6,10 @@
 //!
 //! Events can be forged, so the roster never concludes from one that a server is in service. A `Serves` event is
 //! passed to `rollout`, which pings the server, and reports `Confirmed` when it has confirmed the server.
+//!
+//! A server's roster entry is `Waiting` in the queue, `Provisioning` during an attempt, and `Left` once the server has
+//! left provisioning mode. Its *record* is separate, and belongs to `rollout`. `save_server` writes the roster entry to
+//! the journal. `settings.cycles` has what all attempts share, such as the run state and the clock.
 
 use std::time::{Duration, Instant};
 
@@ -77,7 +81,8 @@ impl FleetKeeper {
         let recorder = &self.settings.cycles.recorder;
         // A paused or stopping instance ignores new servers, but not those that we took out of service.
         if self.is_reprovisioning(host) {
-            // The next attempt completes the outstanding steps, so the server's startup must not discard them.
+            // An earlier attempt may have configured the server without finishing the provider steps after `configure`.
+            // The next attempt completes those steps, so the server's startup must not discard them.
             let has_outstanding_steps =
                 self.roster().get(host).is_some_and(RosterEntry::may_have_outstanding_steps);
             if has_outstanding_steps {
@@ -96,6 +101,7 @@ impl FleetKeeper {
         let standing =
             Standing { served_for: records.served_for(host), sees_restarts: records.sees_restarts() };
         let outcome = self.roster().notice(host, sighting, standing, now, rand::rng().random());
+        // If `rollout` can't ping servers, this is its only sign that a server is back from a Choria upgrade.
         if outcome == SightingOutcome::Queued {
             self.rollout().fleet_scan.queued(host);
         }
@@ -114,6 +120,7 @@ impl FleetKeeper {
                 recorder.sighting_dropped("queue");
                 return false;
             }
+            // The server is already queued or in an attempt, or the startup event is a duplicate or too old.
             SightingOutcome::Known | SightingOutcome::Replayed => return false,
             // The server is still in provisioning mode after its restart, so its last attempt has failed after all.
             SightingOutcome::CameBack { attempt, retry_in } => {
@@ -129,6 +136,8 @@ impl FleetKeeper {
 
     /// Handles a server whose record has become `serving`. Returns whether the roster has changed.
     fn confirmed(&mut self, host: &Identity, now: Instant) -> bool {
+        // What the journal has to follow: the entry's state, and whether the next attempt would only finish an
+        // interrupted one.
         let saved_state =
             |keeper: &Self| keeper.roster().get(host).map(|entry| (entry.state, entry.must_continue()));
         let before = saved_state(self);
@@ -151,7 +160,11 @@ impl FleetKeeper {
         true
     }
 
-    /// Removes a server that has been confirmed, but is still in the queue or in an attempt.
+    /// Removes a server whose record says `serving`, but that is still in the queue or in an attempt. Returns whether
+    /// the roster has changed.
+    ///
+    /// A server stays if the provider steps after its `configure` may be unfinished, because an attempt has to complete
+    /// them.
     fn drop_if_serving(&mut self, host: &Identity) -> bool {
         let state = self
             .roster()
@@ -185,6 +198,7 @@ impl FleetKeeper {
             && let Some(running) = self.running.remove(&cycle)
         {
             running.addr.do_send(StopCycle);
+            // The server never answered this attempt, so the attempt is left out of its history.
             self.settings.cycles.journal.change(|journal| journal.drop_vanished(host.clone(), cycle));
         }
 

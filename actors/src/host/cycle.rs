@@ -7,6 +7,13 @@
 //!
 //! Before a request that changes the server, the intent is written to the journal. Authority is checked after that
 //! write, because the disk may be slow.
+//!
+//! In a cluster that shares the work, the claim is checked in three ways. `has_expired` says that its deadline has
+//! passed, after which the attempt must not even finish. `holds` is also false if the claim is known to be lost before
+//! that deadline, and is checked until the attempt is committed. `confirm` asks the broker before a change.
+//!
+//! The *commitment* is shared with the roster, and says where the next attempt would resume (`Resume`). `progress` has
+//! the steps and errors that operators see. The *ledger* records the server's provider steps.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -155,7 +162,7 @@ impl Cycle {
     pub(super) fn new(start: CycleStart, stop: CancellationToken) -> Self {
         let CycleStart { identity, number, context, decision, commitment, progress, steps, owner, span } =
             start;
-        // From now on, an earlier attempt that is still running can't write to the log.
+        // From now on, an earlier attempt that is still running can't write to the ledger.
         steps.give_to(number);
         // If its configuration has renamed the server, it returns under the new name, and its record moves there.
         context.rollout.records.note_arrival(&identity);
@@ -221,6 +228,8 @@ impl Cycle {
         self.finish(outcome);
     }
 
+    /// Ends the attempt: tells `rollout` if the server may have been configured, releases the claim, and reports the
+    /// outcome to the `FleetKeeper`.
     fn finish(self, outcome: CycleOutcome) {
         if let Some(timer) = &self.contact_timer {
             timer.abort();
@@ -245,8 +254,10 @@ impl Cycle {
             }
         }
 
-        // Once the claim has expired, another instance may have started over, so only steps are left to finish.
-        // `has_unfinished_steps`: the server is configured, but the provider steps after that may not be done.
+        // `unfinished` tells the roster that the next attempt continues this one, instead of starting over:
+        // - If the server is configured and the provider steps after that may not be done (`has_unfinished_steps`),
+        //   those steps must be finished even without the claim.
+        // - Otherwise, an expired claim leaves nothing to continue, because another instance may have started over.
         let is_cut_short = matches!(outcome, CycleOutcome::Elsewhere | CycleOutcome::Interrupted);
         let unfinished = if self.has_unfinished_steps() {
             self.resume.is_unfinished() || is_cut_short
@@ -288,8 +299,8 @@ impl Cycle {
         loop {
             self.clock.reset_wait_time();
             match self.resume_or_provision(resume.take()).await {
-                // Provider steps may have used the old key, so they are undone first, and the next attempt starts
-                // over.
+                // Start over within this attempt, unless provider steps may have used the old key. In that case, this
+                // attempt ends and undoes them, and the next one starts over.
                 Err(CycleStop::KeyReplaced)
                     if !self.steps.may_need_undo() && replaced_keys < MAX_REPLACED_KEYS =>
                 {
@@ -358,7 +369,9 @@ impl Cycle {
     }
 
     /// Whether an attempt that is not committed has to end: it was told to stop, the instance is paused, or the claim
-    /// is no longer valid. For a reprovisioned server, a pause doesn't count, but the loss of leadership does.
+    /// is no longer valid.
+    ///
+    /// For a reprovisioned server, a pause doesn't count, but the loss of leadership does.
     fn is_paused(&self) -> bool {
         let is_in_renewal = self.is_in_renewal();
         let may_begin = self.claim.as_ref().is_none_or(|claim| claim.holds());
@@ -438,11 +451,12 @@ impl Cycle {
                     Err(failed) => failed,
                 };
 
-            // An earlier try may have reached the server, even if a later one was not sent.
+            // The server may have been changed, so the attempt counts as unfinished, even if later tries can't be sent.
             if may_have_arrived && action.changes_server {
                 self.resume.note_unknown_result();
             }
-            // A reply that is an error or invalid also shows that the request was sent.
+            // `was_sent` covers all tries, for the error below if the last one finds the link disconnected. A reply
+            // that is an error or invalid also shows that the request was sent.
             was_sent |= may_have_arrived || kind != CallFailure::Disconnected;
 
             // `may_be_gone` is set if an earlier attempt has sent the restart. Silence then most likely means that it
@@ -554,7 +568,11 @@ impl Cycle {
         }
     }
 
-    /// Handles an error reply or an invalid reply.
+    /// Handles an error reply or an invalid reply. An `Err` ends the attempt without further tries.
+    ///
+    /// A server that says it is not in provisioning mode needs nothing from us, provided that this attempt is not
+    /// committed, or that an earlier one has sent the restart (`may_be_gone`). Otherwise that reply is an ordinary
+    /// refusal.
     fn refused(&self, action: RemoteAction, error: &RpcError) -> Result<FailedTry, CycleStop> {
         // Another provisioner holds Choria's own lock on the server.
         if error.is_lock_refusal() {
@@ -582,7 +600,8 @@ impl Cycle {
     }
 }
 
-/// What the end of this attempt means for other instances.
+/// What the end of this attempt means for other instances: they leave the server alone (`Done`), wait because this
+/// instance will retry it (`Again`), or may claim it (`Untouched`).
 const fn claim_end(outcome: &CycleOutcome) -> ClaimEnd {
     match outcome {
         CycleOutcome::Provisioned

@@ -4,6 +4,17 @@
 //! of these steps are done or outstanding. Records can be lost, forged or replayed, so a step that this instance's
 //! journal has as done always counts as done. If neither knows a step, it only runs for a server that has never been
 //! in service.
+//!
+//! An attempt uses this module in this order:
+//!
+//! 1. `plan_once_steps` marks the steps of a new server as outstanding. An attempt that continues an interrupted one
+//!    uses `resume_once_steps`.
+//! 2. `run_due_steps` runs the steps, and skips those with `once` that are not due.
+//! 3. `share_step` copies each success and each undo to the record, whose part for these steps is `OnceSteps`.
+//!
+//! Steps are stored in two more places, which only this instance has. The *ledger* has the provider calls and outputs
+//! of the provisioning that is under way, and the journal's *history* has the names of the steps that earlier attempts
+//! ran. `roots` are the values that steps can refer to, such as `server`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,11 +39,13 @@ use crate::rollout::OnceSteps;
 const WRITE_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 impl CycleContext {
-    /// Copies the steps that are done from the ledger of an unfinished provisioning into the server's record. The
-    /// record lacks them if it is from an earlier release, or has lost its seal.
+    /// Copies the steps that are done from the ledger of an unfinished provisioning into the server's record.
+    ///
+    /// The record lacks them if it is from an earlier release, or has lost its encrypted part. A ledger is ignored if
+    /// its server had already been in service, or if its steps are being undone.
     pub(crate) fn note_ledger(&self, host: &Identity, ledger: &Ledger) {
         let records = &self.rollout.records;
-        // The ledger is this instance's log of provider calls, and its `scope` has the values saved at its start.
+        // `has_once_steps`: any configured step has `once`. The ledger's `scope` has the roots saved at its start.
         if !records.has_once_steps() || !is_new(ledger.scope()) || ledger.undo_reason().is_some() {
             return;
         }
@@ -46,6 +59,7 @@ impl CycleContext {
                     once.finish(&entry.step, outputs.as_ref(), &referenced);
                 }
             }
+            // The record knew no steps at all, so those after `configure` that are not done are still to run.
             if is_unknown {
                 self.mark_outstanding(once, &self.settings.steps.after);
             }
@@ -105,7 +119,8 @@ impl Cycle {
         }
 
         let mut history = context.journal.history(&self.identity);
-        // Earlier attempts were for a machine that has been forgotten, or for steps that were undone.
+        // Only the attempts count that ended after the steps last became outstanding. Earlier ones were for a machine
+        // that has been forgotten, or ran steps that were undone.
         let since = records.once_steps_since(&self.identity);
         history.retain(|attempt| {
             since.is_some_and(|since| attempt.began_ms.saturating_add_unsigned(attempt.took_ms) >= since.0)
@@ -145,14 +160,17 @@ impl Cycle {
 
         for spec in specs {
             let runs_once = records.runs_once(&spec.name);
+            // A step is due if it is outstanding, or if the server is new and the step is not done.
             if runs_once && (is_postponing || !once.is_due(&spec.name, is_new)) {
                 continue;
             }
 
-            // Only steps of the first provisioning see the outputs of skipped ones.
+            // `earlier` gives this step the stored outputs of `once` steps from earlier attempts. Only steps of the
+            // first provisioning see them: all steps of a new server, and outstanding ones. For others, they are null.
             let visible = if is_new || runs_once { &once } else { &OnceSteps::default() };
             let mut earlier = visible.earlier_run(records.once_names());
-            // The ledger has all outputs of the steps of this run.
+            // `incomplete` lists the steps whose outputs the record has not kept in full, and reading a missing output
+            // is an error. That doesn't apply to steps that are in the ledger, which has all of their outputs.
             earlier.incomplete.retain(|step, _| self.steps.log().look(|ledger| ledger.entry(step).is_none()));
             match continue_run(context, std::slice::from_ref(spec), roots.clone(), &earlier, UNDO_TRIES)
                 .await?
@@ -192,6 +210,9 @@ fn is_new(roots: Option<&Members>) -> bool {
 }
 
 /// Whether one of these attempts, oldest first, has got past the step, and no undo may have followed.
+///
+/// An attempt lists each provider step that it has started with the prefix `STEP`. If the step failed and the attempt
+/// went on without it, the step is also listed with the prefix `OUTSTANDING`.
 fn has_done(history: &[AttemptRecord], step: &str) -> bool {
     let has = |attempt: &AttemptRecord, name: &str| attempt.steps.iter().any(|run| run.step == name);
     // An attempt is `Lost` if the instance, or a part of it, ended meanwhile. It may have undone steps.

@@ -5,6 +5,11 @@
 //!
 //! The last argument of `call` and `call_with_token` says where the next attempt resumes if this one is interrupted
 //! after the request was sent.
+//!
+//! Two secrets have similar names. *provisioning.jwt* is a signed file on the server, whose claims we verify. The
+//! *provisioning token* is a shared secret within that file, which the server expects in our requests. `Cycle::token`
+//! returns the one to send. While that token is being rotated, `call_with_token` tries both the previous and the new
+//! one, so it takes a closure that builds the input.
 
 use quartermaster_kit::text::escape_bounded;
 use quartermaster_proto::choria::agents::{
@@ -30,7 +35,8 @@ use crate::model::{
 };
 
 impl Cycle {
-    /// Fetches the provisioning token and a new ECDH public key, and verifies the token.
+    /// Fetches and verifies the server's provisioning.jwt. The reply also has a new ECDH public key, with which a
+    /// private key from the helper is encrypted for the server.
     pub(super) async fn jwt(&mut self) -> Result<(), CycleStop> {
         let input = |cycle: &Self| JwtInput { token: cycle.token().into() }.to_json();
         let reply: JwtReply = self.call_with_token(JWT, input, None).await?;
@@ -44,6 +50,7 @@ impl Cycle {
         let verified =
             self.context.vault.verify_token(reply.jwt).instrument(info_span!("step", step = "token"));
         let claims = self.unless_stopped(verified).await?.map_err(CycleStop::from)?;
+        // With `jwt_verify_token`, the file must also contain one of our provisioning tokens.
         self.check_token(&claims)?;
 
         // `chpd` says that the server enters provisioning mode by default.
@@ -95,6 +102,8 @@ impl Cycle {
     /// invitation, which only admission may see.
     pub(super) async fn inventory_with_attestation(&mut self) -> Result<AdmissionFacts, CycleStop> {
         let reply = self.call::<InventoryReply>(INVENTORY, &Zeroizing::new("{}".to_owned()), None).await;
+        // Whether the server has answered an earlier request of this attempt. If so, silence may be due to the size of
+        // its facts.
         let has_answered =
             self.server.claims.is_some() || self.server.key.is_some() || self.server.csr.is_some();
         let mut reply = reply.map_err(|stop| if has_answered { add_payload_hint(stop) } else { stop })?;
@@ -138,6 +147,9 @@ impl Cycle {
     }
 
     /// Sends the configuration to the server, unless the machine has lost its name.
+    ///
+    /// `material` is the input of `configure` as JSON, without the provisioning token. If the reply is lost, the next
+    /// attempt sends the same material again.
     pub(super) async fn configure(&mut self, material: Material) -> Result<(), CycleStop> {
         // The machine may have lost its name since it was admitted, and must then get no configuration.
         self.check_name_is_kept().await?;

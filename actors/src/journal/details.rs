@@ -200,7 +200,8 @@ fn add(list: &mut BTreeMap<String, String>, room: &mut usize, name: &str, text: 
     list.insert(name, text);
 }
 
-/// When these details were reported, and the length of their text.
+/// When these details were reported, and the length of their text. `OnDisk` replaces a text that only the journal's
+/// file has, and `Binary` is only used for snapshots.
 fn time_and_size(value: &StoredValue) -> (i64, usize) {
     match value {
         StoredValue::Text(text) => {
@@ -213,7 +214,8 @@ fn time_and_size(value: &StoredValue) -> (i64, usize) {
     }
 }
 
-/// Frees the memory of a value that is in the file, if the value holds the details of a server.
+/// Frees the memory of a value that has been written to the file, if it holds the details of a server. Its time and
+/// size stay in memory, so that `limit_details` doesn't have to read the file.
 pub(super) fn release_details(key: &str, value: &mut StoredValue) {
     if key.starts_with(PREFIX) {
         let (at, bytes) = time_and_size(value);

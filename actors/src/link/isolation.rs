@@ -6,6 +6,9 @@
 //! have failed for `LEAVE_AFTER`, the health becomes `Lost`, and `connecting.rs` disconnects. The link's
 //! *companions*, which are other links of this process, prefer the same broker and leave it too, because a link
 //! that doesn't use JetStream can't notice the failure by itself.
+//!
+//! `LinkShared` is the state of a link that survives restarts of its actor. Its `target` is the broker to which the
+//! link is connected or connecting, and which the companions follow.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -34,6 +37,7 @@ pub(super) enum JetStreamHealth {
 }
 
 impl JetStreamHealth {
+    /// The health after one more failed request. `LinkShared::jetstream_failed` explains the flags.
     fn after_failure(self, has_answered: bool, has_peers: bool, now: Instant) -> Self {
         match self {
             Self::Unused if !has_answered => Self::Unused,
@@ -42,6 +46,7 @@ impl JetStreamHealth {
             Self::Fails { since, last } if now < last + LEAVE_AFTER && has_peers => {
                 if now > since + LEAVE_AFTER { Self::Lost } else { Self::Fails { since, last: now } }
             }
+            // A new series begins. Without peers, every failure begins one, so the link never leaves its only broker.
             _ => Self::Fails { since: now, last: now },
         }
     }
@@ -63,9 +68,11 @@ impl LinkShared {
         self.jetstream.send_modify(|health| *health = health.after_failure(has_answered, has_peers, now));
     }
 
-    /// Removes and returns the broker to try next: that of a companion, or else the first. A link that
-    /// doesn't use JetStream is thereby rarely alone on a broker. No companion is followed to the `avoided`
-    /// broker.
+    /// Removes and returns the broker to try next: that of a companion, or else the first. A link that doesn't use
+    /// JetStream is thereby rarely alone on a broker.
+    ///
+    /// `avoided` is the broker that this link has just left because JetStream kept failing there. The link doesn't
+    /// follow a companion back to that broker.
     pub(super) fn next_broker(
         &self,
         untried: &mut Vec<ServerAddress>,

@@ -52,8 +52,8 @@ pub enum Inbox {
     Calls,
     /// The usual `_INBOX.…` prefix of NATS clients. There is no subscription for remote calls.
     Plain,
-    /// Like `Calls`, but the reply subjects have one more token, so links with the same caller ID don't receive
-    /// each other's replies.
+    /// Like `Calls`, but the reply subjects have one more dot-separated part, so links with the same caller ID don't
+    /// receive each other's replies.
     OwnCalls,
 }
 
@@ -66,7 +66,7 @@ pub struct Hint {
     pub help: &'static str,
 }
 
-/// Why a round of connection attempts has failed.
+/// Why a *round* of connection attempts has failed. A round tries each broker once.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ConnectFailure {

@@ -7,6 +7,10 @@
 use super::reason::{FailureReason, WRONG_TOKEN};
 
 impl FailureReason {
+    /// The reason for a failure with this `cause`, which is a short label for the kind of error, and this message.
+    ///
+    /// `token` is about the server's provisioning.jwt, and `UnfitReply` means an unusable configuration. A cause that
+    /// is not also the name of a reason is treated as a failed RPC call.
     pub(crate) fn of_old_message(cause: &str, error: &str) -> Self {
         match cause {
             "token" if error.contains("token is expired") => Self::ExpiredJwt,
@@ -17,6 +21,7 @@ impl FailureReason {
         }
     }
 
+    /// The reason for a failed RPC call, whose message has the form `step: why`.
     fn of_call(error: &str) -> Self {
         let Some((step, why)) = error.split_once(": ") else { return Self::Internal };
 
@@ -31,6 +36,7 @@ impl FailureReason {
         } else if is_invalid_reply {
             Self::InvalidReply
         } else if why.starts_with("the request has") {
+            // "the request has N bytes": the configuration was larger than the broker accepts.
             Self::UnfitReply
         } else {
             Self::Internal

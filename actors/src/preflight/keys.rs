@@ -3,6 +3,10 @@
 //!
 //! Our signing key is identified by signing a trial token or certificate, which also shows that it works. A server's
 //! keys come from its snapshot, the stored copy of what it was sent. No secret leaves this file.
+//!
+//! `RehearsalSite` has the settings and keys that preflight checks share with real provisioning attempts. A `KeySet`
+//! has three fingerprints: `signer` for the key or CA that signs a server's credentials, `roots` for the trusted CAs,
+//! and `token` for the provisioning token, the shared secret that a server expects in our requests.
 
 use quartermaster_proto::choria::token::parse_provisioning;
 use quartermaster_runtime::text::chain;
@@ -56,7 +60,7 @@ impl RehearsalSite {
     /// The keys that a server has according to its snapshot. A provisioning token that we don't know is reported as
     /// `other`.
     pub(super) fn keys_in(&self, snapshot: &ServerSnapshot) -> KeySet {
-        // `cht` is the provisioning token, the shared secret that the server expects in our requests.
+        // The claim `cht` of the server's provisioning.jwt is its provisioning token.
         let token = match parse_provisioning(&snapshot.provisioning_jwt) {
             Ok(claims) if self.cycle.knows_token(&claims.cht) => Some(token_fingerprint(&claims.cht)),
             Ok(_) => Some("other".to_owned()),

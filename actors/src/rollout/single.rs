@@ -21,6 +21,8 @@ use crate::rollout::wiring::RolloutSettings;
 /// An instance that is always able to provision. It holds the digest of its helper and configuration.
 pub(crate) struct SingleInstance(pub String);
 
+// The instance has no signing token that expires, and no credentials of its own for the broker (`logins`). It is always
+// the one that renews servers.
 impl InstancePort for SingleInstance {
     fn signer_expires(&self) -> BoxFuture<'_, Result<Option<i64>, String>> {
         Box::pin(async { Ok(None) })

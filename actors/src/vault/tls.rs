@@ -23,8 +23,8 @@ use crate::vault::settings::VaultSettings;
 /// Builds a configuration for TLS 1.2 or newer. Uses the client certificate if there is one.
 pub(super) fn client_config(settings: &VaultSettings) -> Result<Arc<ClientConfig>, VaultError> {
     let tls = settings.client_tls();
-    // Without `trust`, the broker's certificate is not verified. Without `legacy_names`, only its alternative
-    // names count.
+    // Without `trust`, the broker's certificate is not verified. `legacy_names` has Choria's rules for old Puppet
+    // certificates, whose common name may be the broker's only name. Without it, only alternative names count.
     let trust = if settings.tls == TlsMode::Verify {
         let ca = tls.ca.as_deref().ok_or(VaultError::NotConfigured { what: "CA of the broker" })?;
         Some(BrokerTrust::new(chain("CA", ca)?, settings.legacy_names.clone()))
@@ -56,9 +56,11 @@ pub(super) fn client_config(settings: &VaultSettings) -> Result<Arc<ClientConfig
     }
 }
 
-/// The public part of the files for TLS, in PEM.
+/// The public part of the files for TLS, in PEM. The instance reports their fingerprints during a key rotation.
 pub(crate) struct TlsCertificates {
+    /// The CAs that we trust. `None` if no CA file is configured.
     pub roots: Option<String>,
+    /// Our client certificate, with its chain. `None` if none is configured.
     pub own: Option<String>,
 }
 
@@ -93,7 +95,7 @@ impl ResolvesClientCert for OwnCertificate {
     }
 }
 
-/// The certificates of a file, in DER.
+/// The certificates of a file, in DER. `what` describes the file in error messages.
 pub(super) fn chain(what: &'static str, path: &Path) -> Result<Vec<Vec<u8>>, VaultError> {
     let (_, text) = files::read(what, path)?;
     parse_chain(what)(&text, path)

@@ -3,6 +3,10 @@
 //!
 //! Two safeguards apply. A server is not forgotten while its attempt is between `configure` and the restart. And a
 //! bulk retry skips servers whose provider steps an operator must first check by hand.
+//!
+//! A failure has a `cause`, the kind of error as it appears in metrics, and a `reason`, the problem by which operators
+//! see servers grouped. A bulk retry selects servers by either. An entry's `failing` and `problem` both return its last
+//! failure, but `problem` also covers a machine that admission has refused.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -27,8 +31,8 @@ pub struct FailingServers<'a> {
 }
 
 impl RosterEntry {
-    /// Whether the server is failing or deferred with this cause or reason, after an attempt that ended by
-    /// `before`.
+    /// Whether the server is failing or deferred with this cause or reason, after an attempt that ended by `before`. A
+    /// server that is queued or in an attempt is being retried already, and never matches.
     fn fails_with(&self, cause: &str, before: Instant) -> bool {
         match self.state {
             ServerState::Waiting { .. } | ServerState::Provisioning { .. } => false,
@@ -61,10 +65,11 @@ impl Roster {
         groups
     }
 
-    /// Returns up to `limit` servers that fail with this cause or reason and last failed before this time, and the
-    /// number of those that need an operator's decision one by one.
+    /// Selects the servers for a bulk retry: up to `limit` that fail with this cause or reason, and last failed by
+    /// `before`.
     ///
-    /// The latter have left changes on other systems, such as DNS, that were not undone.
+    /// Also returns the number of matching servers that are left out because an operator has to retry them one by one.
+    /// Those have left changes on other systems, such as DNS, that were not undone.
     pub(crate) fn failing_for(&self, cause: &str, before: Instant, limit: usize) -> (Vec<Identity>, usize) {
         let mut hosts = Vec::new();
         let mut undecided = 0;
@@ -95,8 +100,8 @@ impl Roster {
     pub fn retry(&mut self, identity: &Identity, now: Instant) -> bool {
         let Some(entry) = self.hosts.get_mut(identity) else { return false };
         if !matches!(entry.state, ServerState::Provisioning { .. } | ServerState::Waiting { .. }) {
-            // The backoff starts over, but the attempt numbers continue.
-            // `lost` counts toward the attempt number, but not toward the delay.
+            // The backoff starts over, but the attempt numbers continue. So the failures move to `lost`, a counter of
+            // attempts that count toward the attempt number but not toward the delay.
             let failures = std::mem::take(&mut entry.history.failures);
             entry.history.lost = entry.history.lost.saturating_add(failures);
             entry.history.failing_since = None;

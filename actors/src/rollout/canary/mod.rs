@@ -64,10 +64,14 @@ pub struct CanaryRollout {
 }
 
 impl CanaryRollout {
-    /// Waits until the server may be configured, and stores its record. Returns false if the attempt has to start
-    /// over later. `FleetScanner::cycle_ended` must be called in any case.
+    /// Waits until the server may be configured, and stores its record. Returns false if the attempt has to start over
+    /// later.
+    ///
+    /// `planned` describes what the attempt is about to send. Whatever the result, `FleetScanner::cycle_ended` must be
+    /// called when the attempt ends, to update the record with its outcome.
     pub async fn take_slot(&self, host: &Identity, planned: PlannedChange) -> bool {
-        // Whether we have reprovisioned the server. If so, only the loss of leadership ends its wait, and no pause.
+        // `note_arrival` returns whether we have reprovisioned the server. Such a server is out of service, so a pause
+        // doesn't end its wait, and only the loss of leadership does.
         let is_called = self.records.note_arrival(host);
         let began = Instant::now();
         let grant = self.request_slot(host, planned);
@@ -83,7 +87,8 @@ impl CanaryRollout {
     /// Queues a request, or grants it at once if the server needs no new slot.
     fn request_slot(&self, host: &Identity, planned: PlannedChange) -> oneshot::Receiver<()> {
         let state = &mut *self.records.change();
-        // The new configuration renames the server, and it may have been reprovisioned under that name.
+        // `serves_as` is the name that the new configuration gives the server. If the server was reprovisioned under
+        // that name, its record is there, and has to move to the name that it has in provisioning mode.
         if let Some(running) = &planned.serves_as {
             self.records.move_record(state, running, host);
         }
@@ -94,6 +99,7 @@ impl CanaryRollout {
         }
 
         let record = state.records.get(host);
+        // `grant` compares this time with the record, to notice if another instance configures the server meanwhile.
         let issued = record.map(|record| record.credential.issued);
         // The slot that the server still holds from an earlier attempt, if it may be used for this revision.
         let slot = record.and_then(|record| record.slot_for(&planned.revision));
@@ -118,10 +124,12 @@ impl CanaryRollout {
         grant
     }
 
-    /// Marks lost machines as corrected if this machine used to get the settings with which they were lost, and now
-    /// gets other settings.
+    /// Detects a fix in the helper's data, which doesn't start a new revision, and marks the lost machines that it
+    /// concerns as corrected.
     ///
-    /// This detects a fix in the helper's data, which doesn't start a new revision.
+    /// For example, new machines are lost because the helper's database has a wrong broker address. An operator
+    /// corrects the database. A machine that was lost with those settings, or was waiting to receive them, now gets
+    /// other settings. That shows the fix for all machines that were lost with the same settings.
     fn note_correction(&self, state: &mut RolloutState, host: &Identity, planned: &PlannedChange) {
         // The digest of the settings with which a new machine was lost in this revision, unless that is corrected.
         let lost_with = |record: &ServerRecord| {
@@ -137,6 +145,7 @@ impl CanaryRollout {
             return;
         }
 
+        // `awaited_records` includes the records of lost machines.
         let corrected = state.records.awaited_records().filter(|(_, record)| lost_with(record) == earlier);
         let insight = LossInsight::Corrected(self.records.now_ms());
         for lost in corrected.map(|(lost, _)| lost.clone()).collect::<Vec<_>>() {
@@ -159,8 +168,8 @@ impl CanaryRollout {
             sleep(POLL_IDLE).await;
         }
 
-        // A machine that was switched off while it waited would hold its slot for minutes, and then count as
-        // lost.
+        // A machine that was switched off while it waited would hold its slot for minutes, and then count as lost. So
+        // after a long wait, ping it in provisioning mode first. `servers` is `None` without the fleet connection.
         let has_waited_long = began.elapsed() > self.settings.staging.confirm_within / 4;
         match &self.settings.servers {
             Some(servers) if has_waited_long => {
@@ -171,6 +180,10 @@ impl CanaryRollout {
     }
 
     /// Lets a provisioning attempt continue, and moves its server's record to `Configuring`.
+    ///
+    /// The record gets a `ServerChange`, which describes this provisioning or renewal, so that every instance can count
+    /// its result. `slot` is `None` if the server needs none. If the request is dropped without an answer on `granted`,
+    /// the attempt starts over.
     fn grant(
         &self,
         state: &mut RolloutState,
@@ -274,7 +287,8 @@ impl CanaryRollout {
         }
     }
 
-    /// Whether a server with this record should be running, and not in provisioning mode.
+    /// Whether a server with this record should be running, and not in provisioning mode. `sees_servers` says that this
+    /// instance can ping running servers, so that `Serving` is reliable.
     fn was_in_service(&self, record: &ServerRecord) -> bool {
         if record.credential.has_expired(self.records.now()) {
             return false;
@@ -415,6 +429,9 @@ impl CanaryRollout {
     /// Carries out the command `resume`. It ends an operator's pause if there is one, and only otherwise calls
     /// [`Self::resume`].
     ///
+    /// An operator who has paused provisioning therefore needs a second `resume` to clear failures and an automatic
+    /// pause.
+    ///
     /// `is_for_all` means that the command is for all instances. `command` is the time at which it was sent, and
     /// identifies it. Returns whether anything has changed, and whether that change is stored.
     pub async fn handle_resume(&self, is_for_all: bool, command: Option<u64>) -> (bool, Result<(), String>) {
@@ -484,6 +501,7 @@ impl CanaryRollout {
 
     /// Grants the slot with this number to a request that the canary limit has let through.
     fn grant_slot(&self, state: &mut RolloutState, cleared: ClearedRequest, number: u64) {
+        // A request that is let through during a pause has no limit.
         let is_probe = cleared.limit.is_none();
         // `resumes` is only stored because earlier releases require it.
         self.grant(state, cleared.request, Some(CanarySlot { number, resumes: 0 }), is_probe);

@@ -33,11 +33,13 @@ pub enum ScanScope {
 pub(super) struct JoinedScan {
     /// The replies, without those that came from the wrong network.
     pub found: ScanReplies,
-    /// The networks that were scanned without losing replies.
+    /// The networks that were scanned without losing replies. Only there does a missing reply say anything about a
+    /// server.
     pub coverage: ScanCoverage,
     /// The networks whose scan has lost replies. Their answers count, but they are not in `coverage`.
     pub incomplete: Vec<NetworkName>,
-    /// The scanned networks in which no machine has answered.
+    /// The networks in `coverage` in which no machine has answered. The caller reports an error for those in which it
+    /// expects running servers.
     pub quiet: Vec<NetworkName>,
     /// For each server whose network was unknown, the network in which it has replied.
     pub newly_located: HashMap<Identity, NetworkName>,
@@ -45,6 +47,9 @@ pub(super) struct JoinedScan {
 
 impl FleetScanner {
     /// Scans the networks in `scope`, and records each network's error. Fails only if no network could be scanned.
+    ///
+    /// `began` is the start of the scan. `connections` yields each monitored network with its connection, and
+    /// `network_problem` says why one of several networks is unreachable.
     pub(super) async fn scan_networks(
         &self,
         scope: ScanScope,
@@ -82,6 +87,8 @@ impl FleetScanner {
             }
         }
 
+        // A record that was restored from a backup may name a network that its server has left since. Correct such
+        // records first, or `join_scans` would drop their servers' replies as foreign.
         for (network, found) in &scanned {
             self.relocate_restored_servers(network, found).await;
         }
@@ -146,7 +153,8 @@ impl FleetScanner {
                 return true;
             }
 
-            // The answer of a server that is being moved may be from before the move.
+            // A server whose change is under way, or whose phase (`since`) began during the scan, may be moving between
+            // networks. Its reply may be from before the move, so it is dropped without being reported.
             let is_moving =
                 record.is_some_and(|record| record.phase().is_under_way() || record.since >= began);
             if !is_moving && foreign.len() < MAX_FOREIGN_NAMES {
@@ -159,7 +167,10 @@ impl FleetScanner {
         self.records.change().networks.foreign_names.insert(network.clone(), foreign);
     }
 
-    /// Repeats failed scans without scanning the networks that work. If all have failed, the regular scan does that.
+    /// Keeps repeating the failed scans of networks that are reachable, without scanning the networks that work.
+    /// Returns at once if there is only one network.
+    ///
+    /// If the last scan has failed as a whole (`fleet_scan.error`), the loop of the regular scan repeats it instead.
     pub(super) async fn retry_failed_networks(&self) {
         while self.records.has_several_networks() {
             sleep(RETRY_EVERY).await;
@@ -171,7 +182,7 @@ impl FleetScanner {
                     && failed.any(|network| self.records.network_problem(network).is_none())
             };
             if has_work {
-                // Each network keeps its own error.
+                // The result is not needed, because each network's error is stored in `scan_errors`.
                 drop(self.scan_and_mark_absent(ScanScope::FailedNetworks, self.records.now_ms()).await);
             }
         }

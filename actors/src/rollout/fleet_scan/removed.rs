@@ -2,7 +2,7 @@
 //! here, and a loop deletes records that were left behind.
 //!
 //! Choria can't disconnect such an *ousted* machine, so it still answers fleet scans under the name that it has lost.
-//! Its replies must never count for that name's record. If the name has a new owner, the issue time of the token that
+//! Its replies must never count as those of the name's next owner. If there is one, the issue time of the token that
 //! signs a reply tells the two machines apart.
 
 use std::collections::BTreeSet;
@@ -92,6 +92,7 @@ impl FleetScanner {
         let mut pings = futures::stream::iter(doubtful).map(ping).buffer_unordered(MAX_PINGS);
         while let Some((result, name)) = pings.next().await {
             match result {
+                // The owner is running. `None`: the credential in the scan's reply is not the owner's.
                 PingResult::Answered { .. } => found.running.push((name, None)),
                 PingResult::Silent => {
                     ousted.insert(name);
@@ -108,8 +109,11 @@ impl FleetScanner {
         found
     }
 
-    /// Whether only an ousted machine can answer, because the name is vacant: its next owner has not been admitted
-    /// yet. A replaced server, unlike a removed one, keeps its record until then.
+    /// Whether all replies under this name are dropped, because the name is vacant: a machine has lost it, and its next
+    /// owner has not been admitted yet.
+    ///
+    /// There is one exception. If an operator has given the name to another machine without removing the old one, the
+    /// old server keeps its record until its successor is admitted, and its replies still count for that record.
     fn is_ousted(&self, name: &Identity) -> bool {
         if !self.records.is_vacant(name) {
             return false;
@@ -124,6 +128,8 @@ impl FleetScanner {
     ///
     /// Otherwise, operators would see the replacement as waiting for their approval.
     pub fn shut_down_removed_machine(self: &Arc<Self>, host: &Identity) {
+        // `is_bound`: the name is bound to a host key. The removal has dropped the old binding, so this is that of a
+        // replacement.
         if self.settings.duplicates == DuplicatePolicy::Allow || !self.records.is_bound(host) {
             return;
         }

@@ -137,7 +137,8 @@ fn label(host: &Identity) -> String {
     format!("current facts of {host}")
 }
 
-/// A copy of the snapshot with the changed facts. `None` if they are too large for it.
+/// A copy of the snapshot with the changed facts, which `changed` has in encrypted form. `None` if they are too large
+/// for it.
 fn snapshot_with(
     keys: &SnapshotKeys,
     host: &Identity,
@@ -145,12 +146,14 @@ fn snapshot_with(
     changed: &str,
 ) -> Option<SealedSnapshot> {
     let inventory = overlay(&snapshot.input.inventory, keys.open_part(&label(host), changed)?)?;
+    // Wipes the old facts from memory before they are replaced.
     snapshot.drop_facts();
     snapshot.input.inventory = inventory;
     // No check needs the configuration for a rollback.
     snapshot.reply = None;
 
     let sealed = keys.seal(host, &mut snapshot)?;
+    // `seal` drops facts that are too large.
     snapshot.has_facts().then_some(sealed)
 }
 
@@ -173,8 +176,15 @@ impl Outlook {
         self.fetch_where(hosts, |_, entry| !entry.is_some_and(has_refused)).await;
     }
 
-    /// Runs the preflight check of each server with the latest facts that we have or can fetch. Returns the results
-    /// in the same order.
+    /// Runs the preflight check of each server with the latest facts that we have or can fetch. Returns the results in
+    /// the same order.
+    ///
+    /// Most servers are not asked for their facts:
+    ///
+    /// 1. Facts are fetched first if they may have blocked the server's last check, if the server is about to be
+    ///    reprovisioned, or if the cache has evicted them to make room (`is_evicted`).
+    /// 2. All servers are checked with the cached facts, or else with the stored ones.
+    /// 3. Servers that may now be blocked by their facts are asked, and are checked again if the facts differ.
     pub(super) async fn check_cases(
         &self,
         rehearser: &dyn RehearsalPort,
@@ -203,6 +213,7 @@ impl Outlook {
         for (case, found) in cases.iter().zip(&mut results).filter(|(case, _)| asked.contains(&case.host)) {
             let version =
                 self.facts.lock().get(&case.host).and_then(|entry| Some(entry.facts.as_ref()?.version));
+            // The facts are the same as in the check, so the result stays, and only notes when they were fetched.
             if version.map_or(0, |version| version.digest) == found.checks.facts_digest() {
                 *found = found.clone().with_current_facts(version, case.host.as_str());
             } else {
@@ -292,6 +303,9 @@ impl Outlook {
     }
 
     /// Whether a check may ask the server for its facts, without an operator having asked for that.
+    ///
+    /// The trigger `OnDemand` means that an operator is waiting, or that renewal is choosing its candidates.
+    /// `Unavailable` means that the server has refused, or that its reply could not be used.
     fn may_refetch(&self, host: &Identity, entry: Option<&FactEntry>, trigger: CheckTrigger) -> bool {
         let is_due = entry.is_none_or(|entry| match entry.last_fetch {
             LastFetch::Answered if entry.is_evicted => true,

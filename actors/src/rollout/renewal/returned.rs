@@ -5,6 +5,10 @@
 //! renewal bypasses those limits, because the credentials are about to expire. So it must not receive a change that
 //! has already broken another server, and an untested change goes to one server at a time (*slow start*). A refused
 //! server waits in provisioning mode, where a corrected configuration can still reach it.
+//!
+//! A *change* here is a `ReplyDiff`: what differs between a server's previous and its new configuration. A server is
+//! *in renewal* from its reprovision request until it is back in service. It is *reprovisioning* for the first part of
+//! that time, until it has been configured.
 
 use quartermaster_proto::choria::Identity;
 
@@ -40,12 +44,17 @@ impl Renewal {
         // Without a snapshot, everything may be new.
         let diff = ReplyDiff::of(&old.unwrap_or_default().sent.changes_to(&new()));
 
-        // A server that never came into service with the configuration in its snapshot is getting the same change
-        // again.
+        // The server was already configured in this renewal, and is back in provisioning mode without having been in
+        // service. Its snapshot has the new configuration, so the diff is empty, but the server is in fact getting the
+        // `earlier` change again.
         if diff.is_empty() && !is_reprovisioning { earlier } else { Some(diff) }
     }
 
-    /// Fails if the server must not get this change now, and then marks the change as withheld in its record.
+    /// Fails if the server must not get this change now. `revision` is the version of the rules or the helper, and of
+    /// our settings, that has produced the change.
+    ///
+    /// A refusal marks the change as *withheld* in the record, so that the waiting server doesn't count as a failed
+    /// renewal.
     pub(crate) fn admit_change(
         &self,
         host: &Identity,

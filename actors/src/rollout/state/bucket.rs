@@ -4,6 +4,9 @@
 //! version is stored, what is still to be written, and whether JetStream is usable. A watch can lag behind, so a
 //! value that may be stale is marked for a read from the stream's leader before it counts. A value that can't be
 //! decoded is only overwritten after an operator's `forget`.
+//!
+//! `wake` notifies the loops that have to act on an update: `Sharing` reads and writes the bucket, `Canary` grants
+//! slots, and `Readers` are the subscribers to changes of records, such as the code that lists the fleet.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -89,10 +92,11 @@ impl BucketState {
         self.removed.insert(host.clone(), [version, stored]);
     }
 
-    /// Whether the record `found` in the bucket replaces our `own`.
+    /// Whether the record `found` in the bucket stays, instead of being overwritten with our `own`. `own` is `None` if
+    /// we are about to write a removal.
     ///
-    /// An attempt that ends without a change removes its record, and meanwhile another instance may have configured
-    /// the server. So our unwritten removal loses against any version that it didn't know.
+    /// For example, our attempt ends without a change and removes its record, while another instance configures the
+    /// server. Our removal must not delete that instance's record, so it only wins against the versions in `removed`.
     pub fn stored_record_wins(
         &self,
         host: &Identity,
@@ -164,8 +168,11 @@ impl RolloutState {
         self.bucket.removed.remove(host);
     }
 
-    /// Notes a write that the broker has acknowledged. The watch may have delivered a later value first. While
-    /// a removal is unwritten, such a value is ignored, so it has to be read again.
+    /// Notes a write that the broker has acknowledged.
+    ///
+    /// The watch may have delivered a later value of another instance before the acknowledgment. If our write was a
+    /// removal, so that we have no record, that value was ignored because the removal was still unwritten. It therefore
+    /// has to be read again.
     pub fn note_own_write(&mut self, host: &Identity, written: RecordStamp) {
         let delivered = self.bucket.stored.insert(host.clone(), written);
         let later = delivered.filter(|delivered| delivered.sequence > written.sequence);
@@ -219,20 +226,25 @@ impl RolloutState {
         has_changed
     }
 
-    /// The server whose record this value would add or remove. Versions can't tell whether such a value is
-    /// outdated, because a removed record has none.
+    /// The server whose record this value from the watch would add or remove. `None` if it would only update a record,
+    /// or if we have an unwritten change of that server.
+    ///
+    /// A broker that replays the bucket's history can deliver the record of a forgotten server. Versions can't show
+    /// that such a value is outdated, because a removed record has none, so the caller has it read again.
     pub fn added_or_removed(&self, key: &str, value: &[u8]) -> Option<Identity> {
         let host = Identity::parse(key.strip_prefix(RECORD)?).ok()?;
         if self.records.unwritten.contains(&host) {
             return None;
         }
 
+        // `is_stored` is false for a record that is only kept in memory.
         let has_record = self.records.get(&host).is_some_and(ServerRecord::is_stored);
         let is_record = !value.is_empty();
         (has_record != is_record).then_some(host)
     }
 
-    /// Whether this instance has the shared records, and follows the latest order to pause.
+    /// Whether this instance has read all shared records, and has carried out the latest order to pause or resume. In a
+    /// cluster, it grants no slots and renews no servers until then.
     pub fn is_current(&self) -> bool {
         self.bucket.is_read
             && self.bucket.unreadable.is_empty()

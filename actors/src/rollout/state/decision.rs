@@ -9,6 +9,18 @@
 //! `rehearsal` is the result of a server's preflight check, and `put_back` its last rollback. provisioning.jwt is the
 //! file on a server without which it can't be provisioned again. The *signer* is `jwt_signing_token`, whose expiry
 //! limits that of every token that we issue.
+//!
+//! A renewal that goes ahead has an `Urgency`, which selects the limits that apply to it:
+//!
+//! - `Due` is a regular renewal. Slow start limits it, and every renewal in progress counts toward the failure limit as
+//!   if it would fail.
+//! - `Bulk` is faster, for operators' requests and long backlogs. Renewals whose diff is empty or has worked before
+//!   don't count toward the failure limit while they are in progress.
+//! - `Emergency` ignores the failure limit. With `is_expected_to_wait`, it also skips slow start, because the server
+//!   will probably get no configuration and just wait in provisioning mode.
+//!
+//! In a record's `credential`, `expires` belongs to the server's token or certificate, `provisioning_expires` to its
+//! provisioning.jwt, and `ca_expires` to its CA. `None` means that the date is unknown or doesn't apply.
 
 use super::assessment::Obstacle;
 use super::diffs::ReplyDiff;
@@ -116,6 +128,9 @@ impl RenewalSubject<'_> {
 
     /// Whether reprovisioning would change the server, tell us more about it, or clear a problem. The fixes that we
     /// show to operators recommend it in these cases.
+    ///
+    /// `refusal` is the server's refusal of its last reprovision request, and `Rehearsal::is_outdated` says that the
+    /// server would get another configuration than it has.
     fn gains_more_than_time(&self) -> bool {
         let record = self.record;
         let has_problem =
@@ -196,6 +211,7 @@ pub fn decide<'a>(
     now: UnixMillis,
 ) -> RenewalDecision<'a> {
     let phase = server.record.phase();
+    // `Returned`: the server has followed a reprovision request, and its provisioning attempts keep failing.
     if phase.is_under_way() || phase == RecordPhase::Returned {
         return RenewalDecision::Wait { until: None, because: WaitReason::InProgress };
     }
@@ -209,9 +225,12 @@ pub fn decide<'a>(
         Err(because) => return RenewalDecision::Blocked { because },
     };
 
+    // `hold_for` says why renewal is stopped or backing off for the whole fleet. An operator's request can override
+    // some of those reasons.
     if !urgency.is_emergency()
         && let Some(hold) = fleet.pace.hold_for(server.request, now)
     {
+        // If this server would get the change with which others have failed, name that as its obstacle.
         let is_stopped = matches!(hold, RenewalHold::Stopped(_));
         return if is_stopped && server.has_known_bad_change(&fleet.pace.tally) {
             RenewalDecision::Blocked { because: Obstacle::ChangeIsKnownBad }
@@ -230,6 +249,15 @@ pub fn decide<'a>(
 }
 
 /// Returns the urgency of a due or requested renewal, or the obstacle that blocks it.
+///
+/// The obstacles are checked in this order. An operator's `--force` overrides all but the first.
+///
+/// 1. The server's broker network, or the one to which it would move, can't be used.
+/// 2. The expiry dates make a renewal useless or risky.
+/// 3. Several machines answer to the server's name (`Cloned`).
+/// 4. The preflight check fails.
+/// 5. The rules or the helper would shut the server down.
+/// 6. The retries after a rollback are used up.
 fn check_obstacles<'a>(
     server: &RenewalSubject<'a>,
     fleet: &FleetState<'_>,
@@ -246,9 +274,10 @@ fn check_obstacles<'a>(
         None => {}
     }
 
-    // New credentials would not last longer, but with expired ones the server could not even be reprovisioned. So it
-    // is sent to wait in provisioning mode for a new signing key.
-    // The `false` below evaluates the dates as if no operator had requested the renewal.
+    // The credentials are about to expire, and new ones would not last longer (`gains_no_time`), for example because
+    // our signing key expires too. Once they have expired, the server may be unable to connect (`may_lock_out`), and
+    // could not even be reprovisioned. So it is sent to wait in provisioning mode until an operator replaces the key or
+    // the CA. The `false` evaluates the dates as if no operator had requested the renewal.
     let waits_for_signer = is_emergency
         && credential.provisioning_expires.is_some()
         && schedule.may_lock_out(credential)
@@ -286,7 +315,9 @@ fn check_obstacles<'a>(
     if let Some(found) = server.rehearsal
         && let Some(reason) = found.reason.filter(|reason| reason.is_failure())
     {
-        // A server that refuses stays in service, so it can be tried before the emergency.
+        // `CallerDenied` predicts that the server refuses our request. If so many servers expire together that time is
+        // short (`is_short_of_time`), each is tried before its emergency, unless it has refused already. That is safe,
+        // because a server that refuses stays in service.
         let is_worth_a_try = reason == RehearsalReason::CallerDenied
             && server.record.refusal.is_none()
             && server.is_due(now)
@@ -317,7 +348,8 @@ fn check_obstacles<'a>(
     }
 }
 
-/// Whether the backlog would take more than half of the time that this server has left.
+/// Whether renewing all due servers at the regular pace would take more than half of the time that this server's
+/// credentials have left.
 fn is_behind(server: &RenewalSubject<'_>, fleet: &FleetState<'_>, now: UnixSeconds) -> bool {
     let expires = server.record.credential.expires;
     expires.is_some_and(|expires| expires < now || expires.since(now) / 2 < fleet.pace.backlog_takes)
@@ -363,6 +395,8 @@ pub(super) fn why_no_time_is_gained(
         .token_validity
         .map(|validity| if is_requested { signer_ends } else { signer_ends.min(now + validity) });
 
+    // `ends_with`: the certificate already lasts about as long as the latest known CA. `not_extended`: the server's
+    // last renewal did not move its expiry, and the CA was not the cause.
     if new_token_expiry.is_some_and(|expiry| expiry <= old_expiry) {
         Some(Obstacle::SignerEndsFirst)
     } else if credential.ca_expires.is_some()
@@ -389,7 +423,8 @@ fn own_delay(
 
     let due = server.renews.filter(|_| server.request.is_none());
     let window = due.and_then(|due| schedule.wait_for_window(&server.record.credential, due, now));
-    // The schedule spaces the attempts of a due server that answers, and more closely as its time runs out.
+    // The backoff doesn't apply to a due server that answers. The schedule already spaces the attempts for such a
+    // server, and does so more closely as its time runs out.
     let backoff_until = server.backoff_until.filter(|_| server.is_silent || !server.is_due(now));
 
     let delays = [

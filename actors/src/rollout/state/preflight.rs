@@ -27,7 +27,7 @@ pub struct PreflightResults {
     edition: String,
     /// When one edition last replaced another.
     edition_changed: UnixMillis,
-    /// Increases with each change, so that cached summaries can be invalidated.
+    /// Increases when a result is stored or marked as stale, so that cached summaries can be invalidated.
     generation: u64,
     /// Snapshots that are stored nowhere else, such as those of failed attempts, for `quartermaster helper test`.
     pub recent: RecentSnapshots,
@@ -53,7 +53,9 @@ impl PreflightResults {
 
     /// Whether the server was checked after this time, and with the present edition.
     ///
-    /// Marking all results as stale doesn't undo that, because a long comparison may cause this itself.
+    /// A stale result counts too, if its edition is the present one. A check that finds an unexpected change marks all
+    /// results as stale, and a caller that works through many servers would otherwise have to start over. An unset
+    /// `since` (zero) asks for a result that is not stale.
     pub fn is_checked_since(&self, host: &Identity, since: UnixMillis) -> bool {
         let Some((_, at)) = self.found.get(host).filter(|(_, at)| *at > since) else { return false };
         !self.stale.contains(host) || (!since.is_unset() && *at > self.edition_changed)
@@ -85,6 +87,7 @@ impl PreflightResults {
             return;
         }
 
+        // The first edition after the start of the process replaces none, so it is not a change.
         if !self.edition.is_empty() {
             self.edition_changed = now;
         }

@@ -4,6 +4,10 @@
 //! Choria uses the machine's host name once it has discarded its configuration. Only the instance that has verified
 //! the SSH host key knows that the two names belong together. The link is not stored, because each provisioning
 //! attempt finds it again, and it only applies while the same reprovision request is open.
+//!
+//! For example, a machine was provisioned as `web1`, and its host name was later changed to `web2`. After a reprovision
+//! request, `web1` never returns, and `web2` appears in provisioning mode with the host key of `web1`. The links are
+//! kept in `fleet_scan.renamings`, which is only in memory.
 
 use quartermaster_proto::choria::Identity;
 
@@ -14,7 +18,7 @@ use crate::rollout::time::UnixMillis;
 pub struct Renaming {
     old: Identity,
     new: Identity,
-    /// When the reprovision request was sent that the machine has followed.
+    /// When `old` was sent the reprovision request. A later request has another time, which invalidates the link.
     reprovisioned_at: UnixMillis,
 }
 
@@ -59,6 +63,7 @@ impl RolloutState {
         ))
     }
 
+    /// The links whose old name is still waiting to return from the same reprovision request.
     fn open_renamings(&self) -> impl Iterator<Item = &Renaming> {
         self.fleet_scan
             .renamings
@@ -66,6 +71,8 @@ impl RolloutState {
             .filter(|renaming| self.reprovisioned_at(&renaming.old) == Some(renaming.reprovisioned_at))
     }
 
+    /// When the server was sent its reprovision request, which is the start of its current change. `None` unless it was
+    /// sent one and has not been configured since.
     fn reprovisioned_at(&self, host: &Identity) -> Option<UnixMillis> {
         let record = self.records.get(host).filter(|record| record.is_reprovisioning())?;
         Some(record.change.as_ref()?.started)

@@ -73,6 +73,10 @@ const fn next_evaluation(
 
 impl RolloutState {
     /// Gathers the inputs of [`decide`] that concern this server.
+    ///
+    /// The record keeps an operator's request until the server is configured, so `request` leaves out one that has been
+    /// sent already. `serves_as` is the name under which the server runs if its configuration has renamed it, and
+    /// several machines may answer to either name.
     pub fn subject<'a>(
         &'a self,
         host: &Identity,
@@ -112,6 +116,7 @@ impl RolloutState {
     ) -> FleetState<'_> {
         let revision = self.records.canary_limits.latest(digest);
         let RetryTriggers { resumed, data_changed, .. } = self.retry_triggers(&revision);
+        // A change that is suspended, because the server's network is unreachable, doesn't make other servers wait.
         let is_unpredictable_in_progress = self.records.reprovisioning().iter().any(|host| {
             self.records.get(host).is_some_and(|record| {
                 record.phase().is_under_way()
@@ -206,7 +211,8 @@ impl RolloutState {
         taken
     }
 
-    /// Makes the renewal loop reconsider a server that it has skipped.
+    /// Makes the renewal loop reconsider a server that it has skipped: at once if it is due, and otherwise at its
+    /// regular time.
     pub fn plan_again(&mut self, host: &Identity) {
         self.records.plan_again(host);
         self.wake(&[Waiter::Renewal]);
@@ -258,11 +264,13 @@ impl RolloutState {
         found: Rehearsal,
         at: UnixMillis,
     ) -> Option<Rehearsal> {
+        // The parts of a result on which a renewal decision depends: its failure, and what the renewal would change.
         let standing = |found: &Rehearsal| (found.reason, found.changes.clone());
         let new = standing(&found);
         let old = self.records.preflight_results.insert(host, found, at);
 
-        // The renewal loop may have skipped the server because of the old result.
+        // The renewal loop may have skipped the server because the old result was a failure, or predicted a change of
+        // its configuration (`is_outdated`) that is known bad.
         if old.as_ref().is_some_and(|old| (old.would_fail() || old.is_outdated()) && standing(old) != new) {
             self.plan_again(host);
         }

@@ -71,9 +71,9 @@ impl ServerRecord {
         let was_missed = match (self.phase(), self.failure_kind) {
             // The server did not answer in time after our change, or this rescue has been noted before.
             (RecordPhase::Lost, Some(RecordFailureKind::NoAnswer | RecordFailureKind::Rescued)) => true,
-            // If `confirm_within` gives servers a long time to come up, the script can act before we miss
-            // the server. Its record then still says `Restarting`, or became `Lost` only through its return.
-            // In both cases, the length of its silence tells whether it had left.
+            // If `confirm_within` gives servers a long time to come up, the script can act before we miss the server.
+            // Its record then still says `Restarting`, or became `Lost` with the kind `Other` when the server was found
+            // in provisioning mode again. In both cases, the length of its silence tells whether it had left.
             (RecordPhase::Restarting, _) => now.since(self.seen) >= MIN_RESCUE_TIME,
             (RecordPhase::Lost, Some(RecordFailureKind::Other)) => {
                 self.since.since(self.seen) >= MIN_RESCUE_TIME
@@ -83,6 +83,7 @@ impl ServerRecord {
             (RecordPhase::Absent, _) => self.has_served_briefly(now),
             _ => false,
         };
+        // Without a change in the record, there is no configuration of ours to blame.
         if was_missed && self.change.is_some() {
             return Some(RescueCause::Configuration);
         }

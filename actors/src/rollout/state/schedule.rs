@@ -10,6 +10,10 @@
 //!
 //! `renewal.between` is a range of percentages, and `credential.at(percent)` is the time at which that share of the
 //! lifetime is over. `renewal.rate` is in servers per minute.
+//!
+//! Two more limits affect the time. `renewal.window` is a recurring maintenance window, for which due servers wait. And
+//! a server can only return to provisioning mode until its provisioning.jwt expires, at
+//! `credential.provisioning_expires`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -28,7 +32,8 @@ const MIN_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// How long the lead times are reused, because computing them visits every record.
 const LEAD_TIMES_KEPT: Duration = Duration::from_secs(30);
 
-/// A CA that the helper has returned. The order is that of `seen`, and then that of `expires`.
+/// The CA of an issued certificate, according to a server's record. The order is that of `seen`, and then that of
+/// `expires`, so the greatest is the CA of the latest certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KnownCa {
     /// When the credential that came with it was issued.
@@ -71,8 +76,10 @@ pub struct RenewalSchedule {
     lead_times: BTreeMap<UnixSeconds, Duration>,
     /// When `lead_times` was computed.
     lead_times_at: UnixSeconds,
-    /// The CA that the helper has returned last.
+    /// The CA of the latest certificate that any server has received.
     pub ca: Option<KnownCa>,
+    /// The CA with which this instance would sign now. It differs from `ca` after a replacement, until a certificate is
+    /// issued.
     own_ca: Option<OwnCa>,
     /// Expiry of `jwt_signing_token`. No token that we issue is accepted after that.
     pub signer_expires: Option<UnixSeconds>,
@@ -174,7 +181,8 @@ impl RenewalSchedule {
         let earliest = due.max(now);
         let mut until = self.window_for(credential, earliest)?.start;
 
-        // A server that has missed a window may be switched off during all of them.
+        // A server that has missed a window may be switched off during all of them. So it only waits for another one
+        // until `window_ignored_from`, and is then renewed at any time.
         let has_missed_one = self.window_for(credential, due).is_some_and(|first| first.end <= now);
         if has_missed_one && let Some(latest) = self.window_ignored_from(credential) {
             until = until.min(latest);
@@ -264,12 +272,15 @@ impl RenewalSchedule {
         self.settings.enabled && (self.token_validity.is_none() || credential.returns_by_itself != Some(true))
     }
 
-    /// Whether to try a renewal to find out if an expiring CA has been replaced. Only a renewal shows the whole
-    /// chain.
+    /// Whether to try a renewal to find out if an expiring CA has been replaced. Only a renewal shows the whole chain.
     ///
-    /// One is tried when our own CA is unused and lasts longer, and whenever a quarter of the time is over that the
-    /// old CA had left when it was last seen. That renewal updates `seen`, which blocks the other servers again if it
-    /// has gained nothing.
+    /// Servers whose certificate ends with the CA are otherwise not renewed. There are two reasons to try one:
+    ///
+    /// - Our own CA lasts longer than `ca`, and no certificate has been issued since we first saw it.
+    /// - A quarter of the time has passed that `ca` had left when it was last seen, and a server could still come back
+    ///   before it expires.
+    ///
+    /// The renewal updates `seen`. If it has gained nothing, the other servers are therefore blocked again.
     pub fn may_have_new_ca(&self, now: UnixSeconds) -> bool {
         let Some(KnownCa { seen, expires }) = self.ca else { return false };
 
@@ -374,6 +385,9 @@ fn retry_delay(expires: UnixSeconds, now: UnixSeconds, longest: Duration) -> Dur
     (distance / 10).clamp(MIN_RETRY_DELAY, longest)
 }
 
+/// Whether the server is in service and can be sent a reprovision request, which needs a connection to its broker
+/// network.
+///
 /// An `Unverified` server is assumed to run: it was configured by an instance that could not ping it.
 fn is_running(record: &ServerRecord) -> bool {
     matches!(record.phase(), RecordPhase::Serving | RecordPhase::Unverified) && !record.is_unmonitored()

@@ -8,6 +8,11 @@
 //!
 //! `note_unread` and `unread.add_pattern` mark text that may name a server without giving it a row. If such a server
 //! has no other row, its lookup fails too. A `Member` is the name and the JSON text of a field.
+//!
+//! YAML is converted to JSON before it gets here, so this file also handles the typical mistakes in YAML. A *key* is
+//! the value by which a row is found, usually a server's name. It is in the column `layout.column`, or else in the
+//! first of the usual `KEY_COLUMNS` that the row has. `requested` is the key that an HTTP lookup has asked for, and is
+//! `None` for a file.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -56,6 +61,7 @@ impl<'t> TableReader<'t> {
                     "check the log of the inventory service",
                 ));
             }
+            // The page says whether the API has further rows.
             self.page = Some(Page::new(&object, path, rows, self.layout));
             return self.add_rows(rows);
         }
@@ -70,7 +76,8 @@ impl<'t> TableReader<'t> {
         Ok(())
     }
 
-    /// A single object is the row that was asked for.
+    /// Adds an HTTP response that is a single object, as the row of the requested `key`. Fails if the object may
+    /// instead be the API's way of saying "not found".
     fn add_response(
         &mut self,
         key: &str,
@@ -92,6 +99,7 @@ impl<'t> TableReader<'t> {
         Ok(())
     }
 
+    /// Adds a list of rows, or a map from keys to rows. `null` stands for no rows.
     fn add_rows(&mut self, rows: &'t str) -> Result<(), TableError> {
         if let Some(items) = json::items(rows) {
             for row in items {
@@ -105,6 +113,7 @@ impl<'t> TableReader<'t> {
         Ok(())
     }
 
+    /// Adds an object that is either a map from keys to rows, or a single row.
     fn add_map(&mut self, map: &'t str, object: &[Member<'t>]) {
         // PowerShell writes a list of one row as that row. In a real map of rows, most values are objects.
         let rows = object.iter().filter(|(_, json)| json.starts_with('{')).count();
@@ -158,15 +167,18 @@ impl<'t> TableReader<'t> {
         }
     }
 
-    /// Without its dash, a row of YAML becomes a part of the one before it. That row then has several keys,
-    /// and is added as defective under each of them.
+    /// Indexes a row under the value in its key column.
+    ///
+    /// Without its dash, a row of YAML becomes a part of the one before it. That row then has several keys, and is
+    /// added as defective under each of them.
     fn add_under_own_key(&mut self, row: &'t str, object: &[Member<'t>], kind: EntryKind) {
         let (column, key) = self.key_of(object).unwrap_or_default();
         let named = object.iter().filter(|(name, _)| !column.is_empty() && name.eq_ignore_ascii_case(column));
         let others: Vec<_> =
             named.filter_map(|(_, json)| json::scalar(json)).filter(|other| *other != key).collect();
 
-        // The keys may be meant to be in another of the usual columns.
+        // If the row has several of the usual key columns, we may have guessed the wrong one. A server that is only
+        // named in another one must not count as unknown.
         let is_guessed = self.layout.column.is_none();
         for other in KEY_COLUMNS.into_iter().filter(|other| is_guessed && *other != column) {
             if let Some(cell) = json::at(object, other).filter(|cell| cell.starts_with('"')) {
@@ -227,7 +239,8 @@ pub(super) fn add_lower_case<T: Clone>(cells: &mut BTreeMap<String, T>, layout: 
 
 /// Decodes a row. Anything but an object, such as the null of a bare name, gives a row without cells.
 pub(super) fn row(text: &str, layout: &TableLayout) -> Result<Value, RowDefect> {
-    // Aliases of YAML can make a row huge, and cells that nobody reads must not fail their server.
+    // Aliases of YAML can make a row huge, and cells that nobody reads must not fail their server. So only the cells
+    // that rules refer to are decoded, unless the rules use the row as a whole (`wants_all`).
     if text.len() > json::MAX_VALUE && !layout.wants_all {
         let members = json::members(text).unwrap_or_default();
         let cells = wanted_cells(&members, layout, &mut RecentCells::default())?;

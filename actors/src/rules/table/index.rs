@@ -83,9 +83,10 @@ impl RowDefect {
 pub(super) enum EntryKind {
     Row,
     Defect(RowDefect),
-    /// A line in a quoted cell that looks like a row. It only counts if the key has no other entry.
+    /// A line in a quoted CSV cell that looks like a row, because two stray quotes may have swallowed it. If the key
+    /// has no other entry, its lookup fails.
     Quoted,
-    /// A host of Ansible, in the group with this number.
+    /// A host in an Ansible inventory, listed in the group with this number.
     Member(u32),
 }
 
@@ -168,8 +169,8 @@ impl RowIndex {
             .filter(move |entry| normalize_key(self.key(entry)) == key)
     }
 
-    /// The keys to check for errors, in the order of the text: all except those that certainly have exactly
-    /// one entry, a good row.
+    /// The keys that `file.rs` checks for errors, in the order of the text. These are all keys except those that
+    /// certainly have exactly one entry, of the kind `Row`.
     pub fn doubtful_keys(&self) -> impl Iterator<Item = &str> {
         let mut positions = Vec::new();
         for run in self.hashes.chunk_by(|one, other| one.hash == other.hash) {

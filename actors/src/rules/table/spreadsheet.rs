@@ -6,6 +6,11 @@
 //!
 //! `TableReader` collects the results. Its `note_unread` and `unread.add_pattern` mark text that may name a server
 //! without giving it a row. If such a server has no other row, its lookup fails instead of finding it unknown.
+//!
+//! The *key* is the value by which a server's row is found, usually its name. `layout` has what the rules say about the
+//! inventory: `wanted` has the wanted columns, and `column` is the setting `lookup.column`, which names the column of
+//! keys. Without that setting, the column is guessed from the usual titles in `KEY_COLUMNS`. A `Record` is one row as
+//! `records.rs` has split it, and its `width` is the number of its cells.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -56,7 +61,8 @@ impl Spreadsheet {
         let key = key_column(&header, reader)?;
 
         let sheet = Self { delimiter, header: header.cells().map(str::to_owned).collect(), key };
-        // The header may have been found too far down.
+        // The rows above the header should be titles. If the wrong row was taken for the header, they are data, so the
+        // servers that they name must not count as unknown.
         let titles =
             Records::new(reader.text, delimiter).take_while(|row| row.text.as_ptr() < header.text.as_ptr());
         for title in titles.filter(|title| !title.starts_with_hash()) {
@@ -85,12 +91,15 @@ impl Spreadsheet {
         members.collect()
     }
 
+    /// Adds the rows in `text`, which follows the header, to the index. Fails only for a second header with other
+    /// columns, or for too many open quotes.
     fn add_rows(&self, text: &str, reader: &mut TableReader<'_>) -> Result<(), TableError> {
         let columns = self.header.iter().enumerate().filter(|(_, name)| reader.layout.wants(name));
         let wanted: Vec<_> =
             columns.flat_map(|(position, name)| spellings(name).map(move |name| (position, name))).collect();
 
-        // The keys may be meant to be in another of the usual columns.
+        // If the header has several of the usual titles for keys, we may have guessed the wrong column. A server that
+        // is only named in one of the others (`other_keys`) must not count as unknown.
         let keys = key_names(reader.layout);
         let is_other_key = |(position, name): &(usize, &String)| {
             *position != self.key && keys.contains(&name.to_lowercase())
@@ -145,7 +154,8 @@ impl Spreadsheet {
             } else if record.width() < self.header.len() {
                 narrow_row.get_or_insert(record.text);
             }
-            // The row's key may have moved to another column, or have lost its delimiter.
+            // If a row has too many or too few cells, its key may be wrong. A key after the first column may have moved
+            // to another one, and a key such as `web1 paris` may have lost its delimiter.
             let may_be_shifted = self.key > 0 || record.cell(self.key).contains(char::is_whitespace);
             if may_be_shifted && record.width() != self.header.len() {
                 reader.note_unread(record.text);
@@ -194,8 +204,11 @@ impl Spreadsheet {
         places.len() > 1 && places.iter().any(|(old, new)| old != new)
     }
 
-    /// A comment begins with `#`, but so may a first cell, as in `#12`. So unless the key has the `#`, the line must
-    /// also read like prose and not like a row.
+    /// Whether the record is a comment, which is skipped.
+    ///
+    /// A `#` before the key always comments the row out. If the keys are in a later column, a `#` at the start of the
+    /// line may be data, as in `#12,web1.example.net`. Such a line is only a comment if it reads like prose, and none
+    /// of its cells is a full host name.
     fn is_comment(&self, record: &Record<'_>) -> bool {
         let key = record.cell(self.key);
         if key.starts_with('#') {

@@ -5,6 +5,10 @@
 //! certificate counts as a successful trial.
 //!
 //! If a name has no result and the rate limit allows no trial, the name is assumed to work.
+//!
+//! Preflight checks ask for trials. A trial is *urgent* if the server is about to be reprovisioned, or if `remote.rs`
+//! is testing whether Vault signs at all. A refusal by a role or a policy only counts for its name. Any other failure
+//! is an *outage*, which counts for all names.
 
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
@@ -24,14 +28,15 @@ const SIGNED_FRESH: Duration = Duration::from_hours(1);
 /// After the first `BURST`, a new name that is not urgent only gets a trial if Vault has signed nothing for this
 /// long.
 pub(super) const TRIAL_EVERY: Duration = Duration::from_hours(1);
-/// After startup, or a change of role or CAs, this many names get a trial certificate within `BURST_LASTS`.
+/// After startup, or a change of role or CAs, this many names get a trial certificate within `BURST_LASTS`. The same
+/// number limits the requests in each `ASKING_WINDOW`.
 const BURST: u16 = 16;
 const BURST_LASTS: Duration = Duration::from_mins(5);
 /// The first delay after a certificate that can't be used. It grows to `TRIAL_EVERY`.
 const UNUSABLE_DELAY: Duration = Duration::from_mins(5);
 /// How often old results are dropped.
 const PRUNE_EVERY: Duration = Duration::from_mins(1);
-/// Vault is asked at most `BURST` times in this time.
+/// Once Vault has been asked `BURST` times in this time, trials that are not urgent have to wait.
 const ASKING_WINDOW: Duration = Duration::from_secs(10);
 
 /// Why Vault has signed no usable certificate.
@@ -59,6 +64,7 @@ impl From<TrialRefusal> for VaultError {
 }
 
 impl TrialRefusal {
+    /// The result of a trial that never reached Vault, because its throwaway key or request could not be created.
     pub(super) fn of_request(error: &ThrowawayError) -> Self {
         Self { status: None, is_signed: false, message: chain(error) }
     }
@@ -115,7 +121,8 @@ pub(super) struct TrialLog {
     /// The number of usable certificates, and the time of the last.
     signed: u16,
     signed_at: Option<Instant>,
-    /// The name in the last usable certificate. It is kept when the role or the CAs change.
+    /// The name in the last usable certificate. `remote.rs` tries it first when it tests whether Vault signs at all, so
+    /// it is kept when the role or the CAs change.
     last_name: Option<Identity>,
 }
 
@@ -139,8 +146,14 @@ impl TrialLog {
         self.last_name.as_ref()
     }
 
-    /// Decides whether this name gets a trial now. `is_urgent` bypasses the rate limit, for callers that have their
-    /// own.
+    /// Decides whether this name gets a trial now. The first rule that applies decides:
+    ///
+    /// 1. During an outage, every name gets the outage's refusal until the next trial is due.
+    /// 2. A result that is younger than `FRESH` is reused.
+    /// 3. An urgent trial goes ahead, because its caller has a rate limit of its own.
+    /// 4. A refused name is asked again in its turn, and stays refused until then.
+    /// 5. A success is reused for `SIGNED_FRESH`.
+    /// 6. Any other name gets a trial if the limits allow one, and is otherwise assumed to work.
     pub fn plan(&self, name: &Identity, is_urgent: bool, now: Instant) -> TrialPlan {
         if let Some(outage) = &self.outage {
             let is_time = now >= outage.next_trial();
@@ -150,6 +163,7 @@ impl TrialLog {
         let is_rate_exceeded = self.asked.len() >= usize::from(BURST)
             && self.asked.front().is_some_and(|first| now < *first + ASKING_WINDOW);
         let is_new_config = self.config_digest.is_some_and(|(_, since)| now < since + BURST_LASTS);
+        // Whether another trial certificate may be added to those that Vault stores.
         let may_sign = (is_new_config && self.signed < BURST) || !self.has_signed_within(TRIAL_EVERY, now);
 
         match self.results.get(name) {
@@ -198,6 +212,7 @@ impl TrialLog {
         self.keep(name, Ok(()), now);
     }
 
+    /// Stores the result for one name. Vault has decided about that name, so any outage is over.
     fn keep(&mut self, name: &Identity, result: TrialResult, now: Instant) {
         if self.pruned_at.is_none_or(|at| now >= at + PRUNE_EVERY) {
             self.results.retain(|_, (at, _)| now < *at + SIGNED_FRESH);

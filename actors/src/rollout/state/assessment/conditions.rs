@@ -100,7 +100,9 @@ pub fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Condition<
     let ending_jwt = due
         .filter(|due| !can_return(record, schedule, *due))
         .map(|_| Obstacle::ProvisioningJwtEnds { is_now: !can_return(record, schedule, now) });
-    // A shorter validity only delays a renewal, so the gain is evaluated as of the expiry.
+    // `no_gain` says why new credentials would not last longer than the present ones. It is evaluated as of their
+    // expiry, and not as of `due`: after `server_jwt_validity` was shortened, a renewal may gain nothing at `due` and
+    // still gain time later, so it is only delayed.
     let last_moment = due.and(record.credential.expires);
     // The `false` means an automatic renewal, and not one that an operator has requested.
     let no_gain = last_moment.and_then(|at| why_no_time_is_gained(record, schedule, false, at.max(now)));
@@ -126,6 +128,10 @@ pub fn conditions<'a>(known: &Observations<'a>, now: UnixSeconds) -> [Condition<
 
 impl<'a> Observations<'a> {
     /// What the preflight check says about one condition.
+    ///
+    /// The check's `problems` are all of its failures and unknown results, and `reason` is the most severe one.
+    /// `Kind::of` assigns each reason to a condition. Without a reason, the condition is only true if the check is
+    /// current and has tested the condition with complete input (`observed`).
     fn preflight(&self, kind: Kind) -> Condition<'a> {
         let not_yet = ConditionState::Unknown(UnknownReason::Preflight(
             RehearsalReason::NotRehearsed,
@@ -151,14 +157,20 @@ impl<'a> Observations<'a> {
         Condition { kind, state, observed: self.checked_at }
     }
 
-    /// Whether the server accepts reprovision requests. The authorization check says nothing about the provisioning
-    /// token, which the preflight check covers.
+    /// Whether the server accepts reprovision requests.
+    ///
+    /// 1. If the server has refused our authorization check, the condition is false.
+    /// 2. Otherwise the preflight check must have passed, because only it tests the provisioning token.
+    /// 3. A recent answer to our authorization check then decides.
+    /// 4. If no such answer is expected, the action policy that the server was sent decides (`is_allowed`), unless the
+    ///    server's last answer contradicts that policy.
     fn accepts_requests(&self, now: UnixSeconds) -> Condition<'a> {
         use ConditionState::{Met, Unknown};
 
         let preflight = self.preflight(Kind::Obeys);
         let last = self.server.record.answer;
-        // `login` is the digest of the client identity that sent the check. `answer` is an answer to our own.
+        // An answer's `login` is the digest of the client identity that sent the check. So `last` is the latest answer
+        // to anybody's check, and `answer` is the same if the check was ours.
         let answer = last.filter(|answer| Some(answer.login) == self.checks_as);
         if let Some(refusal) = answer.filter(|answer| answer.says == CallAnswer::Refuses) {
             return preflight.blocked_by(Some(Obstacle::WouldRefuse), refusal.at);
@@ -171,7 +183,7 @@ impl<'a> Observations<'a> {
         // Only the instance that renews sends checks, and it may have another client identity than we do.
         let agrees_with_other =
             answer.is_none() && last.filter(is_recent).is_some_and(|last| last.says == CallAnswer::Allows);
-        // Such an answer shows that the server may no longer have what it was sent.
+        // A refusal or an unclear answer shows that the server may no longer have the policy that it was sent.
         let objection = last.filter(|last| matches!(last.says, CallAnswer::Refuses | CallAnswer::Unclear));
 
         // Whether the server is expected to have a recent answer to our own check.
@@ -193,6 +205,11 @@ impl<'a> Observations<'a> {
     }
 }
 
+/// Whether the server's last provisioning succeeded.
+///
+/// `refusal` is the server's refusal of its last reprovision request, `put_back` its last rollback, and `failure` the
+/// reason why it is out of service or the request failed. An `Absent` server was confirmed, and only went silent later.
+/// The time is the start of the record's phase or the server's last answer, whichever is later.
 fn last_attempt(record: &ServerRecord) -> Condition<'_> {
     let state = if let Some(refusal) = &record.refusal {
         ConditionState::Blocked(Obstacle::Refused(refusal))

@@ -46,6 +46,10 @@ impl<'a> Assessment<'a> {
     }
 
     /// For `hosts`: the most important reason why the server won't get new credentials when it is due.
+    ///
+    /// A server that doesn't run with what we last sent it (`out_of_service`), or is not known to (`is_configured`), is
+    /// not judged by its conditions. `needs_request` says that only an operator's request renews the server, because
+    /// the expiry of its provisioning.jwt is unknown.
     pub fn problem(&self) -> Option<Obstacle<'a>> {
         if self.out_of_service.is_some() || !self.server.record.is_configured() {
             return self.out_of_service.or(self.server.network_obstacle);
@@ -77,6 +81,8 @@ impl<'a> Assessment<'a> {
         if condition.kind == Kind::Returns || has_other_token {
             return Some(("provisioning.jwt", stored_at));
         }
+        // `reads_facts` lists the conditions whose checks may have read the server's facts. Those were either fetched
+        // from the running server, or stored at its last provisioning.
         checks.reads_facts.contains(&condition.kind).then(|| match checks.current_facts {
             Some(facts) => ("current facts", UnixMillis(facts.fetched_ms).seconds()),
             None => ("stored facts", stored_at),
@@ -109,7 +115,13 @@ impl<'a> Assessment<'a> {
             || self.preflight().reason.is_some_and(|reason| reason.name() == name)
     }
 
-    /// For `reprovision`: what happens to this request.
+    /// For `reprovision`: what happens to this request. The first of these cases applies:
+    ///
+    /// 1. A provisioning is in progress that fulfills the request.
+    /// 2. The request is stored, but held by a clone (`is_ambiguous`), an unreachable network, a failed preflight
+    ///    check, a known bad change, or the failure limit.
+    /// 3. The server only has to wait, or can be reprovisioned at once, so the request is planned.
+    /// 4. Any other obstacle refuses the request.
     pub fn request_outcome(
         &self,
         request: ReprovisionRequest,
@@ -155,6 +167,9 @@ impl<'a> Assessment<'a> {
     }
 
     /// Whether the provisioning that is in progress won't give the server what a request is for.
+    ///
+    /// That is the case if the server is being rolled back. It is also the case if the server has already been
+    /// configured (`Restarting`), unless a preflight check shows that it would get the `Same` configuration again.
     fn needs_another_attempt(&self) -> bool {
         let record = self.server.record;
         let is_up_to_date = self.server.rehearsal.is_some_and(|found| found.result == RehearsalResult::Same);
@@ -180,7 +195,8 @@ impl<'a> Assessment<'a> {
             (RenewalDecision::Wait { because: because @ WaitReason::InProgress, .. }, _) => {
                 Some(because.to_string())
             }
-            // The reason stays between the end of one backoff and the next attempt.
+            // A request that did not reach the server, or that it refused, starts a backoff. Its end is not compared
+            // with `now`, so that the reason is still shown between that end and the next attempt.
             _ if server.backoff_until.is_none() => None,
             _ if server.is_silent => Some(WaitReason::Silent.to_string()),
             _ => record.failure.clone().or_else(|| record.refusal.clone()),
