@@ -16,6 +16,8 @@ use crate::model::skew_table::ClockSkews;
 /// The unreleased methods of [`Discoverer`].
 pub trait DiscovererExt {
     /// Makes the actor add the servers to `skews` whose clock is off by `ttl` seconds or more.
+    ///
+    /// `ttl` is the time to live of our pings, beyond which a server ignores them as expired.
     #[must_use]
     fn with_clock_check(self, skews: Arc<ClockSkews>, ttl: u32) -> Self;
 }
@@ -31,13 +33,15 @@ impl Discoverer {
     /// Compares the time in a server's startup event with ours.
     pub(super) fn check_clock(&self, host: &Identity, timestamp: i64) {
         let Some((skews, ttl)) = &self.clock_check else { return };
-        // A standby sends no requests, so it would not notice when the server answers again.
+        // A server leaves the table when it answers a request. A standby sends none, so its entries would go stale.
         if !self.settings.run_state.borrow().is_responsible() {
             return;
         }
 
         let ahead_seconds = timestamp.saturating_sub(quartermaster_runtime::clock::now().seconds());
         let skew = ClockSkew { host: host.clone(), ahead_seconds };
+        // `note_start` adds or removes the server, depending on its skew. It returns true if the skew is to be logged,
+        // which excludes repeated events and those beyond a rate limit.
         if skews.note_start(&skew, *ttl, Instant::now().into_std()) {
             self.settings.recorder.clock_skew_seen(&skew);
         }

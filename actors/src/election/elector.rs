@@ -5,7 +5,12 @@
 //!
 //! Each write names the revision that it replaces (`after`, 0 for a missing key), so only one of several competing
 //! writes succeeds. An instance leads after two successes in a row, because the connection may be lost right after
-//! the first. All delays between attempts are multiplied by `scale`, which is 1 outside of tests.
+//! the first. All delays between attempts are multiplied by `scale`, which is 1 outside of tests. An *attempt* here
+//! is one write of the key, and a *revision* is the key's sequence number in NATS.
+//!
+//! Of the `ElectorSettings`, `value` is this instance's name, which it writes to the key, and `limit` is the timeout
+//! of one request. The result of the election goes to two places: `control.lead` tells the rest of the instance
+//! whether it leads, and `until.extend` sets the deadline after which it must stop acting as the leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,6 +106,8 @@ impl<'a> Elector<'a> {
         let ElectorSettings { key, value, limit, scale, link, control, until, recorder } =
             &self.shared.settings;
 
+        // The plan returns either a `request` to send or, in `wake`, a time to wait. `lead` is only set if leadership
+        // has changed.
         let PlanOutput { request, wake, lead } = self.plan.handle(input, Instant::now().into_std());
         match lead {
             Some(true) => recorder.leadership_won(),
@@ -108,8 +115,8 @@ impl<'a> Elector<'a> {
             None => {}
         }
 
-        // This instance may only act as the leader `until` this deadline, so the deadline has to be extended before
-        // anybody learns that this instance leads.
+        // `holds_until` is three quarters of the key's TTL after our last write was sent, so no other instance can get
+        // the key before then. The deadline has to be extended before anybody learns that this instance leads.
         if let Some(end) = self.plan.holds_until() {
             until.extend(end.into());
         }
@@ -132,15 +139,17 @@ impl<'a> Elector<'a> {
         }
     }
 
-    /// Gives up leadership and tells the other instances the revision that they have to overwrite. Returns
-    /// false if that fails. The key is not deleted: for instances of the Choria Provisioner, it expires as
-    /// usual.
+    /// Gives up leadership and tells the other instances the revision that they have to overwrite. Returns false if
+    /// that message could not be sent, and true without a message if the key isn't ours.
+    ///
+    /// The key is not deleted: for instances of the Choria Provisioner, it expires as usual.
     async fn resign(&mut self) -> bool {
         let ElectorSettings { key, value, link, control, until, recorder, .. } = &self.shared.settings;
         let was_leader = self.plan.leads();
         let Some(seq) = self.plan.resign() else { return true };
 
-        // The successor starts at once, so our remaining provisioning attempts must send nothing more.
+        // The successor starts at once, so our remaining provisioning attempts must send nothing more. `extend`
+        // replaces the deadline, so this call ends it now.
         until.extend(Instant::now());
         control.lead(false);
         self.publish();
@@ -184,10 +193,12 @@ impl<'a> Elector<'a> {
 
         let by = escape_bounded(&by, MAX_NAME);
         tracing::info!(component = "election", by, "the leader is stopping and hands over leadership");
+        // Unless this instance holds the key itself, the plan notes `seq` as the revision to overwrite.
         self.plan.offer(seq)
     }
 
-    /// Handles a renewal of the leader's key.
+    /// Handles a renewal of the key by the leader `name`, which may be this instance. Tells the plan, and updates who
+    /// is shown as the leader in the metrics and the status.
     fn handle_renewal(&mut self, name: &str) {
         let ElectorSettings { value, recorder, .. } = &self.shared.settings;
         let now = Instant::now();
@@ -201,7 +212,8 @@ impl<'a> Elector<'a> {
         self.publish();
     }
 
-    /// Publishes the state of the election. Logs each problem once.
+    /// Publishes the state of the election within this process. `trouble` is why the last attempt has failed, unless
+    /// another instance simply leads. It is logged whenever it changes.
     fn publish(&self) {
         let snapshot = &self.shared.snapshot;
         let trouble = self.plan.trouble();

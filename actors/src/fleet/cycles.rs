@@ -4,6 +4,9 @@
 //! Each attempt runs in a [`HostProvisioner`] actor, and these actors share a few threads. The keeper pings both
 //! actors and threads, and retries a server if its actor or thread stops answering.
 //!
+//! An attempt has two numbers: `cycle` identifies it among the attempts of all servers, and `attempt` counts the
+//! attempts of one server from 1.
+//!
 //! The end of an attempt is written to the journal before its provider steps are deleted there. Otherwise a crash
 //! could leave an unfinished attempt without the steps that it has to undo.
 
@@ -34,6 +37,8 @@ const MISSED_PINGS: u32 = 3;
 impl FleetKeeper {
     /// Starts the attempt that the roster has chosen.
     pub(super) fn start_cycle(&mut self, turn: CycleTurn, ctx: &mut Context<Self>) {
+        // Earlier attempts pass on `decision`, a response of the helper that can be reused, and `commitment`, which
+        // says where to continue if the server may be configured already. `waited` is the time in the queue.
         let CycleTurn { identity, cycle, attempt, decision, commitment, waited } = turn;
         let context = self.settings.cycles.clone();
         let clocks = self.clocks();
@@ -45,6 +50,7 @@ impl FleetKeeper {
             let existing = roster.get(&identity).and_then(|entry| entry.steps.clone());
             let steps = match existing {
                 Some(log) => log,
+                // `step_log` creates a log that the roster keeps. Without provider steps, none needs to be kept.
                 None if context.settings.features.steps => roster.step_log(&identity),
                 None => StepLog::default(),
             };
@@ -176,7 +182,8 @@ impl FleetKeeper {
     fn record_end(&self, cycle: u64, progress: &CycleProgress, outcome: CycleOutcome) {
         let now = now();
         let random = rand::rng().random();
-        // If the rules or the helper have only deferred the server, their message is not an error of the step.
+        // Ends the attempt's current step, with the outcome's error if it has one. A deferral has a message, but is no
+        // error.
         progress.close(outcome.error().map(CycleError::message).as_deref(), now);
 
         let mut roster = self.roster();
@@ -258,7 +265,7 @@ impl FleetKeeper {
         }
     }
 
-    /// Adds the end of an attempt to the published counters.
+    /// Adds the end of an attempt to the published counters (`FleetSnapshot`, which is not a server's snapshot).
     fn count_outcome(&self, outcome: &CycleOutcome) {
         if *outcome == CycleOutcome::Provisioned {
             self.settings.publish.send_modify(|snapshot| snapshot.provisioned += 1);

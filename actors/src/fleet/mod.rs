@@ -92,7 +92,8 @@ pub struct FleetSettings {
 pub struct FleetSnapshot {
     /// Number of servers per state.
     pub counts: Counts,
-    /// Number of servers per state according to the records alone, if other instances share the records.
+    /// Number of servers per state according to the records alone, if other instances share the records. Unlike
+    /// `counts`, this leaves out what only this instance's roster knows.
     pub shared: Counts,
     /// Attempts since the start of the process that configured and restarted their server.
     pub provisioned: u64,
@@ -210,7 +211,8 @@ impl FleetKeeper {
         &self.settings.cycles.rollout
     }
 
-    /// The next server whose attempt may start.
+    /// The next server whose attempt may start. Here, to *admit* is to take a server from the queue, which has nothing
+    /// to do with the admission of machines.
     fn admit(&self, now: Instant) -> Option<CycleTurn> {
         let state = self.settings.cycles.run_state.borrow();
         let mut roster = self.roster();
@@ -224,14 +226,16 @@ impl FleetKeeper {
             return roster.admit(now);
         }
 
-        // An instance that takes no new servers, as during a pause, may still finish interrupted attempts. It also
-        // provisions the servers to which it has sent a reprovision request, because they are out of service.
+        // A pause must not leave a server between `configure` and its restart, so such attempts still start.
+        // `finishes` ignores a pause, but is false on a standby and while the instance stops or drains.
         if state.finishes()
             && let Some(turn) = roster.admit_unfinished(now)
         {
             return Some(turn);
         }
-        // `has_called`: some reprovisioned servers are not configured yet.
+        // Servers that have returned to provisioning mode at our request are out of service, so they are provisioned
+        // during a pause too. `has_called` says that there are such servers, and `starts_helpers` that the rules or the
+        // helper may run for them.
         if state.has_called && state.starts_helpers() {
             return roster.admit_returned(now);
         }
@@ -264,6 +268,8 @@ impl FleetKeeper {
             (roster.take_events(), removed)
         };
 
+        // Both events mean that the roster has removed the server: it needs nothing more (`Released`), or it has
+        // disappeared (`AgedOut`).
         for event in events {
             let (RosterEvent::Released(host) | RosterEvent::AgedOut(host)) = &event;
             self.save_server(host);
@@ -272,8 +278,8 @@ impl FleetKeeper {
             }
         }
 
-        // An instance that cannot ping running servers learns nothing more about these servers, so their records
-        // are only kept if they have an expiry date.
+        // `release` only has an effect without a fleet connection or shared records. We then learn nothing more about
+        // these servers, so it deletes their records, except those whose credentials have an expiry date.
         for host in removed {
             self.rollout().records.release(&host);
         }
@@ -372,10 +378,13 @@ impl FleetKeeper {
     /// Becomes the roster's keeper, and records the attempts of an earlier keeper as interrupted.
     fn take_over_roster(&mut self) {
         let records = Arc::clone(&self.rollout().records);
+        // Lets the roster ask the records which servers were sent a reprovision request and are not back in service.
         self.roster().reprovisions = OpenReprovisions::new(move |host| records.time_since_reprovision(host));
 
         let lost = {
             let mut roster = self.settings.roster.lock();
+            // `recover` requeues the servers whose attempts were running, and increases the keeper number, so that an
+            // earlier keeper can start no more attempts.
             let lost = roster.recover(now());
             self.number = roster.keeper();
             lost
@@ -407,6 +416,7 @@ impl Actor for FleetKeeper {
         self.take_over_roster();
 
         ctx.run_later(self.settings.host_ping_every, Self::ping_hosts);
+        // Reconciles the roster with the records and updates `recount`, now and whenever either changes.
         self.follow_records(ctx);
 
         // The servers that a standby has restored from its journal are only useful if it becomes the leader soon.

@@ -4,6 +4,12 @@
 //! A rollback issues credentials without a decision of the rules or the helper. A machine that could make them fail,
 //! for example by reporting other facts, could thus get the credentials of a reprovisioned server unchecked. So after
 //! any failure that the machine may have caused, it has to attest the host key that the server had before.
+//! The exception is the failure of a helper; see `is_same_to_rules`.
+//!
+//! The machine can't have caused a failure if all values that the failing part reads are the same as in the server's
+//! snapshot. A `StepReference` is the path of one such value in a rule or a provider step, such as `server.facts.rack`.
+//! `needs_inventory_rpc` says that the value comes from Choria's action `inventory`, which returns the facts.
+//! `comes_with_facts` also covers the root `machine`, because the attestation is one of the facts.
 
 use quartermaster_kit::provider::Members;
 use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply};
@@ -107,15 +113,18 @@ impl Cycle {
         (!is_unchanged).then_some(AttestationNeed::ChangedFacts)
     }
 
-    /// Whether all values that the rules read are unchanged. Always true with a helper, because what a helper reads
-    /// is unknown.
+    /// Whether all values that the rules read are unchanged.
+    ///
+    /// Always true with a helper, because what a helper reads is unknown. A machine that makes a helper fail is thus
+    /// rolled back without attestation, which SECURITY.md describes as a risk.
     fn is_same_to_rules(&self, last: &ServerSnapshot) -> bool {
         let helper = &self.context.helper;
         if !helper.is_rules() {
             return true;
         }
 
-        // Every configuration from the rules has the directory in which the server keeps its key.
+        // Every configuration from the rules has the directory in which the server keeps its key. The server reports
+        // that directory, so it is an input even if no rule refers to it.
         let keys = self.server.key.as_ref().zip(last.input.ed25519_pubkey.as_ref());
         let requests = self.server.csr.as_ref().zip(last.input.csr.as_ref());
         let has_same_directories = keys.is_none_or(|(now, then)| now.reply.directory == then.directory)
@@ -130,7 +139,8 @@ impl Cycle {
         inventory.is_some_and(|now| now.version == last.version && now.upgradable == last.is_upgradable)
     }
 
-    /// What the steps refer to, directly or through the rules.
+    /// What the provider steps refer to. The roots `helper` and `row` come from the rules, so a step that reads them
+    /// also depends on all that the rules read.
     fn read_by_steps(&self) -> Vec<StepReference> {
         let steps = &self.context.settings.steps;
         let mut references: Vec<_> = steps.templates().flat_map(StepTemplate::references).cloned().collect();
@@ -158,7 +168,8 @@ fn have_same_values(now: HelperInput, then: HelperInput, references: &[StepRefer
     now.is_some() && now == referred_values(then, references)
 }
 
-/// `None` if the references need facts that were not kept, or that can't be used.
+/// The values below `server` and `machine` that the references point to, without all others. `None` if the references
+/// need facts that were not kept, or that can't be used.
 fn referred_values(input: HelperInput, references: &[StepReference]) -> Option<Members> {
     if input.inventory.is_empty() && references.iter().any(needs_inventory_rpc) {
         return None;

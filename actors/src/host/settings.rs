@@ -61,8 +61,10 @@ impl CycleSettings {
         token == self.token.expose_secret() || Some(token) == self.previous()
     }
 
-    /// Whether Quartermaster signs the certificate for this reply. Fails if the server's name may not get
-    /// one.
+    /// Whether Quartermaster signs a certificate to go with this response of the rules or the helper. Fails if one is
+    /// needed, but the server's name may not get one.
+    ///
+    /// None is needed if the response has a certificate or a private key of its own, or has no configuration.
     pub fn certifies(&self, name: &Identity, reply: &HelperReply) -> Result<bool, CycleError> {
         // We sign the server's own key, which is of no use if the helper sends it another one.
         let is_needed =
@@ -70,7 +72,8 @@ impl CycleSettings {
         Ok(is_needed && self.may_certify(name)?)
     }
 
-    /// Whether Quartermaster signs certificates. Fails if this name may not get one.
+    /// Like `certifies`, but regardless of any response: false if Quartermaster signs no certificates at all, and an
+    /// error if it does, but not for this name.
     pub(crate) fn may_certify(&self, name: &Identity) -> Result<bool, CycleError> {
         match &self.certified_names {
             None => Ok(false),
@@ -79,7 +82,7 @@ impl CycleSettings {
         }
     }
 
-    /// Checks a certificate request, and encodes it again.
+    /// Checks a certificate request, and encodes it again, so that a CA gets exactly the bytes that were checked.
     pub(crate) fn check_csr(&self, server: &Identity, text: &str) -> Result<CheckedCsr, CycleError> {
         let checked =
             csr::check(text, server, &self.csr).map_err(|error| CycleError::Csr(error.to_string()))?;

@@ -240,6 +240,8 @@ impl AttemptHistory {
     }
 
     /// Loads the JSON that `release` has freed back into memory, and drops the attempts that `read` doesn't find.
+    ///
+    /// The journal calls this before it writes a new file from memory, to replace a damaged one.
     pub(super) fn reload(&mut self, read: impl Fn(u64) -> Option<Box<str>>) {
         let mut missing = Vec::new();
         for (cycle, stored) in self.attempts.iter_mut().filter(|(_, stored)| stored.json.is_none()) {

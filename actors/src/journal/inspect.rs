@@ -30,6 +30,7 @@ pub(super) fn contents(path: &Path, limits: HistoryLimits) -> Result<Journal, St
     Ok(journal)
 }
 
+/// Opens the journal at `path` through an `Overlay`, so that whatever redb writes is discarded.
 pub(super) fn read_only(path: &Path) -> Result<JournalFile, StoreError> {
     let overlay = Overlay::of(path).map_err(StoreError::Io)?;
     let database = open_database(|builder| Ok(builder.create_with_backend(overlay)?))?;
@@ -46,7 +47,8 @@ struct Overlay {
 #[derive(Debug)]
 struct Changes {
     len: u64,
-    /// Number of bytes of the file that were never cut off.
+    /// How many bytes at the start of the real file are still valid. `set_len` only ever lowers this, so a part that
+    /// was truncated and then added again reads as zeros.
     of_file: u64,
     /// Offsets and data, oldest first.
     writes: Vec<(u64, Vec<u8>)>,
@@ -80,6 +82,7 @@ impl StorageBackend for Overlay {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
 
+        // `stored` comes from the real file, and `added` lies beyond the file's valid bytes.
         let (stored, added) = out.split_at_mut(distance(offset, changes.of_file).min(out.len()));
         self.file.read_exact_at(stored, offset)?;
         added.fill(0);

@@ -4,8 +4,15 @@
 //!
 //! A provisioning attempt (`cycle` in names) records its *intent* before each request that changes its host, so
 //! that the next process knows what may have happened. *Material* is the encrypted input of the `configure`
-//! request, which is kept for as long as the request may have to be sent again. Provider steps are recorded so that
-//! they can be undone.
+//! request, which is kept for as long as the request may have to be sent again.
+//!
+//! *Step* has two meanings. In an `Intent`, it is one of the attempt's own requests, such as `configure` or `restart`.
+//! A *provider step* (`RowChange::Step`, `Journal::steps`) changes another system, such as DNS, and is recorded so
+//! that it can be undone.
+//!
+//! A `SavedServer` is a server's entry in the roster, and an `AttemptRecord` is a finished attempt in the history.
+//! Neither is the record that `rollout` keeps of a server. An attempt is *lost* if its actor or the process ended
+//! before the attempt had a result.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -87,8 +94,9 @@ pub(super) struct OpenCycle {
 impl OpenCycle {
     /// What the next attempt would have to finish if the instance ended now.
     ///
-    /// After `Configure`, that request may have been sent, but no reply is known. The other two mean that the host
-    /// is configured: with `Restart` it has not been told to restart, and with `Restarted` it may have been.
+    /// - `Configure`: `configure` may have been sent, but no reply is known.
+    /// - `Restart`: the host is configured, and `restart` has certainly not been sent.
+    /// - `Restarted`: the host is configured, and `restart` may have been sent.
     fn unfinished(&self) -> Option<Unfinished> {
         let done = |step: &str| self.done.as_deref() == Some(step);
         match self.intent.as_ref().map(|intent| intent.step.as_str()) {
@@ -267,7 +275,8 @@ impl Journal {
         self.save(host, None);
     }
 
-    /// Saves what is known of a host now; `None` if there is nothing to save.
+    /// Saves what is known of a host now; `None` deletes its row. Either replaces an unreadable row of the host. The
+    /// material is deleted too, unless `configure` may have to be sent again.
     pub fn save(&mut self, host: Identity, server: Option<SavedServer>) {
         let needs_material =
             server.as_ref().is_some_and(|server| server.unfinished == Some(Unfinished::Configure));
@@ -335,7 +344,8 @@ impl Journal {
         self.share_value(key, value);
     }
 
-    /// Like [`Self::set_value`], for a value whose memory the caller may share. An unchanged value is not written.
+    /// Like [`Self::set_value`], for a value whose memory the caller may share, as a server's record does with its
+    /// snapshot. An unchanged value is not written.
     pub(super) fn share_value(&mut self, key: String, value: Option<StoredValue>) {
         if self.values.get(&key) != value.as_ref() {
             let text = value.as_ref().and_then(StoredValue::text);
@@ -368,6 +378,7 @@ impl Journal {
             CycleEntry::Started { .. } => {}
             CycleEntry::Intended(intent) => open.intent = Some(intent),
             CycleEntry::Done { step } => {
+                // A confirmed `configure` is never sent again, so its input is no longer needed.
                 if step == CONFIGURE && self.materials.remove(&open.host).is_some() {
                     self.writes.push(RowChange::Material { host: open.host.clone(), sealed: None });
                 }
@@ -545,7 +556,8 @@ impl Journal {
     }
 }
 
-/// Number of records, including those that could not be read.
+/// The number of a host's provider step records, which is also the position of the next one. It follows from the last
+/// position, so that it includes records that could not be read.
 fn count(records: &BTreeMap<u32, String>) -> u32 {
     records.last_key_value().map_or(0, |(last, _)| last.saturating_add(1))
 }

@@ -51,7 +51,7 @@ pub struct BucketFound {
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BucketFault {
-    /// The broker could not be queried.
+    /// The broker could not be queried, which may be temporary.
     #[error("the broker did not answer: {0}")]
     Asking(String),
     /// The bucket does not exist and could not be created.
@@ -143,6 +143,8 @@ impl LinkHandle {
     }
 }
 
+/// Looks the bucket up on a real broker, and creates it with this number of replicas if it does not exist.
+/// `LinkHandle::open_bucket` gets here through the trait `BrokerClient`, which the simulation replaces.
 pub(super) async fn open(
     client: &async_nats::Client,
     spec: &BucketSpec,
@@ -189,6 +191,7 @@ fn is_not_found(error: &GetStreamError) -> bool {
 /// Classifies a failed lookup of the stream: `Missing` needs an operator, while `Asking` may be a temporary outage.
 fn lookup_fault(error: &GetStreamError, spec: &BucketSpec, replicas: usize) -> BucketFault {
     if let GetStreamErrorKind::JetStream(reason) = error.kind() {
+        // Status 503 means "unavailable". That is only permanent if JetStream is disabled for the account.
         let is_temporary = reason.code() == 503 && reason.error_code() != NOT_ENABLED;
         if !is_temporary {
             return spec.missing(replicas, &reason.to_string());
@@ -430,7 +433,8 @@ impl LinkHandle {
         tokio::time::timeout(timeout, sent).await.unwrap_or(false)
     }
 
-    /// Removes the values of a key up to this sequence number, without leaving a marker.
+    /// Removes the values of a key up to and including the sequence number `up_to`. Unlike a delete, this writes no
+    /// delete marker, so no watch reports the removal.
     pub(crate) async fn purge_key(
         &self,
         bucket: &str,
@@ -438,6 +442,7 @@ impl LinkHandle {
         up_to: u64,
         timeout: Duration,
     ) -> Result<(), CasFault> {
+        // JetStream purges the messages before `seq`.
         let request =
             serde_json::json!({"filter": format!("$KV.{bucket}.{key}"), "seq": up_to + 1}).to_string();
         let subject = format!("$JS.API.STREAM.PURGE.KV_{bucket}");
@@ -487,7 +492,8 @@ impl LinkHandle {
         let has_no_quorum = reply.as_ref().is_ok_and(|reply| reply.has_error(&[NO_QUORUM]));
         if is_timeout || has_no_quorum {
             let has_peers = client.reports_cluster();
-            // The first argument says that the broker has answered with an error, as opposed to a timeout.
+            // A lack of quorum is an answer of the broker, whereas a timeout is none. `isolation.rs` decides from these
+            // failures whether to leave the broker.
             self.shared.jetstream_failed(has_no_quorum, has_peers);
         } else if reply.is_ok() {
             self.shared.jetstream_answered();
@@ -511,7 +517,7 @@ impl<T> ApiReply<T> {
 
 fn purge_result(reply: &ApiReply<serde::de::IgnoredAny>, bucket: &str) -> Result<(), CasFault> {
     match reply.error.as_ref().map(|error| error.fault(bucket)) {
-        // The values of a missing bucket are gone, and a retry could remove those of its successor.
+        // The values of a missing bucket are gone. A retry could remove those of a new bucket with the same name.
         None | Some(CasFault::NoBucket { .. }) => Ok(()),
         Some(fault) => Err(fault),
     }

@@ -4,7 +4,8 @@
 //!
 //! Other modules hold a [`LinkHandle`], which forwards their requests to the actor [`BrokerLink`]. A handle stays
 //! valid across reconnects and restarts of the actor, because the state that must outlast the actor is in
-//! `LinkShared`.
+//! `LinkShared`. In this module, an *instance* is one run of that actor, from its start to its restart, and not an
+//! instance of the daemon.
 //!
 //! `connecting.rs` keeps the connection up, `instance.rs` sends requests and handles what arrives, and `pending.rs`
 //! matches replies to requests.
@@ -171,7 +172,7 @@ struct LinkShared {
     refusals: broadcast::Sender<String>,
     /// See [`LinkHandle::divert_notices`].
     notice_sink: OnceLock<NoticeSink>,
-    /// Why the latest fleet scan is incomplete.
+    /// Why the latest fleet scan is incomplete. `None` if it is not known to have lost replies.
     scan_loss: Mutex<Option<ScanLoss>>,
     /// See [`LinkHandle::report_answers`].
     clock_skews: OnceLock<Arc<ClockSkews>>,
@@ -185,6 +186,7 @@ impl LinkShared {
         });
     }
 
+    /// Removes the host from the table of clock skews, if this link reports to one.
     fn note_answer(&self, host: &Identity) {
         if let Some(skews) = self.clock_skews.get() {
             skews.note_answer(host);
@@ -206,6 +208,7 @@ impl LinkShared {
 /// Handle of the link. Cheap to clone; stays valid when the actor restarts.
 #[derive(Clone)]
 pub struct LinkHandle {
+    /// The address of the running actor, which is replaced when the actor restarts.
     slot: Slot<BrokerLink>,
     settings: Arc<LinkSettings>,
     parts: LinkParts,
@@ -221,6 +224,8 @@ impl fmt::Debug for LinkHandle {
 impl LinkHandle {
     /// Creates the handle of a link that isn't running yet. Its owner has to supervise [`LinkHandle::child`].
     pub fn new(settings: LinkSettings, parts: LinkParts) -> Self {
+        // `position` names this link among the supervised actors. The number limits the callers that wait for the
+        // actor, and further ones get `QueueFull`.
         let slot = Slot::new(settings.position, settings.max_pending.saturating_add(1024));
         let status = LinkStatus { snapshot: LinkSnapshot::default(), changed_at: Instant::now() };
         let shared = LinkShared {
@@ -249,7 +254,7 @@ impl LinkHandle {
     }
 
     /// Removes a server from the table of clock skews whenever the server answers a call, a discovery or a fleet
-    /// scan.
+    /// scan. The table lists servers that ignore our requests as expired, and an answer disproves that.
     pub(crate) fn report_answers(&self, skews: &Arc<ClockSkews>) {
         self.shared.clock_skews.get_or_init(|| Arc::clone(skews));
     }
@@ -259,7 +264,7 @@ impl LinkHandle {
         &self.slot
     }
 
-    /// Host names of this instance and its brokers, for which no server may get a certificate.
+    /// Host names of this provisioner and its brokers, for which no server may get a certificate.
     pub fn reserved_names(&self) -> ReservedNames {
         self.settings.reserved_names.clone()
     }
@@ -409,6 +414,7 @@ impl Actor for BrokerLink {
 
 impl Drop for BrokerLink {
     fn drop(&mut self) {
+        // Fails all open requests and closes the connection.
         self.instance.end();
     }
 }

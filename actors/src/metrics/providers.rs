@@ -3,6 +3,9 @@
 //! A *provider* is a long-running process that changes another system, such as DNS. A server's *ledger* has the state
 //! of its steps, and each `LedgerRecord` is one change of it. Labels come from the configuration and from the actions
 //! in the providers' schemas, so the number of series is bounded.
+//!
+//! In `log_event!`, the variables before the first semicolon are escaped, and those after the message become fields of
+//! the log line.
 
 use prometheus::{HistogramVec, IntCounterVec, IntGaugeVec};
 use quartermaster_providers::provider::ProviderEvent;
@@ -117,6 +120,7 @@ impl Recorder {
 
         let result = match record {
             LedgerRecord::Ok { ms, undo, .. } => {
+                // `undo` has the calls that undo the step. `None` only means that they could not be saved.
                 if undo.as_ref().is_some_and(Vec::is_empty) {
                     log_event!(self, info, host; "Step {step} done; it cannot be undone";
                         step, provider, action, took_ms = ms);
@@ -136,10 +140,12 @@ impl Recorder {
                 }
                 "failed"
             }
+            // The step's condition is false.
             LedgerRecord::Skipped { why: None, .. } => {
                 log_event!(self, info, host; "Step {step} skipped"; step);
                 "skipped"
             }
+            // The step's attributes could not be evaluated, and its failure is ignored.
             LedgerRecord::Skipped { why: Some(why), .. } => {
                 log_event!(self, warn, host, why; "Step {step} skipped: {why}"; step);
                 "skipped"
@@ -155,6 +161,7 @@ impl Recorder {
             LedgerRecord::Undoing { why } => {
                 return log_event!(self, warn, host, why; "Undoing the steps of {host}: {why}");
             }
+            // An operator has settled all unknown outcomes: such steps count as not executed, and undos are sent again.
             LedgerRecord::Decided => {
                 return log_event!(self, warn, host; "An operator resolved the steps of {host}");
             }

@@ -1,7 +1,7 @@
 //! A *snapshot* is a copy of what a server reported when it was last provisioned, and of what it was sent. Each
 //! provisioning attempt (`host/snapshot.rs`) takes one, which is stored with the server's record. The preflight
 //! check runs the rules or helper on the snapshot to predict the configuration that the server would get now,
-//! `diff` compares the two, and renewal rollback takes the previous configuration from it.
+//! `quartermaster diff` compares the two, and renewal rollback takes the previous configuration from the snapshot.
 //!
 //! Facts and provisioning.jwt may be secret, so a snapshot is encrypted (*sealed*) wherever it is stored or sent
 //! (`keys.rs`). The facts are most of its size, and are stored separately (`facts.rs`).
@@ -37,8 +37,9 @@ pub struct ServerSnapshot {
     pub taken: i64,
     /// The input of the rules or helper.
     ///
-    /// The input lacks the claims, which follow from `provisioning_jwt`. The inventory, which has the facts, is as
-    /// the server sent it, or empty if it is stored separately or was too large.
+    /// The input lacks the claims, which follow from `provisioning_jwt`. Its field `inventory` is the server's reply to
+    /// Choria's action of that name, and has the facts. That field is empty if the facts are stored separately or were
+    /// too large.
     pub(crate) input: HelperInput,
     /// The server's token for provisioning mode, which also names its brokers. Empty if the token was not fetched.
     pub(crate) provisioning_jwt: String,
@@ -77,8 +78,8 @@ pub struct ServerSnapshot {
 pub struct RouteNote {
     /// A digest of our own setting for the brokers.
     pub(crate) brokers: u64,
-    /// Our own probe of their addresses arrived at our brokers. The probe can fail behind a load balancer or with
-    /// other name servers, although the addresses work for the server.
+    /// Our own connection to the addresses in provisioning.jwt arrived at our brokers. This probe can fail behind a
+    /// load balancer or with other name servers, although the addresses work for the server.
     pub(crate) was_visible: bool,
 }
 
@@ -86,6 +87,7 @@ impl ServerSnapshot {
     /// What a helper would get for this server. `None` if its facts were not kept.
     pub fn helper_input(&self) -> Option<HelperInput> {
         Some(HelperInput {
+            // Without facts, `inventory` is empty and so not valid JSON.
             inventory: json::sorted(&self.input.inventory).ok()?,
             jwt: self.claims(),
             ..self.input.clone()

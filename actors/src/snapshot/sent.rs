@@ -117,12 +117,17 @@ impl SentParts {
     }
 
     /// This summary with the server's own name masked, so that servers of the same kind compare as equal.
+    ///
+    /// The rollout uses this to find out whether other servers are in service with a lost server's configuration.
     pub fn shape(&self, name: &Identity) -> Self {
         let shown = self.shown.iter().map(|(part, value)| (part.clone(), without_name(value, name)));
         Self { shown: shown.collect(), hidden: self.hidden.clone() }
     }
 
     /// A digest of the settings that hold no secrets, without the server's own name.
+    ///
+    /// The canary rollout compares these digests to notice that a lost server's settings were corrected without a new
+    /// revision, for example in the helper's data.
     pub fn open_settings(reply: &HelperReply, name: &Identity) -> u64 {
         let open =
             reply.configuration.iter().filter(|(setting, value)| is_displayable_setting(setting, value));
@@ -145,7 +150,7 @@ impl SentParts {
             }
 
             // If `new` lacks the signing key or the root CAs, they are unknown and not removed. That happens when
-            // Vault signs.
+            // HashiCorp Vault signs.
             let to = new.text(name);
             let is_unknown = to.is_none() && [SIGNER, ROOTS].contains(&name.as_str());
             if !is_unknown {

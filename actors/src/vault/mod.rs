@@ -7,6 +7,10 @@
 //! restart. `examine_keys` finds problems with the files in advance, for `quartermaster check` and at startup.
 //!
 //! No other module reads signing keys, and no `Debug` output or error contains a key, a token or a password.
+//!
+//! Most methods of the handle pass a closure that gets the `Store`, which has the keys and does the signing. Three
+//! kinds of method test signing without issuing anything to a server: `trial_*` return a test credential for the caller
+//! to inspect, `probe_certificates` has HashiCorp Vault sign one, and `check_*_signer` only return success or failure.
 
 pub(crate) mod certificates;
 mod error;
@@ -190,7 +194,7 @@ impl VaultHandle {
         self.ask(|store| Ok(store.provisioning_token())).await
     }
 
-    /// The earlier token, which some servers still expect after an operator has changed it.
+    /// The previous provisioning token, which some servers still expect after an operator has changed the token.
     pub(crate) fn previous_token(&self) -> Option<&SecretString> {
         let token: &SecretString = &self.previous_token;
         if token.expose_secret().is_empty() { None } else { Some(token) }
@@ -231,6 +235,8 @@ impl VaultHandle {
     }
 
     /// Issues a token that expires at `until`, in Unix seconds, or with the signing token if that is earlier.
+    ///
+    /// A renewal rollback uses this, because its credentials must expire when the server's previous ones did.
     pub(crate) async fn issue_token_until(
         &self,
         order: ServerTokenOrder,
@@ -271,8 +277,10 @@ impl VaultHandle {
         // Vault is asked from this task, so that no signing thread waits for the network.
         let answer = remote.sign(&name, &csr, until).await?;
         let signed_name = name.clone();
+        // `accept` checks and records the certificate that Vault has returned.
         let issued = self.ask(move |store| store.certifier()?.accept(&name, &csr, &answer)).await?;
 
+        // A real certificate shows that Vault signs, so no test certificate is needed for a while.
         remote.note_issued(&signed_name);
         Ok(Ok(issued))
     }
@@ -285,6 +293,8 @@ impl VaultHandle {
     /// Checks that `certificates.vault`, if it is set, signs certificates. None is issued to a server.
     pub async fn probe_certificates(&self) -> Result<(), VaultError> {
         let Some(remote) = self.remote_ca().await? else { return Ok(()) };
+        // `limits` reads Vault's role and CAs, and `try_any_name` requests test certificates until Vault signs one.
+        // `Duration::ZERO` is the maximum age of a cached result, so both ask Vault now.
         let limits = remote.limits(Duration::ZERO).await?;
 
         remote.try_any_name(&limits, Duration::ZERO).await?;

@@ -101,6 +101,7 @@ section! {
         nats_credentials: Option<PathBuf> = None;
         /// The setting that names that file, for messages.
         nats_credentials_key: &'static str = "control.credentials";
+        // For a connection that uses TLS files without signing with them, such as that for operators' commands.
         /// TLS files to use instead of those in `security`.
         own_tls: Option<ClientTls> = None;
         /// The token that servers expect in every request.

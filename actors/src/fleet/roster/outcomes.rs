@@ -5,6 +5,13 @@
 //! Once `configure` may have reached a server, the next attempt must continue the interrupted one instead of
 //! starting over. The entry's `commitment` says where to continue, or that the next attempt only undoes provider
 //! steps. The actor of an ended attempt may still be running, so its write access to the commitment is revoked.
+//!
+//! A server that leaves provisioning mode stays in the roster for a while. `depart` notes how it left: we have sent it
+//! a command (`Told`), or it has replied that it is no longer in provisioning mode (`Reported`). `serve` does the same
+//! for a server that is known to be in service, and also discards its commitment and provider steps.
+//!
+//! `began` is always the start of the attempt, and `settings.interval` is the discovery interval. The last argument of
+//! `set` and `schedule` is the time at which the roster looks at the server again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -26,7 +33,7 @@ use crate::model::{CycleError, CycleOutcome, RetryRule};
 pub enum AfterCycle {
     /// Nothing more to do for now.
     Done {
-        /// The server has already left provisioning mode.
+        /// The server was already seen in service before the attempt ended.
         serves: bool,
     },
     /// The server never answered and was removed. If it exists, the next discovery finds it again.
@@ -50,8 +57,9 @@ pub enum AfterCycle {
 /// What an attempt knows about its failure or deferral, beside the outcome.
 #[derive(Debug, Default)]
 pub(crate) struct FailureDetails {
-    /// `None` if the outcome's error has all parts.
+    /// The parts from which the message for operators is built. `None` if the outcome's error has all of them.
     pub parts: Option<Failure>,
+    /// The exit status and standard error of the helper, if it has run.
     pub helper: Option<HelperRecord>,
 }
 
@@ -77,6 +85,7 @@ impl Roster {
         self.finish_with(cycle, outcome, FailureDetails::default(), now, random)
     }
 
+    /// Like `finish`, with the details that are stored with a failure or a deferral.
     pub(crate) fn finish_with(
         &mut self,
         cycle: u64,
@@ -131,6 +140,7 @@ impl Roster {
                 self.serve(&identity, Departure::Told(LastCommand::Restart), began, now);
                 AfterCycle::Done { serves }
             }
+            // The attempt has found the server in service already.
             CycleOutcome::AlreadyServing => {
                 self.serve(&identity, Departure::Reported, began, now);
                 AfterCycle::Done { serves }
@@ -176,6 +186,7 @@ impl Roster {
             }
             // The machine was not admitted, and waits for an operator to accept it.
             CycleOutcome::Pending(machine) => self.keep_pending(&identity, machine, helper, now, random),
+            // Choria lets one provisioner lock a server, for two minutes. `settings.busy` is that time.
             CycleOutcome::Busy => {
                 let error = "another provisioner holds the server's lock".to_owned();
                 let failure = AttemptFailure::new("busy", Some(FailureReason::Busy), error, now);
@@ -189,7 +200,9 @@ impl Roster {
             CycleOutcome::Failed(error) => {
                 let failure = AttemptFailure { helper, ..AttemptFailure::with_parts(&error, parts, now) };
                 let retry_in = match error.retry() {
-                    // A retry would fail in the same way. A renewal repeats its steps anyway.
+                    // A retry would fail in the same way, so the server waits for an operator. A server that is being
+                    // reprovisioned is out of service and repeats its steps anyway, so it is retried below, unless its
+                    // next attempt would only undo provider steps (`must_undo`).
                     RetryRule::Operator if !is_reprovisioning || entry.must_undo() => {
                         entry.fail(failure);
                         self.give_up(&identity, now);
@@ -199,6 +212,8 @@ impl Roster {
                     RetryRule::CycleLost if committed => {
                         Some(self.lost_restart(&identity, began, failure.helper, now))
                     }
+                    // The server has not answered, and may not exist. `NotItsFault` never removes a server, because
+                    // such a failure says nothing about the server.
                     RetryRule::Backoff
                         if phase != ContactPhase::Talking && self.is_probably_forged(&identity) =>
                     {
@@ -230,6 +245,7 @@ impl Roster {
     /// A server that may already be configured first gets time to restart. If the attempt's actor is still running,
     /// that actor completes the restart.
     pub fn recover(&mut self, now: Instant) -> Vec<(u64, Identity)> {
+        // Identifies the new keeper. An earlier one that still runs can then start no more attempts.
         self.keepers += 1;
         let lost: Vec<_> = self.cycles.drain().collect();
 
@@ -268,6 +284,7 @@ impl Roster {
             entry.fail(AttemptFailure { helper, ..AttemptFailure::of(&CycleError::RestartLost, now) });
         }
 
+        // `RESTART_GRACE` is how long a restarting server usually still answers discovery.
         let wait = 2 * RESTART_GRACE;
         self.set_retrying(identity, began, wait, now);
         wait
@@ -282,7 +299,9 @@ impl Roster {
         random: f64,
     ) -> Option<Duration> {
         let now = failure.at;
-        // Short waits would put a server that comes back from each restart into a restart loop.
+        // A server that is being reprovisioned is out of service, so it is retried sooner and never given up. The
+        // exception is one that is in provisioning mode again after its restart (`CameBack`), because short delays
+        // would put it into a restart loop.
         let is_urgent = self.reprovisions.has(identity) && failure.reason() != FailureReason::CameBack;
         let entry = self.hosts.get_mut(identity)?;
         entry.fail(failure);

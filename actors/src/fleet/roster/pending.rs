@@ -6,6 +6,10 @@
 //!
 //! Anybody who has provisioning.jwt, which is in every machine image, can invent any number of pending machines.
 //! Their number is therefore limited, and they have the lowest priority in the queue.
+//!
+//! A recheck is an ordinary provisioning attempt. While a machine is queued for it or in it, the machine's state is
+//! not `Pending`. Its entry then has `is_rechecking` and is counted in `rechecking`, so that operators still see the
+//! machine as pending.
 
 use std::time::Instant;
 
@@ -40,11 +44,13 @@ impl Roster {
         }
 
         let Some(entry) = self.hosts.get_mut(identity) else { return AfterCycle::Unknown };
+        // The verified host key that the machine has presented, if any.
         entry.shown_key = machine.key;
         let reason = Some(FailureReason::Pending);
         let refusal = AttemptFailure::new(CycleOutcome::PENDING, reason, machine.reason, now);
         entry.note_failure(AttemptFailure { helper, ..refusal });
 
+        // `entry.refusal()` is the failure that was just noted. Its `since` is when the machine became pending.
         let since = entry.refusal().map_or(now, |refusal| refusal.since);
         // The delay grows with the time for which the machine has been pending.
         let retry = self.settings.retry;
@@ -66,7 +72,8 @@ impl Roster {
 
     /// `since` is when the machine became pending, and `until` when it is rechecked.
     pub(super) fn set_pending(&mut self, identity: &Identity, since: Instant, until: Instant, now: Instant) {
-        // Check at least once per discovery interval whether the machine has disappeared.
+        // The entry's timeout fires at `due`. That is at least once per discovery interval, to notice a machine that
+        // has disappeared.
         let due = until.min(now + self.settings.interval);
         self.set(identity, ServerState::Pending { since, until }, Some(due));
     }

@@ -4,6 +4,11 @@
 //! Templates read values below *roots* such as `server`, `helper` and `row`. A check knows some of them from the
 //! snapshot and the predicted configuration. Others, such as the outputs of earlier steps, stay unknown. A failure is
 //! only reported if it is certain whatever the unknown values are. Steps with `once` are skipped, as in a renewal.
+//!
+//! A preflight check reports one *condition* for each topic, here `ConditionKind::Steps`. The condition fails with a
+//! `Problem`, is verified by adding it to `checks.observed`, or else stays unverified. `server.reply` is the predicted
+//! configuration, if there is one. In this file, `inventory` is Choria's action that returns the facts, whereas `row`
+//! comes from the operator's inventory.
 
 use std::collections::BTreeMap;
 
@@ -26,17 +31,19 @@ impl PreflightBatch<'_> {
     /// might fail.
     pub(super) async fn check_steps(&self, server: &mut CheckedServer<'_>) -> Result<(), Problem> {
         let steps = &self.programs.steps;
-        // No step runs for a server that would be shut down. `observed` lists the conditions that are verified.
+        // No step runs if the server would be shut down, or if all steps have `once`.
         if server.changes == [PartChange::shutdown()] || steps.iter().all(|step| step.once) {
             server.checks.observed.push(ConditionKind::Steps);
             return Ok(());
         }
+        // A problem that makes the steps of every server fail.
         if let Some(failure) = &self.provider_failure {
             return Err(failure.clone());
         }
 
         let known = self.known_roots(server).await?;
-        // The root `steps` has the outputs of earlier steps. Reading it doesn't prevent verification.
+        // The root `steps` has the outputs of earlier steps, which no check can know. Reading it doesn't prevent
+        // verification.
         let is_known = |reference: &StepReference| matches!(reference.path.first(), Some(Segment::Key(root)) if root == "steps" || known.contains_key(root));
         let knows_all = references(steps).all(is_known);
         let has_facts = known.contains_key("server");
@@ -48,7 +55,8 @@ impl PreflightBatch<'_> {
         // A failure is not certain if the step may be skipped.
         let certain = failing.iter().find(|step| step.is_certain);
 
-        // If a step fails, only that step decides whether the result depends on facts.
+        // `reads_facts` marks a result that may change with the server's facts, so that operators see which facts it is
+        // based on. If a step fails, only that step matters for this.
         let deciding = steps.iter().filter(|step| certain.is_none_or(|failed| failed.name == step.spec.name));
         if has_facts && read_facts(deciding) {
             server.checks.reads_facts.push(ConditionKind::Steps);
@@ -74,6 +82,7 @@ impl PreflightBatch<'_> {
                 .map(|machine| ("machine".to_owned(), PartialValue::Known(machine.value()))),
         );
 
+        // Without facts, `server` and `row` stay unknown.
         let Some(snapshot) = server.snapshot.as_ref().filter(|snapshot| snapshot.has_facts()) else {
             return Ok(roots);
         };

@@ -39,8 +39,9 @@ impl CanaryRollout {
     /// Finds out whether a server in provisioning mode was rescued. Fails if the planned configuration has already
     /// locked it out twice.
     ///
-    /// `differs` says whether two snapshots hold different configurations. That happens within one revision if the
-    /// table is corrected in which the rules look servers up.
+    /// `differs` says whether two snapshots hold different configurations. That can happen within one revision, if an
+    /// operator corrects the server's row in the inventory. If a snapshot is missing, the configuration counts as the
+    /// same.
     ///
     /// In the result, `is_repetition` says that the server gets the same configuration again. The caller adds the
     /// result to the planned change, which is stored in the server's record. At the next rescue, `record.rescue()`
@@ -70,7 +71,8 @@ impl CanaryRollout {
             return Err(ReplyWithheld);
         }
 
-        // `brake` is the revision's canary limit, which lists its lost servers. After `resume`, or after successful
+        // The rescue keeps counting only while the lockout still counts against a limit: for a new server, the
+        // revision's canary limit (`brake`), and for a renewal, the failure limit. After `resume`, or after successful
         // probes have ended the pause, earlier losses no longer count.
         let brake = state.records.canary_limits().get(&planned.revision);
         let is_lost_as_new = brake.is_some_and(|brake| brake.lost().any(|(lost, _)| lost == host));
@@ -103,7 +105,7 @@ impl CanaryRollout {
     }
 
     /// Whether the server must not get its last configuration again, because it was already resent after one rescue
-    /// and has led to another. Always false if the canary limit is disabled.
+    /// and has led to another. Always false if the canary rollout is disabled or only warns (`has_brake`).
     pub(super) fn withholds_reply(&self, state: &RolloutState, record: &ServerRecord) -> bool {
         // The server is back in provisioning mode, and `note_rescue` has recorded that as a rescue. `record.rescue()`
         // is the rescue before that one, which led to the server's last configuration.

@@ -6,7 +6,8 @@
 //! other instances.
 //!
 //! Each network's connection (`servers`) has a `scan_loss`, which says why its latest scan lost replies, and a
-//! `problem`, which says why it is down.
+//! `problem`, which says why it is down. A loss may only become known after the scan has ended, for example when a
+//! late reply arrives, or when the connection turns out to have been dead.
 
 use std::time::Duration;
 
@@ -20,13 +21,17 @@ use super::FleetScanner;
 pub(super) const RESCAN_AFTER: Duration = Duration::from_secs(30);
 
 impl FleetScanner {
-    /// Why the latest scan of any reachable network is incomplete.
+    /// Why the latest scan of any reachable network is incomplete. Of several reasons, the alphabetically first one is
+    /// returned.
     pub fn scan_loss(&self) -> Option<String> {
         let reachable = self.records.connections().filter(|(_, servers)| servers.problem().is_none());
         reachable.filter_map(|(_, servers)| servers.scan_loss()).min()
     }
 
     /// Whether the scan of this server's network has turned out to be incomplete since it ended.
+    ///
+    /// The caller then doesn't mark the server as absent. If the server's network is unknown or not monitored, a loss
+    /// in any reachable network counts.
     pub(super) fn may_have_lost_reply(&self, host: &Identity) -> bool {
         match self.records.connection_to(host) {
             Some(servers) => servers.scan_loss().is_some(),

@@ -4,6 +4,9 @@
 //! Running servers may be able to read and write a cluster's bucket. So error texts from helpers, providers and
 //! servers, and the state of `once` steps, only reach the bucket encrypted (`state/private.rs`). The ciphertext is
 //! tied to one server and one provisioning, so it can't be copied into another record.
+//!
+//! `take_private` moves the private fields out of a record, and `restore_private` puts them back. The field `sealed`
+//! has the ciphertext. In memory, that field is only set if this instance could not decrypt the ciphertext.
 
 use quartermaster_proto::choria::Identity;
 
@@ -13,14 +16,16 @@ use crate::snapshot::SnapshotKeys;
 
 /// The label that ties the ciphertext to the server's name, and to the provisioning that issued its credentials.
 fn label(host: &Identity, record: &ServerRecord) -> String {
-    // `sealed_debt` is set while the ciphertext has an outstanding `once` step. It keeps the label unchanged if an
-    // instance that can't decrypt the step issues new credentials.
+    // `sealed_debt` is set while the ciphertext has an outstanding `once` step, and is the issue time with which it was
+    // encrypted. If an instance that lacks the key issues new credentials, the label thus stays the same, and the other
+    // instances can still decrypt the step.
     let provisioned = record.sealed_debt.unwrap_or(record.credential.issued);
     format!("record of {host}, provisioned at {}", provisioned.0)
 }
 
 impl Records {
-    /// The keys that encrypt snapshots and private parts. `None` if this instance runs no preflight checks.
+    /// The keys that encrypt snapshots and private parts. They belong to `rehearser`, which runs the preflight checks,
+    /// so an instance without those checks has none.
     pub(super) fn keys(&self) -> Option<&SnapshotKeys> {
         Some(self.settings.rehearser.as_ref()?.keys())
     }
@@ -32,8 +37,9 @@ impl Records {
             return record;
         }
 
-        // Keep a ciphertext that we couldn't decrypt. It may hold `once` steps, which matter more than our error
-        // text.
+        // A ciphertext that we couldn't decrypt may hold `once` steps, which matter more than our error texts. So it is
+        // kept, and our own private part is dropped, if it has an outstanding step (`has_unreadable_steps`), or if we
+        // have no `once` steps of our own to store.
         let keeps_other_seal =
             record.has_unreadable_steps() || (record.sealed.is_some() && record.once.is_none());
         let outstanding_since = record.has_outstanding_steps().then_some(record.credential.issued);

@@ -8,6 +8,10 @@
 //!
 //! `records.change()` takes the write lock on the rollout's state. `outlook` has the results of the preflight checks,
 //! which the field `rehearsal` of the plan shows in groups.
+//!
+//! Each server's `assessment` says whether that server can be renewed. `fleet` has the inputs of that decision which
+//! are the same for all servers, such as a pause and the limits of renewal. They depend on `digest`, which identifies
+//! the present rules or helper and our settings.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -167,6 +171,7 @@ impl Renewal {
         }
 
         self.records.wait_until_read().await?;
+        // Renewal decisions depend on when our signing token, our own credentials and our CA expire.
         self.refresh_signer_expiry().await.map_err(|error| format!("unable to issue tokens: {error}"))?;
         self.refresh_own_credentials();
         Ok(true)
@@ -210,7 +215,7 @@ impl Renewal {
             state.set_unpredictable_returned(false);
         }
 
-        // The fleet-wide inputs of a renewal decision. 0: no candidates add to the backlog.
+        // The last argument adds servers to the backlog that sets the pace of renewal. The plan doesn't depend on that.
         let fleet = self.fleet_state(state, &digest, 0);
         // A name without a record is assessed as a running server of which nothing else is known.
         let unrecorded = ServerRecord::sighted(now);
@@ -232,7 +237,8 @@ impl Renewal {
                     left_out.add(host, &why);
                 }
                 RequestOutcome::InProgress => {
-                    // The configuration of such a server was produced before this request.
+                    // The server is already being provisioned, so no request is stored. If it is `Configuring`, its
+                    // configuration was produced before this request, so the request counts as refused.
                     response.refused += usize::from(record.phase() == RecordPhase::Configuring);
                     left_out.add(host, &WaitReason::InProgress.to_string());
                     continue;
@@ -297,6 +303,7 @@ impl Renewal {
         let digest = self.records.digest();
         let request = UnixMillis(request);
         let now = self.records.now_ms();
+        // A fleet connection is configured, and at least one broker network is reachable.
         let is_connected = self.records.sees_servers() && self.records.fleet_problem().is_none();
         let mut progress =
             CallProgress { is_blocked: !is_connected || !self.may_reprovision(), ..CallProgress::default() };
@@ -308,7 +315,7 @@ impl Renewal {
         let mut stopped = 0;
 
         for (host, record) in state.records.all() {
-            // An open request still waits for its server to be configured, and a met one has got that far.
+            // `is_open`: the server has not been configured for this request yet. `is_met`: it has.
             let is_open = record.request.is_some_and(|open| open.at == request);
             let is_met = record.change.as_ref().is_some_and(|change| change.request == Some(request));
             if !is_open && !is_met {
@@ -351,9 +358,9 @@ impl Renewal {
             }
         }
 
-        // Emergency renewals and forced requests continue while renewal is stopped.
         // A hold is a reason why renewal is stopped or backing off. `stopped` counts the servers that wait for a hold
-        // that only an operator can end.
+        // that only an operator can end. Emergency renewals and forced requests continue despite such a hold, so the
+        // request only counts as stopped if the hold affects all of its waiting servers.
         let needs_operator = fleet.pace.holds.iter().any(RenewalHold::needs_operator);
         progress.is_stopped = fleet.is_paused || (needs_operator && stopped == progress.waiting);
         progress.stuck = stuck.into_list();

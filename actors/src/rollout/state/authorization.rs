@@ -3,6 +3,12 @@
 //!
 //! The schedule is derived from those records. A server is checked soon after it is configured, then about daily, and
 //! hourly while it doesn't accept. If any server has taken a check for a real request, all checks are suspended.
+//!
+//! A check is a `reprovision` request with invalid data. Choria authorizes a request before it decodes the data, so its
+//! error shows whether we are authorized. Early releases of Choria decode nothing and would carry the request out,
+//! which is why only some versions are checked.
+//!
+//! A server's *turn* is the time of its next check.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
@@ -90,9 +96,11 @@ impl AuthorizationSchedule {
         };
         let own_interval =
             || MIN_INTERVAL + Duration::from_secs(short_digest(host.as_str().as_bytes()) % SPREAD.as_secs());
+        // The server's last change was requested with `quartermaster reprovision`, whose progress waits for the answer.
         let was_requested = record.change.as_ref().is_some_and(|change| change.request.is_some());
 
         let turn = match record.answer {
+            // The answer was given to another client identity, and says nothing about the present one.
             Some(answer) if answer.login != login => SOON,
             Some(ServerAnswer { says: CallAnswer::Allows, at, .. }) => at + own_interval(),
             Some(answer) => answer.at + RECHECK_INTERVAL,

@@ -95,7 +95,8 @@ impl ServerCredential {
         }
     }
 
-    /// Whether this is the token that `shown` describes. Earlier releases only noted its dates.
+    /// Whether this recorded credential is the token that a running server has presented (`shown`). Records of earlier
+    /// releases have no `token_id`, so their expiry is compared instead.
     pub fn is_same_as(&self, shown: &Self) -> bool {
         match self.token_id {
             Some(id) => shown.token_id == Some(id),
@@ -137,12 +138,13 @@ fn token_expiry(claims: &StandardClaims) -> Option<UnixSeconds> {
     claims.exp.into_iter().chain(claims.issexp).min().map(UnixSeconds)
 }
 
-/// Lets a record recognize a token without containing it.
+/// The SHA-256 of a token. A record keeps it to confirm a change: only a reply that carries the new token counts.
 pub fn token_digest(token: &str) -> String {
     hex::encode(digest(&SHA256, token.as_bytes()))
 }
 
-/// A short digest of a token, which a record keeps for as long as the server has the token.
+/// A 64-bit digest of a token, for `ServerCredential::token_id`. A record keeps it for as long as the server has the
+/// token, so that a fleet scan notices a server with a different one.
 pub fn token_id(token: &str) -> u64 {
     short_digest(token.as_bytes())
 }

@@ -3,6 +3,9 @@
 //!
 //! `failure_limit.rs` and `pace.rs` use both to tell untried and known bad changes from those that have worked. A
 //! comparison can only make renewal slower, or decide what an emergency renewal sends. It never clears a failure.
+//!
+//! In this file, a *change* is a diff, and a `PartChange` is the difference in one setting or policy. The exception is
+//! `ChangeResult` with its field `change`, which describe one renewal of one server.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -73,7 +76,9 @@ impl fmt::Display for ReplyDiff {
     }
 }
 
-/// The changes with which a server came back in working order, by revision. Each has the start of its latest renewal.
+/// The diffs with which a server came back in working order, by revision.
+///
+/// The value is the start of the latest renewal with that diff, so that the oldest entry is evicted from a full map.
 #[derive(Debug, Default)]
 pub struct WorkingChanges(BTreeMap<(String, ReplyDiff), UnixMillis>);
 

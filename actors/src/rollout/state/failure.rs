@@ -28,6 +28,7 @@ pub enum RecordFailureKind {
     Retired,
     /// The server was not seen after its restart, and has returned to provisioning mode since.
     Rescued,
+    /// Any other failure, or a kind that this release doesn't know.
     #[serde(other)]
     Other,
 }

@@ -24,7 +24,8 @@ pub struct FleetScanState {
     pub cloned: BTreeSet<Identity>,
     /// Those of `cloned` that admission has not bound to a host key, so that nothing tells their machines apart.
     pub ambiguous: BTreeSet<Identity>,
-    /// The first fleet scan of this process has not ended yet, so clones are unknown.
+    /// The first fleet scan of this process has not ended yet, so clones are unknown and no server is reprovisioned.
+    /// Unlike `was_taken`, this changes even if that scan fails or is incomplete.
     pub is_first_pending: bool,
     /// The names under which a machine has answered in the last scan, although it was removed or replaced. Choria
     /// can't disconnect such an *ousted* machine.
@@ -36,8 +37,8 @@ pub struct FleetScanState {
     pub(super) renamings: Vec<Renaming>,
     /// Since when each ephemeral machine has not responded, while this instance could have reached it.
     pub offline_since: HashMap<Identity, Instant>,
-    /// Names with a host key binding that have answered in provisioning mode after their restart. That only counts as
-    /// a failure once the machine has attested its host key.
+    /// Names with a host key binding that have answered in provisioning mode after their restart. Any machine can
+    /// answer under a name, so this only counts as the server's failure once the machine has attested the bound key.
     pub doubted: BTreeSet<Identity>,
     /// Without the fleet connection: a startup event has shown that some server came into service.
     pub has_seen_restart: bool,
@@ -80,7 +81,8 @@ pub struct CensusReport {
     pub cloned: BTreeSet<Identity>,
     /// Names under which a removed or replaced machine has answered.
     pub ousted: BTreeSet<Identity>,
-    /// False if the instance that renews has 0.5.0 or earlier, and only finds the facts that are in records.
+    /// Whether the reporting instance, which is the one that renews, finds facts that are stored outside of records.
+    /// The field is missing, and so false, in reports of 0.5.0 and earlier, which only find facts inside records.
     #[serde(default)]
     pub reads_separate_facts: bool,
     /// The networks that were scanned. If it is empty, the report is only about `default`.

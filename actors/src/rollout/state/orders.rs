@@ -3,6 +3,11 @@
 //!
 //! Each instance keeps a copy in its journal, and `records/bucket.rs` merges that with the copy in the shared bucket.
 //! Every field only grows, or belongs to a timestamp that does, so copies can be merged in any order.
+//!
+//! The command `resume` has two effects, of which only one may happen: it ends an operator's pause if there is one,
+//! and otherwise clears the failures that have stopped provisioning or renewal (`resumed`). Each instance receives a
+//! `resume` for all instances separately. If A ends the pause first, B finds no pause, and would clear the failures.
+//! `unpaused` therefore stores the ID of the command that ended the pause, by which B recognizes that command.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,7 +22,7 @@ pub struct OperatorOrders {
     pub pause: Option<PausedBy>,
     /// When `pause` was last set or cleared.
     pub pause_changed: UnixMillis,
-    /// When an operator last ran `resume`. Failures of earlier changes no longer count.
+    /// When a `resume` last cleared failures. Failures of earlier changes no longer count.
     pub resumed: UnixMillis,
     /// When an instance last started with records that may be outdated, such as those of a backup.
     #[serde(skip_serializing_if = "UnixMillis::is_unset")]
@@ -59,8 +64,8 @@ impl OperatorOrders {
         self.unpaused = Some((now.max(self.paused_at).max(self.unpaused_at()), command));
     }
 
-    /// Notes that an instance has resumed because of the stored order. The command's ID stays, so that the command
-    /// clears no failures if it arrives late.
+    /// Notes that this instance has ended its pause because it saw `pause` cleared in the bucket, without receiving the
+    /// `resume` command. The command's ID is kept, so that the command clears no failures if it arrives late.
     pub fn note_followed_end(&mut self, now: UnixMillis) {
         self.note_end_of_pause(self.unpaused.and_then(|(_, command)| command), now);
     }

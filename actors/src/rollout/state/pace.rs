@@ -9,6 +9,8 @@
 //!
 //! `confirm_within` and `canary` are keys of the section `staging`: the time that a server has to come back, and the
 //! number of servers with which a canary rollout begins.
+//!
+//! `Pace` is computed for one decision, whereas `RenewalPace` is the history that is kept between decisions.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -81,7 +83,8 @@ impl RenewalHold {
 pub struct Pace {
     /// Why renewal is stopped or backing off, the most serious reason first.
     pub holds: Vec<RenewalHold>,
-    /// The renewals that have failed or are in progress.
+    /// The renewals that have failed or are in progress. Of those in progress, `in_slow_start` counts the servers that
+    /// are expected to come back, and `in_progress_unproven` those whose diff is not known to be harmless.
     pub tally: Arc<RenewalTally>,
     /// About how long the due servers take without bulk renewal.
     pub backlog_takes: Duration,
@@ -106,7 +109,8 @@ impl Pace {
     pub fn hold_for(&self, request: Option<ReprovisionRequest>, now: UnixSeconds) -> Option<&RenewalHold> {
         self.holds.iter().find(|hold| match hold {
             RenewalHold::Stopped(_) => self.failures_for(request, now) >= self.max_failures,
-            // A rollback only costs a restart, so an operator may try again at once.
+            // A rollback only costs a restart, so an operator may try again at once: the hold doesn't apply to a
+            // request that was made after the latest rollback.
             RenewalHold::RolledBack { at, .. } => request.is_none_or(|request| request.at <= *at),
             RenewalHold::Failing(_) | RenewalHold::RevisionPaused => true,
         })
@@ -128,6 +132,8 @@ impl Pace {
             && match urgency {
                 Urgency::Due => within_slow_start && within_limit(tally.in_progress),
                 Urgency::Bulk => within_slow_start && within_limit(tally.in_progress_unproven),
+                // An emergency ignores the failure limit. Slow start only counts servers that are expected to come
+                // back, so it doesn't limit one that is expected to wait in provisioning mode.
                 Urgency::Emergency { is_expected_to_wait } => within_slow_start || is_expected_to_wait,
             }
     }
@@ -145,12 +151,14 @@ pub struct RenewalPace {
     failure: Option<(UnixMillis, String)>,
     /// The servers for which the helper or our keys have failed since the last success.
     failing: HashSet<Identity>,
-    /// Servers that failed although others succeeded afterwards. Their failures say nothing about the others.
+    /// Servers that moved here from `failing` when another server succeeded. Their failures are specific to them, and
+    /// so delay no other renewal.
     broken: HashSet<Identity>,
 }
 
 impl RenewalPace {
-    /// Sets or removes the result of a server's renewal. A success is never removed.
+    /// Sets the result of a server's renewal when its record changes. `None` means that the record has no such result
+    /// any more, or was deleted. That removes the earlier result, unless it is a success.
     pub fn set(&mut self, host: &Identity, result: Option<ChangeResult>) {
         match result {
             Some(result) => {
@@ -306,8 +314,9 @@ impl RolloutState {
         let history = &self.records.pace;
         let tally = self.renewal_tally();
         let max_failures = self.max_failures();
-        // A revision that has worked before is paused because of its machines, which says nothing about renewals.
-        // `may_probe` is true for such a revision, and if its configuration is not to blame for the losses.
+        // `pause.brake` is the canary limit that has paused new servers. `may_probe` is true if the revision has worked
+        // before, or if its configuration is to blame for none of the losses. The machines are then the likely cause,
+        // which says nothing about renewals, so only other pauses stop renewal.
         let is_revision_paused = self.canary_pause(digest, now).is_some_and(|pause| !pause.brake.may_probe());
 
         let holds = [
@@ -318,6 +327,7 @@ impl RolloutState {
         ];
         Pace {
             holds: holds.into_iter().flatten().collect(),
+            // Without bulk renewal, only as many servers are in progress as may still fail before the limit is reached.
             backlog_takes: history.time_for(backlog, max_failures.saturating_sub(tally.failed())),
             tally,
             max_failures,

@@ -23,7 +23,8 @@ pub enum ChangeOutcome {
     UnderWay,
     /// The server has come into service, as far as this instance can tell.
     Confirmed,
-    /// The server did not come back in working order, for this reason.
+    /// The server did not come back in working order, for this reason. This covers more than `RecordPhase::Lost`: the
+    /// server may also be stuck in provisioning mode, have been rescued, or refuse reprovision requests.
     Lost(String),
     /// The rules or the helper have shut the server down.
     Retired,
@@ -45,8 +46,8 @@ pub struct ChangeResult {
 impl ChangeResult {
     /// The result of a server's latest change, from its record. `None` if the server has had no change that counts.
     pub fn of(record: &ServerRecord) -> Option<Self> {
-        // When we reprovisioned the server, we expected that it would be shut down or wait in provisioning mode. So
-        // this result says nothing about other servers.
+        // `is_foreseen`: when we reprovisioned the server, we expected that it would be shut down (`is_retired`) or
+        // wait in provisioning mode (`Returned`). So this result says nothing about other servers.
         if record.is_foreseen() && (record.is_retired() || record.phase() == RecordPhase::Returned) {
             return None;
         }
@@ -66,7 +67,8 @@ impl ChangeResult {
             RecordPhase::Expected | RecordPhase::Configuring | RecordPhase::Restarting => {
                 match record.rescue() {
                     // The previous change locked the server out, until the rescue script returned it to provisioning
-                    // mode. That loss counts until the server is in service, or its mere return would end a pause.
+                    // mode. If that loss counted against a limit (`is_counted`), it keeps counting until the server
+                    // is in service, so that the mere start of a new change doesn't end a pause.
                     Some(rescue) if rescue.is_counted => ChangeOutcome::Lost(rescue.cause.note().to_owned()),
                     _ => ChangeOutcome::UnderWay,
                 }
@@ -97,8 +99,10 @@ impl ChangeResult {
         Some(Self { change, outcome, at: record.since, is_configuration_blameless })
     }
 
-    /// The result of a server's first provisioning, which counts for the canary limit. It still counts after a
-    /// renewal, so the record then keeps it in `admitted`.
+    /// The result of a server's first provisioning, which counts for the canary limit. "Admission" means that
+    /// provisioning here, and not the check of host keys.
+    ///
+    /// The result still counts after a renewal has replaced `record.change`, so the record keeps it in `admitted`.
     pub fn of_admission(record: &ServerRecord) -> Option<Self> {
         if let Some(latest) = Self::of(record)
             && !latest.change.is_renewal
@@ -212,8 +216,8 @@ impl ChangeResults {
     /// Finds the latest `count` confirmed changes in a row that all satisfy `counts`, and returns the start of the
     /// first.
     ///
-    /// Open changes don't interrupt a row. After such a row, callers disregard the earlier losses, which can end a
-    /// pause.
+    /// Changes that are under way don't interrupt a streak. After such a streak, callers disregard the earlier losses,
+    /// which can end a pause.
     pub fn latest_streak(&self, count: usize, counts: impl Fn(&ChangeResult) -> bool) -> Option<UnixMillis> {
         let mut streak = 0;
         for result in self.values().rev().filter(|result| !result.is_under_way()) {

@@ -51,6 +51,8 @@ pub(super) fn check(policy: Insertion<'_>) -> InsertionResult {
     let is_in_pattern = word.before.starts_with('/')
         || word.before.contains("=~")
         || (word.before.contains("=/") && word.text().ends_with('/'));
+    // `check_pattern` refuses metacharacters, with which the value could match more than itself, unless a trusted value
+    // is the whole pattern or one of its alternatives.
     if is_in_pattern {
         return check_pattern(word);
     }
@@ -79,6 +81,7 @@ fn statement(file: Insertion<'_>) -> Result<Option<Insertion<'_>>, InsertionProb
     if is_trusted_lines(file) || line.text().is_empty() {
         return Ok(None);
     }
+    // Choria stops reading the file at a line of 64 KiB, so a long value could disable the lines that follow.
     check_line_length(line.text().len())?;
 
     let is_comment = line.before.trim_start().starts_with('#');
@@ -91,10 +94,13 @@ fn statement(file: Insertion<'_>) -> Result<Option<Insertion<'_>>, InsertionProb
 /// The value must not make the condition compound, with `and` or parentheses, because Choria skips such a line even
 /// if it denies. Nor may it add a comparison, because Choria splits at the last one.
 fn check_condition(word: Insertion<'_>) -> InsertionResult {
+    // `is_operand`: the value follows the comparison, as in `site=${…}`. Otherwise it is part of the name of a fact or
+    // class, where fewer characters are allowed.
     let is_operand = word.before.contains(['=', '<', '>']);
     let forbidden = if is_operand { "=<>!~()" } else { "=<>!~()*?#|@" };
     word.check_word("a policy condition", forbidden)?;
 
+    // The value must also not leave its side of the comparison empty, or turn that side into a pattern, `/…/`.
     let operand = word.between(&['=', '<', '>', '~']);
     let text = operand.text();
     let becomes_pattern = operand.before.is_empty() && text.starts_with('/') && text.ends_with('/');

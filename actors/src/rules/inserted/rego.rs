@@ -31,6 +31,8 @@ pub(super) fn check(policy: Insertion<'_>) -> InsertionResult {
     let line = policy.between(&['\n']);
     match context_after(policy.before) {
         RegoContext::Code => check_code(policy),
+        // A line break would end the comment. `without_final_break` tolerates those at the end of a value that ends its
+        // line anyway.
         RegoContext::Comment => {
             line.without_final_break().refuse("a Rego comment", |c| is_control(c) && c != '\t')
         }
@@ -38,6 +40,7 @@ pub(super) fn check(policy: Insertion<'_>) -> InsertionResult {
             Err(InsertionProblem::Effect("form an escape sequence with the `\\` before it"))
         }
         RegoContext::String { quote, is_template } => {
+            // A string in backticks is raw: it may span lines and has no escape sequences, except `\{` in a template.
             let is_raw = quote == '`';
             policy.refuse("a Rego string", |c| match c {
                 '{' => is_template,
@@ -46,7 +49,8 @@ pub(super) fn check(policy: Insertion<'_>) -> InsertionResult {
                 _ => c == quote || is_control(c),
             })?;
 
-            // In a pattern, the value could also match more than itself, for example with `.*`.
+            // In a pattern, the value could also match more than itself, for example with `.*`. `check_pattern` refuses
+            // metacharacters, unless a trusted value is the whole pattern or one of its alternatives.
             let is_pattern = MATCHERS.iter().any(|call| line.before.contains(call));
             if is_pattern { check_pattern(line.between(&[quote])) } else { Ok(()) }
         }

@@ -11,6 +11,7 @@
 //! `layout` also has the settings `lookup.rows` (the path of the list) and `lookup.column` (the column with the
 //! keys), and `has_key_in_path`: the URL addresses one server, instead of searching for it in the query. A `Member`
 //! is the name and the JSON of a field, and `json::at` finds a field by its dotted path, ignoring case.
+//! `KEY_COLUMNS` are the usual names of the column with a server's name, such as `fqdn`, `hostname` and `name`.
 
 use std::borrow::Cow;
 
@@ -86,6 +87,10 @@ pub(in crate::rules) enum Unmatched {
 impl Unmatched {
     /// Classifies a response whose list `rows`, at `path`, was found by its name and its neighbors, and not by
     /// `lookup.rows`.
+    ///
+    /// A wrong `UnknownServer` would treat a known server as unknown, and a wrong `OwnRow` would do the opposite. The
+    /// first of these cases that applies decides: the list is empty, `lookup.column` is set, the URL is a search, or
+    /// the URL addresses one server.
     fn of_guess(object: &[Member<'_>], path: &[String], rows: &str, layout: &TableLayout) -> Self {
         let list = path.last().map_or("", String::as_str);
         let is_usual = is_among(list, LISTS);
@@ -99,9 +104,14 @@ impl Unmatched {
             || parent.iter().map(|(name, _)| name).filter(|name| *name != list && !is_total(name));
         // The list may be one value (a *cell*) in the server's own row, and not a list of rows.
         let may_be_cell = !is_usual || is_among(list, AMBIGUOUS_LISTS);
+        // A neighbor may describe the server if it is no envelope field. Beside a list that may be a cell, and without
+        // a total, even an envelope field such as `status` may.
         let may_describe_server = neighbours().any(|name| !is_envelope(name) || (may_be_cell && !is_counted));
+        // The rules refer to the list or its wrapper, as in `row.devices`.
         let is_read = path.first().is_some_and(|first| layout.wants(first));
 
+        // `{"count": 0, "results": []}` has found nothing. `{"status": "active", "devices": []}` is the server's row if
+        // the rules read `row.devices`, and is unclear otherwise.
         if is_empty(rows) {
             return match (may_describe_server && total(parent) != Some(0), is_read && may_be_cell) {
                 (false, _) => Self::UnknownServer,
@@ -111,6 +121,8 @@ impl Unmatched {
         }
 
         let has_hosts = names_a_host(rows);
+        // The operator has named the key column, so rows are expected. Doubt only remains for a list with an unusual
+        // name and no host names, beside fields that may describe the server.
         if layout.column.is_some() {
             return if is_usual || has_hosts || !may_describe_server {
                 Self::UnknownServer
@@ -119,6 +131,8 @@ impl Unmatched {
             };
         }
 
+        // The URL is a search, so the list is taken as its result if the name or a total says so. The exception is a
+        // list such as `[{"name": "rack", "value": "r1"}]`, which may be the parameters of the server that was found.
         if !layout.has_key_in_path {
             let is_result = !may_be_cell || (is_counted && !may_describe_server);
             return if is_result && (has_hosts || !are_parameters(rows)) {
@@ -128,7 +142,8 @@ impl Unmatched {
             };
         }
 
-        // The address is that of one server, unless it is a search that has found other servers.
+        // The URL addresses one server, so `{"nics": […]}` is that server's row. A list with a usual name may still be
+        // a search that has found other servers: if the rules don't read it, or if it has a total and host names.
         let may_be_search = is_usual && (!is_read || (is_counted && has_hosts));
         if may_be_search { Self::Unclear } else { Self::OwnRow }
     }
@@ -213,11 +228,13 @@ fn is_list_of_maps(json: &str) -> bool {
     json.strip_prefix('[').is_some_and(|rest| rest.trim_start().starts_with(['{', ']']))
 }
 
-/// The path and the JSON of the rows, if this object is a page. The row of a server can have lists too.
+/// The path and the JSON of the rows, if this object is a page. A list alone doesn't make it one, because the row of
+/// a server can have lists too.
 pub(super) fn find_rows<'t>(object: &[Member<'t>], layout: &TableLayout) -> Option<(Vec<String>, &'t str)> {
     find_below(object, layout, 1)
 }
 
+/// Searches one object for the rows. `depth` is 1 for the response itself, and grows with each wrapper.
 fn find_below<'t>(
     object: &[Member<'t>],
     layout: &TableLayout,
@@ -248,8 +265,13 @@ fn find_below<'t>(
             return Some((path, rows));
         }
 
-        // The less the name says, the more other signs are needed: `results` needs any one, and a list beside
-        // a total must have a usual name or be the only list. Without a total, it must be all of the content.
+        // The less the field's name says, the more other signs are needed. In the order of the branches:
+        // 1. A list such as `tags` or `interfaces` belongs to a server.
+        // 2. `null` or `{}` stands for an empty list only under a usual name, and beside a total.
+        // 3. `results` needs any one sign: a total, no other content, or an object that doesn't look like a row.
+        // 4. A list beside a total must have a usual name, or be the only list.
+        // 5. A list without a total must be all of the content. At the top and under an unusual name, it is still taken
+        //    as a cell if it is empty or the rules read it.
         let is_page = if is_among(name, OWN_LISTS) {
             false
         } else if !is_list_of_maps(json) {
@@ -289,7 +311,8 @@ pub(super) fn may_mean_not_found(object: &[Member<'_>], layout: &TableLayout) ->
     let mut read = object.iter().filter(|(name, _)| layout.wants(name));
 
     if reports_error(object) || object.iter().any(denies) {
-        // Rules that ask for the `status` of a server must not get that of an error.
+        // The response is only taken as a row if the rules read one of its other fields. The fields below don't count,
+        // because an error may have them too: rules that ask for a server's `status` must not get that of an error.
         return read.all(|(name, _)| is_among(name, "status name host hostname"));
     }
 
@@ -327,6 +350,7 @@ pub(super) fn reports_error(object: &[Member<'_>]) -> bool {
 }
 
 /// Whether a page reports a failure, also by its status. Not for rows, in which these fields may describe the server.
+/// A status of 404 is no failure, as an inventory may answer an unknown server with it.
 pub(super) fn is_failed_page(object: &[Member<'_>]) -> bool {
     let denies = |(name, json): &Member<'_>| {
         let value = json::scalar(json).unwrap_or_default();

@@ -68,7 +68,9 @@ pub(in crate::rules::table) fn to_json(text: Zeroizing<String>) -> Result<Zeroiz
     if json::documents(&text).is_ok() { Ok(text) } else { yaml::to_json(&text, literal::yaml) }
 }
 
-/// Decodes the variables that `keeps` selects. The others may be large, and cost nothing.
+/// Decodes the variables that `keeps` selects. The others may be large, and are skipped without being decoded.
+///
+/// `recent` caches large values, so that hosts with the same value share one decoded cell.
 pub(super) fn variables<'t>(
     text: &'t str,
     keeps: impl Fn(&str) -> bool,
@@ -113,6 +115,8 @@ fn entries(text: &str) -> Option<Vec<Member<'_>>> {
 }
 
 impl AnsibleInventory {
+    /// Reads the groups of an inventory in JSON. The hosts go into `reader.index`, with one entry for each group that
+    /// lists them. Groups are identified by the numbers that `intern_group` assigns to their names.
     pub(in crate::rules::table) fn read_json(reader: &mut TableReader<'_>) -> Result<Self, TableError> {
         let documents = json::documents(reader.text).map_err(|error| invalid_json(&error))?;
         let top = match documents.as_slice() {
@@ -131,7 +135,8 @@ impl AnsibleInventory {
             // are not read.
             inventory.is_export = true;
 
-            // Variables alone don't make a host, so search the index for those that a group has listed.
+            // Variables alone don't make a host, so search the index for those that a group has listed. `finish` makes
+            // the index searchable.
             reader.index.finish();
             for (host, variables) in hosts {
                 if reader.index.find(&host).next().is_some() {
@@ -145,6 +150,8 @@ impl AnsibleInventory {
         inventory.with_depths()
     }
 
+    /// Adds the hosts, children and variables in `text` to this group. A plain list is taken as the group's hosts.
+    /// `depth` limits the nesting.
     fn add_group<'t>(
         &mut self,
         group: u32,
@@ -178,6 +185,7 @@ impl AnsibleInventory {
                 }
                 "vars" => {
                     let layout = reader.layout;
+                    // `ansible_group_priority` is always needed, because it affects which group's variables win.
                     let keeps = |name: &str| name == PRIORITY || layout.keeps(name);
                     let cells = variables(value, keeps, &mut reader.recent).map_err(|_| invalid(reader))?;
                     for (name, cell) in cells {
