@@ -31,8 +31,10 @@ pub struct NameBinding {
     /// Set by `accept --without-key`. Any machine gets the name until this time, or until a server is in service
     /// under the name.
     pub open_until: i64,
-    /// An instance has sent the server a reprovision request. The server's record (its stored state) says so too,
-    /// but running servers may be able to forge records.
+    /// An instance has sent the server a reprovision request.
+    ///
+    /// The server's record (its stored state) says so too, but running servers may be able to forge records. Bindings
+    /// are authenticated, so `decide` requires both.
     pub is_called: bool,
 }
 
@@ -103,6 +105,7 @@ pub enum PendingReason {
     UsedUp,
     #[error("this machine's invitation is only valid for {0}")]
     OtherNames(String),
+    // `decide` never returns this. `Admissions` does, when its store has no room for another name.
     #[error("the limit on the number of admitted names has been reached")]
     Full,
 }
@@ -147,14 +150,17 @@ impl Applicant {
         // The latest possible time makes sure that the result doesn't rely on `open_until`.
         self.decide(settings, &binding, None, i64::MAX)?;
 
+        // The new name must be unbound, or bound to the key that this machine has attested.
         if let Some((name, other)) = serves_as {
             super::reject_other_key(&other, self).map_err(|_| PendingReason::ServesAsOther(name.clone()))?;
         }
         Ok(binding.labels)
     }
 
-    /// Implements the table in docs/admission.md. `invitation` is the one that the machine shows, if it is
-    /// stored.
+    /// Decides whether the machine gets its name, as in the table in docs/admission.md.
+    ///
+    /// `binding` belongs to that name. `invitation` has the stored terms of the invitation that the machine presents,
+    /// and is `None` if it presents none or an unknown one.
     pub(super) fn decide(
         &self,
         settings: &AdmissionSettings,
@@ -173,9 +179,12 @@ impl Applicant {
             (Some(bound), Ok(shown)) if bound == shown => Ok(AdmittedAs::Owner),
             (Some(bound), Ok(_)) => Err(PendingReason::OtherKey(bound.clone())),
             (Some(bound), Err(error)) => Err(PendingReason::Unproven(bound.clone(), error.clone())),
+            // The name is unbound from here on. A server that we have reprovisioned was in service under it, and needs
+            // neither an attestation nor an invitation to return.
             (None, _) if is_reprovisioning || is_accepted => Ok(AdmittedAs::Permitted),
             (None, Err(_)) if needs_no_attestation => Ok(AdmittedAs::Permitted),
             (None, Err(error)) => Err(PendingReason::NoEvidence(error.clone())),
+            // A valid invitation counts as used even if the settings admit anyone.
             (None, Ok(_)) => match self.check_invitation(invitation, now) {
                 Ok(()) => Ok(AdmittedAs::Invited),
                 Err(_) if admits_anyone => Ok(AdmittedAs::Permitted),

@@ -16,7 +16,8 @@ use super::decision::{NameBinding, NameInvitation};
 /// The format of values that version 0.2.0 would misread. That version neither uses nor overwrites such values, so
 /// it admits no machine under a removed name.
 pub(super) const FORMAT: u64 = 3;
-/// The format of all other values. They lack the fields of format 3, or can do without them.
+/// The format of all other values, which version 0.2.0 can read. Such a value may have newer fields, such as
+/// `Successor::removal`, which that version ignores.
 const SHARED_FORMAT: u64 = 2;
 /// How long an invitation is kept after its expiry, in seconds, so that its machines get a clear reason.
 const KEEP_EXPIRED: i64 = 7 * 86_400;
@@ -26,9 +27,11 @@ const KEEP_EXPIRED: i64 = 7 * 86_400;
 pub(super) enum AdmissionValue {
     Name(NameEntry),
     Invitation(InvitationEntry),
-    /// A host key. The entry stays when its removal has ended, so that an old copy can't bring that back.
+    /// The host key of a machine that an operator has removed. The key is blocked while `removal` is set.
+    ///
+    /// When the block is lifted, the entry stays, so that an outdated copy of the entry cannot block the key again.
     Key {
-        /// `None` once its removal has ended.
+        /// `None` once the block is lifted.
         removal: Option<Removal>,
     },
     /// A host key whose entry in the journal can't be read. It counts as revoked.
@@ -53,8 +56,8 @@ pub(super) struct NameEntry {
     /// Set if the owner is ephemeral: the name in the owner's spelling, whose case may differ from the store key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ephemeral: Option<Identity>,
-    /// When the entry is deleted, in Unix seconds. Until then, the empty entry tells other instances that the name
-    /// is free.
+    /// Set when a name is freed without a vacancy: the time at which the entry is deleted, in Unix seconds. Until then,
+    /// the empty entry tells other instances that the name is free.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kept_until: Option<i64>,
 }
@@ -152,7 +155,8 @@ impl NameEntry {
         self.successor.as_ref()?.removal.as_ref()
     }
 
-    /// Whether the name is bound, or open to the next machine that comes after `accept --without-key`.
+    /// Whether the name is bound to a host key, or an operator has run `accept --without-key`, which lets any machine
+    /// take the name until `open_until`.
     pub const fn is_assigned(&self, now: i64) -> bool {
         self.binding.key.is_some() || now < self.binding.open_until
     }

@@ -2,9 +2,9 @@
 //! credentials, so they may answer under the name for as long as they run. Provisioning attempts, fleet scans and
 //! renewal use this module so that they don't mistake such a machine for the owner.
 //!
-//! A name is *vacant* from when a machine loses it until the next machine is admitted. That *successor* is
-//! recognized by the issue time of its token, and by its *mark*: a piece of its host key that appears in its Choria
-//! facts.
+//! A name is *vacant* from when a machine loses it until the next machine is admitted. That *successor* is recognized
+//! by the issue time of its token, and by its *mark*: a piece of its host key that appears in its Choria facts. A
+//! *removal* records that an operator has decommissioned a machine.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::MachineMark;
@@ -14,7 +14,8 @@ use super::{Admissions, Applicant};
 use crate::link::Addressee;
 
 impl NameEntry {
-    /// The value that the field `successor` gets when this machine is admitted.
+    /// The value that the field `successor` gets when the applicant is admitted. `None` if the applicant is not known
+    /// to replace another machine, and the name has had no successor before.
     pub(super) fn successor_after(
         &self,
         applicant: &Applicant,
@@ -26,9 +27,10 @@ impl NameEntry {
         let former = self.vacancy.as_ref().map_or(&self.binding.key, |vacancy| &vacancy.key);
         let is_another = match (former, &applicant.key) {
             (Some(former), shown) => shown.as_ref() != Ok(former),
+            // There are no keys to compare, so the applicant counts as another machine if one has lost the name.
             (None, Ok(_)) => self.vacancy.is_some(),
-            // Only the former machine was running, so an applicant that is being reprovisioned must be that
-            // machine.
+            // Likewise, unless the applicant was sent a reprovision request (`is_called`). Only the former machine was
+            // running under the vacant name, so it must be the one that received the request.
             (None, Err(_)) => self.vacancy.is_some() && !applicant.is_called,
         };
 
@@ -58,6 +60,12 @@ impl Admissions {
 
     /// Whether reprovisioning the server could admit a removed machine, because the name is not bound to a key that
     /// distinguishes the two. `both_answer` says that both machines answer under the name.
+    ///
+    /// For example, an operator removes `web1`, and its replacement is admitted without a host key. The removed machine
+    /// keeps running. After a reprovision request for `web1`, admission would accept whichever of the two returns.
+    ///
+    /// `earlier_removal` is the latest removal after which another machine was admitted. `is_assigned` means that the
+    /// name is bound to a key, or that an operator has opened it to the next machine.
     pub(crate) fn reprovision_may_admit_removed(&self, name: &Identity, both_answer: bool) -> bool {
         let now = self.store.now();
         let entry = self.entry(name);

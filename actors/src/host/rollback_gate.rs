@@ -33,8 +33,10 @@ impl RollbackGate {
 }
 
 impl Cycle {
-    /// Provisions the server, and tries a rollback if that fails after the gate has opened. With an
-    /// `interrupted_step`, the server only passes the checks, and the helper is not asked.
+    /// Provisions the server, and tries a rollback if that fails after the gate has opened.
+    ///
+    /// An `interrupted_step` (see the method of that name) is postponed from the start. The server then passes the
+    /// checks before the gate, and is rolled back without a run of the rules or the helper.
     pub(super) async fn provision_or_roll_back(
         &mut self,
         interrupted_step: Option<CycleError>,
@@ -69,6 +71,7 @@ impl Cycle {
     /// Loads the facts of the server's previous provisioning, which a rollback compares with the current ones, and
     /// opens the gate. Fails if a failure was postponed.
     pub(super) async fn allow_rollback(&mut self) -> Result<(), CycleStop> {
+        // `unless_stopped` gives up waiting if the attempt is stopped or loses its claim.
         self.server.earlier_facts =
             self.unless_stopped(self.context.rollout.records.earlier_facts(&self.identity)).await?;
         self.rollback_gate.open()
@@ -95,6 +98,7 @@ impl Cycle {
 /// `is_committed` says that `configure` may have been sent.
 pub(super) fn recoverable_failure(stop: &CycleStop, is_committed: bool) -> Option<CycleOutcome> {
     let error = match stop {
+        // `End` is an outcome that is not a failure. Of those, only a deferral is rolled back.
         CycleStop::End(deferred @ CycleOutcome::Deferred { .. }) if !is_committed => {
             return Some(deferred.clone());
         }
@@ -103,11 +107,15 @@ pub(super) fn recoverable_failure(stop: &CycleStop, is_committed: bool) -> Optio
     };
 
     let is_recoverable = match error {
-        // The configuration was never sent.
+        // The request exceeded the broker's size limit and was never sent, even if the attempt counts as committed.
         CycleError::Call { step: Step::Configure, kind: CallFailure::TooLarge, .. }
-        // After `configure`, the server would otherwise stay out of service until the step works.
+        // A failed provider step is rolled back even after `configure`, because the server would otherwise stay out of
+        // service until the step works.
         | CycleError::ProviderStep { .. }
         | CycleError::ProviderStepUnknown { .. } => true,
+        // These leave the server without a new configuration: its facts are missing (`Inventory`), the rules or the
+        // helper fail or produce an unusable configuration, a private key for the server can't be encrypted
+        // (`SealKey`), or the Choria upgrade fails. After `configure`, the server may have a new one.
         CycleError::Call { step: Step::Inventory, .. }
         | CycleError::InvalidReply { step: Step::Inventory, .. }
         | CycleError::Helper { .. }

@@ -18,8 +18,11 @@ pub struct Addressee {
 }
 
 impl Addressee {
-    /// Whether a reply with this server token comes from an earlier machine. A token without a time of issue
-    /// counts as old.
+    /// Whether a reply with this server token comes from an earlier machine. A token without a time of issue counts as
+    /// old.
+    ///
+    /// A reply without a readable token is never ignored, because nothing shows its age. A server that authenticates
+    /// with a certificate, for example, sends no token.
     pub(super) fn ignores(&self, token: Option<&str>) -> bool {
         let Some(since) = self.issued_since else { return false };
         let Some(token) = token else { return false };

@@ -1,8 +1,12 @@
 //! The metrics and log lines of servers: how they are discovered, how their provisioning attempts end, and whether
 //! they come into service afterwards. The modules `fleet`, `host` and `rollout` report them.
 //!
-//! Metrics named `choria_provisioner_*` exist in the Choria Provisioner too. They keep its names and meanings, so
-//! that its dashboards keep working. In names, a *cycle* is a provisioning attempt.
+//! Metrics named `choria_provisioner_*` exist in the Choria Provisioner too. They keep its names and meanings, so that
+//! its dashboards keep working. In names, a *cycle* is a provisioning attempt. `compat::CAUSES` are released label
+//! values whose series stay at 0.
+//!
+//! `log_event!` has up to three parts, separated by `;`. The first has the level, the component (a literal, or the
+//! server's name) and the variables to escape. The second is the message, and the third has further fields.
 
 use std::time::Duration;
 

@@ -84,6 +84,8 @@ impl ConditionKind {
         use RehearsalReason as Reason;
 
         match reason {
+            // The server expects another provisioning token, its policy denies our request, or a clone of the machine
+            // answers under the same name.
             Reason::OtherToken | Reason::CallerDenied | Reason::WouldRefuse | Reason::Cloned => Self::Obeys,
             Reason::ProvisioningJwt | Reason::BrokerGone | Reason::BrokerSilent | Reason::RouteUnknown => {
                 Self::Returns
@@ -101,6 +103,7 @@ impl ConditionKind {
             | Reason::NotRehearsed => Self::Decided,
             Reason::NameRefused | Reason::CannotSign => Self::Signed,
             Reason::ProviderDown | Reason::StepFails => Self::Steps,
+            // The last renewal was rolled back, or the server refused the last reprovision request.
             Reason::PutBack | Reason::CallRefused => Self::LastAttempt,
         }
     }
@@ -179,8 +182,8 @@ pub struct FactsVersion {
 pub struct PreflightChecks {
     /// The reason and message of each check that failed or had no result.
     pub problems: Vec<(RehearsalReason, String)>,
-    /// The conditions that were checked with complete input. For `Obeys`, that is the check of the provisioning
-    /// token.
+    /// The conditions that were checked with complete input. For `Obeys`, this only means that the server's
+    /// provisioning token was checked. The result for its action policy is `is_allowed`.
     pub observed: Vec<ConditionKind>,
     /// The action policy that the server was sent allows our reprovision request.
     pub is_allowed: bool,
@@ -202,6 +205,9 @@ pub struct PreflightChecks {
 
 impl PreflightChecks {
     /// Whether a failure with this reason might not occur with other facts.
+    ///
+    /// Facts must be able to cause such a failure, as they can a deferral or an error in the rules, and the failed
+    /// check must have read them. An outage of the inventory service occurs with any facts.
     pub fn depends_on_facts(&self, reason: RehearsalReason) -> bool {
         let is_outage = reason == RehearsalReason::LookupFailed && self.outage.is_some();
         reason.may_depend_on_facts() && !is_outage && self.reads_facts.contains(&ConditionKind::of(reason))

@@ -36,7 +36,7 @@ pub enum CycleOutcome {
     },
     /// Admission refused the machine the name that it claims.
     Pending(PendingMachine),
-    /// Another provisioner holds the server's provisioning lock.
+    /// Another provisioner holds the server's provisioning lock. That lock is on the server itself, unlike a claim.
     Busy,
     /// This instance was paused or is stopping. The server was not changed.
     Interrupted,
@@ -96,8 +96,8 @@ impl CycleOutcome {
     pub fn labels() -> impl Iterator<Item = &'static str> {
         use AttemptResult::{Elsewhere, Failed, Lost, Running, Undone};
 
-        // Failures are counted by their cause, and attempts that did not try to provision the server are not
-        // counted.
+        // Failures are counted by their cause. `Elsewhere` and `Undone` did not try to provision the server. `Lost` and
+        // `Running` are not the result of any `CycleOutcome`.
         let uncounted = [Failed, Lost, Running, Elsewhere, Undone];
         let results = AttemptResult::ALL.into_iter().filter(move |result| !uncounted.contains(result));
 
@@ -146,8 +146,8 @@ pub enum RetryRule {
     Backoff,
     /// Like `Backoff`, but the server is never forgotten, because the failure says nothing about the server.
     NotItsFault,
-    /// The attempt itself was lost. Like `NotItsFault`, but a server that may be configured first gets time to
-    /// restart.
+    /// The attempt's actor ended or got stuck. Like `NotItsFault`, but a server that may be configured first gets time
+    /// to restart.
     CycleLost,
     /// Don't retry until an operator has checked the server, because a retry would fail in the same way.
     Operator,
@@ -262,7 +262,8 @@ pub enum CycleError {
     ActorEnded(ExitCause),
     #[error("internal error: the provisioning task made no progress and was replaced")]
     ActorStuck,
-    /// The attempt was lost after `configure` may have been sent.
+    /// The attempt's actor was lost after `configure` may have been sent, so it is unknown whether the server was told
+    /// to restart.
     #[error("an internal error interrupted the attempt while the server was being configured")]
     RestartLost,
 }
@@ -355,6 +356,7 @@ impl CycleError {
         }
     }
 
+    /// Whether and how the roster retries the server after this failure.
     pub const fn retry(&self) -> RetryRule {
         match self {
             Self::Call { .. }
@@ -397,7 +399,7 @@ impl CycleError {
         )
     }
 
-    /// Servers refuse to restart if their new configuration is invalid.
+    /// Whether the server has refused the `restart` request, which it does if its new configuration is invalid.
     pub(crate) fn is_refused_restart(&self) -> bool {
         matches!(
             self,

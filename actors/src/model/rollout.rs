@@ -1,8 +1,12 @@
 //! The API types that report the state of the canary rollout and the expiry of credentials. `rollout/report.rs`
 //! fills them, and `status`, the web UI and the metrics read them.
 //!
-//! Instances of different releases exchange these types, so field names never change, and new fields need a
-//! default. The file also has the fixes that are suggested when one of Quartermaster's own credentials expires.
+//! Instances of different releases exchange these types, so field names never change, and new fields need a default. In
+//! those names, a `call` is a reprovision request, `stranded` means expired or not back in service, and `logins` are
+//! Quartermaster's own credentials.
+//!
+//! `CredentialsView` counts all servers, `CredentialView` describes one server, and `OwnCredential` is one of
+//! Quartermaster's credentials. The file also has the fixes that are suggested when one of the latter expires.
 
 use quartermaster_kit::named_enum;
 use serde::{Deserialize, Serialize};
@@ -110,7 +114,10 @@ named_enum! {
 /// The fix for Quartermaster's own credentials, or a signing key, that are about to expire.
 pub(crate) const RENEW_CREDENTIALS_FIX: &str = "renew it (`quartermaster init --renew` if `init` created it)";
 
-/// The fix for when the credential of this configuration key expires. `init --renew` doesn't extend a root CA.
+/// The fix for when the credential of this configuration key expires.
+///
+/// A key that ends in `.ca`, such as `plugin.security.file.ca`, names a root CA. `init --renew` doesn't extend a root
+/// CA, so the fix is a rotation.
 pub(crate) fn expiry_fix(key: &str) -> &'static str {
     match key {
         VAULT_TOKEN => "replace it with a periodic token, see docs/certificates.md#the-token",

@@ -43,7 +43,9 @@ pub type BindingLookup = Box<dyn Fn(&Identity) -> NameBinding + Send + Sync>;
 
 /// Runs preflight checks. The rollout uses it through the trait `RehearsalPort`.
 pub struct Rehearser {
+    /// The settings, rules and keys that checks share with real attempts. `site.rules` is `None` if a helper is used.
     site: site::RehearsalSite,
+    /// The helper, the providers and their steps. `programs.helper` is `None` unless the helper allows dry runs.
     programs: ExternalPrograms,
     routes: Routes,
 }
@@ -60,7 +62,8 @@ impl Rehearser {
         Self { site, programs, routes: Routes::new(brokers, resolver, link) }
     }
 
-    /// Whether the preflight check of this server may depend on its facts.
+    /// Whether the preflight check of this server may depend on its facts. `needs_facts` answers that for all servers
+    /// at once.
     pub(crate) fn reads_facts(&self, name: &Identity) -> bool {
         decision_reads_facts(&self.site, &self.programs, name)
             || batch::steps::read_facts(&self.programs.steps)
@@ -84,6 +87,7 @@ fn decision_reads_facts(site: &site::RehearsalSite, programs: &ExternalPrograms,
 }
 
 impl RehearsalPort for Rehearser {
+    /// The keys that encrypt snapshots. They are unrelated to those of `own_keys` and `keys_in`.
     fn keys(&self) -> &SnapshotKeys {
         &self.site.keys
     }
@@ -102,11 +106,12 @@ impl RehearsalPort for Rehearser {
         self.programs.all_providers.iter().for_each(reload);
     }
 
-    /// The keys that a server has according to its snapshot.
+    /// Like `own_keys`, but the keys that a server has according to its snapshot.
     fn keys_in(&self, snapshot: &ServerSnapshot) -> KeySet {
         self.site.keys_in(snapshot)
     }
 
+    /// What produces configurations, which determines the cost of a check. Checks never run a plain `Helper`.
     fn decider(&self) -> Decider {
         match (&self.site.rules, &self.programs.helper) {
             (None, None) => Decider::Helper,
@@ -142,6 +147,7 @@ impl RehearsalPort for Rehearser {
         })
     }
 
+    /// Whether the check of any server may read facts. If not, the stored facts are not loaded for checks.
     fn needs_facts(&self) -> BoxFuture<'_, bool> {
         Box::pin(async {
             let decides_by_facts = match &self.site.rules {
@@ -157,7 +163,8 @@ impl RehearsalPort for Rehearser {
         Box::pin(self.check_batch(cases, false))
     }
 
-    /// The final checks just before reprovisioning. `true` is `is_before_reprovision`, which adds the costly checks.
+    /// The final checks just before the servers are reprovisioned. They add what is too costly for a whole fleet, such
+    /// as a trial certificate for each name.
     fn rehearse_calls<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
         Box::pin(self.check_batch(cases, true))
     }

@@ -6,6 +6,14 @@
 //!
 //! Servers may use other DNS servers and networks than we do, so a failed probe means nothing by itself. But a route
 //! that we could verify once has to be verified again before the server is reprovisioned.
+//!
+//! A probe finds one of these destinations:
+//!
+//! - `Ours`: one of our brokers, under any name.
+//! - `OtherBroker`: only brokers that are certainly not ours.
+//! - `NoAddress`: DNS works, but the names have no address.
+//! - `NoAnswer`: nothing answers there, while our brokers do.
+//! - `Unclear`: a broker that may be in a cluster with ours, or our own brokers don't answer either.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -49,7 +57,8 @@ pub(super) struct Routes {
     probes: Mutex<HashMap<String, RouteProbe>>,
     /// The addresses that preflight checks have probed, and where they led then.
     watched: Mutex<HashMap<String, (Servers, Destination)>>,
-    /// The addresses that this process has verified as ours. A server's own note may date from a temporary failure.
+    /// The addresses at which this process has found our brokers. They count as verified for all servers, because the
+    /// probe in one server's note may have failed for a temporary reason.
     observed: Mutex<HashSet<String>>,
 }
 
@@ -90,6 +99,8 @@ impl Routes {
         let destination = self.probe(brokers.clone(), KEPT_FOR_PREFLIGHT).await;
         self.watch(&names, brokers, destination);
 
+        // `BrokerGone`: a verified route no longer exists. `BrokerSilent`: a verified route may only be down for now.
+        // `RouteUnknown`: the route was never verified, and our brokers have changed since the server used it.
         let (reason, what) = match destination {
             Destination::Ours => return None,
             Destination::NoAddress if was_visible => (RehearsalReason::BrokerGone, "no longer resolves"),
@@ -119,6 +130,8 @@ impl Routes {
 
     /// Whether any watched address leads elsewhere than when it was checked. If so, the list is cleared, and the next
     /// checks fill it again.
+    ///
+    /// The renewal forecast asks this periodically, and repeats all preflight checks if the result is true.
     pub async fn have_changed(&self) -> bool {
         let watched = || self.watched.lock();
         let known: Vec<_> = watched().values().cloned().collect();

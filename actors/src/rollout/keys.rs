@@ -1,8 +1,9 @@
 //! Reports which signing keys, CAs and provisioning tokens this instance and its servers use. With that,
 //! `quartermaster rotate` can tell who has not received a new key yet.
 //!
-//! A server's keys are read from its *snapshot*, the encrypted copy of its last provisioning attempt. Only the
-//! `RehearsalPort`, which runs preflight checks, can decrypt snapshots. Without that port, no keys are known.
+//! A server's keys are read from its *snapshot*, the encrypted copy of its last provisioning attempt. Only
+//! `settings.rehearser`, the port that runs preflight checks, can do that: `keys().open` decrypts a snapshot, and
+//! `keys_in` returns the fingerprints of the keys in it. Without that port, no keys are known.
 
 use std::ops::Bound;
 
@@ -25,6 +26,7 @@ impl Rollout {
     /// Retired servers, which we have shut down, are left out, and so are those in unmonitored networks, which no
     /// rotation can reach.
     pub fn next_host_keys(&self, after: Option<&Identity>) -> Option<(Identity, HostKeys)> {
+        // The digest of helper and configuration identifies the revision. It must be read before the lock is taken.
         let digest = self.digest();
         let state = self.records.read();
         let start = after.cloned().map_or(Bound::Unbounded, Bound::Excluded);
@@ -34,6 +36,7 @@ impl Rollout {
         let now = self.records.now_ms();
         // The fleet-wide inputs of a renewal decision. `false, 0`: as if not paused, and with no server chosen yet.
         let fleet = state.fleet_state(&digest, false, 0, now);
+        // A rotation reaches a server by reprovisioning it, so `rotate` shows what prevents that.
         let obstacle = state.assess(host, record, now).why_not_reprovisioned(&fleet, now);
         // A record from before a restore may be outdated. A server that was rolled back needs a new configuration
         // before it counts for a rotation.
@@ -60,7 +63,8 @@ impl Rollout {
             state: record.phase().state(),
             keys,
             provisioned,
-            // We only see the provisioning.jwt of servers that we provision ourselves.
+            // We only see the provisioning.jwt of servers that we provision ourselves. A server with an unknown one may
+            // come from another provisioner.
             is_foreign: record.credential.provisioning_expires.is_none(),
             is_requested: record.request.is_some(),
             obstacle,

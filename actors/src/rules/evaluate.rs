@@ -5,8 +5,13 @@
 //! (`defer` or `shutdown`) that applies, the response has three layers: the deployment's defaults, the section `all`,
 //! and the rule's own keys on top.
 //!
-//! Expressions can read the variables, or *roots*, `server` (what it reports), `machine` (what was verified about
-//! it), `row` (its entry in the inventory) and `fleet`.
+//! Expressions can read the variables, or *roots*, `server` (what it reports), `machine` (what was verified about it),
+//! `row` (its entry in the inventory) and `fleet` (the collective and the caller IDs of its broker network). A `Scope`
+//! holds their values. The expression language is that of provider steps, where a value may not be known yet
+//! (`PartialValue`, or `None` from `condition`). Here, all values are known.
+//!
+//! In a `Rule`, `shared` is the part of `all` that the rule doesn't replace, and `own` has the rule's own keys.
+//! `RulesSite` has the deployment's defaults and broker networks.
 
 use std::fmt;
 
@@ -81,7 +86,8 @@ impl RuleSet {
                 continue;
             }
 
-            // A server that no rule looks up doesn't depend on the inventory.
+            // The server is only looked up once a rule for its name reads `row`. A server that an earlier rule matches
+            // is therefore provisioned even if the inventory is unavailable.
             let needs_row = !scope.roots.contains_key("row")
                 && rule.templates().any(|template| refers_to(template, "row"));
             if needs_row && let Some(lookup) = &self.lookup {
@@ -96,7 +102,7 @@ impl RuleSet {
             }
 
             note(true, "matches");
-            // The rule's brokers may select another network, whose names `fleet` must then have.
+            // The rule's brokers may send the server to another network. `fleet` must then describe that network.
             if let Some(network) = rule.destination_network(&scope, site) {
                 self.set_fleet(&mut scope, network);
             }
@@ -133,7 +139,8 @@ impl RuleSet {
         self.rules.iter().flat_map(Rule::templates).chain(self.lookup.as_ref().map(|lookup| &lookup.key))
     }
 
-    /// The value of `server`, as far as the rules read it.
+    /// The value of `server`, as far as the rules read it. `input.inventory` is the reply to Choria's action
+    /// `inventory`, which has the facts.
     fn server(&self, input: &HelperInput) -> Result<Value, RulesError> {
         let paths = self
             .templates()
@@ -176,6 +183,9 @@ impl Rule {
     }
 
     /// The response of this rule for a server that it matches.
+    ///
+    /// `defaults` builds the lowest layer. It receives the two upper layers, because their brokers select the network
+    /// whose defaults apply.
     fn value(&self, scope: &Scope, defaults: impl FnOnce(&Value) -> Value) -> Result<Value, RulesError> {
         // After an ending, the rest of the reply isn't needed, and may refer to a row that is missing.
         if let Some(reply) = self.ending_reply(scope)? {
@@ -247,8 +257,11 @@ impl Rule {
     }
 }
 
-/// If `defer` or `shutdown` applies, returns its message, which may be empty. Only `defer` can be a message
-/// itself, so that neither a mistyped condition nor the word `no` in a table shuts a server down.
+/// If the ending `name`, which is `defer` or `shutdown`, applies, returns its message. The message is empty if the
+/// ending is a condition.
+///
+/// `defer` can also be a message, as in `defer: not in the inventory`, and then always applies. `shutdown` must be a
+/// condition, so that neither a mistyped condition nor the word `no` from an inventory shuts a server down.
 pub(super) fn ending(
     name: &str,
     template: &StepTemplate,

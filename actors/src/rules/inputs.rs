@@ -4,7 +4,12 @@
 //! preflight checks to tell which stored data they need. The answers come from the references in expressions, and may
 //! include rules that a server would not reach.
 //!
-//! In this file, `inventory` is Choria's RPC action that returns facts and version, and not the table of `lookup`.
+//! A *reference* is a path that an expression reads, such as `server.identity`. `reference.below("server")` is the rest
+//! of that path, or `None` if the path starts with another variable. `in_use()` returns the rules that are currently
+//! loaded.
+//!
+//! In this file, `inventory` is Choria's RPC action that returns facts and version. It is unrelated to the operator's
+//! inventory, in which the rules' `lookup` finds a server's `row` by the *lookup key*, an expression.
 
 use quartermaster_kit::provider::Segment;
 use quartermaster_proto::choria::Identity;
@@ -48,12 +53,17 @@ impl Rules {
     }
 
     /// Whether a rule gives this server a configuration before any rule needs its facts.
+    ///
+    /// An attempt that could not get the facts asks this when it considers a rollback. If the result is true, the rules
+    /// accept the server whatever its facts are.
     pub(crate) async fn accept_without_facts(&self, input: &HelperInput) -> bool {
         self.refresh().await;
         let set = self.in_use();
         let name = Identity::parse(&input.identity).ok();
 
         let needs_facts = |rule: &Rule| rule.allows_name(name.as_ref()) && set.needs_facts(rule);
+        // Only the rules before the first one that needs facts can be evaluated. If none of them matches, the result is
+        // a deferral.
         let first_rules = set.rules.split(needs_facts).next().unwrap_or_default();
         let found = set.first_match_among(first_rules, input, &self.site, &mut Vec::new()).await;
         found.is_ok_and(|found| !found.reply.defer && !found.reply.shutdown)
@@ -61,6 +71,7 @@ impl Rules {
 }
 
 impl RuleSet {
+    /// Whether the rule depends on facts: directly, or because it reads `row` and the lookup key depends on them.
     fn needs_facts(&self, rule: &Rule) -> bool {
         let reads_row = rule.templates().any(|template| refers_to(template, "row"));
         let key = self.lookup.as_ref().filter(|_| reads_row).map(|lookup| &lookup.key);

@@ -2,9 +2,13 @@
 //! contains a server's facts and provisioning.jwt, which may be secret. Everything that stores, sends or reads a
 //! snapshot uses [`SnapshotKeys`]. A sealed snapshot can only be decrypted under the name of its server.
 //!
-//! There are two kinds of keys. *Deployment keys* are derived from secrets in the configuration, so other instances
-//! and commands have them too. The instance's *own key* is the key of its journal (its local database). Decryption
-//! tries all keys, so that a secret can be rotated.
+//! A snapshot's facts (`input.inventory`) are large, so a sealed snapshot has two forms. A *whole* one contains the
+//! facts. One that is sealed *apart* only contains the key of its facts, which are encrypted and stored separately, and
+//! are *attached* in memory when they are needed. `reply` is the configuration that a rollback would send again.
+//!
+//! There are two kinds of keys. *Deployment keys* are derived from secrets in the configuration, so other instances and
+//! commands have them too. The instance's *own key* is the key of its journal (its local database). Decryption tries
+//! all keys, so that a secret can be rotated.
 
 use std::io::Read as _;
 use std::num::NonZeroU32;
@@ -263,7 +267,8 @@ impl SnapshotKeys {
         seal_whole(self.shared_key()?, host, &mut snapshot)
     }
 
-    /// The deployment key that decrypts this snapshot.
+    /// The deployment key that decrypts this snapshot. The journal stores an encrypted copy of that key, so that it can
+    /// read the snapshot's facts by itself.
     pub(super) fn deployment_key_of(&self, host: &Identity, sealed: &SealedSnapshot) -> Option<&[u8]> {
         let mut keys = self.deployment.iter().filter_map(DeploymentKey::derived);
         keys.find(|key| sealed.has_key(&key.seal, host)).map(|key| key.bytes.as_slice())
@@ -310,6 +315,8 @@ impl SnapshotKeys {
 }
 
 /// Seals the snapshot as one value. If it is too large, drops the facts, and then the rollback configuration.
+///
+/// Both are removed from `snapshot` itself, and `has_oversized_facts` records why the facts are missing.
 pub(super) fn seal_whole(
     key: &Seal,
     host: &Identity,

@@ -1,5 +1,5 @@
-//! Fakes for the tests in `actors/tests`: servers, the helper that produces their configuration, and the vault that
-//! signs their credentials. This module only exists with the feature `testing`.
+//! Fakes for the tests in `actors/tests`: servers, and the helper that produces their configuration. `fakes.rs` also
+//! has a fake vault, which is not exported. This module only exists with the feature `testing`.
 
 mod fakes;
 

@@ -6,7 +6,11 @@
 //! setting.
 //!
 //! choria.cfg names our credentials: a certificate in Choria's protocol 1, or a token and its seed (private key) in
-//! protocol 2. Brokers only accept tokens that derive from one key, the *issuer*.
+//! protocol 2. Brokers only accept tokens that derive from one key, the *issuer*. The key that signs servers' tokens
+//! (`jwt_signing_key`) is either the issuer's key, or a *chain issuer*: another key, which the issuer has authorized
+//! with a token (`jwt_signing_token`).
+//!
+//! In this file, `key` is the name of a setting where it is a `&'static str`, and a private key otherwise.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -235,7 +239,7 @@ impl VaultFaults {
         token.map(|token| token.claims.permissions)
     }
 
-    /// Warns about expired and not yet valid tokens. They are no errors, since they may be renewed while the
+    /// Warns about expired and not yet valid tokens. These are not errors, because the file may be renewed while the
     /// instance runs.
     fn check_token_dates(&mut self, key: &'static str, path: &Path, claims: &StandardClaims) {
         let now = self.now.seconds();
@@ -270,8 +274,9 @@ impl VaultFaults {
             }
         }
         if let Some(path) = &key {
-            // In protocol 1, this key also signs requests, and its permissions have been checked for that.
-            // That isn't so with `own_tls`, the separate files of the section `control`.
+            // In protocol 1, this key also signs requests, so `check_client_certificate` has already checked its
+            // permissions. They have to be checked here in protocol 2, and with `own_tls`: the files of the section
+            // `control`, which replace those of choria.cfg.
             let is_only_for_tls =
                 settings.own_tls.is_some() || matches!(settings.security, Security::Choria { .. });
             if is_only_for_tls {
@@ -378,6 +383,7 @@ impl VaultFaults {
             self.warn(token_setting, token_file, message);
         }
 
+        // Fails if the token doesn't permit issuing tokens, or belongs to another key.
         if let Some(key) = key
             && let Err(error) = TokenIssuer::new(Arc::new(key), Some(claims))
         {
@@ -387,6 +393,8 @@ impl VaultFaults {
 
     /// Checks that the broker will accept the tokens that are signed for servers.
     fn check_signer_is_trusted(&mut self, settings: &VaultSettings, severity: VaultSeverity) {
+        // `trust` says how the brokers of choria.cfg authenticate servers. There is nothing to compare if they use
+        // certificates, or if their issuer is unknown.
         let NetworkTrust::Issuer { public_key: Some(issuer) } = settings.network().current().trust else {
             return;
         };
@@ -411,7 +419,8 @@ impl VaultFaults {
             return;
         }
 
-        // Another key may be the issuer of another network, but our own client key certainly belongs to this network.
+        // An unknown key may be the issuer of another network to which servers are sent, so the caller chooses the
+        // severity. Our own client key is no such issuer, so signing with it is always refused.
         let is_own_client_key = match &settings.security {
             Security::Choria { seed_file, .. } => {
                 try_read_key(seed_file).is_some_and(|seed| seed.ed25519_public() == public_key)
@@ -455,6 +464,8 @@ impl VaultFaults {
             self.warn(CA_CERTIFICATE, path, message);
         }
 
+        // A defect of the CA's chain affects every server. `pattern_faults` finds the patterns in `certificates.names`
+        // that the CA's name constraints don't allow.
         let limits = local_limits(settings, &authority, now);
         let severity = match limits.refusal() {
             // Time alone will correct this, so the instance may start.

@@ -7,9 +7,12 @@
 //! counters, the queue and the timeouts consistent.
 //!
 //! `admit` starts an attempt, and is unrelated to the `admission` module. Each attempt occupies one of `in_flight`
-//! concurrency slots, called *lanes*. An attempt whose server doesn't answer soon is *silent*: it keeps waiting,
-//! but frees its lane. *Urgent* servers go first: those with an interrupted attempt, and those told to reprovision
-//! or to update.
+//! concurrency slots, called *lanes*. An attempt whose server doesn't answer soon is *silent*: it keeps waiting, but
+//! frees its lane. `settings.silent` limits the number of silent attempts, and `counts.provisioning` includes them.
+//! *Urgent* servers go first: those with an interrupted attempt, and those told to reprovision or to update.
+//!
+//! A server has *answered* if it has replied to a discovery or an RPC call. Otherwise it is only *announced*: we know
+//! it from a startup event, which anyone could have sent.
 //!
 //! Entries that are *hidden* are left out of `counts`, because another instance has tried the server more recently
 //! and reports it. An entry's `commitment` says what an interrupted attempt has left to finish or undo.
@@ -101,7 +104,8 @@ pub struct Roster {
     /// The server of each running attempt, by `CycleTurn::cycle`.
     cycles: HashMap<u64, Identity>,
     next_cycle: u64,
-    /// How many keepers have taken over this roster.
+    /// How many keepers have taken over this roster. The roster outlives a restart of the actor, and `recover` adds one
+    /// for each new keeper.
     keepers: u64,
     counts: Counts,
     /// The part of `counts` that another instance reports.
@@ -113,7 +117,8 @@ pub struct Roster {
     first_contacts: usize,
     /// The servers that have left provisioning mode, and when, oldest first.
     departed: VecDeque<(Instant, Identity)>,
-    /// The servers that were removed since [`Self::take_removed`] was called.
+    /// The servers that were removed for any reason since [`Self::take_removed`] was called. The keeper then lets the
+    /// rollout drop the records that it no longer needs.
     removed: Vec<Identity>,
     /// This list and the next two collect changes until the keeper takes them, because the roster does no I/O.
     events: Vec<RosterEvent>,
@@ -184,14 +189,15 @@ impl Roster {
 
     /// Returns the next server whose attempt may start, if a lane is free.
     pub fn admit(&mut self, now: Instant) -> Option<CycleTurn> {
-        // Startup events are easy to forge. If many servers are silent, half of the lanes are reserved for
-        // servers that have answered.
+        // Startup events are easy to forge, and attempts for servers that don't exist must not take all lanes. An
+        // announced server therefore only starts while less than half of the room for silent attempts is in use, or
+        // while announced servers occupy less than half of the lanes.
         let include_announced = self.counts.silent < self.settings.silent.div_ceil(2)
             || self.first_contacts < self.settings.in_flight.div_ceil(2);
 
-        // Attempts of new servers may fill all lanes while they wait for earlier servers to come up. An earlier
-        // server may need another attempt for that, after an interruption or an update. So urgent attempts may
-        // exceed the limit, up to twice the lanes; otherwise each would wait for the other.
+        // Urgent attempts may use twice the lanes, to avoid a deadlock. Attempts of new servers can fill all lanes
+        // while they wait for canary slots. The earlier servers that hold those slots may need another attempt before
+        // they come up, after an interruption or an update.
         let lanes = self.settings.in_flight;
         if let Some(urgent) = self.admit_next(now, 2 * lanes, Queue::take_urgent) {
             return Some(urgent);
@@ -212,6 +218,7 @@ impl Roster {
         self.admit_next(now, 2 * self.settings.in_flight, Queue::take_returned)
     }
 
+    /// Starts an attempt for the first server from `next` that still exists, if fewer than `lanes` lanes are in use.
     fn admit_next(
         &mut self,
         now: Instant,
@@ -247,6 +254,7 @@ impl Roster {
                 cycle,
                 since: now,
                 phase: ContactPhase::Contacting,
+                // The server has not left provisioning mode since this attempt began.
                 serves: false,
             };
             self.set(&identity, state, None);
@@ -262,7 +270,8 @@ impl Roster {
         let Some(identity) = self.cycles.get(&cycle).cloned() else { return };
         let Some(entry) = self.hosts.get(&identity) else { return };
 
-        // Half of the lanes for silent servers are reserved for those that have answered before.
+        // Half of the room for silent attempts is reserved for servers that have answered before. If there is no room,
+        // the attempt keeps its lane.
         let lanes = if entry.answered { self.settings.silent } else { self.settings.silent.div_ceil(2) };
         if self.counts.silent < lanes {
             self.change(&identity, |entry| {
@@ -302,8 +311,9 @@ impl Roster {
 
         let mut gone = Vec::new();
         for identity in idle {
-            // The server stays if this instance has to finish or undo its provider steps later.
-            // `yield_cycle` drops the interrupted attempt, which the new leader may take over.
+            // `yield_cycle` drops the interrupted attempt, which the new leader may take over. Only this instance can
+            // finish or undo its provider steps, so the server stays if any are due, or if `resume_with_undo` finds
+            // steps to undo and assigns them to the next attempt.
             self.yield_cycle(&identity);
             if self.get(&identity).is_some_and(RosterEntry::has_steps_due) || self.resume_with_undo(&identity)
             {
@@ -368,6 +378,8 @@ impl Roster {
         if matches!(state, ServerState::Provisioning { .. } | ServerState::Left { .. }) {
             entry.is_hidden = false;
         }
+        // A machine that admission has refused is rechecked by a new attempt. The flag is set when the machine is
+        // queued for that (`is_pending`), and lasts until the attempt ends.
         entry.is_rechecking = match state {
             ServerState::Waiting { position, .. } => position.is_pending() && !entry.is_hidden,
             ServerState::Provisioning { .. } => entry.is_rechecking,

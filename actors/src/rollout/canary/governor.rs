@@ -9,8 +9,10 @@
 //! regardless of what other instances do meanwhile, and works out from their sequence numbers whether it may use
 //! them. A slot is only used if fewer slots than the revision's limit were in use when it was taken.
 //!
-//! A revision's *clearance* says how many slots it may use, or that it is paused or may send one probe.
-//! `records.change()` takes the write lock on the rollout's state.
+//! A *request* is an attempt that waits in `state.queue` for a slot. A revision's *clearance* says how many slots it
+//! may use, or that it is paused or may send one probe. A request is *cleared* if its revision's clearance allows one
+//! more slot. To *count* is to read the governor's usage: the number of slots in use (`messages`), and the sequence
+//! number of the latest one (`last_seq`). `records.change()` takes the write lock on the rollout's state.
 
 use std::collections::BTreeMap;
 
@@ -46,6 +48,7 @@ impl CanaryRollout {
     /// the bucket is not current, because it might miss a pause.
     fn shared_clearances(&self) -> BTreeMap<String, Clearance> {
         let is_current = self.records.read().is_current();
+        // Besides returning the clearances, this restarts the waiting attempts whose configuration may be outdated.
         if is_current { self.refresh_outdated_requests() } else { BTreeMap::new() }
     }
 
@@ -96,7 +99,8 @@ impl CanaryRollout {
 
     /// Takes a block from the governor, and grants its slots to the requests that have a clearance.
     async fn grant_block(&self, shared: &SharedStore, usage: GovernorUsage) -> Result<(), String> {
-        // A slot only counts as free once this instance also knows what became of its server.
+        // A slot may be free in the governor while a record here still names it. It counts as used until this instance
+        // also knows what became of its server.
         let used = self.records.read().records.slots().len().max(usage.messages);
         let mut clearances = self.shared_clearances();
         self.grant_spare_slots(&mut clearances);
@@ -110,8 +114,9 @@ impl CanaryRollout {
         // One slot for each request, plus spare ones. The spare slots of the previous block are released.
         let size = self.records.change().governor.begin_block(requests.len(), room);
 
-        // Close to the limit, each request names the expected previous sequence number, so that it fails instead of
-        // taking one slot too many.
+        // The slots are taken concurrently, and would get the numbers after `last_seq` if no other instance took any.
+        // Close to the limit, each call names the number that it expects to follow, so that it fails instead of taking
+        // one slot too many.
         let is_tight = room < AMPLE_BLOCKS * size;
         let take = |(index, previous): (usize, u64)| {
             let host = requests.get(index).map(|cleared| cleared.request.host.as_str());
@@ -122,6 +127,7 @@ impl CanaryRollout {
         let slots = results.iter().map(|result| match result {
             // `ahead` becomes `used`, plus all slots that anybody has taken between the count and this one.
             Ok(Some(number)) => Some(TakenSlot::new(*number, used, usage.last_seq)),
+            // `Ok(None)`: the governor is full, or its latest slot was not the expected one.
             Ok(None) | Err(_) => None,
         });
         self.distribute(requests, slots);
@@ -151,6 +157,7 @@ impl CanaryRollout {
 
         for cleared in requests {
             match slots.next().flatten() {
+                // Other instances may have taken slots in between, so the limit is checked again with `ahead`.
                 Some(slot) if cleared.limit.is_none_or(|limit| slot.ahead < limit) => {
                     self.grant_slot(state, cleared, slot.number);
                 }

@@ -1,5 +1,6 @@
-//! Caches the current facts that running servers have reported. `facts.rs` fills the cache, and reads it for every
-//! preflight check, so that a later check doesn't fall back to the older, stored facts.
+//! Caches the *current* facts that running servers have reported. `facts.rs` fills the cache, and reads it for every
+//! preflight check, so that a later check doesn't fall back to the *stored* facts, which date from the server's last
+//! provisioning and belong to its snapshot.
 //!
 //! The cache has at most one entry for each server, and is never written to disk. Its facts are encrypted, and the
 //! oldest are evicted when their total size exceeds `MAX_BYTES`.
@@ -18,6 +19,7 @@ const MAX_BYTES: usize = 64 << 20;
 /// The facts that a running server has reported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CurrentFacts {
+    /// When the facts were fetched, and a digest of those that differ from the stored ones.
     pub version: FactsVersion,
     /// The facts that differ from the stored ones, encrypted. `None` if none differ.
     pub changed: Option<Arc<str>>,
@@ -35,7 +37,8 @@ pub(super) enum FetchResult {
 /// What is known from asking one server for its facts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct FactEntry {
-    /// The time of the stored snapshot to which the entry applies, in Unix seconds.
+    /// When the server's snapshot was taken, in Unix seconds. `facts` are differences from that snapshot, so they don't
+    /// apply to a later one.
     pub stored_at: i64,
     pub asked_at: UnixMillis,
     pub last_fetch: LastFetch,
@@ -75,7 +78,7 @@ impl FactStore {
     }
 
     /// Stores the result of a request, and evicts old facts if necessary. If the server didn't answer, its earlier
-    /// facts stay.
+    /// facts stay, unless they belong to another snapshot than that of `stored_at`.
     pub fn record(&mut self, host: &Identity, stored_at: i64, result: FetchResult, now: UnixMillis) {
         let earlier = self.remove(host).filter(|earlier| earlier.stored_at == stored_at).unwrap_or_default();
         let (last_fetch, facts, is_evicted) = match result {

@@ -5,8 +5,9 @@
 //! server's snapshot, the encrypted copy of its last provisioning, because running servers may be able to forge the
 //! rest of a shared record.
 //!
-//! In names, "proven" means verified by attestation. `records.change()` takes the lock on the rollout's state, and the
-//! event `Resealed` only replaces the snapshot in a record.
+//! In names, "proven" means verified by attestation. `rehearser.keys()` encrypts (`seal`) and decrypts (`open`)
+//! snapshots, which only works under the server's name. `records.change()` takes the lock on the rollout's state, and
+//! the event `Resealed` only replaces the snapshot in a record.
 
 use quartermaster_proto::choria::Identity;
 use quartermaster_proto::choria::evidence::MachineKey;
@@ -26,7 +27,8 @@ impl Outlook {
             (record.snapshot.clone()?, record.way_back().cloned())
         };
 
-        // A renamed server may have returned under its other name.
+        // A server that its configuration has renamed may have returned under its other name. Its snapshot is then
+        // still encrypted under the name with which it was reprovisioned.
         let keys = self.settings.rehearser.as_ref()?.keys();
         keys.open(host, &sealed).or_else(|| keys.open(&reprovisioned_as?, &sealed))
     }
@@ -41,12 +43,14 @@ impl Outlook {
         self.records.read().records.get(host)?.snapshot.clone()
     }
 
-    /// Adds the host key to this snapshot of the server, unless its record has another one by now.
+    /// Stores a host key that the server has attested after its attempt. `sealed` is the snapshot of that attempt, and
+    /// nothing is stored if the server's record has another one by now.
     pub(crate) fn add_proven_key(&self, host: &Identity, sealed: &SealedSnapshot, key: MachineKey) {
         let Some(rehearser) = &self.settings.rehearser else { return };
         let Some(mut snapshot) = rehearser.keys().open(host, sealed) else { return };
 
-        // The empty map is the machine's admission labels.
+        // The empty map is the machine's admission labels. This is only called for an attempt that had no verified
+        // machine, so no labels are lost.
         snapshot.input.machine = Some(VerifiedMachine::new(Some(key), [].into()));
         let Some(with_key) = rehearser.keys().seal(host, &mut snapshot) else { return };
 
@@ -70,6 +74,8 @@ impl Outlook {
             return;
         };
 
+        // `note_renaming` lets `quartermaster host` show that the two names belong to one machine. It returns false if
+        // that was known already.
         let is_new = self.records.change().note_renaming(missing, name);
         if is_new {
             tracing::warn!(host = %name, "this machine has the SSH host key of {missing}, which did not come back \
@@ -87,6 +93,7 @@ impl Outlook {
         let snapshot = self.decided_snapshot(host)?;
         let key = snapshot.input.machine.as_ref().and_then(|machine| machine.key.as_ref());
         Some(match key {
+            // `reply` is the stored configuration, which a rollback would send again.
             _ if snapshot.reply.is_none() => "rollback is not possible, because no previous configuration is \
                 stored for this server".to_owned(),
             Some(key) => format!("this server has the verified SSH host key {key}, so it is rolled back even if it \

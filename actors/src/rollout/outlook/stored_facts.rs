@@ -6,9 +6,10 @@
 //! other stored value, and instances of earlier releases can carry it out. The background loop in `mod.rs` separates
 //! the facts again afterwards.
 //!
-//! A *case* is the input of a preflight check: a server's name and its encrypted snapshot. `SnapshotKeys::joined` puts
-//! the facts inside a snapshot, and `split` takes them out. The event `Resealed` only replaces the snapshot in a
-//! record. `records.change()` takes the lock on the rollout's state.
+//! A *case* is the input of a preflight check: a server's name and its encrypted (*sealed*) snapshot. Facts are either
+//! *inside* a snapshot, and so stored with the record, or *attached* to it in memory and stored separately.
+//! `rehearser.keys()` encrypts snapshots: its `joined` moves attached facts inside, and `split` does the reverse. The
+//! event `Resealed` only replaces the snapshot in a record. `records.change()` takes the lock on the rollout's state.
 
 use std::ops::Bound;
 
@@ -82,7 +83,9 @@ impl Outlook {
         self.records.with_facts(host, sealed).await.map(Some)
     }
 
-    /// Like [`Self::snapshot`], but also reads facts that only JetStream has.
+    /// The server's snapshot with its facts, encrypted again with a key that a CLI command has.
+    ///
+    /// [`Self::snapshot`] only finds facts in the journal. This also reads those that only a cluster's bucket has.
     pub(crate) async fn read_snapshot(
         &self,
         host: &Identity,
@@ -93,7 +96,8 @@ impl Outlook {
             .and_then(|(sealed, port)| port.keys().reseal_for_command(host, &sealed)))
     }
 
-    /// Puts the facts that are attached to `loaded` into the server's record, if that has this snapshot.
+    /// Puts the facts that are attached to `loaded` into the server's record, in preparation for a rollback. Does
+    /// nothing if the record's snapshot was replaced while the facts were being loaded.
     pub(crate) fn move_facts_into_record(
         &self,
         state: &mut RolloutState,
@@ -128,6 +132,8 @@ impl Outlook {
             let Some(split) = rehearser.keys().split(host, &whole) else { continue };
 
             let state = &mut *self.records.change();
+            // A server that is being changed may still be rolled back, so its facts stay in the record. The snapshot is
+            // compared because it was split without the lock, and may have been replaced since.
             let is_at_rest = state.records.get(host).is_some_and(|record| {
                 let is_changing = record.phase().is_under_way() || record.is_in_renewal();
                 !is_changing && record.snapshot.as_ref() == Some(&whole)

@@ -1,7 +1,12 @@
 //! Presents the latest preflight results to operators: for one server, in groups, and as counts for the whole fleet.
 //!
-//! Commands such as `status`, `host` and `diff` read them here. Nothing in this file runs a check or changes a
-//! record. Whether a server will be renewed always comes from `state/assessment`, so that all screens agree.
+//! Commands such as `status`, `host` and `diff` read them here. Nothing in this file runs a check or changes a record.
+//! Whether a server will be renewed always comes from `state/assessment`, so that all screens agree.
+//!
+//! A `Rehearsal` is the result of a preflight check, and its `reason` names its most serious problem. An `Assessment`
+//! combines that result with the server's record. Three methods select servers by a reason: `with_reason` by the cached
+//! result, `listed_under` by the result as the assessment presents it, and `with_condition` by the reason of any
+//! renewal condition.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -59,6 +64,7 @@ impl Outlook {
     /// configuration to compare.
     pub fn uncompared(&self) -> BTreeSet<Identity> {
         use RehearsalReason::{FactsChanged, NotAdmitted, RulesFail, WouldDefer};
+        // The server's changed facts make the check fail, admission refuses it, or the rules fail or defer it.
         let has_no_reply = |found: &Rehearsal| {
             matches!(found.reason, Some(FactsChanged | NotAdmitted | RulesFail | WouldDefer))
         };

@@ -38,11 +38,12 @@ impl SharedState {
     }
 
     fn lock(&self) -> MutexGuard<'_, RolloutState> {
-        // After a panic, the state is still usable. At worst, a slot is held until its timeout.
+        // This mutex is not poisoned by a panic, so the loops continue with the state as it was left. At worst, a
+        // canary slot stays taken until its timeout.
         self.state.lock()
     }
 
-    /// For the loop that writes to the bucket.
+    /// Wakes the loop that writes changed records to a cluster's bucket.
     pub const fn sharing(&self) -> &Notify {
         &self.sharing
     }

@@ -7,9 +7,13 @@
 //! A server is `Lost` if it wasn't seen in time after a change. It is `Returned` if a reprovision request has brought
 //! it into provisioning mode, but its provisioning fails or is deferred.
 //!
-//! `read()` takes the lock on the rollout's state. A record's `change` is the server's latest provisioning or renewal.
-//! If its configuration renames a server, the record keeps the original name, and `serves_as` has the new one.
-//! `may_be_outdated` means that the record was restored from a backup, and the server may have changed since.
+//! `read()` takes the lock on the rollout's state. `settings.servers` is the fleet connection, and `settings.shared` is
+//! a cluster's bucket.
+//!
+//! A record's `change` is the server's latest provisioning or renewal, and `is_own` says that this instance started it.
+//! `is_reprovisioning` holds from a reprovision request until the server is configured, and `is_in_renewal` until it is
+//! back in service. If its configuration renames a server, the record keeps the original name, and `serves_as` has the
+//! new one. `may_be_outdated` means that the record was restored from a backup, and the server may have changed since.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -57,7 +61,8 @@ impl RecordedStates<'_> {
 }
 
 impl Records {
-    /// Whether the records know more about running servers than this instance has seen while provisioning.
+    /// Whether the records have another source than this instance's own attempts: the fleet connection, or the other
+    /// instances of a cluster.
     pub fn knows_fleet(&self) -> bool {
         self.settings.servers.is_some() || self.settings.shared.is_some()
     }
@@ -81,6 +86,7 @@ impl Records {
     /// When the server was last seen, in Unix milliseconds, if another instance has configured it.
     ///
     /// The caller compares that with its own last sighting, to tell whether the server still waits to be provisioned.
+    /// `None` for a server that was sent a reprovision request, because that server needs a new attempt.
     pub fn configured_elsewhere(&self, host: &Identity) -> Option<i64> {
         let state = self.read();
         let record =
@@ -93,6 +99,8 @@ impl Records {
     /// has forgotten it since.
     pub fn is_forgotten(&self, host: &Identity) -> bool {
         let state = self.read();
+        // A missing record only means something once the bucket has been read and a fleet scan has run, and while the
+        // table has room for more records.
         let knows_all = state.bucket.is_read() && state.fleet_scan.was_taken() && !state.records.is_full();
         knows_all && state.records.get(host).is_none()
     }
@@ -130,11 +138,14 @@ impl Records {
 
     /// The time since a server in renewal was sent its reprovision request. `None` for other servers, and if it was
     /// lost after its restart.
+    ///
+    /// The roster retries a server sooner, and never gives up on it, while this is `Some`.
     pub fn time_since_reprovision(&self, host: &Identity) -> Option<Duration> {
         let state = self.read();
         let record = state.records.get(host).filter(|record| record.is_in_renewal())?;
-        // A running attempt is ignored. `NotRestarted` means that the server may have been configured, but was never
-        // told to restart.
+        // `before_attempt` is the record without the effects of a running attempt. A lost server was not restarted if
+        // it has not been configured since the request, or if it is known that it was never told to restart
+        // (`NotRestarted`).
         let last = record.before_attempt();
         let was_restarted = !last.is_reprovisioning() && last.insight() != Some(LossInsight::NotRestarted);
         if was_restarted && last.phase() == RecordPhase::Lost {
@@ -227,6 +238,7 @@ impl Records {
     /// Explains a state that follows from the server's network.
     fn network_note(&self, record: &ServerRecord) -> Option<String> {
         let placement = &record.placement;
+        // The server was sent brokers that belong to no declared network, and has not answered since.
         if let Some(brokers) = &placement.undeclared_brokers
             && record.failure_kind == Some(RecordFailureKind::NoAnswer)
         {
@@ -249,6 +261,7 @@ impl Records {
 
     /// Explains the server's state to operators.
     fn state_note(&self, state: &RolloutState, host: &Identity, record: &ServerRecord) -> Option<String> {
+        // The server was reprovisioned, and a machine with its host key has appeared under another name.
         if let Some(note) = state.note_on_old_name(host) {
             return Some(note);
         }
@@ -260,6 +273,7 @@ impl Records {
         }
 
         let note = match (record.phase(), record.failure_kind) {
+            // The server was never configured. Its record only remembers `once` steps that could not be undone.
             _ if record.is_only_for_steps() => {
                 Some("provisioning was interrupted after some provider steps had run")
             }

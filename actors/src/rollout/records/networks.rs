@@ -6,8 +6,12 @@
 //! known yet is pinged in all of them, and its first reply decides. An *unmonitored* network is one to which servers
 //! are sent, but to which we have no connection.
 //!
-//! `settings.servers` is the connection to the network `default`, and `settings.directory` maps broker addresses to the
-//! declared networks. A record's `placement` names its network. `read()` and `change()` take the lock on the state.
+//! `settings.servers` is the connection to the network `default`, `settings.networks` has those to the others, and
+//! `settings.directory` maps broker addresses to the declared networks. A record's `placement` names its network.
+//! `read()` and `change()` take the lock on the state.
+//!
+//! A ping is `Silent` if no valid reply arrives in time, and `Unknown` if it fails for a reason that says nothing about
+//! the server, such as a connection that is down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -75,6 +79,7 @@ impl Records {
             Some(network) => {
                 !self.settings.directory.is_declared(network) || self.network_problem(network).is_some()
             }
+            // The server may be in any network, so every outage may concern it.
             None => self.connections().any(|(network, _)| self.network_problem(network).is_some()),
         }
     }
@@ -118,15 +123,18 @@ impl Records {
             Some(directory.place(BrokerSettings::read(|key| snapshot.sent.setting(key))))
         };
 
-        // `sent` finds the network of the brokers in the server's last configuration.
+        // `sent` finds the network of the brokers in the server's last configuration. It decrypts the snapshot, and
+        // `update` only calls it if the record names no declared network.
         record.placement = directory.update(&record.placement, sent);
+        // Nothing can confirm a configured server in an unmonitored network, so its phase becomes `Unverified`.
         record.unverified_if_unmonitored()
     }
 
     /// Records the network in which a fleet scan has found a server whose network was not known.
     pub fn assign_network(&self, state: &mut RolloutState, host: &Identity, network: &NetworkName) {
         let Some(record) = state.records.get(host) else { return };
-        // Only a ping shows whether an answer has the token of a change that is under way.
+        // While a change is under way, the reply may come from another machine with this name. `accept_answer` then
+        // sets the network, because it checks the token in the reply.
         if record.placement.network.is_some() || record.phase().is_under_way() {
             return;
         }
@@ -213,14 +221,16 @@ impl Records {
         has_its_token
     }
 
-    /// Keeps the set of unreachable networks current, for renewal. A network counts as reachable again once it has
-    /// been scanned. Returns at once with a single network.
+    /// Keeps the set of unreachable networks current, for renewal. Returns at once with a single network.
+    ///
+    /// A network that was unreachable stays so until it is connected and has been scanned at least once since this
+    /// process started, because only a scan shows its clones: machines that answer under the same name.
     pub async fn watch_networks(&self) {
         while self.has_several_networks() {
             sleep(WATCH_EVERY).await;
 
             let state = &mut *self.change();
-            // Until then, no server is reprovisioned anyway.
+            // No server is reprovisioned before the first fleet scan anyway.
             if state.fleet_scan.is_first_pending {
                 continue;
             }
@@ -283,6 +293,8 @@ fn foreign_names(state: &RolloutState) -> impl Iterator<Item = NetworkProblem> {
 fn undeclared(state: &RolloutState) -> Vec<NetworkProblem> {
     let mut by_brokers = BTreeMap::new();
     for (host, record) in state.records.awaited_records() {
+        // Counts the servers that were lost after we sent them these brokers. A server that `is_reprovisioning` was
+        // lost before it got a new configuration.
         if let Some(brokers) = &record.placement.undeclared_brokers
             && record.phase() == RecordPhase::Lost
             && !record.is_reprovisioning()

@@ -59,6 +59,7 @@ impl Records {
             // Records from before this time may be outdated, and their servers have to be verified again.
             orders.restored = orders.restored.max(self.restored_at());
         });
+        // An automatic pause that an earlier release has stored continues after the upgrade.
         state.inherit_pause(
             journal.values::<LegacyPause>(LEGACY_PAUSE_KEY).pop().and_then(|(_, stages)| stages.paused),
         );
@@ -69,7 +70,8 @@ impl Records {
             if let Some(snapshot) = journal.snapshot(&host) {
                 record.snapshot = Some(snapshot);
             }
-            // No change counts as recent here, so no record of an earlier release is taken as restarting.
+            // `upgraded` derives the phase that records of earlier releases lack. It takes a server as restarting if
+            // its change began after the given time, which `i64::MAX` rules out.
             let record = self.opened(&host, record).upgraded(UnixMillis(i64::MAX), self.settled_phase());
             let record = self.with_current_network(&host, record);
 
@@ -83,14 +85,17 @@ impl Records {
             }
         }
 
-        // In a cluster, this waits until the bucket has been read.
+        // Moves the reprovision requests under `REQUESTED` into the records. That needs all records, so in a cluster it
+        // happens once the bucket has been read.
         if !self.is_shared() {
             self.convert_requests(state);
         }
     }
 
-    /// When the journal was last found to be restored or outdated, so that servers may have changed since it was
-    /// written. Zero without a fleet connection, where that makes no difference.
+    /// When the journal was last found to be from a backup (`restored_at`), or to lack writes (`outdated_at`). Zero
+    /// without a fleet connection, where that makes no difference.
+    ///
+    /// In both cases, servers may have changed since their records were written.
     fn restored_at(&self) -> UnixMillis {
         let journal = &self.settings.journal;
         // In a cluster, records are in the bucket, so the writes that a full disk has lost don't affect them.
@@ -99,8 +104,10 @@ impl Records {
         UnixMillis(latest.unwrap_or_default())
     }
 
-    /// Completes a record from the server's row in the journal, where earlier releases stored whether it is in
-    /// service. Not needed with a fleet connection or shared records (`knows_fleet`).
+    /// Completes a record from the server's saved roster entry (`row`), where earlier releases stored whether it is in
+    /// service.
+    ///
+    /// That is not needed with a fleet connection or shared records (`knows_fleet`), which know more than the row.
     pub fn complete(&self, host: &Identity, row: SavedState) {
         if self.knows_fleet() {
             return;
@@ -194,6 +201,7 @@ impl Records {
     ) {
         let journal = &self.settings.journal;
         let [old_snapshot, snapshot] = [old, new].map(|record| record?.snapshot.as_ref());
+        // The journal keeps the snapshot if this instance is configuring the server, or has done so before.
         let is_ours = new.is_some_and(ServerRecord::is_in_attempt) || journal.has_snapshot(host);
 
         match snapshot.zip(self.keys()) {
@@ -201,6 +209,7 @@ impl Records {
             None if is_ours || old_snapshot.is_some() => journal.delete_snapshot(host),
             _ => {}
         }
+        // The bucket stores facts under a separate key, which has to follow the snapshot.
         if old_snapshot != snapshot && (is_ours || old_snapshot.is_some()) {
             self.shared_facts.enqueue(host);
         }
@@ -216,7 +225,8 @@ impl Records {
         }
     }
 
-    /// Prepares the journal to read facts from this snapshot. Returns false if it won't be able to.
+    /// Gives the journal the key that decrypts this snapshot, so that it can read the snapshot's facts. Returns false
+    /// if that key is not available.
     pub(crate) fn prepare_journal(&self, host: &Identity, snapshot: &SealedSnapshot) -> bool {
         self.keys().is_some_and(|keys| self.settings.journal.ensure_key_is_stored(host, snapshot, keys))
     }

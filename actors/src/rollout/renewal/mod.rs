@@ -16,8 +16,10 @@
 //! renewals. An instance without preflight checks then reprovisions no server at all.
 //!
 //! A server's configuration can rename it: `host` is the name in its record, and `running` the one under which it
-//! answers. `outlook` runs the preflight checks, through the port `rehearser`. `records.change()` takes the write lock
-//! on the rollout's state, and `plan_again` returns a server to the schedule, so that the loop reconsiders it.
+//! answers. `servers` only exists with a fleet connection, and also pings duplicates in provisioning mode. `outlook`
+//! runs the preflight checks, through the port `rehearser`. `records.change()` takes the write lock on the rollout's
+//! state. Choosing a candidate takes it out of the schedule, and `plan_again` returns it there, so that the loop
+//! reconsiders it.
 
 mod authorization;
 mod choice;
@@ -130,7 +132,8 @@ impl Renewal {
                 let _ = timeout(self.idle_time(), self.records.schedule_changed()).await;
                 continue;
             }
-            // No candidate is permitted while too many servers are out of service or have failed.
+            // The position of the first candidate that the pace allows, or of an emergency renewal, which may overtake
+            // the others. There is none while too many servers are out of service or have failed.
             let Some(position) = self.next_permitted(&mut candidates) else {
                 let _ = timeout(POLL, self.records.schedule_changed()).await;
                 continue;
@@ -186,6 +189,7 @@ impl Renewal {
 
     /// Updates the state with the expiry of this instance's own credentials, and of the CA with which it signs.
     pub fn refresh_own_credentials(&self) {
+        // `logins` are the tokens and certificates of this instance. No new certificate can outlast `own_ca`.
         let logins = self.settings.instance.logins();
         let own_ca = latest_issuable_expiry(&logins).map(UnixSeconds);
         self.records.change().note_own_credentials(logins, own_ca, self.records.now());
@@ -217,6 +221,8 @@ impl Renewal {
 
         let last_scan_at = || self.last_scan_at.lock();
         let may_scan = last_scan_at().is_none_or(|at| at.elapsed() >= MIN_SCAN_GAP);
+        // Many candidates have stopped responding at once. One fleet scan finds all such servers, instead of one ping
+        // for each.
         if may_scan && count_silent() >= silent_before + MANY_SILENT {
             let counted = self.fleet_scan.count_running(ScanScope::AllNetworks).await;
             self.records.change().fleet_scan.error = counted.err();
@@ -251,6 +257,7 @@ impl Renewal {
                 state.end_backoff(&host);
                 return Some(host);
             }
+            // A machine in provisioning mode has the same name.
             (PingResult::Answered { .. }, PingResult::Answered { .. }) => {
                 spawn(Arc::clone(self).retry_without_duplicate(host));
             }
@@ -293,15 +300,16 @@ impl Renewal {
         state.back_off(host, now.seconds(), (now.since(since) / 4).clamp(MIN_BACKOFF, MAX_BACKOFF));
     }
 
-    /// Runs a final preflight check and ping, and then stores and sends the reprovision request. `candidates` is the
-    /// length of the candidate list.
+    /// Runs a final preflight check and ping, and then stores and sends the reprovision request.
+    ///
+    /// `candidates` is the length of the candidate list, which adds to the backlog that sets the pace.
     async fn reprovision_candidate(
         self: &Arc<Self>,
         servers: &Arc<dyn RunningServers>,
         host: Identity,
         candidates: usize,
     ) -> ReprovisionAttempt {
-        // The table in which the rules look the server up may have changed while the server was on the list.
+        // The check is repeated, because the inventory may have changed while the server was on the list.
         let checked = self.outlook.preflight_before_reprovision(&host).await;
         let for_rollback = if self.records.is_rollback_enabled() {
             self.outlook.snapshot_with_facts(&host).await
@@ -324,6 +332,7 @@ impl Renewal {
         }
 
         let running = self.records.read().records.running_name(&host);
+        // `route` addresses the server where it has answered, and `token` is the token with which it signed its reply.
         let (route, token) = match ping_original(&self.fleet_scan, servers.as_ref(), &host, &running).await {
             PingResult::Answered { route, token } => (route, token),
             PingResult::Silent => {
@@ -406,12 +415,15 @@ impl Renewal {
         if is_expected_to_wait {
             self.settings.recorder.emergency_renewal_started(host.as_str());
         }
+        // A forced (`reprovision --force`) or emergency renewal is never rolled back. Neither is a server that may not
+        // be running its recorded configuration, because a rollback could restore permissions that were withdrawn.
         let is_forced = server.is_forced(now.seconds());
         let can_roll_back = fleet.schedule.is_rollback_enabled()
             && !urgency.is_emergency()
             && !is_forced
             && state.runs_recorded_configuration(host, record, token);
 
+        // What the renewal would alter in the server's configuration, if the preflight check could predict that.
         let diff = server.diff();
         let change = ServerChange {
             started: now,
@@ -443,7 +455,8 @@ async fn ping_original(
     host: &Identity,
     running: &Identity,
 ) -> PingResult {
-    // A duplicate answers about as quickly as the original.
+    // A duplicate answers about as quickly as the original. So after the original's reply, wait as long again for the
+    // duplicate, instead of waiting for that ping's timeout. The future `duplicate` only ends if one answers.
     let original = async {
         let began = Instant::now();
         let answer = fleet_scan.records.ping(running).await;

@@ -5,8 +5,11 @@
 //! indexes, the schedules of renewals and authorization checks, and the results that feed the canary limits and slow
 //! start. This module does no I/O; the rollout's `records/` stores the records.
 //!
-//! A record is kept under the name with which its server was provisioned. If the configuration gives the server
-//! another `identity`, that *running name* is the record's `serves_as`.
+//! A record is kept under the name with which its server was provisioned. If the configuration gives the server another
+//! `identity`, that *running name* is the record's `serves_as`.
+//!
+//! Two similar predicates of a record begin with the reprovision request: `is_reprovisioning` holds until the server is
+//! configured, and `is_in_renewal` until it is back in service.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -49,6 +52,7 @@ pub struct RecordTable {
     /// This instance has no fleet connection, so a change counts as good unless its server comes back in provisioning
     /// mode.
     lacks_fleet_connection: bool,
+    /// For each revision: the results of its new servers, and how many servers may be unconfirmed at once.
     pub(super) canary_limits: CanaryLimits,
     /// The results of recent renewals, for slow start and the backoffs.
     pub(super) pace: RenewalPace,
@@ -185,8 +189,8 @@ impl RecordTable {
         self.slots.values().copied()
     }
 
-    /// Sets the digest of the client identity that sends authorization checks. Answers to another identity don't
-    /// count, so a new one reschedules all checks.
+    /// Sets `login`, the digest of the client identity that sends authorization checks. An answer only holds for the
+    /// identity that asked, so all checks are rescheduled when the identity changes.
     pub fn check_as(&mut self, login: u64) {
         if self.authorization_checks.login.replace(login) == Some(login) {
             return;
@@ -198,7 +202,7 @@ impl RecordTable {
         }
     }
 
-    /// The due server that expires first.
+    /// Takes the due server that expires first out of the renewal schedule, and returns it with its expiry.
     pub(super) fn pop_due(&mut self, now: UnixSeconds) -> Option<(Identity, UnixSeconds)> {
         self.schedule.pop_due(&self.servers, now)
     }
@@ -232,7 +236,7 @@ impl RecordTable {
         }
     }
 
-    /// Notes a server's network without a write.
+    /// Sets a server's broker network in memory, without a write to the journal or the bucket.
     pub fn note_placement(&mut self, host: &Identity, placement: Placement) {
         let is_known = self.servers.contains_key(host);
         self.count_network(host, placement.network.as_ref().filter(|_| is_known));
@@ -268,7 +272,9 @@ impl RecordTable {
         }
     }
 
-    /// Replaces or removes a server's record, and returns the previous one.
+    /// Replaces or removes a server's record, updates everything that is derived from it, and returns the previous one.
+    ///
+    /// Removing a record here also withdraws the server's loss from the canary limits, which `discard` does not do.
     pub(super) fn set(&mut self, host: &Identity, new: Option<ServerRecord>) -> Option<ServerRecord> {
         self.generation += 1;
         self.update_indexes(host, new.as_ref());
@@ -279,7 +285,8 @@ impl RecordTable {
         }
         let awaited = self.awaited.remove(host);
 
-        // A loss is *corrected* once the rules or the helper produce other settings for the lost server.
+        // A loss is *corrected* once the rules or the helper produce other settings for the lost server. Those settings
+        // may be just as wrong, so the canary limit of the revision returns to its initial value.
         let corrected_at = |record: Option<&ServerRecord>| record.and_then(ServerRecord::corrected_at);
         if corrected_at(old.as_ref()).is_none() && corrected_at(new.as_ref()).is_some() {
             self.canary_limits.note_correction(host);
@@ -294,14 +301,16 @@ impl RecordTable {
 
         let Some(new) = new else { return old };
         if let Some(name) = &new.serves_as {
-            // The server may have been found running under its new name before this record arrived, and would then be
-            // listed twice.
+            // A fleet scan may have found the server under its new name before this record arrived. The record that the
+            // scan created (`is_only_sighted`) is dropped, or the server would be listed twice.
             if self.get(name).is_some_and(ServerRecord::is_only_sighted) {
                 self.discard(name);
             }
             self.renamed.insert(name.clone(), host.clone());
         }
 
+        // The confirmation loop pings the servers that are `expected`, `configuring` or `restarting`, and those that
+        // are `lost` or `returned`, because these may still come into service.
         if new.phase().is_under_way() || new.phase().is_stuck_out_of_service() {
             // An update within the same phase must not restart the wait.
             let is_same_phase =
@@ -313,6 +322,7 @@ impl RecordTable {
             self.awaited.insert(host.clone(), awaited);
         }
 
+        // The schedule may still have an entry for the old record. `pop_due` skips outdated entries.
         self.schedule.add(host, &new);
         self.servers.insert(host.clone(), Box::new(new));
         old
@@ -323,6 +333,7 @@ impl RecordTable {
         // "Admission" here means the first provisioning.
         let result = new.and_then(ChangeResult::of_admission);
         let result = match new.map(ServerRecord::phase) {
+            // No ping can confirm the server, so it counts as confirmed as soon as it restarts.
             Some(RecordPhase::Restarting) if self.lacks_fleet_connection => {
                 result.map(|result| ChangeResult { outcome: ChangeOutcome::Confirmed, ..result })
             }
@@ -370,9 +381,13 @@ impl RecordTable {
         // queues a new check.
         match (old, new) {
             (_, None) => self.preflight_results.remove(host),
+            // We have no connection to the server's network, so we cannot renew the server.
             (_, Some(new)) if new.is_unmonitored() => self.preflight_results.remove(host),
             (Some(old), Some(new)) if old.snapshot == new.snapshot => {
-                // An authorization check can refute what the preflight check concluded from the action policy.
+                // The snapshot is the same, so the result is kept unless one of two things has changed. `verified` is
+                // when the running server presented its token for a record that was in doubt. `answer` is its answer to
+                // an authorization check, which can refute `CallerDenied`: the prediction, from the server's action
+                // policy, that it would refuse our reprovision request.
                 let is_in_doubt = self
                     .preflight_results
                     .get(host)
@@ -389,12 +404,15 @@ impl RecordTable {
             {
                 self.preflight_results.mark_stale(host);
             }
+            // The record is new or has another snapshot, so an earlier result doesn't apply.
             (_, Some(_)) => self.preflight_results.reset(host),
         }
 
         self.authorization_checks.note(host, new);
 
-        // A server that is out of sight was sent to a network that we don't monitor.
+        // `is_configured` excludes the servers that were sent to an unmonitored network, so `is_out_of_sight` adds
+        // them. `has_unreadable_steps`: an outstanding step is in a part of the record that this instance can't
+        // decrypt.
         let in_service = new.filter(|new| {
             (new.is_configured() || new.is_out_of_sight()) && new.has_served() && !new.is_in_renewal()
         });
@@ -404,6 +422,8 @@ impl RecordTable {
             self.with_outstanding_steps.remove(host);
         }
 
+        // `awaits_check`: the server is back in service, but its renewal stays open until its first authorization check
+        // has a result.
         if new.is_some_and(|new| new.is_in_renewal() || new.awaits_check() || new.failed_at().is_some()) {
             self.open_renewals.insert(host.clone());
         } else {

@@ -21,9 +21,11 @@ const DECODED_ROWS: usize = 20;
 pub fn fuzz_inventory(bytes: &[u8]) {
     let Some((choice, bytes)) = bytes.split_first() else { return };
     let Some(format) = FORMATS.get(usize::from(choice / 2) % FORMATS.len()) else { return };
+    // `requested` is the lookup key of an HTTP response, and `None` for a file.
     let requested = choice.is_multiple_of(2).then_some(SERVER);
     let Ok(text) = std::str::from_utf8(bytes) else { return };
 
+    // The layout of rules that look servers up by name, and read both the column `site` and the whole row.
     let layout = TableLayout {
         format: None,
         rows: None,
@@ -42,6 +44,7 @@ pub fn fuzz_inventory(bytes: &[u8]) {
 
 fn look_up_rows(table: &Table) {
     for key in table.keys().take(DECODED_ROWS) {
+        // An error is allowed, because a row may be malformed. `Ok(None)` would mean that the key is unknown.
         let row = table.listed_row(&[key]);
         assert!(!matches!(row, Ok(None)), "the listed key {key:?} has no row");
     }

@@ -43,6 +43,7 @@ impl PossibleIssuer {
         if !adds_policies {
             scope = scope.and_then(SignerScope::without_policies);
         }
+        // A CA higher in the chain may expire before the signing CA does.
         let expires = scope.as_ref().map_or(own_end, |scope| scope.expires().min(own_end));
         Some(Self { scope, expires })
     }
@@ -92,6 +93,8 @@ impl CaLimits {
         let mut messages = Vec::new();
 
         for pattern in patterns {
+            // How many of the pattern's names the most permissive CA allows: `None` < `Part` < `All`. Without a usable
+            // CA nothing is reported here, because `defect` reports that case.
             let coverage =
                 self.scopes().map(|scope| scope.coverage(pattern)).max().unwrap_or(NameCoverage::All);
             if coverage > NameCoverage::None {

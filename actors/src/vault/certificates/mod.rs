@@ -1,8 +1,12 @@
 //! Issues and records the certificates of servers, with a CA on this machine or with HashiCorp Vault.
 //!
 //! `VaultHandle` calls [`Certifier`] on the signing threads, which must not wait for the network. So
-//! [`Certifier::begin`] only signs with a local CA; for Vault, it hands a client back to its async caller. Either
-//! way, a certificate is verified as the broker will verify it before a server gets it.
+//! [`Certifier::begin`] only signs with a local CA; for Vault, it hands a client back to its async caller. Either way,
+//! a certificate is verified as the broker will verify it before a server gets it.
+//!
+//! "Vault", `VaultPki` and `RemoteCa` mean HashiCorp Vault. `VaultHandle`, `VaultSettings`, `VaultError` and
+//! `VaultEnvironment` (clock and random numbers) belong to our own vault actor. To *record* a certificate is to append
+//! it to the audit log, and has nothing to do with a server's record.
 
 mod limits;
 mod mount;
@@ -89,6 +93,7 @@ pub struct IssuedCertificate {
 pub(crate) struct TrialCertificate {
     pub certificate: String,
     pub ca: String,
+    /// Which names the CA may sign, and until when.
     pub limits: Arc<CaLimits>,
     vault: Option<Arc<RemoteCa>>,
 }
@@ -165,7 +170,9 @@ impl Certifier {
         })
     }
 
-    /// Signs with the local CA, or returns the client for Vault. `until` is the latest expiry, in Unix seconds.
+    /// Signs with the local CA, or returns the client for Vault.
+    ///
+    /// `until` is the latest expiry, in Unix seconds, as for a rollback. Without it, `certificates.validity` applies.
     pub(super) fn begin(
         &self,
         name: &Identity,
@@ -219,6 +226,7 @@ impl Certifier {
             seconds: 60,
             random: *self.environment.random()?,
         };
+        // The certificate has a fixed dummy name. The limits below show whether the CA may sign a real one.
         let signed = authority.try_signing(super::TRIAL_NAME, terms);
         let certificate =
             signed.map_err(|source| VaultError::Authority { path: ca.certificate.clone(), source })?;

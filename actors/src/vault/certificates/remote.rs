@@ -3,8 +3,11 @@
 //! `VaultHandle` uses it for real certificates. Preflight checks, `watch.rs` and `review.rs` use it for *trials*,
 //! which are short-lived certificates for a throwaway key (`trial.rs`).
 //!
-//! The role in Vault decides what a certificate contains. A role that is too permissive could let a server take
-//! another name or pose as a broker, so such certificates are rejected here.
+//! The role in Vault decides what a certificate contains. A role that is too permissive could let a server take another
+//! name or pose as a broker, so such certificates are rejected here.
+//!
+//! The *limits* (`CaLimits`) are what we can read of the role and the CAs: which CAs may be the one that signs
+//! (`issuers`), when each expires, and which names it allows. Their `config_digest` changes with the role or the CAs.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -90,8 +93,10 @@ pub(in crate::vault) struct RemoteCa {
     pub(super) settings: CertificateSettings,
     /// Where role and CAs can be read. `None` if the configured path names no role.
     mount: Option<PkiMount>,
+    /// The broker network of choria.cfg, whose trusted CA verifies the certificates.
     network: Arc<KnownNetwork>,
     environment: VaultEnvironment,
+    /// Limits the concurrent requests for real certificates.
     permits: Semaphore,
     /// When role and CA were last read, and the result.
     limits: Mutex<Option<(Instant, LimitsResult)>>,
@@ -99,6 +104,8 @@ pub(in crate::vault) struct RemoteCa {
     has_fixed_ttl: AtomicBool,
     /// Locked during a trial, so that only one runs at a time.
     trial_lock: Mutex<()>,
+    /// The recent results for each name, and the rate limit of trials. `reset_if_changed` drops the results when the
+    /// role or the CAs have changed.
     trials: parking_lot::Mutex<TrialLog>,
 }
 
@@ -129,7 +136,8 @@ impl RemoteCa {
         })
     }
 
-    /// Requests a real certificate. `until` is its latest expiry, in Unix seconds.
+    /// Requests a real certificate. `until` is its latest expiry, in Unix seconds, as for a rollback. Without it, the
+    /// certificate is valid for `certificates.validity`.
     pub(in crate::vault) async fn sign(
         &self,
         name: &Identity,
@@ -174,6 +182,7 @@ impl RemoteCa {
 
             match self.post(&request).await? {
                 (200, body) => return RemoteAnswer::of(&body),
+                // The lifetime may be too long for the CA that signs, so try the next shorter one.
                 (400, _) if !lifetimes.is_empty() => {}
                 (status, body) => return Err(refused(status, &body)),
             }
@@ -192,7 +201,8 @@ impl RemoteCa {
         let answer = self.sign_for(name, csr, lifetime, limits).await?;
         let Some(excess) = answer.time_beyond(until) else { return Ok(answer) };
 
-        // A lifetime counts from Vault's clock, which is further ahead than the margin allows for.
+        // Vault adds the lifetime to its own clock, which is further ahead than the margin allows for. Try once more,
+        // with a lifetime that is shorter by the excess and another margin.
         let lifetime = self.lifetime_until(until).unwrap_or_default();
         let shorter = lifetime.saturating_sub(excess + END_MARGIN.min(lifetime / 20));
         let answer = self.sign_for(name, csr, shorter, limits).await?;
@@ -242,8 +252,11 @@ impl RemoteCa {
         result.map_err(VaultError::PkiRequest)
     }
 
-    /// Whether Vault signs a usable certificate for this name. Uses an earlier result, or assumes success, if the
-    /// rate limit allows no request.
+    /// Whether Vault signs a usable certificate for this name. Uses an earlier result, or assumes success, if the rate
+    /// limit allows no request.
+    ///
+    /// `is_urgent` bypasses the rate limit. A very recent result for the name, or a known outage of Vault, is still
+    /// used instead of a request.
     pub(super) async fn trial(&self, name: &Identity, limits: &CaLimits, is_urgent: bool) -> TrialResult {
         let _turn = self.trial_lock.lock().await;
         self.trials.lock().reset_if_changed(limits.config_digest, Instant::now());
@@ -290,6 +303,7 @@ impl RemoteCa {
         }
         drop(turn);
 
+        // The name in the last usable certificate is tried first.
         let last_name = self.trials.lock().last_name().cloned();
         let mut refused: Vec<(Identity, TrialRefusal)> = Vec::new();
         for name in last_name.into_iter().chain(self.trial_names(limits)) {
@@ -299,6 +313,7 @@ impl RemoteCa {
                 Err(refusal) => return Err(refusal),
             }
         }
+        // Every name was refused, so report the first refusal. Without any name to try, no problem is known.
         refused.into_iter().next().map_or(Ok(Vec::new()), |(_, refusal)| Err(refusal))
     }
 
@@ -320,7 +335,7 @@ impl RemoteCa {
         names
     }
 
-    /// The name in the last line of the list of issued certificates.
+    /// The name in the last line of `settings.record`, the audit log with one JSON line for each issued certificate.
     fn last_recorded(&self) -> Option<String> {
         const TAIL: u64 = 1024;
         let mut file = File::open(self.settings.record.as_ref()?).ok()?;
@@ -355,7 +370,7 @@ impl RemoteAnswer {
         })
     }
 
-    /// How long the certificate outlasts this date, in Unix seconds. `None` if it doesn't.
+    /// How long the certificate outlasts `date`, which is in Unix seconds. `None` if it doesn't.
     fn time_beyond(&self, date: i64) -> Option<Duration> {
         let end = CertificateFacts::first(&self.certificate)?.validity.end;
         (end > date).then(|| Duration::from_secs(end.abs_diff(date)))

@@ -30,6 +30,7 @@ impl VaultHandle {
         let mut review = PkiReview::default();
         let Some(remote) = self.remote_ca().await? else { return Ok(review) };
 
+        // `keep_alive` renews the token, and finds out how long renewals can keep it valid.
         let token_life = remote.client.keep_alive().await.map_err(VaultError::PkiRequest)?;
         review.check_token(token_life);
 
@@ -68,12 +69,14 @@ impl PkiReview {
             TokenLife::EndsIn(left) => {
                 format!("the token expires in {}, and renewal cannot extend that: {fix}", rounded(left))
             }
+            // Renewals extend the token so far, but may stop at a maximum that Vault doesn't show.
             TokenLife::Renewed => {
                 format!(
                     "the Vault token does not appear to be periodic, so it may expire at Vault's maximum TTL: \
                     {fix}"
                 )
             }
+            // `Unknown`: the token may neither look itself up nor renew itself, or is not valid.
             _ => "the Vault token cannot be renewed, and its expiry was not checked: grant it \
                 `auth/token/lookup-self` and `auth/token/renew-self`, as Vault's `default` policy does"
                 .to_owned(),
@@ -81,7 +84,10 @@ impl PkiReview {
         self.add(VaultSeverity::Warn, VAULT_TOKEN, warning);
     }
 
+    /// Requests trial certificates for names that `certificates.names` allows, until Vault signs one.
     async fn check_signing(&mut self, remote: &RemoteCa, limits: &CaLimits) {
+        // `refused` has the names that Vault refused before it signed one. `Duration::ZERO` means that a certificate
+        // that Vault has signed recently is not enough.
         let refused = match remote.try_any_name(limits, Duration::ZERO).await {
             Ok(refused) => refused,
             Err(refusal) => {
@@ -99,6 +105,7 @@ impl PkiReview {
         };
 
         self.tested.push("trial certificate from Vault".to_owned());
+        // Vault refused the trial's short `ttl`. A rollback needs a shorter certificate than usual too.
         if remote.has_fixed_ttl() {
             let warning = "Vault's policy allows only the `ttl` of `certificates.validity`, so renewal rollback \
                 cannot work, and no certificate can be issued shortly before the CA expires: allow any `ttl` in the \
@@ -112,6 +119,8 @@ impl PkiReview {
         }
     }
 
+    /// Checks when the signing CA expires. `limits.issuers` has every CA that may be the one that signs, so the check
+    /// needs exactly one.
     fn check_issuer(&mut self, remote: &RemoteCa, limits: &CaLimits) {
         let [issuer] = limits.issuers.as_slice() else {
             let warning = "the CA was not checked, because Vault does not show which issuer signs: check that the role's \
