@@ -10,7 +10,12 @@
 //! `succession.rs` distinguishes them from the name's next owner. See docs/admission.md#decommission-a-server.
 //!
 //! A machine can have two names: the one that it claims in provisioning mode, and another that its configuration
-//! gives it (`serves_as`). Both are bound to its key. The *applicant* is the machine that asks to be admitted.
+//! gives it (`serves_as`). Both are bound to its key. The *applicant* is the machine that asks to be admitted. Its
+//! `key` is its verified host key, or the error of its attestation.
+//!
+//! The store has one *entry* for each name, each invitation and each removed host key. `get` reads this instance's
+//! copy of an entry, and `refresh` updates that copy from a cluster's bucket. `change` runs a closure on the latest
+//! value, and again if another instance has written in between; `None` from the closure leaves the value as it is.
 
 mod decision;
 mod entry;
@@ -184,6 +189,8 @@ impl Admissions {
         futures::future::try_join_all(reads).await?;
 
         let entry = self.entry(&applicant.name);
+        // The invitation is only fetched if it could give the machine this name: the name is not bound, or its owner
+        // is ephemeral and may be replaced.
         let may_be_free = entry.binding.key.is_none() || entry.ephemeral.is_some();
         if may_be_free && let Some(digest) = &applicant.invitation {
             self.store.refresh(&invitation_key(digest)).await?;
@@ -214,7 +221,8 @@ impl Admissions {
         let is_ephemeral = valid.is_some_and(|invitation| invitation.is_ephemeral);
         let replaces = if is_ephemeral { self.reclaimable_owner(applicant, &entry) } else { None };
         let mut binding = if replaces.is_some() { NameBinding::default() } else { entry.binding.clone() };
-        // An ephemeral machine that was forgotten and then reprovisioned must not become a permanent one.
+        // A server that we have reprovisioned is admitted without an invitation. A machine with an ephemeral invitation
+        // doesn't get that exception: if it was forgotten, only the invitation keeps it from becoming permanent.
         binding.is_called = self.is_reprovisioning(applicant, &entry) && !is_ephemeral;
 
         let terms = shown.map(|invitation| &invitation.terms);
@@ -224,6 +232,7 @@ impl Admissions {
             return Err(PendingReason::Full.into());
         }
 
+        // A machine that is admitted by its invitation gets the invitation's terms. Any other keeps those of the name.
         let (labels, is_ephemeral) = match (admitted, valid) {
             (AdmittedAs::Invited, Some(invitation)) => (invitation.terms.labels.clone(), is_ephemeral),
             _ => (binding.labels, entry.ephemeral.is_some()),
@@ -233,10 +242,11 @@ impl Admissions {
 
     /// Whether the machine is expected in provisioning mode, because its server was sent a reprovision request.
     fn is_reprovisioning(&self, applicant: &Applicant, entry: &NameEntry) -> bool {
-        // `applicant.is_called` comes from the server's stored record. In a bucket, that may be forged, so
-        // our authenticated entry has to agree. Without a bucket, the record is in the journal, to which
-        // nobody else can write.
+        // `applicant.is_called` comes from the server's record. A record in a bucket may be forged, so the flag that
+        // `note_reprovision_request` sets in our authenticated entry has to agree. Without a bucket, the record is in
+        // the journal, to which nobody else can write.
         let is_authentic = entry.binding.is_called || self.store.bucket.is_none();
+        // `removal()` is set if an operator has removed the name's last owner, and no machine was admitted since.
         applicant.is_called && is_authentic && entry.removal().is_none()
     }
 
@@ -288,6 +298,7 @@ impl Admissions {
         Ok(true)
     }
 
+    /// Counts one use of an invitation. Checks its latest value again, because other attempts may have used it up.
     async fn count_use(&self, digest: &InvitationDigest, name: &Identity) -> Result<(), Refusal> {
         let count = |value: Option<&AdmissionValue>| {
             let mut invitation = as_invitation(value).ok_or(PendingReason::UnknownInvitation)?.clone();

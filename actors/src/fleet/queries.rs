@@ -7,6 +7,10 @@
 //!
 //! A failure has a *cause*, which says where the attempt failed (such as `helper`), and a *reason*, which says what
 //! happened (such as `no_reply`). Filters accept either.
+//!
+//! `records.record()` returns the operators' view of a record, whose `state` is already a `HostState`. An entry in
+//! the state `Left` is that of a server that has left provisioning mode, so its record supplies the displayed state.
+//! `settings.cycles` is what all attempts share, such as the journal and the rollout.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -31,6 +35,7 @@ use crate::model::reason::FailureReason;
 use crate::model::shutdowns::RecentShutdowns;
 
 impl FleetKeeper {
+    /// Everything that operators see of one server, from its roster entry, its running attempt and its record.
     fn view(&self, identity: &Identity, entry: &RosterEntry, now: Instant) -> HostView {
         let since = |then: Instant| whole_ms(now.saturating_duration_since(then));
 
@@ -134,6 +139,7 @@ impl FleetKeeper {
     fn note(&self, identity: &Identity, entry: &RosterEntry, state: HostState) -> Option<String> {
         // The words "the rules" or "the helper".
         let decider = decider(self.settings.cycles.helper.is_rules());
+        // `Told`: we sent the server this command. `Reported`: it replied that it is not in provisioning mode.
         let note = match entry.state {
             ServerState::Left { how: Departure::Told(LastCommand::ShutDown), .. } => {
                 let message = self.settings.cycles.journal.shutdown_message(identity);
@@ -146,7 +152,8 @@ impl FleetKeeper {
             ServerState::Left { how: Departure::Told(LastCommand::Update), .. } => {
                 "not seen since its Choria upgrade started"
             }
-            // Not seeing a server only means something if we have seen others after their restarts.
+            // Not seeing a server only means something if we have seen others after their restarts. Otherwise the note
+            // says that this instance cannot confirm servers.
             ServerState::Left { .. } if self.recount.sees_restarts => crate::rollout::NOT_SEEN,
             ServerState::Left { .. } => CANNOT_CONFIRM,
             _ if state == HostState::Pending => return entry.refusal().map(|refusal| refusal.error.clone()),
@@ -193,6 +200,8 @@ impl FleetKeeper {
         })
     }
 
+    /// One page of the servers that match `query`. A query for recent shutdowns has its own source, because most of
+    /// those servers are in no other list.
     pub(super) fn hosts(&self, query: &HostQuery) -> HostPage {
         if query.selects_shutdowns() {
             return self.shut_down_hosts(query, |_| true);
@@ -296,6 +305,7 @@ impl FleetKeeper {
             // If other instances provision the same fleet, the merge needs names in order to count each server once.
             listing: self.rollout().records.has_peers().then(|| self.listing(&roster)),
             has_rules: self.settings.cycles.helper.is_rules(),
+            // `recount` is the last count of the whole fleet, which is brought up to date with the roster's counts.
             counts: self.recount.with(roster.counts()),
             oldest_waiting: roster.oldest_waiting().map(|(identity, since)| OldestWaiting {
                 identity: identity.clone(),
@@ -385,10 +395,10 @@ impl FleetKeeper {
         is_known
     }
 
-    /// Drops the selected servers that another instance lists.
+    /// Drops the selected servers whose roster entries are hidden, as a part of an operator's `forget`.
     ///
-    /// Otherwise this instance would take them over as soon as the other has forgotten them. Discovery finds them
-    /// again if they are still in provisioning mode.
+    /// Another instance lists these servers, and this one would take them over as soon as the other has forgotten
+    /// them. Discovery finds them again if they are still in provisioning mode.
     pub(super) fn forget_unlisted(&mut self, select: &dyn Fn(&Identity) -> bool, ctx: &mut Context<Self>) {
         // A claim locks a server against other instances. Only instances that work at the same time have any.
         let Some(claims) = &self.settings.cycles.claims else { return };
@@ -401,6 +411,7 @@ impl FleetKeeper {
             .map(|(host, _)| host.clone())
             .collect();
         for host in hidden {
+            // Removes the entry, unless an attempt here is already at work on the server.
             self.provisioned_elsewhere(&host);
         }
         self.roster_changed(ctx);

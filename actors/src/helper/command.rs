@@ -26,7 +26,7 @@ const INTERPRETERS: [&str; 12] = [
 ];
 /// With these options, an interpreter takes no script.
 const INLINE_OPTIONS: [&str; 3] = ["-c", "-e", "-m"];
-/// Our wrappers, each with the name of its language.
+/// The *preloaders*: our wrappers for helpers in one language, each with that language. `provider wrap` is not one.
 const PRELOADERS: [(&str, &str); 2] = [("preload.py", "python"), ("preload.rb", "ruby")];
 /// The option of these wrappers that lists modules.
 const PRELOAD_OPTION: &str = "--preload=";
@@ -67,6 +67,9 @@ impl HelperWords {
     }
 
     /// The wrapper at the start of the command, if a helper follows it.
+    ///
+    /// This is the shortest prefix that ends in a preloader and its `--preload=` options, or in the `--` of
+    /// `provider wrap`. In `python3 preload.py --preload=yaml helper.py -v`, it is the first three words.
     pub fn wrapper(&self) -> Option<HelperWrapper<'_>> {
         (1..self.0.len()).find_map(|length| {
             let last = self.0.get(length - 1)?;
@@ -86,12 +89,12 @@ impl HelperWords {
         self.0.get(wrapped..).unwrap_or_default()
     }
 
-    /// Whether the command has one of our wrappers, even if no helper follows it.
+    /// Whether the command has a preloader, even if no helper follows it.
     pub fn has_preloader(&self) -> bool {
         self.0.iter().any(|word| PRELOADERS.iter().any(|(name, _)| *name == file_name(word)))
     }
 
-    /// The word by which messages name the helper.
+    /// The word by which messages name the helper: its script if an interpreter runs one, or else its executable.
     pub fn name(&self) -> &str {
         let [program, arguments @ ..] = self.unwrapped() else { return "" };
         if !is_interpreter(program) {
@@ -102,14 +105,18 @@ impl HelperWords {
         candidates.find(|word| is_script(word)).unwrap_or(program)
     }
 
-    /// The file with the helper's code: its script, or else the executable itself.
+    /// The file that counts for the revision: the helper's script, or else the executable itself.
+    ///
+    /// The script is the first argument that is an existing file and not in `INTERPRETERS`. That list includes our
+    /// wrappers, so they are skipped too.
     pub fn file(&self) -> PathBuf {
         let Some((program, arguments)) = self.0.split_first() else { return PathBuf::new() };
         let script = arguments.iter().find(|word| is_script(word)).filter(|_| is_interpreter(program));
         script.map(PathBuf::from).or_else(|| in_path(program)).unwrap_or_else(|| program.into())
     }
 
-    /// The files whose changes a provider with this command only sees after a restart.
+    /// The files whose changes a provider with this command only sees after a restart. There are none with a
+    /// wrapper, because our wrappers read the helper again for each run.
     pub fn loaded_files(&self) -> Vec<PathBuf> {
         if self.wrapper().is_some() {
             return Vec::new();

@@ -26,8 +26,8 @@ const SHORT_WAIT: Duration = Duration::from_secs(1);
 impl Cycle {
     /// Waits for a canary slot, and then checks that the server's network is still reachable.
     ///
-    /// Each revision has its own limit. `revision` is the digest of helper and configuration from before the helper
-    /// ran.
+    /// Each revision has its own limit. The argument `revision` is the digest of the rules or helper and our settings
+    /// from before the helper ran. It is extended to `digest[+newer digest][+the response's own revision]`.
     pub(super) async fn take_slot(
         &mut self,
         mut revision: String,
@@ -51,8 +51,8 @@ impl Cycle {
         let token = issued.token.as_ref().map(SecretString::expose_secret);
         let mut change = self.plan_change(revision, decision, token);
         let credential = change.credential;
-        // A server that was reprovisioned just before its credentials expire waits in provisioning mode if the new
-        // ones would lock it out just as soon.
+        // In an emergency renewal, new credentials that expire no later than the old ones would lock the server out
+        // just as soon. The server is deferred instead, because we can still reach it in provisioning mode.
         if rollout.renewal.should_keep_waiting(&self.identity, &credential) {
             let (kind, signer) =
                 if token.is_some() { ("token", "`jwt_signing_token`") } else { ("certificate", "the CA") };
@@ -78,7 +78,10 @@ impl Cycle {
         self.defer_if_unreachable(decision).await
     }
 
-    /// Whether only `--force` lets the server get this configuration, with which we could no longer reach it.
+    /// Whether this renewal is a *handover*: an operator's `--force` lets through a configuration that takes the server
+    /// out of our reach.
+    ///
+    /// Slow start ignores such a change, and no authorization check follows it.
     fn is_handover(&self, reply: &HelperReply) -> bool {
         let records = &self.context.rollout.records;
         let is_forced =
@@ -107,6 +110,7 @@ impl Cycle {
         // The name that the configuration gives the server, if any, and the broker network to which it leads.
         change.serves_as = reply.serves_as();
         change.placement = self.context.settings.replies.network.placement_of(reply);
+        // The facts of the server's previous provisioning, which are stored again if this attempt changes nothing.
         change.earlier_facts.clone_from(&self.server.earlier_facts);
         // Whether this version of Choria can safely be sent an authorization check.
         change.accepts_checks = CallQuestion::for_version(version).is_some();
@@ -116,6 +120,8 @@ impl Cycle {
     }
 
     /// Waits until the canary rollout has granted a slot, and has stored the change in the server's record.
+    ///
+    /// If the rollout grants none, for example after a loss of leadership, the attempt ends and starts over later.
     pub(super) async fn record_change(&mut self, change: PlannedChange) -> Result<(), CycleStop> {
         let rollout = Arc::clone(&self.context.rollout);
         let host = self.identity.clone();

@@ -112,7 +112,7 @@ pub struct CycleStart {
     /// The attempt's number in the roster, which is this instance's list of servers in provisioning mode.
     pub number: u64,
     pub context: CycleContext,
-    /// The helper's decision from an earlier attempt, if it can be reused.
+    /// The helper's response from the previous attempt, to use instead of a new run; see `CycleEnd::decision`.
     pub decision: Option<Arc<HelperReply>>,
     /// Whether the server may be configured already, and what an interrupted earlier attempt left to finish.
     pub commitment: Commitment,
@@ -175,12 +175,13 @@ pub struct CycleReport {
 
 #[derive(Debug)]
 pub enum CycleEvent {
-    /// The server is slow to answer its first request, or its host key attestation is awaited. Another attempt may
-    /// start meanwhile.
+    /// The server is slow to answer its first request, or its host key attestation is awaited.
+    ///
+    /// The owner may give the attempt's lane to another server, so that vanished servers don't delay the others.
     Silent,
     /// The server has answered for the first time, or the wait for its attestation is over.
     Answered,
-    /// The machine is allowed to use the name that it claims.
+    /// Admission allows the machine to use the name that it claims, so the owner stops showing it as pending.
     Admitted,
     Ended(CycleEnd),
 }
@@ -192,7 +193,10 @@ pub struct CycleEnd {
     /// True if the next attempt has to finish something: the last request changes the server and got no reply, or the
     /// server has not confirmed its restart.
     pub unfinished: bool,
-    /// The helper's decision for a server that another provisioner had locked, if it can be reused.
+    /// The helper's response, for the next attempt to reuse.
+    ///
+    /// Only set if another provisioner held Choria's provisioning lock on the server, and the response depends on no
+    /// key or certificate request, which each attempt creates anew.
     pub decision: Option<Arc<HelperReply>>,
 }
 

@@ -43,7 +43,8 @@ impl Cycle {
         match stop {
             // `Pending`: the machine that answered first was refused the name.
             CycleStop::Failed(CycleError::Conflict, _) | CycleStop::End(CycleOutcome::Pending(_)) => {}
-            // A machine with an old provisioning.jwt ends the attempt with its first reply.
+            // A machine with an old provisioning.jwt ends the attempt with its first reply, possibly before another
+            // machine has answered. Give that other reply the time to raise the flag.
             CycleStop::Failed(CycleError::Call { .. } | CycleError::Token(_), _) => {
                 sleep(OTHERS_WITHIN).await;
             }
@@ -61,6 +62,7 @@ impl Cycle {
         self.context.recorder.machine_selected(self.identity.as_str(), &key.to_string());
         // All further requests of this attempt filter on the mark. Replies are not filtered by the age of a token.
         self.conflict = self.conflict.addressed(Addressee { mark: Some(mark), issued_since: None });
+        // What the attempt has learned so far, and the helper's response to it, may be about the other machine.
         self.server = ServerData::default();
         self.decision = None;
         true
@@ -68,6 +70,9 @@ impl Cycle {
 
     /// Chooses the machine with the bound host key. If none shows that key in time, chooses the only machine with an
     /// attestation whose keys are not barred by a removal.
+    ///
+    /// A machine's attestation appears in its facts some time after it has created its key. So this fetches the facts
+    /// of all machines (the action `inventory`) again and again, for up to `evidence_within`. `ask_all` paces the loop.
     async fn choose_machine(&self, admissions: &Admissions) -> Option<(MachineKey, MachineMark)> {
         let bound = admissions.binding(&self.identity).key;
         self.ask_for_keys().await;

@@ -71,7 +71,8 @@ struct ProgressData {
     details: Option<ServerDetails>,
     /// The providers' explanations of failed steps: their `detail` and standard error.
     failed_steps: Vec<StepFailure>,
-    /// The failure with which the attempt has ended, if it has more parts than its `CycleError`.
+    /// The failure with which the attempt has ended, if it says more than the outcome's `CycleError`, such as the
+    /// error text of the server, the helper or a provider.
     failure: Option<Failure>,
     /// How the attempt would have ended without its rollback. `None` if there was no rollback.
     rollback_cause: Option<CycleOutcome>,
@@ -86,7 +87,8 @@ impl CycleProgress {
         self.0.lock()
     }
 
-    /// Records that the attempt is in try number `tries` of this step; `error` is the error of the previous try.
+    /// Records that the attempt is in try number `tries` of one of its own steps; `error` is the error of the previous
+    /// try. These steps run one at a time, so a different step ends the one that was running.
     pub fn note(&self, step: Step, tries: u32, error: Option<&str>, now: Instant) {
         let mut progress = self.lock();
         if let Some(running) = progress.steps.last_mut()
@@ -116,7 +118,7 @@ impl CycleProgress {
         }
     }
 
-    /// Updates the progress of a provider step from a log record.
+    /// Updates the progress of a provider step, or of its undo, from a new record in the server's ledger.
     pub(crate) fn note_record(&self, record: &LedgerRecord, now: Instant) {
         // A record that a call is sent starts a try (`ended` is false), and a result ends it.
         let (prefix, step, ended, error) = match record {

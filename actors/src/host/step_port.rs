@@ -36,6 +36,7 @@ impl StepPort for ServerStepPort {
 
         Box::pin(async move {
             let mut result = result.await;
+            // This result replaces that of an earlier try of the step, so a success leaves no explanation.
             port.progress.forget_failed_step(&step);
             if let Err(error) = &mut result
                 && let Some(failed) = explain(step, error, &port.mask)
@@ -59,10 +60,11 @@ impl StepPort for ServerStepPort {
     }
 }
 
-/// Returns what the provider has said beside its message, and adds the last line of that to the message, as for
-/// a helper.
+/// Returns the provider's explanation of a failed call, or `None` if it gave none. Also appends the explanation's last
+/// line to the message of `error`.
 fn explain(step: String, error: &mut CallError, mask: &Mask) -> Option<StepFailure> {
-    // The detail of an error that we have raised may quote standard output.
+    // An error with a `host_code` was raised by us and not by the provider, for example for an invalid response. Its
+    // detail may quote standard output, and is left out.
     let detail = error.error.detail.as_deref().filter(|_| error.host_code().is_none());
     let detail = last_lines(mask.text(detail.unwrap_or_default()).lines(), mask);
     let stderr = last_lines(error.stderr.iter().map(String::as_str), mask);
@@ -76,6 +78,8 @@ fn explain(step: String, error: &mut CallError, mask: &Mask) -> Option<StepFailu
     Some(StepFailure { step, detail: (!detail.is_empty()).then(|| detail.join("\n")), stderr })
 }
 
+/// The last lines that are not blank, each masked and cut to `MAX_LINE`. `Mask::beginning` also masks a secret that
+/// extends beyond the cut.
 fn last_lines<'a>(lines: impl DoubleEndedIterator<Item = &'a str>, mask: &Mask) -> Vec<String> {
     let last = lines.rev().filter(|line| !line.trim().is_empty()).take(MAX_LINES);
     let mut kept: Vec<_> = last.map(|line| printable(mask.beginning(line, MAX_LINE).as_bytes())).collect();

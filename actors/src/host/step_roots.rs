@@ -43,7 +43,8 @@ pub fn unknown_roots(features: Features) -> BTreeMap<String, PartialValue> {
     let roots = [("server", server), ("machine", machine), ("helper", helper)];
     let mut roots = BTreeMap::from(roots.map(|(name, fields)| (name.to_owned(), object(fields))));
     roots.insert("row".to_owned(), PartialValue::Unknown(Type::Any));
-    // A hidden root: whether `row` is the response of an inventory lookup that has found no row.
+    // A hidden root that is true if `row` is the whole response of an HTTP inventory that lists no match. It makes
+    // `row == null` true in that case, while `row.count` can still be read.
     roots.insert(EMPTY_PAGE.to_owned(), PartialValue::Unknown(Type::Bool));
     roots
 }
@@ -54,7 +55,7 @@ fn object(fields: BTreeMap<&str, Type>) -> PartialValue {
     PartialValue::Unknown(Type::Object(fields.collect()))
 }
 
-/// The variables that steps can read about a server with this row in the inventory.
+/// The root `row` and its hidden companion `EMPTY_PAGE`, for a sample server whose row is given instead of looked up.
 pub fn roots_of_row(row: Value) -> Members {
     Members::from([("row".to_owned(), row), (EMPTY_PAGE.to_owned(), false.into())])
 }

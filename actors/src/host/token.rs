@@ -26,6 +26,9 @@ impl Cycle {
     }
 
     /// Like [`Self::call`], but tries the other provisioning token if the server refuses one.
+    ///
+    /// `input` builds the request with `token()`, and is called again for the second try. `unfinished` is what the
+    /// next attempt has to finish if this one is interrupted after the request was sent.
     pub(super) async fn call_with_token<T: ActionOutput>(
         &mut self,
         action: RemoteAction,
@@ -38,6 +41,7 @@ impl Cycle {
                 Err(CycleStop::Failed(CycleError::Call { kind: CallFailure::WrongToken, .. }, _)) => {}
                 result => return result,
             }
+            // Switch to the other token, in either direction. The attempt's later requests begin with that token.
             self.server.refuses_previous_token = !self.server.refuses_previous_token;
         }
 
@@ -47,7 +51,8 @@ impl Cycle {
 
     /// With `jwt_verify_token`, refuses a provisioning.jwt that has none of our tokens.
     ///
-    /// Brokers accept every provisioning.jwt that was ever signed, and a hostile machine accepts any token.
+    /// After a rotation, this check keeps a machine with the old provisioning.jwt from getting credentials. Brokers
+    /// accept every provisioning.jwt that was ever signed, and a hostile machine can accept any token that we send.
     pub(super) fn check_token(&self, claims: &ProvisioningClaims) -> Result<(), CycleError> {
         let settings = &self.context.settings;
         if !settings.jwt_verify_token || settings.knows_token(&claims.cht) {

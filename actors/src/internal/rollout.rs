@@ -1,6 +1,11 @@
 //! The operations that the daemon and the operator's commands run on [`Rollout`]: reading the records of servers in
 //! service, repeating their preflight checks, and controlling renewal. `Rollout` is a released type, so they are
 //! methods of a wrapper, which has no state of its own.
+//!
+//! Each method delegates to a part of `Rollout`: `records` has the servers' records, `canary` the slots and pauses,
+//! `renewal` the requests to running servers, and `outlook` the preflight results and snapshots. The `rehearser`
+//! computes preflight checks. `preflight_for_snapshots` returns it too, but only if snapshots are stored, which is
+//! always the case with rules.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -62,7 +67,8 @@ impl RolloutOperations<'_> {
         self.0.records.way_back(host).is_some()
     }
 
-    /// The server's snapshot with its facts, encrypted for a command. The error says why they can't be read.
+    /// The server's stored snapshot with its facts, encrypted again for the operator's command that has asked for it.
+    /// The error says why the facts can't be read.
     pub async fn snapshot(self, host: &Identity) -> Result<Option<SealedSnapshot>, String> {
         self.0.outlook.read_snapshot(host).await.map_err(|error| error.to_string())
     }
@@ -75,18 +81,22 @@ impl RolloutOperations<'_> {
         }
     }
 
-    /// Notes that an operator has paused this instance.
+    /// Notes that an operator has paused this instance, so that all instances take the next `resume` as the end of
+    /// that pause.
     pub fn note_pause(self) {
         self.0.canary.note_pause();
     }
 
-    /// Ends an operator's pause or, without one, a stop of renewal. `sent_ms` identifies the command. Returns whether
-    /// it has changed anything, and whether the other instances can learn of it.
+    /// Ends an operator's pause or, without one, an automatic pause and a stop of renewal.
+    ///
+    /// `is_for_all` means that the command was sent to every instance. `sent_ms` is when it was sent, and identifies
+    /// it, so that one instance doesn't clear failures because another has already ended the pause. Returns whether
+    /// anything has changed, and whether that change is stored for the other instances.
     pub async fn resume(self, is_for_all: bool, sent_ms: Option<u64>) -> (bool, Result<(), String>) {
         self.0.canary.handle_resume(is_for_all, sent_ms).await
     }
 
-    /// Prevents a rollback of the server of this name to its present configuration.
+    /// Deletes the stored configuration from a server's snapshot, so that the server can't be rolled back to it.
     pub fn discard_reply(self, name: &Identity) {
         self.0.outlook.discard_reply(name);
     }
@@ -95,31 +105,35 @@ impl RolloutOperations<'_> {
         self.0.records.network_health_problems()
     }
 
-    /// Asks all running servers to answer now.
+    /// Runs a fleet scan now. Fails if the scan is incomplete, and does nothing without a fleet connection.
     pub async fn count_running(self) -> Result<(), String> {
         self.0.count_running().await
     }
 
-    /// Repeats the preflight checks that may be out of date, and returns how many are left when the time is over. A
-    /// helper or an inventory behind HTTP changes unnoticed, so its results must be later than `since_ms`, in Unix
-    /// milliseconds.
+    /// Repeats the stale preflight checks of these servers for at most `time`, and returns how many are left.
+    ///
+    /// We can't notice when a helper or an HTTP inventory changes its answers. With either, every result from before
+    /// `since_ms` (Unix milliseconds) therefore counts as stale too.
     pub async fn rehearse_since(self, hosts: &BTreeSet<Identity>, since_ms: i64, time: Duration) -> usize {
         let since =
             if self.0.outlook.uses_helper_or_http() { UnixMillis(since_ms) } else { UnixMillis::default() };
         self.0.outlook.refresh_older(hosts, since, time).await
     }
 
-    /// The servers whose preflight check has this reason.
+    /// The servers whose preflight result has this reason, among those that have the configuration that we last sent.
     pub fn servers_with_reason(self, reason: RehearsalReason) -> Vec<Identity> {
         self.0.outlook.with_reason(reason)
     }
 
-    /// The servers that `diff` or the health summary lists under this reason.
+    /// The servers that `quartermaster diff` or the health summary lists under this reason.
+    ///
+    /// Unlike `servers_with_reason`, this also matches the reason in the renewal forecast, which counts a rate-limited
+    /// lookup as not checked yet.
     pub fn servers_listed_under(self, reason: RehearsalReason) -> BTreeSet<Identity> {
         self.0.outlook.listed_under(reason)
     }
 
-    /// The servers for which `host` shows this reason.
+    /// The servers for which `quartermaster host` shows this reason among the conditions for their renewal.
     pub fn servers_with_condition(self, reason: &str) -> BTreeSet<Identity> {
         self.0.outlook.with_condition(reason)
     }
@@ -142,12 +156,13 @@ impl RolloutOperations<'_> {
         matches!(decider, Some(Decider::Rules | Decider::RulesOverHttp))
     }
 
-    /// The verified host key of a server, and what a rollback can do for it.
+    /// The verified host key of a server, and a sentence for operators that says in which cases it can be rolled back.
     pub fn protection_of(self, host: &Identity) -> (Option<String>, Option<String>) {
         let key = self.0.outlook.proven_key(host).map(|key| key.to_string());
         (key, self.0.outlook.protection(host))
     }
 
+    /// What must be true for this server's renewal, as `quartermaster host` lists it.
     pub fn conditions_of(self, host: &Identity) -> Vec<RenewalCondition> {
         self.0.outlook.conditions(host)
     }

@@ -15,7 +15,10 @@ pub(super) enum StoredValue {
     Text(Arc<str>),
     /// A snapshot, whose text is a string in Base64. The server's record shares this memory.
     Binary(Arc<[u8]>),
-    /// The details of a server, which only the file has. `at` is their time.
+    /// Stands for a server's *details*, the redacted facts and settings that operators can view, after `details.rs`
+    /// has freed their memory.
+    ///
+    /// Their Unix time and their size are kept, so that the oldest can be dropped if the total is too large.
     OnDisk {
         at: i64,
         bytes: usize,
@@ -23,6 +26,7 @@ pub(super) enum StoredValue {
 }
 
 impl StoredValue {
+    /// Keeps `text` as it is, unless the key has the prefix of snapshots and `text` is a JSON string in Base64.
     pub(super) fn new(key: &str, text: Arc<str>) -> Self {
         let quoted = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
         let decoded = quoted

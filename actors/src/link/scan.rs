@@ -62,7 +62,7 @@ pub(crate) struct Scanned {
     pub loss: Option<ScanLoss>,
 }
 
-/// The scans of one instance of the link.
+/// The scans of one `LinkInstance`, which is the state of the link actor from one restart to the next.
 #[derive(Default)]
 pub(super) struct Scans {
     /// By the ID of their request.
@@ -99,7 +99,7 @@ impl Scans {
         pause.saturating_mul(2).min(MAX_QUIET).max(configured)
     }
 
-    /// Ends the running scans with an error.
+    /// Drops the running scans, so that `collect_replies` fails with `LinkError::Down`.
     pub(super) fn abandon(&mut self) {
         self.running.clear();
     }
@@ -119,7 +119,8 @@ impl RunningScan {
         }
     }
 
-    /// Counts a reply. An invalid one extends the scan too, because valid ones may be queued behind it.
+    /// Counts a reply. `sender` is the server's name and token, or `None` for an invalid reply. An invalid reply
+    /// extends the scan too, because valid ones may be queued behind it.
     fn add(&mut self, sender: Option<(Identity, Option<String>)>) {
         self.longest_pause = self.longest_pause.max(std::mem::take(&mut self.quiet));
         self.has_new_reply = true;
@@ -137,18 +138,19 @@ impl RunningScan {
         }
     }
 
-    /// Lets one [`STEP`] pass, and returns whether the scan has ended.
+    /// Lets one [`STEP`] pass, and returns whether the scan has ended: no reply has arrived for `quiet_limit`, or
+    /// replies still arrive after `MAX_DURATION`. `elapsed` is the time since the scan began.
     fn step(&mut self, quiet_limit: Duration, elapsed: Duration) -> bool {
         if !std::mem::take(&mut self.has_new_reply) {
             self.quiet += STEP;
             return self.quiet >= quiet_limit;
         }
 
-        let is_network_unreachable = elapsed > MAX_DURATION;
-        if is_network_unreachable {
+        let is_cut_off = elapsed > MAX_DURATION;
+        if is_cut_off {
             self.loss.get_or_insert(ScanLoss::CutOff);
         }
-        is_network_unreachable
+        is_cut_off
     }
 }
 
@@ -177,8 +179,10 @@ impl LinkInstance {
     async fn scan(self: Rc<Self>, sink: ScanSink) -> Result<Scanned, LinkError> {
         let connected = self.connection(self.settings.reconnect_grace).await?;
         let filter = Filter::for_agent("choria_provision");
+        // Encodes and signs the ping. `None`: it is not an RPC call to one server. `0`: our clock is not offset.
         let (id, bytes) = self.request(&connected, None, filter, discovery::PING.to_vec().into(), 0).await?;
 
+        // The NATS client drops messages that we read too slowly. Any that it drops during the scan may be replies.
         let dropped_before = connected.session.dropped_messages();
         self.scans.borrow_mut().running.insert(id.clone(), RunningScan::new(sink));
 
@@ -221,6 +225,7 @@ impl LinkInstance {
         if let Some(scan) = scans.running.get_mut(id) {
             let sender = verify_discovery_reply(payload, id, &self.settings);
             match &sender {
+                // A server that answers is removed from the table of clock skews.
                 Ok((host, _)) => self.shared.note_answer(host),
                 Err(RejectedReply { host, reason }) => self.report_rejected(host, reason.clone()),
             }
@@ -231,8 +236,9 @@ impl LinkInstance {
         let Some(scan) = scans.latest.as_mut().filter(|scan| scan.id == id) else { return false };
         self.count(|counters| counters.late += 1);
 
-        // No scan would wait for an even slower server, so that server counts as not responding. Otherwise a single
-        // slow server could make every scan incomplete.
+        // A late reply makes the scan incomplete, and the next scan waits longer. But no scan waits more than
+        // `MAX_QUIET`, so a reply after a longer pause is ignored, and its server counts as not responding. Otherwise
+        // a single slow server could make every scan incomplete.
         let pause = scan.last_reply.elapsed();
         if pause < MAX_QUIET {
             scan.last_reply = Instant::now();

@@ -3,6 +3,10 @@
 //!
 //! `quartermaster rotate` reads these reports to find the instances and servers that still have old keys. A running
 //! server only receives new keys when it is reprovisioned.
+//!
+//! "Keys" are the three things that can be rotated: the `signer` of servers' credentials, the trusted CAs (`roots`),
+//! and the provisioning `token`. That token is the shared secret that authorizes our requests to a server, and not
+//! the signed token with which a server connects to its broker.
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

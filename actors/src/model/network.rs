@@ -5,6 +5,9 @@
 //! Provisioning attempts, preflight checks, the rules and `check` all ask the same [`NetworkDirectory`]. The
 //! directory compares addresses as text and never resolves them, so its answer is the same on every instance and
 //! during an outage.
+//!
+//! A network is *declared* if it is `default` or an entry of `fleet.networks`, and a broker is declared if such a
+//! network lists its address. In a network that is not *monitored*, servers are neither confirmed nor renewed.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -179,12 +182,13 @@ impl NetworkDirectory {
         placement.network.as_ref().or_else(|| (!self.has_several()).then(NetworkName::of_default))
     }
 
-    /// The network that lists the first declared one of these brokers.
+    /// Searches a comma-separated list of brokers for the first declared one, and returns its network.
     pub fn find(&self, brokers: &str) -> Option<&NetworkName> {
         addresses(brokers).find_map(|address| self.brokers.get(&address))
     }
 
-    /// The network whose brokers or SRV domain a configuration names. Unlike [`Self::place`], it assumes nothing.
+    /// The network whose brokers or SRV domain a configuration names. For undeclared brokers the result is `None`,
+    /// whereas [`Self::place`] assumes `default`.
     pub fn named_in(&self, settings: BrokerSettings<'_>) -> Option<&NetworkName> {
         match settings.brokers {
             Some(brokers) => self.find(brokers),
@@ -196,7 +200,10 @@ impl NetworkDirectory {
         self.srv_domain.is_some() && settings.srv_domain.map(host_name) == self.srv_domain
     }
 
-    /// Assigns a configuration to a network.
+    /// Assigns a configuration to the network of its first declared broker, or to `default` if none is declared.
+    ///
+    /// A configuration without brokers is in `default` if it has the SRV domain of the fleet connection. With any
+    /// other domain, its network stays unknown until the server answers.
     pub fn place(&self, settings: BrokerSettings<'_>) -> Placement {
         let Some(brokers) = settings.brokers.filter(|_| self.has_fleet) else {
             return if self.has_own_srv_domain(settings) {
@@ -215,6 +222,7 @@ impl NetworkDirectory {
         }
     }
 
+    /// The placement of a server that is known to be in this network. It names no network if `default` is the only one.
     pub fn placement_in(&self, name: &NetworkName) -> Placement {
         let is_implied = name.is_default() && !self.has_several();
         // All records of a network share one allocation.
@@ -231,8 +239,10 @@ impl NetworkDirectory {
         }
     }
 
-    /// Applies today's declarations to a stored placement. `sent` places the configuration that the server was last
-    /// sent, and is only called if the record names no declared network.
+    /// Recomputes a stored placement, because networks may have been added, renamed or removed since it was written.
+    ///
+    /// `sent` places the configuration that the server was last sent, if that is known. It is only called if the
+    /// record names no declared network.
     pub fn update(&self, stored: &Placement, sent: impl FnOnce() -> Option<Placement>) -> Placement {
         if let Some(brokers) = &stored.undeclared_brokers {
             return self.place(BrokerSettings { brokers: Some(brokers), srv_domain: None });
@@ -240,13 +250,15 @@ impl NetworkDirectory {
 
         match &stored.network {
             Some(name) if self.is_declared(name) => self.placement_in(name),
-            // The network may have been renamed. Otherwise the server stays there, and cannot be monitored.
+            // The recorded network is not declared. If it was renamed, the server's brokers lead to its new name.
+            // Otherwise it was removed: the record keeps the old name, and the server cannot be monitored.
             Some(name) => {
                 let is_declared = |found: &Placement| {
                     found.undeclared_brokers.is_none() && (found.network.is_some() || !self.has_several())
                 };
                 sent().filter(is_declared).unwrap_or_else(|| self.placement_in(name))
             }
+            // The record is from an earlier release or a time with one network, or its network is still unknown.
             None if self.has_several() => sent().unwrap_or_default(),
             None => Placement::default(),
         }

@@ -3,6 +3,9 @@
 //!
 //! `batch` calls these checks, and `src/app` supplies the handles. No provider step is run. The helper only gets
 //! throwaway keys, so nobody can use what it signs in a dry run.
+//!
+//! A failed check returns a `Problem`: a reason code, and a message for operators. `RehearsalSite` has the settings,
+//! rules and keys that preflight checks share with real attempts; its field `cycle` is the settings of attempts.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
@@ -37,7 +40,7 @@ pub struct ExternalPrograms {
     helper_file: Option<PathBuf>,
     /// The executables of `providers`.
     provider_files: Vec<PathBuf>,
-    /// One of the providers did not start when it was last tried.
+    /// One of `providers` did not start in the last `check_providers`, so the next check tries to start them again.
     has_failed: AtomicBool,
 }
 
@@ -53,7 +56,7 @@ impl ExternalPrograms {
         Self { helper_file, provider_files, ..self }
     }
 
-    /// Adds the providers that an operator's `retry` or `reprovision` reloads.
+    /// Sets `all_providers`, which an operator's `retry` or `reprovision` reloads. The checks only use `providers`.
     #[must_use]
     pub fn with_all_providers(self, all_providers: Vec<ProviderHandle>) -> Self {
         Self { all_providers, ..self }
@@ -117,7 +120,8 @@ impl RehearsalSite {
         let failed = |why: String| (Reason::HelperFails, why);
 
         if let Some(stored) = &mut input.csr {
-            // If the current settings refuse the stored CSR, `check_name` reports that.
+            // The throwaway certificate request (CSR) asks for the same names as the server's stored one. If the
+            // current settings refuse the stored one, another check (`check_name`) reports that.
             let checked = self.cycle.check_csr(name, &stored.csr);
             let names = checked.map_or_else(|_| vec![name.to_string()], |checked| checked.names);
             let request = throwaway_request(names, stored.ssldir.clone()).await;

@@ -9,6 +9,7 @@
 //!
 //! A `StepTemplate` is a value with `${…}` expressions. It is evaluated in a `Scope`, whose *roots* are the top-level
 //! variables, to a `PartialValue`, of which parts may be unknown. A `reply` is the response that a rule produces.
+//! The root `fleet` has names that differ between deployments and broker networks, such as `fleet.collective`.
 
 use quartermaster_kit::provider::{Field, Segment, Type, Value};
 use quartermaster_kit::text::escape_bounded;
@@ -56,8 +57,8 @@ impl RuleSet {
 
             let configures = rule.may_configure(&scope);
             is_selected_by_facts |= rule.conditions().any(|condition| self.depends_on_facts(condition));
-            // A server can't forge either: operators write the inventory, and `machine` has the verified host key and
-            // the labels that an operator gave it.
+            // A condition on `row` or `machine` is taken to restrict which names are accepted. A server can forge
+            // neither: operators write the inventory, and `machine` has the verified host key and an operator's labels.
             is_name_verified |= rule
                 .conditions()
                 .any(|condition| refers_to(condition, "row") || refers_to(condition, "machine"));
@@ -84,9 +85,13 @@ impl RuleSet {
 
     /// The title and the output of each rule that configures servers, for `quartermaster check`. Values that depend
     /// on the server are assumed to be valid.
+    ///
+    /// `site` supplies the defaults: the default broker `network`, and in `brokers` the settings with which servers
+    /// find their brokers. A rule that can't be evaluated is left out; `RuleSet::check` reports such errors.
     pub(super) fn known_replies(&self, site: &RulesSite) -> Vec<(String, HelperReply)> {
         let mut scope = self.unknown_scope(&mut Faults::default());
         self.set_fleet(&mut scope, &site.network);
+        // A rule's shared and own keys, with null or a permissive policy for each part that depends on the server.
         let known = |rule: &Rule, scope: &Scope| {
             let part = |part: &StepTemplate| {
                 Some(known_parts(&with_permissive_policies(part.evaluate(scope).ok()?)))
@@ -138,7 +143,8 @@ impl RuleSet {
                 Some(columns) => object(columns.iter().map(String::as_str), &Type::String),
                 None => Type::Any,
             };
-            // A hidden name, which was added to comparisons such as `row == null` when the rules were read.
+            // A hidden root that is true if an HTTP inventory has answered with an empty list of matches. Comparisons
+            // such as `row == null` were rewritten to read it when the rules were parsed.
             scope.roots.insert(EMPTY_PAGE.to_owned(), PartialValue::Unknown(Type::Bool));
             scope.roots.insert("row".to_owned(), PartialValue::Unknown(row));
         }
@@ -155,6 +161,9 @@ impl RuleSet {
     }
 
     /// Whether facts decide which permissions this rule grants.
+    ///
+    /// `is_selected_by_facts` means that a condition of this rule or of an earlier one depends on facts, so that a
+    /// server can influence which rule applies.
     fn grants_by_facts(&self, rule: &Rule, is_selected_by_facts: bool) -> bool {
         // Shared permissions are the same whichever rule the facts select.
         let has_own_permissions = permissions_in(&rule.own).next().is_some();

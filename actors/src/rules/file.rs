@@ -55,7 +55,7 @@ const NEVER_EMPTY: [&str; 4] = ["names", "when", "defer", "shutdown"];
 pub(super) struct RuleSet {
     /// SHA-256 of the file's text, followed by `admins`.
     pub digest: Vec<u8>,
-    /// The value of `fleet.admins`, if a rule refers to it.
+    /// The caller IDs of the deployment's admins, if a rule reads them as `${fleet.admins}`.
     pub admins: Option<String>,
     pub lookup: Option<RowLookup>,
     pub rules: Vec<Rule>,
@@ -146,6 +146,9 @@ impl SettingType for RuleKeys {
 }
 
 impl RuleSet {
+    /// Reads and checks the rules file and its inventory. `sources` has what else the rules depend on: an inventory
+    /// from the command line, the expressions of the provider steps, and the list of admins.
+    ///
     /// Returns no rules if there are errors. The files that were read are returned in any case, so that the caller
     /// notices when they are corrected.
     pub(super) fn read(path: &Path, sources: &RulesSources) -> (Option<Self>, Faults, TrackedFiles) {
@@ -207,7 +210,8 @@ impl RuleSet {
         }
 
         // Expressions can read what the `server` reports, the verified host key and the labels of its `machine`, and
-        // its `row` in the inventory. Without a lookup, `row` is an unknown name.
+        // its `row` in the inventory. `fleet` has names that differ between deployments, such as the collective.
+        // Without a lookup, `row` is an unknown name.
         let roots: &[&str] = if lookup.is_some() {
             &["server", "machine", fleet::ROOT, "row"]
         } else {
@@ -232,6 +236,7 @@ impl RuleSet {
 
         let directory = path.parent().unwrap_or(path);
         let lookup = match lookup {
+            // `skips_secrets`: the rules are only being checked, so an HTTP inventory's credentials need not exist.
             Some(keys) => Some(keys.open(directory, audit, sources.skips_secrets, faults, seen)?),
             None if steps.iter().any(|template| refers_to(template, "row")) => {
                 return faults.reject(
@@ -284,8 +289,8 @@ impl Rule {
     }
 }
 
-/// The parts of `below` that still count when `above` is merged over it. Leaving out the others means that a
-/// value that is replaced is never evaluated, so it can't fail.
+/// The parts of `below` (from `all`) that still count when `above` (from a rule) is merged over it. `None` if `above`
+/// replaces all of it. A replaced value is thus never evaluated, so it can't fail.
 fn without_overridden(below: &StepTemplate, above: &StepTemplate) -> Option<StepTemplate> {
     match (below, above) {
         (StepTemplate::Object(below), StepTemplate::Object(above)) => {
@@ -298,7 +303,8 @@ fn without_overridden(below: &StepTemplate, above: &StepTemplate) -> Option<Step
             });
             Some(StepTemplate::Object(left.collect()))
         }
-        // One of them is an expression, whose value may be a map too.
+        // Only one of them is written as a map. The other may be an expression that yields a map too, and the two
+        // would then be merged, so `below` has to stay.
         (StepTemplate::Object(_), _) | (_, StepTemplate::Object(_)) => Some(below.clone()),
         _ => None,
     }

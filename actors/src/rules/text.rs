@@ -80,8 +80,10 @@ pub(super) fn decode_text(mut bytes: Zeroizing<Vec<u8>>) -> (Zeroizing<String>, 
     (text, Some(first_line))
 }
 
-/// The position of a fault of which only the line is known. The line can stand in for the offset, which only
-/// sorts the faults, because the text of a table is never shown.
+/// The position of a fault of which only the line is known.
+///
+/// The line number also serves as the byte offset. Messages never quote the text of an inventory, so the offset only
+/// has to sort the faults.
 pub(super) const fn line_start(line: usize) -> TextPosition {
     TextPosition { line, column: 1, offset: line, length: 0 }
 }

@@ -86,6 +86,9 @@ impl LoginFile {
 
 /// The latest expiry that a new certificate can have, in Unix seconds: that of the signing CA, or of the trusted
 /// roots if that is earlier. `None` without a signing CA.
+///
+/// Each credential is identified by the setting that names it: `CA_CERTIFICATE` for the local CA, `VAULT_CA` for the
+/// CA in HashiCorp Vault, and `TRUSTED_CA` for the roots that we trust and that servers get with their certificates.
 pub(crate) fn latest_issuable_expiry(credentials: &[OwnCredential]) -> Option<i64> {
     let expiry_of = |key: &str| {
         credentials.iter().find(|credential| credential.key == key).map(|credential| credential.expires)

@@ -10,7 +10,7 @@ use std::path::Path;
 use quartermaster_proto::choria::token::{ServerClaims, StandardClaims};
 use serde_json::{Value, json};
 
-/// Logs a server token, and appends it to the list if there is one.
+/// Reports a new server token in the daemon's log, and in the audit log file `list` if there is one.
 pub(super) fn record_token(list: Option<&Path>, claims: &ServerClaims) {
     let name = &claims.identity;
     let StandardClaims { jti, public_key, iat, exp, .. } = &claims.standard;
@@ -23,8 +23,8 @@ pub(super) fn record_token(list: Option<&Path>, claims: &ServerClaims) {
     }
 }
 
-/// Appends one line. A full disk must not stop renewals, so a failure is only a warning. The log still has the same
-/// facts.
+/// Appends one line to an audit log file. A full disk must not stop renewals, so a failure is only a warning, which
+/// names the `kind` of credential. The daemon's log still has the same information.
 pub(super) fn append(path: &Path, kind: &str, line: &Value) {
     let file = std::fs::File::options().create(true).append(true).open(path);
     if let Err(error) = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes())) {

@@ -106,6 +106,15 @@ impl FleetScanner {
 
     /// Scans the fleet whenever a scan is due, unless another instance reports its own scan first. Returns at once
     /// without a fleet connection.
+    ///
+    /// Each round runs a scan or adopts a report, and then waits for the first of these events:
+    ///
+    /// - The delay ends. It is short after an incomplete or failed scan, `RECONNECT_TIME` after the first scan on a
+    ///   new connection, and otherwise at most one interval. Unless its scan failed, an instance that expects a report
+    ///   then waits for a grace period too.
+    /// - A connection to a broker network is made again. The next scan starts at once.
+    /// - The last scan turns out to have lost replies.
+    /// - Another instance's report arrives. After a failed scan, reports are ignored.
     pub async fn scan_periodically(&self) {
         if !self.records.sees_servers() {
             return;
@@ -214,6 +223,9 @@ impl FleetScanner {
 
     /// Scans the fleet, pings the servers that have been silent for a whole interval, and marks those that still
     /// don't answer as absent.
+    ///
+    /// Returns the networks that were scanned completely. Fails if servers were expected in each of them, and none
+    /// has answered.
     async fn scan_and_mark_absent(
         &self,
         scope: ScanScope,
@@ -231,6 +243,8 @@ impl FleetScanner {
             let state = &mut *self.records.change();
             match result {
                 PingResult::Answered { .. } => self.found_running(state, &host, None, began),
+                // During the ping, another reply may have ended the silence, or the scan may have turned out to be
+                // incomplete. In either case, the server may be running.
                 PingResult::Silent if state.fleet_scan.silent.contains(&host) && !may_have_answered => {
                     self.found_absent(state, &host);
                 }
@@ -251,6 +265,8 @@ impl FleetScanner {
     /// Broadcasts a ping, updates the records of the servers that reply, and notes the others as silent.
     pub async fn count_running(&self, scope: ScanScope) -> Result<ScanSummary, String> {
         let began = self.records.now_ms();
+        // `incomplete` has the networks whose scan has lost replies: their replies count, but a missing one says
+        // nothing. `newly_located` has the network in which each server answered whose network was unknown.
         let JoinedScan { found, coverage, incomplete, quiet, newly_located } =
             self.scan_networks(scope, began).await?;
         // A removed or replaced machine may still answer, and must not count for the name's record.
@@ -316,7 +332,11 @@ impl FleetScanner {
     }
 
     /// Updates a server's record after it has replied to a ping that was sent at `asked`. `credential` is the token
-    /// that signed the reply.
+    /// that signed the reply, if it was verified.
+    ///
+    /// The reply is ignored if it may be older than the record, if a new record doesn't fit, or if an operator has
+    /// removed the machine. Otherwise a token that contradicts the record replaces the record. Without such a token,
+    /// the record's phase decides what the reply means.
     pub fn found_running(
         &self,
         state: &mut RolloutState,
@@ -333,9 +353,9 @@ impl FleetScanner {
 
         let known = state.records.get(host);
         // The reply may predate a change that is in progress, or that started after the ping.
-        let may_be_outdated = known.is_some_and(|known| known.phase().is_under_way() || known.since > asked);
+        let may_be_stale = known.is_some_and(|known| known.phase().is_under_way() || known.since > asked);
         let lacks_room = known.is_none() && state.records.is_full();
-        if may_be_outdated || lacks_room || self.records.is_removed(host) {
+        if may_be_stale || lacks_room || self.records.is_removed(host) {
             return;
         }
 
@@ -358,7 +378,8 @@ impl FleetScanner {
             (None, None) => {
                 self.records.adopt(state, host, Some(ServerRecord::sighted(self.records.now_ms())));
             }
-            // `Unverified`: the instance that configured the server had no fleet connection to confirm it.
+            // `confirm` moves the record to `Serving`. It is `Unverified` if the instance that configured the server
+            // had no fleet connection to confirm it.
             (None, Some(RecordPhase::Absent | RecordPhase::Unverified)) => self.confirm(state, host),
             // The server has been out of service since we changed it. Only a direct ping shows whether it has the
             // token that we issued in that change.
@@ -456,7 +477,9 @@ fn has_other_token(
     // record is written.
     let is_newer = known.is_only_sighted() || known.credential.issued < shown.issued;
 
-    // Any other token means that the machine has reverted to an earlier state, for example to a disk snapshot.
+    // Any other token means that the machine has reverted to an earlier state, for example to a disk snapshot. That
+    // only follows if the server should have had the recorded token when it replied, and the reply can't be from a
+    // clone, which is another machine with the same name.
     let is_settled = known.is_configured() && known.since + CLOCK_TOLERANCE < asked && !is_cloned;
     is_newer || (is_settled && known.credential.token_id.is_some() && !known.credential.is_same_as(shown))
 }

@@ -40,6 +40,7 @@ impl FleetScanner {
             if matches!(result, PingResult::Silent) && may_have_moved(state, &name, network, shown.as_ref()) {
                 // `name` differs from the name in the record if the server's configuration has renamed it.
                 let host = state.records.recorded_name(&name).clone();
+                // `Located` stores the network of this scan in the record.
                 let placement = self.settings.directory.placement_in(network);
                 self.records.apply(state, &host, RecordEvent::Located(placement));
             }
@@ -50,7 +51,7 @@ impl FleetScanner {
 /// Whether a reply in `network` may come from the server itself, although its record names another network.
 ///
 /// `shown` is the token that signed the reply. A move would have given the server a newer token than the recorded
-/// one.
+/// one. If the reply has no verified token, `shown` is `None`, and the other conditions decide alone.
 fn may_have_moved(
     state: &RolloutState,
     name: &Identity,

@@ -110,7 +110,8 @@ impl FleetScanner {
             // Names to which several machines answer, and names under which a removed or replaced machine answers.
             cloned: state.fleet_scan.cloned.clone(),
             ousted: state.fleet_scan.ousted.clone(),
-            // Unlike 0.5.0, this instance also finds facts that are stored outside of the records.
+            // Unrelated to the scan: tells the other instances that the responsible one can read servers' facts from
+            // separate keys of the bucket. Releases up to 0.5.0 only find facts that are inside of the records.
             reads_separate_facts: true,
         }
     }
@@ -153,6 +154,10 @@ impl FleetScanner {
     }
 
     /// Applies another instance's report as if it were the result of our own scan.
+    ///
+    /// The report doesn't list every server that has answered, so the set is rebuilt: the `unrecorded` servers, and
+    /// those in the scanned networks whose stored record is `Serving` and that are not `silent`. As in our own scan,
+    /// `found_running` then handles that set, and `note_silence` the rest. No server is pinged or marked as absent.
     pub(super) fn adopt_report(&self, report: CensusReport) {
         let CensusReport { began, silent, unrecorded, cloned, mut ousted, mut networks, .. } = report;
 

@@ -26,16 +26,19 @@ pub(super) struct BatchTally {
     pub answered: u32,
     /// Number of servers whose lookup failed, because the inventory is down or rate-limited.
     pub unasked: u32,
-    /// Some of those servers keep their earlier result, and are tried again.
+    /// Some of those servers have only been failing for a short time. They keep their earlier preflight result, and
+    /// are checked again.
     pub has_postponed: bool,
     /// The inventory's quota is used up.
     pub is_limited: bool,
-    /// Some servers were not checked, because their stored facts could not be read.
+    /// Some servers were not checked, because their stored facts could not be read. This doesn't affect the pace;
+    /// only the final check before a reprovision request reads it.
     pub has_unreadable_facts: bool,
 }
 
 impl BatchTally {
-    /// Whether to back off. Servers whose lookup is known to keep failing don't slow down the others.
+    /// Whether to back off. A failed lookup alone is no reason: a server whose lookups have been failing for long is
+    /// not postponed any more, and doesn't slow down the sweep while others are answered.
     const fn needs_backoff(self) -> bool {
         self.has_postponed || self.is_limited || self.answered == 0
     }
@@ -85,7 +88,10 @@ impl SweepPace {
         per_second.and_then(|count| usize::try_from(count).ok()).unwrap_or(batch).max(1).min(batch)
     }
 
-    /// Notes that no result is stale.
+    /// Notes that no server needs a check.
+    ///
+    /// This restarts the count from which `follow_quota` estimates the quota, so that idle time doesn't lower the
+    /// estimate. While the sweep waits for the quota's reset, the count is kept for that estimate.
     pub const fn note_idle(&mut self, now: Instant) {
         if !self.waits_for_quota {
             self.answers = 0;

@@ -34,6 +34,9 @@ impl Records {
     }
 
     /// Since when the server's steps have been outstanding or, if that is unknown, when its previous change started.
+    ///
+    /// The caller disregards older attempts in the journal, because they were for a machine that has been forgotten,
+    /// or for steps that were undone. `before_attempt` is the record as it was before the running attempt.
     pub fn once_steps_since(&self, host: &Identity) -> Option<UnixMillis> {
         let state = self.read();
         let record = state.records.get(host)?;
@@ -71,6 +74,7 @@ impl Records {
         state: &'a RolloutState,
         host: &Identity,
     ) -> Option<&'a String> {
+        // The table's `with_outstanding_steps` is an index of names, so this ends early for all other servers.
         let record = state.records.get(state.records.with_outstanding_steps().get(host)?)?;
         record.once.as_ref()?.owed().iter().find(|step| self.runs_once(step))
     }
@@ -92,13 +96,15 @@ pub(super) fn steps_version(record: &ServerRecord) -> Option<UnixMillis> {
     record.once.as_ref().map(|once| once.version)
 }
 
-/// Copies the state of our `once` steps into another instance's record if ours is newer. Returns that state if it
-/// should be stored again now.
+/// Copies the state of the `once` steps from our record (`own`) into a record that has arrived from the bucket
+/// (`other`), if `other` is at least as new as a whole but has older steps.
 ///
 /// This happens if the other instance wrote at the same time as we did, or runs an earlier release, which drops the
-/// steps.
+/// steps. Returns our state if the caller should write it to the bucket now, which is only needed if the two records
+/// differ in their outstanding steps.
 pub(super) fn keep_later_steps(own: &ServerRecord, other: &mut ServerRecord) -> Option<Box<OnceSteps>> {
-    // A new server whose record has no steps may have been forgotten, and must then run them all again.
+    // If `other` has no steps, either an earlier release has dropped them, or the server was forgotten and must run
+    // them all again. They count as dropped only if both records say that the server has been in service.
     let is_same_server = other.once.is_some() || (own.has_served() && other.has_served());
     if other.version < own.version || steps_version(other) >= steps_version(own) || !is_same_server {
         return None;
@@ -109,8 +115,8 @@ pub(super) fn keep_later_steps(own: &ServerRecord, other: &mut ServerRecord) -> 
     let has_other_outstanding = outstanding_steps(other) != outstanding_steps(own);
     other.once.clone_from(&own.once);
 
-    // A write must not interfere with a running attempt, or replace a private part that is encrypted with another
-    // key.
+    // A write must not interfere with a running attempt, or replace the record's encrypted part if we can't decrypt
+    // it. `sealed` is only set in that case.
     let is_at_rest = !other.phase().is_under_way() && other.sealed.is_none();
     own.once.clone().filter(|_| has_other_outstanding && is_at_rest)
 }

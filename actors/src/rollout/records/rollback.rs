@@ -8,6 +8,9 @@
 //!
 //! If its configuration renames a server, the record keeps the original name (`recorded_name`), and the server answers
 //! to the new one (`running_name`). `read()` and `change()` take the lock on the rollout's state.
+//!
+//! An attempt replaces the server's record when it gets a slot. `before_attempt()` returns the record from before
+//! that, which still describes the previous configuration, or the record itself if there is no such attempt.
 
 use quartermaster_proto::choria::Identity;
 
@@ -73,7 +76,8 @@ impl Records {
         let schedule = state.records.schedule();
         let record = state.records.get(host)?.before_attempt();
 
-        // The second case occurs if an instance exited in the middle of a rollback.
+        // Either the server got our reprovision request and has not been configured since, or a rollback has begun
+        // and has no result yet. The second case occurs if an instance exited in the middle of a rollback.
         let is_out_of_service =
             record.is_reprovisioning() || (record.is_rolled_back() && record.phase().is_under_way());
         if !schedule.is_rollback_enabled()
@@ -84,7 +88,8 @@ impl Records {
         }
 
         Some(RollbackTarget {
-            // The record only has this name if a rollback is allowed.
+            // The record's own `way_back` is the name for which its snapshot was encrypted. It is only set while a
+            // rollback is allowed, and `forbid_rollback` clears it.
             name: record.way_back()?.clone(),
             snapshot: record.snapshot.clone()?,
             restored: state.orders().restored.seconds(),
@@ -107,7 +112,8 @@ impl Records {
         // `digest` identifies the helper and our settings. A revision begins with it, and the helper may add to that.
         let revision = state.records.canary_limits().latest(&digest);
 
-        // `put_back` is the server's previous rollback. It doesn't count after a new revision or `resume`.
+        // `put_back` is the server's previous rollback. `failures` returns its `times`, or 0 if the revision has
+        // changed or an operator has run `resume` since.
         let earlier = state.records.get(host).and_then(|record| record.before_attempt().put_back.as_ref());
         let times = earlier.map_or(0, |earlier| earlier.failures(state.retry_triggers(&revision))) + 1;
         Rollback { cause, at: self.now_ms(), revision, times }

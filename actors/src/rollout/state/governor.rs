@@ -36,7 +36,8 @@ const MAX_ORPHANS: usize = 2048;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TakenSlot {
     pub number: u64,
-    /// At most this many slots were in use when this one was taken. The slot may only be used under a higher limit.
+    /// At most this many other slots were in use when this one was taken. An attempt may only get the slot if the
+    /// canary limit of its revision is higher than this number.
     pub ahead: usize,
 }
 
@@ -44,7 +45,8 @@ impl TakenSlot {
     /// `used` is the latest count of slots, and `last` the highest slot number at that count. All slots that were
     /// taken since are assumed to be in use.
     pub fn new(number: u64, used: usize, last: u64) -> Self {
-        // A lower number comes from a new governor, about which the count says nothing.
+        // Slot numbers only rise, unless the governor's stream is created again. The count says nothing about such
+        // a new governor, so `usize::MAX` keeps the slot from being used under any limit.
         let taken_since = number.checked_sub(last.saturating_add(1));
         let ahead = match taken_since.map(usize::try_from) {
             Some(Ok(taken)) => used.saturating_add(taken),
@@ -66,7 +68,7 @@ pub struct GovernorState {
     surplus: Option<(Instant, u64)>,
     /// Servers have held slots since the last count that found none. Their instances may have left orphans behind.
     pub was_busy: bool,
-    /// The slot after the last one that was freed as an orphan.
+    /// The number that follows that of the last slot that `sweep` has queued for freeing.
     swept_until: u64,
     /// Slots that this instance has taken, and not yet granted to an attempt.
     pub spare: VecDeque<TakenSlot>,
@@ -141,9 +143,11 @@ impl GovernorState {
         }
     }
 
-    /// Queues the slots from `oldest` to `last` for freeing, except those that servers hold.
+    /// Queues the slot numbers from `oldest` to `last` for freeing, except those that records name (`held`).
     fn sweep(&mut self, oldest: u64, last: u64, held: &HashSet<u64>) {
-        // Most slots after that of a slow server were freed long ago, so they are only tried once.
+        // A count doesn't list the slots in use, so every number in the range is tried. While a slow server holds the
+        // oldest slot, most numbers after it were freed long ago. The sweep then continues where the previous one
+        // ended, instead of spending `MAX_ORPHANS` on the same numbers again.
         let first = if held.contains(&oldest) { oldest.max(self.swept_until) } else { oldest };
 
         for slot in (first..=last).filter(|slot| !held.contains(slot)).take(MAX_ORPHANS) {

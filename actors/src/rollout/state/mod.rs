@@ -89,11 +89,13 @@ pub struct RolloutState {
     pub networks: NetworkState,
     /// The provisioning attempts that wait for a slot of the canary rollout.
     pub queue: SlotQueue,
+    /// The settings of the canary rollout.
     staging: StagingSettings,
     /// The operators' pause, their last `resume`, and the time of the last restore from a backup.
     orders: OperatorOrders,
     /// The reason of an automatic pause that an earlier release has stored.
     inherited_pause: Option<String>,
+    /// What the renewal loop keeps in memory, such as the backoffs of servers that did not accept their request.
     renewal: RenewalState,
     /// The latest count of renewals that have failed or are in progress.
     tally_cache: TallyCache,
@@ -131,14 +133,16 @@ impl RolloutState {
             self.fleet_scan.silent.remove(host);
         }
         self.renewal.backoffs.remove(host);
-        // `doubted` has the names that answered in provisioning mode after their restart, and are not attested yet.
+        // `doubted` has the bound names that answered in provisioning mode after their restart. That only counts as a
+        // failure once the machine has attested its host key.
         self.fleet_scan.doubted.remove(host);
-        // A second machine with its name is only tolerated while the server is on its way back to
-        // provisioning mode.
+        // `contested` has the servers that we reprovision although another machine waits in provisioning mode under
+        // their name. An entry only applies while the server is on its way to provisioning mode.
         if self.records.phase(host) != Some(RecordPhase::Expected) {
             self.fleet_scan.contested.remove(host);
         }
 
+        // The server is back from a renewal, and its first authorization check has no result yet.
         if self.records.get(host).is_some_and(ServerRecord::awaits_check) {
             self.wake(&[Waiter::Authorization]);
         }
@@ -172,7 +176,11 @@ impl RolloutState {
         self.wake(&[Waiter::Confirmation]);
     }
 
-    /// Notes that a fleet scan has ended: our own, or with `is_reported` one that another instance has reported.
+    /// Notes that a complete fleet scan has ended: our own, or with `is_reported` one that another instance has
+    /// reported.
+    ///
+    /// Only our own scan sets `was_taken`. Until then, a name without a record may be that of a running server. While
+    /// `is_reported` is set, no server is reprovisioned, because running servers may be able to forge a report.
     pub fn note_fleet_scan(&mut self, is_reported: bool) {
         self.fleet_scan.was_taken |= !is_reported;
         self.fleet_scan.is_reported = is_reported;
@@ -218,7 +226,7 @@ impl RolloutState {
         self.advance(now);
     }
 
-    /// Updates the canary limits and slow start for the results so far, and for the time that has passed.
+    /// Updates the canary limits and slow start (`pace`) for the results so far, and for the time that has passed.
     pub fn advance(&mut self, now: UnixMillis) {
         self.records.canary_limits.advance(now, self.orders.resumed);
         self.records.pace.advance(now, self.orders.resumed, &self.staging);
@@ -252,9 +260,11 @@ impl RolloutState {
     /// itself.
     pub fn is_locked_out(&self, record: &ServerRecord, now: UnixSeconds) -> bool {
         let has_expired = record.credential.has_expired(now) && !self.may_be_outdated(record);
-        // A deployment that issues no tokens uses certificates.
+        // A server with an expired certificate never returns to provisioning mode. With an expired token, that depends
+        // on its version of Choria (`returns_by_itself`). Without `token_validity`, we issue certificates.
         let stays_out = self.records.schedule.token_validity.is_none()
             || record.credential.returns_by_itself == Some(false);
+        // A retired server is absent because the rules or the helper have shut it down.
         stays_out && has_expired && record.phase() == RecordPhase::Absent && !record.is_retired()
     }
 
@@ -267,6 +277,7 @@ impl RolloutState {
     /// Whether the record's credentials were last issued or seen before the records were restored.
     ///
     /// `orders.restored` is when an instance last found its journal to be from a backup, or to lack writes.
+    /// `record.verified` is when the running server last proved that it has the recorded token.
     pub fn predates_restore(&self, record: &ServerRecord) -> bool {
         let known_at = record.credential.issued.max(record.verified);
         !known_at.is_unset() && known_at < self.orders.restored.seconds()

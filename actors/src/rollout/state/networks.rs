@@ -22,7 +22,8 @@ pub struct NetworkState {
     pub directory: Arc<NetworkDirectory>,
     /// The unreachable networks, in which no server is reprovisioned. Always empty if there is only one network.
     unreachable: BTreeSet<NetworkName>,
-    /// The networks that have been scanned since this process started. In others, clones are unknown.
+    /// The networks that have been scanned since this process started. In others, it is unknown whether several
+    /// machines share a name.
     pub scanned: BTreeSet<NetworkName>,
     /// Why the last scan of a network failed.
     pub scan_errors: BTreeMap<NetworkName, String>,
@@ -41,7 +42,7 @@ impl NetworkState {
     }
 
     /// The obstacle to renewal, if the server's network is unmonitored or unreachable, or the renewal would move the
-    /// server to an unreachable one.
+    /// server to an unreachable one. `rehearsal` is the result of the server's preflight check.
     pub fn obstacle<'a>(
         &'a self,
         record: &'a ServerRecord,
@@ -76,7 +77,8 @@ impl RolloutState {
             return;
         }
 
-        // Servers of other networks may have been waiting to move there.
+        // Renewal has skipped the due servers of that network, and those of other networks that would move there. So
+        // all due servers are put back into the schedule.
         let is_due = |host: &Identity, record: &ServerRecord| {
             self.records.schedule.renews(host, &record.credential).is_some_and(|at| at <= now.seconds())
         };

@@ -1,8 +1,16 @@
 //! Converts an inventory in YAML to JSON with the same line numbers, so that `Table::parse` needs only one reader for
 //! both formats and its errors still name the right line.
 //!
-//! A tree would need many times the memory of a large table, so the JSON is written straight from the parser's
-//! events. Only if that fails is the text read again as a tree. Nesting and the bytes that aliases copy are limited.
+//! A tree would need many times the memory of a large table, so `stream` writes the JSON straight from the events of
+//! libyaml. Only if that fails does the parser of our configuration files read the text as a tree, which `tree` then
+//! writes. Nesting and the bytes that aliases copy are limited.
+//!
+//! JSON has neither aliases nor YAML's merge key `<<`, so the writer expands both. An alias becomes a copy of its
+//! anchor's JSON. A merge, such as `{<<: {site: a, rack: 1}, site: b}`, takes three steps:
+//!
+//! 1. The value of `<<` is written like any other value, but without its key.
+//! 2. `complete` cuts that value out of the output again, and keeps it in `Collection::merged`.
+//! 3. When the map ends, `merge` appends the kept fields that the map lacks. The result is `{"site":"b","rack":1}`.
 
 use std::collections::{HashMap, HashSet};
 use std::io::{BufReader, Read as _};
@@ -247,7 +255,8 @@ impl JsonWriter {
         let own = json::members(self.out.get(map.start..)?)?;
         let mut names: HashSet<String> = own.into_iter().map(|(name, _)| name.into_owned()).collect();
 
-        // Open the map again. Fields are added from the last, because of repeated names the last one counts.
+        // Remove the closing brace. The first field that is added under a name wins, so an earlier merged map
+        // overrides a later one. Within one map, the last of repeated names must win, so its fields are reversed.
         self.out.pop();
         for merged in map.merged.iter().filter(|merged| *merged != "null") {
             for (name, value) in json::members(merged)?.into_iter().rev() {
@@ -261,7 +270,8 @@ impl JsonWriter {
         Some(())
     }
 
-    /// Takes note of the key or value between `start` and the end of the output.
+    /// Finishes the key or value between `start` and the end of the output: stores it under its anchor, and updates
+    /// what the enclosing collection expects next.
     fn complete(&mut self, start: usize, anchor: Option<String>) -> Option<()> {
         if let Some(anchor) = anchor {
             let copy = self.out.get(start..)?.replace('\n', "");

@@ -85,6 +85,9 @@ impl PkiWatch {
         }
     }
 
+    /// Checks that Vault is unsealed, and renews our token if that is due. Every `INSPECT_EVERY`, and after a problem,
+    /// also checks that Vault can issue a usable certificate.
+    ///
     /// The error tells operators why no certificate can be issued.
     async fn renew_and_inspect(&self, remote: &RemoteCa) -> Result<(), String> {
         let unavailable = |error| format!("Vault is unavailable: {error}");
@@ -93,11 +96,13 @@ impl PkiWatch {
         }
 
         let life = remote.client.keep_alive().await.map_err(unavailable)?;
+        // `EndsIn` means that no renewal extends the token any further. Only then is there a date to warn of.
         let token_expires = match life {
             TokenLife::EndsIn(left) => Some(clock::now().seconds().saturating_add_unsigned(left.as_secs())),
             _ => None,
         };
-        // A token that has expired can't look itself up, so its date stays until a request with the token succeeds.
+        // `Unknown`: the token is invalid, or may not look itself up. An expired token is such a case, so the known
+        // date is kept here, and only replaced at the end, after the inspection has succeeded with the token.
         if life != TokenLife::Unknown {
             self.condition().token_expires = token_expires;
         }
@@ -106,10 +111,13 @@ impl PkiWatch {
             return Ok(());
         }
 
-        // The argument is the maximum age of a cached answer.
+        // Reads the role and the CAs that may sign; `ZERO` bypasses the cache. A `defect` is a reason for which the
+        // broker would refuse every certificate of such a CA.
         let limits = remote.limits(Duration::ZERO).await.map_err(|error| chain(&error))?;
         self.condition().ca_expires = limits.expires();
         if limits.defect().is_none() {
+            // Have Vault sign a trial certificate, unless it has signed any certificate within `max_age`. After a
+            // problem, only a new signature shows that Vault works again.
             let max_age = if self.problem().is_some() { Duration::ZERO } else { TRIAL_EVERY };
             remote.try_any_name(&limits, max_age).await.map_err(|refusal| refusal.to_string())?;
         }

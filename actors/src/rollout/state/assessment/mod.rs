@@ -29,12 +29,14 @@ pub struct Assessment<'a> {
     pub conditions: [Condition<'a>; 6],
     /// Set if the server is not running with what we last sent it.
     pub out_of_service: Option<Obstacle<'a>>,
-    /// The expiry of the server's provisioning.jwt is unknown, so only an operator's request renews it.
+    /// The expiry of the server's provisioning.jwt is unknown, so the server may be unable to return to provisioning
+    /// mode. It is therefore only renewed at an operator's request.
     pub needs_request: bool,
 }
 
 impl<'a> Assessment<'a> {
-    /// What the renewal loop would do with this request.
+    /// What the renewal loop would do if an operator made this reprovision request. `fleet` has the inputs of that
+    /// decision that are the same for all servers.
     pub fn if_requested(
         &self,
         request: ReprovisionRequest,
@@ -46,6 +48,7 @@ impl<'a> Assessment<'a> {
 }
 
 impl RolloutState {
+    /// Collects what is known about one server, and evaluates the conditions for its renewal.
     pub fn assess<'a>(
         &'a self,
         host: &Identity,
@@ -61,9 +64,13 @@ impl RolloutState {
         let known = Observations {
             server,
             checked_at: preflight_results.found_at(host).map(UnixMillis::seconds),
+            // The deployment's files have changed since that preflight check.
             is_superseded: preflight_results.predates_change(host),
+            // Renewal is stopped, and this server would get a diff with which another one has failed.
             is_change_stopped: tally.stop.is_some() && server.has_known_bad_change(&tally),
+            // A digest of the client identity with which we send authorization checks; `None` if they are off.
             checks_as: self.records.authorization_checks.checks_as(),
+            // The expiry dates of this instance's own tokens and certificates.
             logins: self.logins(),
             schedule,
         };
@@ -76,6 +83,11 @@ impl RolloutState {
         }
     }
 
+    /// Why the server is not running with what we last sent it. The first of these cases applies:
+    ///
+    /// - `LockedOut`: its credentials expired while it was absent. `has_token` is false if we only issue certificates.
+    /// - `OutOfService`: after our change, it did not come back or is stuck in provisioning mode.
+    /// - `Failed`: its record has a failure, and it isn't known to have our configuration, as after a shutdown.
     fn why_out_of_service<'a>(&self, record: &'a ServerRecord, now: UnixMillis) -> Option<Obstacle<'a>> {
         if self.is_locked_out(record, now.seconds()) {
             return Some(Obstacle::LockedOut { has_token: self.records.schedule().token_validity.is_some() });

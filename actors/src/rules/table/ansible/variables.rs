@@ -31,14 +31,14 @@ impl Variables {
     }
 }
 
-/// The cell for the value of a variable.
+/// Turns a variable's value into a *cell*: a value of a row, with a flag that says whether only Ansible can resolve it.
 pub(super) fn variable(mut value: Value) -> Arc<DecodedCell> {
     let needs_ansible = needs_ansible(&value);
     unwrap_unsafe(&mut value);
     DecodedCell::new(value, needs_ansible)
 }
 
-/// Whether the real value is only known during a play.
+/// Whether the value contains a Jinja template or text encrypted with Ansible Vault, which only Ansible can resolve.
 fn needs_ansible(value: &Value) -> bool {
     match value {
         Value::String(text) => text.contains("{{") || text.contains("{%") || is_encrypted(text),
@@ -52,7 +52,8 @@ pub(super) fn is_encrypted(text: &str) -> bool {
     text.starts_with("$ANSIBLE_VAULT;")
 }
 
-/// `--list` puts an object around text that comes from inventory plugins.
+/// Replaces each `{"__ansible_unsafe": "text"}` with its text. `ansible-inventory --list` prints text that comes from
+/// inventory plugins in that form.
 fn unwrap_unsafe(value: &mut Value) {
     if let Some(text) = value.get("__ansible_unsafe") {
         *value = text.clone();
