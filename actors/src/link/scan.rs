@@ -236,7 +236,7 @@ impl LinkInstance {
         let Some(scan) = scans.latest.as_mut().filter(|scan| scan.id == id) else { return false };
         self.count(|counters| counters.late += 1);
 
-        // A late reply makes the scan incomplete, and the next scan waits longer. But no scan waits more than
+        // A late reply makes the scan incomplete, and the next scan waits longer. But that wait only grows up to
         // `MAX_QUIET`, so a reply after a longer pause is ignored, and its server counts as not responding. Otherwise
         // a single slow server could make every scan incomplete.
         let pause = scan.last_reply.elapsed();

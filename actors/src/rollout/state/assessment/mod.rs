@@ -86,7 +86,7 @@ impl RolloutState {
     /// Why the server is not running with what we last sent it. The first of these cases applies:
     ///
     /// - `LockedOut`: its credentials expired while it was absent. `has_token` is false if we only issue certificates.
-    /// - `OutOfService`: after our change, it did not come back or is stuck in provisioning mode.
+    /// - `OutOfService`: its phase is `Lost`, or it is stuck in provisioning mode after a reprovision request.
     /// - `Failed`: its record has a failure, and it isn't known to have our configuration, as after a shutdown.
     fn why_out_of_service<'a>(&self, record: &'a ServerRecord, now: UnixMillis) -> Option<Obstacle<'a>> {
         if self.is_locked_out(record, now.seconds()) {
