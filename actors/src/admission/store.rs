@@ -223,7 +223,7 @@ impl AdmissionStore {
         value.is_expired(self.now())
     }
 
-    /// Stores an entry in memory and in the journal, unless our copy is newer.
+    /// Stores an entry in memory and in the journal, unless our copy is newer. At the same version, `entry` wins.
     fn store_if_newer(&self, state: &mut StoreState, key: &str, entry: AdmissionEntry) {
         let is_update =
             state.entries.get(key).is_none_or(|own| own.version <= entry.version && *own != entry);
@@ -236,6 +236,7 @@ impl AdmissionStore {
         let Ok(json) = as_json(&entry) else { return };
         self.journal.put(key.to_owned(), &json);
 
+        // A binding's `key` is the owner's host key. An entry that is not about a name gives an empty binding.
         let new = NameEntry::of(Some(&entry.value)).binding;
         let replaced = state.entries.insert(key.to_owned(), entry);
         let old = NameEntry::of(replaced.as_ref().map(|replaced| &replaced.value)).binding;
@@ -248,8 +249,8 @@ impl AdmissionStore {
         std::mem::take(&mut self.lock().rebound)
     }
 
-    /// Merges a value of the bucket into our copy. Returns its version, or [`NO_VERSION`] if it isn't
-    /// authentic.
+    /// Merges a value of the bucket into our copy. Returns its version, or [`NO_VERSION`] if it is missing or isn't
+    /// authentic. Fails if it is authentic but can't be read, such as a value in a newer format.
     fn merge(&self, bucket: &AdmissionBucket, key: &str, value: &[u8]) -> Result<i64, BucketError> {
         let Some(entry) = bucket.verify(key, value) else { return Ok(NO_VERSION) };
         let entry = entry.map_err(|error| bucket.mirrored().failed(&format_args!("key {key}: {error}")))?;
@@ -269,8 +270,11 @@ impl AdmissionStore {
         Ok(())
     }
 
-    /// Like [`Self::refresh`], but replaces an entry that can't be read, because a removal must not wait for an
-    /// upgrade. Returns whether it has done so.
+    /// Like [`Self::refresh`], but writes `replacement` over an authentic entry that can't be read. Returns whether it
+    /// has done so.
+    ///
+    /// A newer release may have written such an entry, and `change` fails on it. Removing a machine or canceling an
+    /// invitation calls this first, so that neither has to wait until this instance is upgraded.
     pub async fn refresh_or_replace(
         &self,
         key: &str,
@@ -438,6 +442,7 @@ impl AdmissionStore {
         written.map(drop)
     }
 
+    /// Drops the expired entries from memory and the journal, and then purges them from the bucket.
     async fn drop_expired(&self) {
         let expired: Vec<_> =
             self.lock().entries.extract_if(|_, entry| self.is_expired(&entry.value)).collect();
@@ -448,6 +453,8 @@ impl AdmissionStore {
         let Some(bucket) = &self.bucket else { return };
         for (key, _) in expired {
             let Ok((sequence, value)) = bucket.mirrored().read(&key).await else { return };
+            // Another instance may have written a new entry under this key, which `merge` then stores or can't read.
+            // A write after this read survives too, because `purge` only removes values up to `sequence`.
             let is_used_again = self.merge(bucket, &key, &value).is_err() || self.get(&key).is_some();
             if is_used_again {
                 continue;

@@ -2,6 +2,10 @@
 //! [`Assignments`] with discovered hosts and with the values in the claims bucket, which has a key for each running
 //! instance (a *member*) and for each claimed host. There is no I/O here, and time is an argument.
 //!
+//! Each value is a `ClaimRecord`, with the instance that wrote it (`by`), that instance's process (`life`) and a state.
+//! A host is `Working` during an attempt, `Committed` once it may be configured, `Resting` before a retry, `Done` when
+//! it is provisioned, and `Free` when nobody claims it. The key of a running instance says `Member`.
+//!
 //! Rendezvous hashing assigns each host to one member, which takes it at once. The other members remember the host,
 //! and take it if the first hasn't started within `HEAD_START` and they have free capacity. They take only a
 //! limited number per second, so that an instance that is slow for a moment doesn't lose all its work. Assignment
@@ -48,7 +52,7 @@ struct Remembered {
 pub enum ClaimAssignment {
     /// Assigned to this instance: put it into the queue.
     Ours,
-    /// Assigned to another instance; remembered.
+    /// Assigned to or claimed by another instance, and remembered in case that instance doesn't provision it.
     Theirs,
     /// Another instance has just finished provisioning the host.
     Done,
@@ -79,7 +83,7 @@ pub struct Assignments {
     hosts: HashMap<Identity, KnownHost>,
     /// The other instances that take part, and when each last wrote its member key.
     members: BTreeMap<String, Instant>,
-    /// The hosts that this instance has discovered and leaves to others for now.
+    /// The *remembered* hosts, which this instance has discovered and leaves to others for now.
     kept: HashMap<Identity, Remembered>,
     /// The hosts in `kept` in a pseudorandom order that differs for each instance, so that two instances
     /// rarely try to take the same host.
@@ -217,8 +221,10 @@ impl Assignments {
         Claimable::After(known.map_or(0, |known| known.seq))
     }
 
-    /// Takes up to `capacity` remembered hosts. At most `max_foreign` of them may still be assigned to other
-    /// instances, so that an instance that is slow for a moment doesn't lose all its work.
+    /// Removes and returns up to `capacity` remembered hosts that nobody has claimed, for this instance to provision.
+    ///
+    /// A host may have become assigned to this instance, for example because a member has left. At most `max_foreign`
+    /// hosts may still be assigned to others, so that an instance that is slow for a moment doesn't lose all its work.
     pub(crate) fn take_over(&mut self, capacity: usize, max_foreign: usize, now: Instant) -> Vec<Identity> {
         self.drop_expired(now);
 
@@ -259,7 +265,7 @@ impl Assignments {
         self.kept.get(host).is_some_and(|kept| now >= kept.first_seen + HEAD_START)
     }
 
-    /// The state that another instance set for the host, and when.
+    /// The state of another instance's unexpired claim on the host, and when its value arrived.
     ///
     /// A state that this instance set before a restart counts as foreign only if the host was finished or may have
     /// been configured: then the host gets the TTL of the claim to come up.

@@ -4,7 +4,10 @@
 //!
 //! [`ClaimHandle`] sits between discovery and the fleet (the actor that starts provisioning attempts), and passes
 //! on the hosts that `assignments.rs` gives to this instance. Each attempt then takes its claim through the handle.
-//! A *lease* (`lease.rs`) writes the claims of one host, and the actor in `keeper.rs` renews them.
+//!
+//! A `Claim` is the guard that one attempt holds. A `Lease` (`lease.rs`) writes the host's key, and outlives the
+//! attempt, so that the host's next attempt knows the key's revision. The actor in `keeper.rs` renews the leases of
+//! running attempts.
 //!
 //! An attempt whose claim was not renewed in time, for example because the process was frozen, stops at its next
 //! safe point and sends its host nothing more.
@@ -156,6 +159,7 @@ impl ClaimHandle {
 
             match claim.lease.claim(&self.shared, after, resumed, commitment.clone(), ttl).await {
                 ClaimWritten::Yes => return Some(claim),
+                // The key has a value that we may not overwrite. `record` is that value, and `seq` is its revision.
                 ClaimWritten::Other(record, seq) => {
                     // The key is not ours, so dropping the guard must not write to it.
                     claim.ended.store(true, Ordering::SeqCst);
@@ -249,6 +253,7 @@ impl Claim {
 }
 
 impl ClaimedHost for Claim {
+    /// True while no other instance can claim the host: the claim has not expired, and no renewal has found it taken.
     fn holds(&self) -> bool {
         self.lease.holds()
     }
@@ -257,6 +262,7 @@ impl ClaimedHost for Claim {
         self.lease.has_expired()
     }
 
+    /// Renews the claim at the broker, before the attempt changes the host. Returns false if the claim is lost.
     fn confirm(&self) -> Boxed<bool> {
         let lease = Arc::clone(&self.lease);
         let shared = Arc::clone(&self.shared);
@@ -267,6 +273,9 @@ impl ClaimedHost for Claim {
         })
     }
 
+    /// Releases the claim, and tells the other instances what they may do with the host.
+    ///
+    /// `Done` makes them drop the host, `Resting` makes them wait for our retry, and `Free` lets them claim it.
     fn end(&self, how: ClaimEnd) {
         // If the process was suspended, the attempt may end before the keeper has tried to renew its claim.
         if self.lease.has_expired() {
@@ -306,7 +315,7 @@ pub struct ClaimSnapshot {
     pub trouble: Option<String>,
 }
 
-/// A claim, and when its attempt ended.
+/// A host's lease, and when its latest attempt ended. `ended` is `None` while an attempt is running.
 #[derive(Debug)]
 struct HeldLease {
     lease: Arc<Lease>,
@@ -345,7 +354,7 @@ impl ClaimShared {
         self.leases.lock()
     }
 
-    /// Returns the claim for a new attempt of the host.
+    /// Returns the host's lease for a new attempt, and marks it as in use so that it is renewed.
     fn begin(&self, host: &Identity) -> Arc<Lease> {
         let mut leases = self.leases();
         let held = leases
@@ -355,7 +364,7 @@ impl ClaimShared {
         Arc::clone(&held.lease)
     }
 
-    /// Records the end of a claim's attempt.
+    /// Records the end of a lease's attempt, after which the lease is not renewed.
     fn end(&self, lease: &Arc<Lease>) {
         if let Some(held) = self.leases().get_mut(&lease.host)
             && Arc::ptr_eq(&held.lease, lease)
@@ -364,7 +373,7 @@ impl ClaimShared {
         }
     }
 
-    /// Returns the claims to renew. Forgets those whose attempt ended at least two TTLs ago. Until then their value
+    /// Returns the leases to renew. Forgets those whose attempt ended at least two TTLs ago. Until then their value
     /// may be in the bucket, and the host's next attempt needs the revision of that write.
     fn due(&self, ttl: Duration) -> Vec<Arc<Lease>> {
         let mut leases = self.leases();

@@ -4,6 +4,9 @@
 //! An instance leads after two successful writes in a row, until the first write that fails. Two writes are needed
 //! because the connection may be lost right after the first.
 //!
+//! The leader keeps its key by writing it again, which is a *renewal* here. The other instances *hear* these renewals.
+//! Each write gets a *revision* (`seq`) from the broker, and only succeeds if it names the key's current revision.
+//!
 //! Leadership also ends three quarters of the TTL after the last successful write was sent, so a frozen leader
 //! stops before another can get the key. A suspended virtual machine whose clock stands still can't notice that.
 //! Such a leader stops at its first renewal, within a second after it resumes. A write by anybody else, such as
@@ -35,7 +38,8 @@ const OVERDUE: Duration = Duration::from_secs(30);
 pub enum PlanWait {
     /// The delay between the second successful write and acting as the leader.
     Settle,
-    /// This entry of the backoff table, with jitter. Leaders use the first.
+    /// This entry of the link's table of retry delays, which grow up to 20 s, with jitter. An instance that holds the
+    /// key waits for entry 0 between its writes.
     Table(usize),
     /// No wait, because the leader has offered to hand over.
     None,
@@ -81,9 +85,9 @@ enum ElectionPhase {
     /// The bucket was not opened yet, or was missing.
     Unopened,
     Candidate,
-    /// The first write was successful.
+    /// The first write was successful, and the second is next.
     Won,
-    /// The second write was successful.
+    /// The second write was successful, and `PlanWait::Settle` has to pass.
     Settling,
     Leading,
 }
@@ -104,7 +108,7 @@ pub struct ElectionPlan {
     last_write: Option<Instant>,
     /// The revision of a stopping leader's last write. That write may be replaced without waiting for its expiry.
     offered: Option<u64>,
-    /// Since when no leader was heard.
+    /// When a leader's renewal was last heard, or else when the first conflict occurred. Our own write clears it.
     quiet_since: Option<Instant>,
     trouble: Option<String>,
 }
@@ -170,7 +174,7 @@ impl ElectionPlan {
         true
     }
 
-    /// Handles a renewal by the leader.
+    /// Notes that a leader has renewed the key, so that its value can't have expired for another TTL.
     pub const fn hear(&mut self, now: Instant) {
         self.quiet_since = Some(now);
     }
@@ -209,6 +213,7 @@ impl ElectionPlan {
         }
     }
 
+    /// Takes the next step after a wait: opens the bucket, writes the key, or begins to lead.
     fn due(&mut self, now: Instant) -> PlanOutput {
         // If the process was suspended or the thread blocked, the last write may be so old that another
         // instance leads by now.
@@ -258,6 +263,7 @@ impl ElectionPlan {
         PlanOutput { request: None, wake: Some(wake), lead: None }
     }
 
+    /// Ends any leadership and waits with backoff, or not at all if a stopping leader has offered the key.
     fn failed(&mut self, fault: &CasFault, now: Instant) -> PlanOutput {
         let lead = if self.leads() { Some(false) } else { None };
 
@@ -285,8 +291,9 @@ impl ElectionPlan {
         let quiet_since = *self.quiet_since.get_or_insert(now);
         let quiet = now.saturating_duration_since(quiet_since);
 
-        // If the last leader's value has expired, the last write is a delete marker. A leader that is alive
-        // but can't be heard renews the key before the next attempt, which then ends in a conflict.
+        // After more than a TTL of silence, the last leader's value should have expired. What blocks the key is then
+        // a delete marker, so the next attempt replaces that revision. This is safe even if a leader is alive but
+        // can't be heard: it renews the key before the next attempt, which then ends in another conflict.
         let has_expired = quiet > self.ttl;
         self.seq = if has_expired { last_revision } else { None };
 

@@ -29,6 +29,7 @@ const RETRY_BATCH: usize = 1000;
 pub struct FleetHandle {
     /// Holds the address of the current keeper. Unrelated to the slots of a canary rollout.
     slot: Slot<FleetKeeper>,
+    /// The counters that the keeper publishes. Unrelated to the encrypted snapshots of servers.
     snapshot: watch::Receiver<FleetSnapshot>,
 }
 
@@ -86,7 +87,8 @@ impl FleetHandle {
 
     /// Retries all servers that fail with this cause, except those that need an operator's decision.
     pub async fn retry_cause(&self, cause: &str) -> Result<RetriedHosts, AskError> {
-        // Don't retry or count servers again that fail in the meantime.
+        // Each batch only takes servers that failed before this time, so that a server that fails again during the
+        // command is not retried and counted twice.
         let before = now();
         in_batches(|| {
             let cause = cause.to_owned();
@@ -99,7 +101,8 @@ impl FleetHandle {
     /// would be left configured but never restarted if it were removed then.
     pub async fn forget(&self, identity: Identity) -> Result<ForgetOutcome, AskError> {
         self.call(move |keeper, ctx| {
-            // The second call covers a server that this instance remembers, but another instance lists.
+            // In a cluster, this instance may only remember the server, to take it over from the instance that lists
+            // it. `forget_unlisted` drops that memory, which would otherwise bring the server back.
             let outcome = keeper.forget(&identity, ctx);
             keeper.forget_unlisted(&|host| *host == identity, ctx);
             outcome
@@ -112,6 +115,7 @@ impl FleetHandle {
         self.call(|keeper, _| {
             let roster = keeper.roster();
             let in_cycle = keeper.running.keys().filter_map(|cycle| roster.host_of(*cycle));
+            // `must_continue`: the server may be configured already.
             in_cycle
                 .filter(|host| roster.get(host).is_some_and(RosterEntry::must_continue))
                 .cloned()
@@ -175,6 +179,8 @@ impl FleetQueries<'_> {
             let asked = query.clone();
             let forget = move |keeper: &mut FleetKeeper, ctx: &mut Context<FleetKeeper>| {
                 let HostPage { hosts, next, .. } = keeper.hosts(&asked);
+                // A machine that was shut down may have used the name of a running server, so `forget_shut_down` only
+                // deletes the record if that is `absent`.
                 let forget_one = if asked.selects_shutdowns() {
                     FleetKeeper::forget_shut_down
                 } else {
@@ -216,7 +222,8 @@ where
     loop {
         match ask().await {
             Ok(batch) => {
-                // Each batch counts all `undecided` servers again, so that number is replaced instead of added.
+                // Each batch counts all `undecided` servers again, which need an operator's decision and are not
+                // retried. So that number is replaced instead of added.
                 all = RetriedHosts { hosts: all.hosts + batch.hosts, ..batch };
                 if batch.hosts < RETRY_BATCH {
                     return Ok(all);

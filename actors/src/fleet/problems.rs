@@ -3,6 +3,9 @@
 //! Failing and pending servers come from the roster, the instance's list of servers in provisioning mode.
 //! Unconfirmed servers, and servers in service with an outstanding provider step, come from the stored records.
 //! Each group has one example server and a suggested fix. The example stays the same from one attempt to the next.
+//!
+//! `for_each_counted` joins both sources, and visits each server once: with its roster `entry` if it has one, the state
+//! that its record alone gives (`recorded`), and the `state` that operators see.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -23,8 +26,10 @@ impl FleetKeeper {
         problems
     }
 
-    /// Lists the servers that need attention, and those whose state differs from the shared records. See
-    /// `listing.rs`.
+    /// Lists the servers that need attention, and those whose state differs from the shared records.
+    ///
+    /// Several instances of a cluster may count the same server. When their overviews are merged (`listing.rs`), these
+    /// lists reveal the duplicates, and only the row with the lowest `rank`, from the best-informed instance, counts.
     pub(super) fn listing(&self, roster: &Roster) -> HostListing {
         let is_shared = self.rollout().records.is_shared();
         let mut needing_attention = Vec::new();
@@ -36,6 +41,7 @@ impl FleetKeeper {
             // The other instances already know a healthy server that is in the state of its shared record.
             let is_news = reason.is_some() || recorded != Some(host.state);
             let list = if reason.is_some() { &mut needing_attention } else { &mut others };
+            // A list may take one row more than the limit, so that `is_cut` notices an overflow.
             if !is_news || list.len() > MAX_LISTED {
                 return;
             }
@@ -105,7 +111,8 @@ impl FleetKeeper {
     /// The problem of the servers that were not seen after their restart. `None` if this instance cannot see
     /// running servers, because it then cannot tell whether they have a problem.
     fn unconfirmed(&self) -> Option<Problem> {
-        // The cached count saves visiting every server if none is unconfirmed.
+        // `recount` caches the number of servers in each state, and `with` updates that from the roster's counters.
+        // This saves visiting every server if none is unconfirmed.
         if !self.recount.sees_restarts || self.recount.with(self.roster().counts()).unconfirmed == 0 {
             return None;
         }

@@ -21,7 +21,8 @@ impl FleetKeeper {
         self.drop_forgotten();
     }
 
-    /// Copies the state of `once` steps to the records, where only this instance's journal has it.
+    /// Copies which `once` steps are done or outstanding into the records that lack this, such as those of an earlier
+    /// release. Only this instance's journal knows it otherwise.
     fn record_outstanding_steps(&self) {
         let records = &self.rollout().records;
         if !records.has_once_steps() {
@@ -41,11 +42,13 @@ impl FleetKeeper {
         }
     }
 
-    /// Dequeues the servers that were seen in service before their attempt was interrupted. Their records don't
-    /// change again, so no further confirmation would arrive.
+    /// Dequeues the servers that only wait for an unanswered `restart` to be repeated, although they are in service.
+    ///
+    /// Such a server was confirmed before its attempt was interrupted. Its record doesn't change again, so no further
+    /// confirmation would arrive to take it out of the queue.
     fn finish_confirmed_restarts(&self) {
         let records = &self.rollout().records;
-        // Without pings, a record may be based on a forged event.
+        // Without the fleet connection, servers are confirmed by startup events, which can be forged.
         if !records.sees_servers() {
             return;
         }
@@ -98,12 +101,14 @@ impl FleetKeeper {
             return records.is_forgotten(host);
         }
 
+        // The server is between attempts, or has not answered its running attempt yet.
         let is_waiting = entry.is_idle() || entry.awaits_first_answer();
         if !is_waiting {
             return false;
         }
 
-        // When the server was last seen according to its record, if another instance has configured it.
+        // When the server was last seen according to its record, if another instance has configured it. If this
+        // instance has seen the server in provisioning mode after that, the server has returned and the entry stays.
         let Some(configured_ms) = records.configured_elsewhere(host) else { return false };
         let unseen_for = clocks.now.saturating_duration_since(entry.history.last_seen);
         let Ok(unseen_ms) = i64::try_from(unseen_for.as_millis()) else { return true };
@@ -134,6 +139,7 @@ impl FleetKeeper {
                 .get(host)
                 .is_some_and(|entry| entry.has_no_unfinished_work() || entry.may_have_outstanding_steps());
             if may_go {
+                // Despite its name, this only removes the entry, unless an attempt here is at work on the server.
                 self.provisioned_elsewhere(host);
             }
         }

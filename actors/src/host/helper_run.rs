@@ -22,13 +22,18 @@ use crate::model::{CycleError, CycleOutcome, RetryRule, Step};
 pub(super) const MAX_MESSAGE: usize = 300;
 
 impl Cycle {
-    /// Returns the helper's response, and the digest of helper and configuration from before the helper ran. Ends
-    /// the attempt if the helper defers the server.
+    /// Returns the helper's response, and the digest of the helper and our settings. Ends the attempt if the helper
+    /// defers the server.
+    ///
+    /// The digest names the revision in the canary rollout. It is taken before the helper runs, so that `take_slot`
+    /// notices if the helper is replaced in the meantime.
     pub(super) async fn ask_helper(&mut self) -> Result<(Arc<HelperReply>, String), CycleStop> {
+        // In this file, `inventory` is the server's reply to Choria's action of that name: its version and facts.
         if let Some(inventory) = &self.server.inventory {
             self.progress
                 .note_details(ServerDetails::reported(&inventory.version, (self.context.wall_ms)() / 1000));
         }
+        // Even if the attempt stores no snapshot, the helper's input is then kept for `quartermaster helper test`.
         self.server.has_unrecorded_input = true;
 
         let digest = self.context.rollout.digest();
@@ -41,8 +46,10 @@ impl Cycle {
         self.shutdown(reason).await
     }
 
-    /// Runs the rules or the helper. Reuses the response from an earlier attempt that found the server locked by
-    /// another provisioner.
+    /// Runs the rules or the helper, unless `self.decision` has a response already.
+    ///
+    /// An earlier attempt passes its response on if the server refused a request because another provisioner had
+    /// locked it.
     async fn run_helper(&mut self) -> Result<Arc<HelperReply>, CycleStop> {
         if let Some(decision) = &self.decision {
             return Ok(Arc::clone(decision));
@@ -51,6 +58,8 @@ impl Cycle {
         self.enter(Step::Helper)?;
         let input = self.helper_input()?;
         let run = self.context.helper.run_on(self.identity.clone(), input);
+        // `wait_for_decision` gives up if the attempt is stopped, or the server is due for a rollback. In the answer,
+        // `run` describes the helper's process, for the attempt's history.
         let HelperAnswer { decision, run, failure } =
             self.wait_for_decision(run.instrument(info_span!("step", step = "helper"))).await?;
         self.progress.note_helper(run);
@@ -70,7 +79,8 @@ impl Cycle {
         Ok(decision)
     }
 
-    /// Ends the attempt because the rules or the helper have failed.
+    /// The error that ends the attempt because the rules or the helper have failed. `failure` is the message for
+    /// operators in separate parts, and is built from `why` if the helper's run has provided none.
     pub(super) fn helper_failed(&self, why: &str, retry: RetryRule, failure: Option<Failure>) -> CycleStop {
         let reason = format!("{} failed: {why}", decider(self.context.helper.is_rules()));
         let error = CycleError::Helper { reason, retry };

@@ -1,9 +1,11 @@
 //! Verifies the SSH host key of a new machine in the background, so that a later rollback can recognize the machine.
 //!
-//! A machine that creates its first key has no attestation yet, and nothing shows whether it will have one. But a
-//! server stays in provisioning mode for two seconds after `restart`. Its provisioning attempt is over by then, so
-//! polling in that time delays no server. Only that one fact is requested, because the whole inventory would cost as
-//! much as the attempt. A key is only stored if no other machine has answered.
+//! A machine attests its host key by signing its new Choria key, and publishes the signature as a fact. When the
+//! machine has just created its first Choria key, that fact doesn't exist yet, and nothing shows whether it ever will.
+//!
+//! But a server stays in provisioning mode for two seconds after `restart`. `Cycle` starts a task that polls in that
+//! time, which delays no server because the attempt is over. Only the one fact is requested, because all facts (the
+//! action `inventory`) would cost as much as the attempt. A host key is only stored if no other machine has answered.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +35,7 @@ impl Cycle {
         let rollout = Arc::clone(&self.context.rollout);
         // `chf` in provisioning.jwt lists the files from which the server reads its facts.
         let can_attest = self.server.claims.as_ref().is_some_and(|claims| has_attestation_file(&claims.chf));
+        // `machine` is set if the attempt has already verified the machine.
         let is_wanted = self.server.machine.is_none() && rollout.records.is_rollback_enabled();
         // The rules or helper have not accepted a machine that was rolled back, so its host key must not be stored as
         // the server's.
@@ -47,6 +50,7 @@ impl Cycle {
 
         actix::spawn(async move {
             if let Some(key) = late_key(link.as_ref(), &host, &fresh, told_to_restart).await {
+                // This does nothing if the record has another snapshot by now.
                 rollout.outlook.add_proven_key(&host, &snapshot, key);
             }
         });
@@ -61,6 +65,7 @@ async fn late_key(
     told_to_restart: Instant,
 ) -> Option<MachineKey> {
     let deadline = told_to_restart + RESTARTS_AFTER;
+    // The link raises this flag if one request gets two different replies, as from two machines with the same name.
     let conflict = ConflictFlag::new();
 
     for look in POLL_TIMES {
@@ -77,7 +82,8 @@ async fn late_key(
         let verified = decode_attestation(&payload)?.verify(host, fresh);
         match verified {
             Ok(key) => {
-                // Any machine can sign the server's public key, so only an undisputed reply counts.
+                // Any machine can sign the server's public key with its own host key. So wait for the replies of other
+                // machines, and only accept an undisputed one.
                 sleep(OTHERS_WITHIN).await;
                 return (!conflict.is_raised()).then_some(key);
             }
@@ -89,7 +95,8 @@ async fn late_key(
     None
 }
 
-/// Reads a reply to `get_fact`.
+/// Reads a reply to `get_fact`. The result is empty if the server lacks the fact, and `None` if the reply is an error
+/// or invalid.
 fn decode_attestation(payload: &[u8]) -> Option<AdmissionFacts> {
     #[derive(Deserialize)]
     struct Outputs {
@@ -100,6 +107,7 @@ fn decode_attestation(payload: &[u8]) -> Option<AdmissionFacts> {
     let outputs: Outputs = serde_json::from_str(reply.data.get()).ok()?;
     let Some(value) = outputs.value else { return Some(AdmissionFacts::default()) };
 
+    // `take_from` reads the outputs of the action `inventory`, so the fact is wrapped in that form.
     let mut inventory =
         RawValue::from_string(format!(r#"{{"facts":{{"{EVIDENCE_FACT}":{value}}}}}"#)).ok()?;
     Some(AdmissionFacts::take_from(&mut inventory))

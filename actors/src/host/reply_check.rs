@@ -7,6 +7,14 @@
 //!
 //! Before a running server is reprovisioned, more is required: with renewal on, the configuration must also let us
 //! reprovision the server again.
+//!
+//! The checks are methods of `CycleSettings`, whose field `replies` is the `ReplyCheck`:
+//!
+//! - `check_reply` runs when an attempt gets a configuration. Only this check logs, and remembers servers.
+//! - `require_usable` ignores `strict`. It guards a rollback, and a server that was reprovisioned without `--force`.
+//! - `require_usable_and_renewable` adds the requirement for renewal. The preflight check uses it, and so does a
+//!   renewal that can be rolled back or can wait in provisioning mode instead.
+//! - `require_confirmable` is a further check for servers that are not being renewed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -110,8 +118,10 @@ impl CycleSettings {
         self.renewal_obstacle(reply).map_or(Ok(()), |problem| Err(CycleError::UnfitReply(problem)))
     }
 
-    /// Fails if the server would certainly not come into service with this configuration. That is enough for a
-    /// rollback, because the server has just accepted a reprovision request with it.
+    /// Fails if the server would certainly not come into service with this configuration.
+    ///
+    /// A rollback needs no check of renewal, because the server has just accepted a reprovision request with its
+    /// previous configuration.
     pub(super) fn require_usable(
         &self,
         reply: &HelperReply,
@@ -172,6 +182,7 @@ impl CycleSettings {
         Ok(())
     }
 
+    /// Judges the configuration. Fails if it is empty, or needs a certificate that we may not issue for this name.
     fn usability(
         &self,
         reply: &HelperReply,
@@ -199,8 +210,10 @@ impl CycleSettings {
             return Ok(Usability::Usable);
         }
 
-        // Our CA or issuer only matters if the reply names our brokers. With the claim `chpd`, a server stays
-        // in provisioning mode unless its configuration forbids that. Here, false means "not known".
+        // Some problems depend on two assumptions, for which false means "not known":
+        // - `joins_network`: the reply names our brokers. Only then must it fit our CA or issuer.
+        // - `provisions_by_default`: provisioning.jwt has the claim `chpd`, with which a server stays in provisioning
+        //   mode unless its configuration forbids that.
         let certain = ServerCertainties {
             joins_network: destination.is_destination_of(reply),
             provisions_by_default: server.claims.is_some_and(|claims| claims.chpd),
@@ -208,7 +221,7 @@ impl CycleSettings {
         let problem_given =
             |certain| judge_reply_given(reply, &target, &network, certain, now).errors.into_iter().next();
 
-        // A problem that only appears when the uncertain facts are assumed to be true is a doubt.
+        // A problem that only appears when both assumptions are taken as true is a doubt.
         Ok(match problem_given(certain) {
             Some(problem) => Usability::Unusable(problem),
             None if certain == ServerCertainties::ALL => Usability::Usable,

@@ -10,8 +10,11 @@ use crate::preflight::site::RehearsalSite;
 use crate::rollout::servers::FactReader;
 
 impl RehearsalSite {
-    /// Creates the runner of preflight checks. `brokers` are those on which the deployment listens for servers in
-    /// provisioning mode, and `link` is our connection to them.
+    /// Creates the runner of preflight checks from the deployment's settings, rules and keys.
+    ///
+    /// `programs` are the helper, the providers and the provider steps on which a renewal depends. `brokers` are those
+    /// on which the deployment listens for servers in provisioning mode, and `link` is our connection to them.
+    /// `resolver` looks up the SRV records that name brokers.
     pub fn into_rehearser(
         self,
         programs: ExternalPrograms,
@@ -24,7 +27,8 @@ impl RehearsalSite {
 }
 
 impl FactReader {
-    /// Reads the facts of only those servers whose preflight check may depend on them.
+    /// Creates the reader that fetches current facts from running servers. It only asks a server if the rules, the
+    /// helper or a provider step may read that server's facts, which `rehearser` knows.
     pub fn new(rehearser: Arc<Rehearser>) -> Self {
         Self { are_facts_read: Box::new(move |host| rehearser.reads_facts(host)) }
     }

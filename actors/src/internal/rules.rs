@@ -13,7 +13,11 @@ use crate::rules::{Rules, RulesError, RulesSite, RulesSources};
 
 /// The unreleased methods of [`Rules`].
 pub trait RulesExt: Sized {
-    /// Like [`Rules::open_with_table`], for a deployment with these admins and these steps, which may read `row` too.
+    /// Reads and checks the rules file at `path`. Returns the rules, unless they have an error, and all problems.
+    ///
+    /// `table` replaces the inventory file that the rules name in `lookup.file`. `site` has the deployment's defaults
+    /// for responses. `steps` are its provider steps, whose templates may read a server's inventory row too, and
+    /// `admins` provides the value `fleet.admins`.
     fn open_for_deployment(
         path: &Path,
         table: Option<&Path>,
@@ -46,10 +50,12 @@ impl RulesExt for Rules {
     }
 
     fn known_replies(&self) -> Vec<(String, HelperReply)> {
+        // Here and in `row_roots`, this calls the inherent method of the same name, which other packages can't see.
         Self::known_replies(self)
     }
 
     async fn reply_for(&self, input: &HelperInput) -> Result<HelperReply, RulesError> {
+        // `pin` reloads changed files, and returns a version of the rules that later changes don't affect.
         self.pin().await.decide(input).await.map_err(|failure| failure.error)
     }
 

@@ -4,6 +4,10 @@
 //!
 //! If the file has to be replaced, details and attempts are loaded into memory again, because their total size is
 //! limited. Facts are copied from file to file (`facts.rs`).
+//!
+//! `Journal` is the state in memory. Its `history` has the finished attempts by their number (`cycle`), and its
+//! `values` include the *details*: what each server has reported and was sent. To *release* such a row is to drop its
+//! text and keep only a note that the file has it, which for a value is `StoredValue::OnDisk`.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,6 +23,7 @@ use super::journal::{Journal, RowChange};
 use super::store::{ATTEMPTS, FACTS, JournalFile, StoreError, VALUES};
 use super::value::StoredValue;
 
+/// Read access to the journal's file. It is cloned out of the journal's lock, so that a read doesn't hold that lock.
 #[derive(Debug, Clone, Default)]
 pub(super) enum JournalReader {
     /// There is no file, so every row counts as missing.
@@ -69,7 +74,8 @@ impl JournalReader {
 }
 
 impl Journal {
-    /// Frees the memory of the rows that these changes have written, unless newer ones are waiting.
+    /// Frees the memory of the rows that `writes` have just put on disk. A row that has changed again in the meantime
+    /// stays in memory, because the file lacks its latest version.
     pub(super) fn note_written(&mut self, writes: &[RowChange]) {
         for write in writes {
             match write {
@@ -91,7 +97,8 @@ impl Journal {
         }
     }
 
-    /// Frees the memory of the rows that were just read from the file. `unwritten` are the changes since then.
+    /// Frees the memory of the attempts and details that were loaded from the file at startup. `unwritten` are the
+    /// changes made since loading, whose attempts must stay in memory because the file lacks them.
     pub(super) fn note_read(&mut self, unwritten: &[RowChange]) {
         let new_attempts = unwritten.iter().filter_map(|write| match write {
             RowChange::Attempt { cycle, .. } => Some(*cycle),
@@ -108,7 +115,8 @@ impl Journal {
         }
     }
 
-    /// Loads the details and attempts again, for a new file. Those that can't be read are dropped.
+    /// Loads the details and attempts that only the old file has, so that they can be written to its replacement.
+    /// Those that can't be read are dropped.
     pub(super) fn reload(&mut self, reader: &JournalReader) {
         self.history.reload(|cycle| reader.attempt(cycle).ok().flatten());
         self.values.retain(|key, value| {

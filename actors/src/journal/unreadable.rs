@@ -5,6 +5,11 @@
 //! server uses the results of its provider steps, such as a DNS record. The server is therefore marked as failed,
 //! and its steps are not undone until an operator decides. Rows of finished attempts are only history, and put no
 //! server in doubt.
+//!
+//! `Journal::unreadable` lists these rows, each as the `RowChange` that would write it: `Server` is a server's saved
+//! state, and `Cycle` is one entry of a running attempt. `Journal::cycles` has the readable running attempts by number,
+//! and `Journal::steps` has the records of each server's ledger. At startup, the *running* attempts are those that the
+//! previous process left unfinished.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +41,7 @@ pub(super) fn server_awaiting_operator(known: Option<&SavedServer>, now_ms: i64)
 
 impl Journal {
     /// Keeps a copy of a row. Returns the change to write, unless there is such a copy already. A copy never
-    /// replaces another.
+    /// replaces another: a different text for the same row is stored as `key (2)`, `key (3)` and so on.
     pub(super) fn keep_copy(&mut self, table: &str, key: &str, text: &str) -> Option<RowChange> {
         let mut place = (table.to_owned(), key.to_owned());
         for number in 2_u64.. {
@@ -53,7 +58,10 @@ impl Journal {
     }
 
     /// The hosts with provider steps that an unreadable row may concern. Must be called before the running attempts
-    /// are ended.
+    /// are ended, because they show to which host an entry belongs.
+    ///
+    /// A host is in doubt if an unreadable row names it, if an unreadable attempt names no host and could be its own,
+    /// or if a record of its ledger can't be read.
     pub(super) fn hosts_in_doubt(&self) -> BTreeSet<Identity> {
         let mut named = BTreeSet::new();
         // The host of each attempt with an unreadable entry, if it is known.
@@ -109,6 +117,7 @@ impl Journal {
 
         for row in self.unreadable.extract_if(.., |row| matches!(row, RowChange::Cycle { .. })) {
             if let RowChange::Cycle { cycle, number, .. } = row {
+                // `number` is the entry's position in its attempt, from 0. This deletes all entries up to that one.
                 self.writes.push(RowChange::DropCycle { cycle, entries: number.saturating_add(1) });
             }
         }
@@ -118,6 +127,7 @@ impl Journal {
 /// Whether one of the records since an operator's last decision can't be read.
 fn has_unreadable_step(records: &BTreeMap<u32, String>) -> bool {
     for text in records.values().rev() {
+        // `public_part` decodes a record without its encrypted secrets.
         match public_part(text) {
             None => return true,
             // `Decided` records that an operator has settled all steps whose outcome was unknown.

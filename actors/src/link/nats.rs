@@ -55,12 +55,16 @@ const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NatsBroker;
 
+/// One connection to a broker.
 struct NatsSession {
     client: async_nats::Client,
     address: ServerAddress,
     tls: Option<Arc<rustls::ClientConfig>>,
+    /// Errors and warnings of the broker or the library, as lines for the log. `None` once they were taken.
     notices: Mutex<Option<mpsc::Receiver<String>>>,
+    /// The subjects on which the broker has denied us a publish or a subscription. `None` once they were taken.
     refusals: Mutex<Option<mpsc::Receiver<Refusal>>>,
+    /// Grows whenever a message is dropped because its subscription's queue is full.
     dropped: Arc<AtomicU64>,
 }
 
@@ -70,6 +74,8 @@ impl Broker for NatsBroker {
     }
 }
 
+/// Connects to one broker. `attempt` has the address and options of this connection attempt, and is unrelated to
+/// provisioning attempts.
 async fn connect(attempt: Attempt) -> Result<Arc<dyn Session>, ConnectFault> {
     let parse =
         |text: &str| text.parse::<ServerAddr>().map_err(|error| ConnectFault::Network(error.to_string()));
@@ -154,7 +160,8 @@ fn forward_event(event: &Event, notices: &mpsc::Sender<String>, refusals: &mpsc:
         Event::ServerError(ServerError::Other(error)) => Refusal::parse(error),
         _ => None,
     };
-    // Many clients may not send to themselves, and the link works without that.
+    // The link sends messages to itself, on a subject that ends in `ECHO`, to check that the broker still delivers.
+    // Many clients lack the permission for that, and the link works without it, so such a refusal is not logged.
     let is_echo = |subject: &str| subject.rsplit('.').next() == Some(ECHO);
     let is_expected = matches!(&refusal, Some(Refusal::Publication(subject)) if is_echo(subject));
 
@@ -207,6 +214,8 @@ fn tls_error(error: &async_nats::ConnectError) -> Option<&rustls::Error> {
 
 /// Explains the TLS errors that have a known cause. The text of a `TlsDefect` contains the fix, while `Tls` later
 /// gets a hint at our TLS settings.
+///
+/// A `BrokerRefusal` says why we have rejected the broker's certificate. An alert is the broker's rejection of us.
 fn tls_fault(error: &rustls::Error) -> Option<ConnectFault> {
     match error {
         rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(other))) => {
@@ -255,6 +264,7 @@ fn connect_fault(error: &async_nats::ConnectError, timeout: Duration) -> Connect
         tls_error(error),
         Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType))
     );
+    // `Refused`: the broker has rejected our credentials. `Credentials`: we could not produce any in `auth_options`.
     match error.kind() {
         ConnectErrorKind::AuthorizationViolation => ConnectFault::Refused(detail),
         ConnectErrorKind::Authentication => ConnectFault::Credentials(detail),
@@ -274,9 +284,9 @@ fn is_caused_by_tls(error: &async_nats::ConnectError) -> bool {
     }
 
     // Only the TLS layer reports a closed connection with this kind.
-    let is_network_unreachable =
+    let is_closed_during_tls =
         source.downcast_ref::<io::Error>().is_some_and(|cause| cause.kind() == io::ErrorKind::UnexpectedEof);
-    is_network_unreachable || tls_error(error).is_some()
+    is_closed_during_tls || tls_error(error).is_some()
 }
 
 /// Reads an `-ERR` of the NATS protocol, which has no code but only a text, such as "Secure Connection - TLS

@@ -5,6 +5,10 @@
 //! renewal forecast for the whole fleet. A result's `detail` has `NAME` in place of the server's name, so that
 //! servers with the same problem form one group.
 //!
+//! One preflight check tests several things. Its result publishes only the most severe problem, as `reason` and
+//! `detail`. The field `checks`, which is not serialized, keeps every problem and which facts were used, so that
+//! `Rehearsal::of_checks` can derive the result again when one of those changes.
+//!
 //! docs/reasons.md is generated from the comments of the reasons, so their links are relative to docs/.
 
 use std::borrow::Cow;
@@ -502,6 +506,9 @@ impl Rehearsal {
     }
 
     /// Builds the result for the server `name` from its raw checks. The most severe problem becomes the reason.
+    ///
+    /// Each message is escaped and truncated. It ends with `STORED_FACTS_NOTE` if other facts might avoid the problem,
+    /// and the check had only the facts from the server's last attempt instead of its current ones.
     pub(crate) fn of_checks(mut checks: PreflightChecks, changes: Vec<PartChange>, name: &str) -> Self {
         // The problems may come from an earlier result that used other facts, so remove that result's note.
         for (_, detail) in &mut checks.problems {
@@ -513,7 +520,8 @@ impl Rehearsal {
             checks.problems.first().map(|(reason, detail)| (*reason, escape_bounded(detail, usize::MAX)));
         let found = Self::new(most_severe, changes).without_name(name);
 
-        // Truncate only after the name was replaced. Otherwise the length of the name would decide the group.
+        // Truncate only after the name was replaced. Otherwise names of different lengths would cut the same message
+        // at different places, and servers with the same problem would not form one group.
         let complete = |reason: Option<RehearsalReason>, detail: &str| {
             let depends_on_facts = reason.is_some_and(|reason| checks.depends_on_facts(reason));
             let note = if depends_on_facts && checks.uses_stored_facts() { STORED_FACTS_NOTE } else { "" };
@@ -542,7 +550,10 @@ impl Rehearsal {
         Self::of_checks(self.checks, self.changes, name)
     }
 
-    /// The result as the renewal forecast counts it; see `PreflightChecks::for_renewal_forecast`.
+    /// The result as the renewal forecast counts it. If the inventory's quota is used up, which is a kind of `outage`
+    /// that ends by itself, `LookupFailed` becomes `NotRehearsed`.
+    ///
+    /// The server then counts as not checked yet instead of failing. All other reasons stay the same.
     pub(crate) fn for_renewal_forecast(&self, name: &str) -> Cow<'_, Self> {
         if self.checks.outage.is_none() {
             return Cow::Borrowed(self);
@@ -555,13 +566,16 @@ impl Rehearsal {
         Cow::Owned(Self::of_checks(checks, self.changes.clone(), name))
     }
 
-    /// Whether the inventory or the helper has failed.
+    /// Whether the inventory or the helper has failed, even if a more severe problem hides that. `reason` is included
+    /// because `checks` is empty in a result from `new` or from JSON.
     pub(crate) fn has_lookup_or_helper_failure(&self) -> bool {
         let mut reasons = self.checks.problems.iter().map(|(reason, _)| *reason).chain(self.reason);
         reasons.any(|reason| matches!(reason, RehearsalReason::LookupFailed | RehearsalReason::HelperFails))
     }
 
-    /// Replaces the server's name, so that servers with the same problem form one group.
+    /// Replaces the server's name in `detail` with `NAME`, so that servers with the same problem form one group.
+    ///
+    /// Only whole names match, so `web1` is not replaced in `web10`. `name_at` notes each place for `detail_for`.
     pub(crate) fn without_name(mut self, name: &str) -> Self {
         let is_part_of_name = |c: char| c.is_alphanumeric() || matches!(c, '.' | '-' | '_');
 
@@ -641,6 +655,7 @@ pub fn policy_warnings<'a>(found: impl IntoIterator<Item = (&'a str, &'a Rehears
 /// The `detail` of a preflight check result, with the server's name in place of `NAME`.
 pub fn detail_for(rehearsal: &Rehearsal, host: &str) -> String {
     let mut detail = rehearsal.detail.clone();
+    // Going backwards keeps the remaining offsets valid. A place no longer has `NAME` if truncation has cut it off.
     for &start in rehearsal.name_at.iter().rev() {
         let place = start..start.saturating_add(NAME.len());
         if detail.get(place.clone()) == Some(NAME) {
@@ -671,6 +686,7 @@ impl RehearsalGroup {
     pub fn collect<'a>(found: impl IntoIterator<Item = (&'a str, &'a Rehearsal)>, named: usize) -> Vec<Self> {
         let mut by_result = BTreeMap::<_, Vec<&str>>::new();
         for (host, rehearsal) in found {
+            // `checks` is not displayed, so differences in it must not split a group.
             let shown = Rehearsal { checks: PreflightChecks::default(), ..rehearsal.clone() };
             by_result.entry(shown).or_default().push(host);
         }

@@ -54,17 +54,18 @@ pub struct RemoteAction {
     pub(crate) tries: u32,
     /// Such a request is noted on disk before it is sent, and its reply is awaited even if the attempt is stopped.
     pub(crate) changes_server: bool,
-    /// The server may have left provisioning mode, so a missing reply is not a failure.
+    /// The server may have left provisioning mode, so a missing reply is not a failure. Only `host/requests.rs` sets
+    /// this, to repeat a `restart` that an earlier attempt may have sent.
     pub(crate) may_be_gone: bool,
 }
 
 impl RemoteAction {
-    /// An action that does not change the server.
+    /// An action after which the server still waits in provisioning mode as before, although it may have a new key.
     pub(crate) const fn reading(step: Step, agent: &'static str, name: &'static str, tries: u32) -> Self {
         Self { step, agent, name, tries, changes_server: false, may_be_gone: false }
     }
 
-    /// An action that changes the server.
+    /// An action that changes the server's configuration or software, or stops its process.
     pub(crate) const fn changing(step: Step, agent: &'static str, name: &'static str, tries: u32) -> Self {
         Self { step, agent, name, tries, changes_server: true, may_be_gone: false }
     }
@@ -81,5 +82,5 @@ pub(crate) const UPDATE: RemoteAction = RemoteAction::changing(Step::Update, PRO
 pub(crate) const CONFIGURE: RemoteAction = RemoteAction::changing(Step::Configure, PROVISION, "configure", 5);
 pub(crate) const RESTART: RemoteAction = RemoteAction::changing(Step::Restart, PROVISION, "restart", 3);
 
-/// All remote actions of an attempt, for metrics that exist from the start.
+/// All remote actions of an attempt, so that their metrics can be exported before the first call.
 pub const CALLS: [RemoteAction; 8] = [CONFIGURE, GEN25519, GENCSR, JWT, UPDATE, RESTART, SHUTDOWN, INVENTORY];

@@ -3,7 +3,7 @@
 //!
 //! These exist only for programs written against a release, which may match on every variant or rely on the length
 //! of `ALL`. So nothing may be added here. New reasons go into the current types in `model`, and convert to
-//! `FailureReason::Internal`.
+//! `FailureReason::Internal`. In this file, `living` names the current types.
 
 use quartermaster_kit::named_enum;
 use quartermaster_proto::choria::Identity;
@@ -14,7 +14,7 @@ use crate::internal::{self as living, Variants as _};
 use crate::model::{HostState, RehearsalReason};
 
 named_enum! {
-    /// docs/reasons.md explains each.
+    /// Why a server needs attention. docs/reasons.md explains each reason.
     #[derive(PartialOrd, Ord, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum FailureReason {
@@ -59,7 +59,8 @@ impl From<FailureReason> for living::FailureReason {
 }
 
 impl FailureReason {
-    /// Reads the reason from a cause and its message, as releases up to 0.2.0 worded it.
+    /// Derives the reason from a failure's cause, such as the name of the step that failed, and from its message as
+    /// releases up to 0.2.0 worded it.
     pub fn of(cause: &str, error: &str) -> Self {
         living::FailureReason::of_old_message(cause, error).into()
     }
@@ -79,7 +80,7 @@ impl FailureReason {
         living::FailureReason::selectors()
     }
 
-    /// Shortens the message for display, and puts what has happened first.
+    /// Shortens a message of the form `step: why` for display, and puts what has happened first.
     pub fn detail(self, error: &str) -> String {
         let Some((step, why)) = error.split_once(": ") else { return error.to_owned() };
 
@@ -120,6 +121,7 @@ fn helper_detail(why: &str) -> String {
 }
 
 impl Advice {
+    /// The explanation and the fix that operators see for a server that has failed with this reason and message.
     pub fn new(reason: FailureReason, error: &str, host: &Identity) -> Self {
         Self::about(reason.into(), reason.detail(error), host)
     }
@@ -129,7 +131,8 @@ impl RehearsalReason {
     /// All values, in the order of their declaration.
     pub const EVERY: &[Self] = Self::VARIANTS;
 
-    /// The values of version 0.3.0, whose number is a part of this type. [`Self::EVERY`] has all.
+    /// The values of version 0.3.0. An array's length is a part of its type, so this one can't grow. [`Self::EVERY`]
+    /// has all values.
     pub const ALL: [Self;
         [
             "provisioning_jwt",

@@ -3,6 +3,10 @@
 //!
 //! These exist only for programs written against a release, so their fields and signatures must not change. They
 //! convert to the current types (`living`), in which settings that were added later get their defaults.
+//!
+//! `internal_released_form!` generates the conversions, which copy the fields under `same`: `of` from the current type,
+//! and `living` to it. `internal_released_section!` gives a form the defaults and configuration keys of the current
+//! type, whose fields are documented.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -3,6 +3,10 @@
 //!
 //! These exist only for programs written against a release, so their fields and signatures must not change. They
 //! convert to the current types (`living`), whose fields are documented, and delegate to them.
+//!
+//! `internal_released_form!` generates the conversions: `of` from the current type, and `living` to it, with defaults
+//! for newer fields. Fields under `same` are copied, and those under `converted` are released forms themselves.
+//! `internal_released_section!` gives a form the defaults and configuration keys of the current type.
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;

@@ -1,5 +1,6 @@
 //! The value `fleet`, with which rules refer to names that differ between deployments, so that one rules file can be
-//! used in all of them. `evaluate.rs` adds it to the scope of expressions.
+//! used in all of them. `evaluate.rs` adds it to the scope of expressions. The value has three text fields, and is
+//! unrelated to the module `fleet`.
 //!
 //! `fleet.collective` and `fleet.callers` are those of the network to which a rule sends the server. `fleet.admins`
 //! is read together with the rules, so a change of the admins is handled like a change of the rules.
@@ -34,10 +35,15 @@ pub struct AdminList {
 fn refers_to_admins(template: &StepTemplate) -> bool {
     let references = template.references();
     let mut paths = references.iter().filter_map(|reference| reference.below(ROOT));
+    // Each path is what follows `fleet` in a reference. Only one that starts with another field's name can't reach
+    // the admins.
     paths.any(|path| !matches!(path.first(), Some(Segment::Key(field)) if field != "admins"))
 }
 
-/// The value of `fleet.admins`. Returns `None` if no rule needs it, or after adding an error to `faults`.
+/// The value of `fleet.admins`: the admins' caller IDs, separated by spaces. Returns `None` if no rule needs it, or
+/// after adding an error to `faults`.
+///
+/// The file is added to `seen`, the files whose change makes the rules reload.
 pub(super) fn read_admins(
     rules: &[Rule],
     list: Option<&AdminList>,
@@ -45,6 +51,7 @@ pub(super) fn read_admins(
     seen: &mut TrackedFiles,
 ) -> Option<String> {
     let rule = rules.iter().find(|rule| rule.templates().any(refers_to_admins))?;
+    // Where in the rules file an error is reported. `shared` is what each rule inherits from the section `all`.
     let key = if refers_to_admins(&rule.shared) { "all" } else { &rule.key };
 
     let Some(list) = list else {
@@ -68,13 +75,15 @@ pub(super) fn read_admins(
 /// The value of `fleet` for a server that is sent to this network.
 pub(super) fn value(network: &KnownNetwork, admins: Option<&str>) -> Value {
     let current = network.current();
-    // Without the section `fleet`, Choria's own default applies.
+    // Without the section `fleet` of the configuration, no collective is known. Choria's own default then applies,
+    // which depends on whether the network uses tokens from an issuer.
     let default = if matches!(current.trust, NetworkTrust::Issuer { .. }) { "choria" } else { "mcollective" };
     let collective = current.collectives.first().map_or(default, String::as_str);
 
     with_names(collective, admins.unwrap_or_default(), &network.callers().join(" "))
 }
 
+/// The value of `fleet` with these fields.
 pub(super) fn with_names(collective: &str, admins: &str, callers: &str) -> Value {
     Value::object([("collective", collective.into()), ("admins", admins.into()), ("callers", callers.into())])
 }

@@ -25,9 +25,11 @@ pub struct RulesSite {
 }
 
 impl RulesSite {
-    /// The network to which the keys that a rule has `written` send the server.
+    /// The network to which a rule sends the server. `written` is the rule's evaluated output, without defaults, and
+    /// `BROKERS` is the setting in it that lists the brokers.
     pub(super) fn destination(&self, written: &Value) -> &KnownNetwork {
         let brokers = written.get("configuration").and_then(|settings| settings.get(BROKERS));
+        // With a single network there is nothing to choose, so the brokers are ignored.
         let mut brokers =
             brokers.filter(|_| self.network.directory().has_several()).cloned().unwrap_or_default();
         to_text(&mut brokers);
@@ -149,7 +151,8 @@ fn without_nulls(value: &Value) -> Value {
     }
 }
 
-/// A list becomes its items with commas between them. Maps stay, and are refused later.
+/// Turns a number or a boolean into text, and a list of scalars into its items with commas between them. Maps and
+/// other lists stay as they are, and the validation of the response refuses them later.
 fn to_text(value: &mut Value) {
     let text = match value {
         Value::List(items) => {

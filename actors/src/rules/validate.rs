@@ -1,11 +1,15 @@
 //! Validates a rules file on its own, for `check --rules`: without a configuration, secrets or a network.
 //!
 //! The rules are evaluated for every row of their inventory file. The row is known, and so is the server's name if
-//! that is the key. What a server reports is unknown, so a failure is only an error if it can't depend on that.
+//! rows are looked up by name. What a server reports (`server`) and what admission knows (`machine`) are unknown. A
+//! failure is therefore only an error if it can't depend on those, and a warning otherwise.
 //!
 //! A rule has `own` keys, `shared` ones from the section `all`, and *endings*: the conditions `defer` and `shutdown`.
 //! Expressions are evaluated in a `Scope`, whose `roots` are the top-level variables, to a `PartialValue`, of which
-//! parts may be unknown.
+//! parts may be unknown. `known_parts` turns those parts into nulls, which `normalize_reply` then removes.
+//!
+//! A row's *key* is the value by which it is looked up. A rule's `key` is its place in the rules file, at which its
+//! problems are reported.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -89,7 +93,9 @@ impl<'r> RowProblems<'r> {
 }
 
 impl RuleSet {
+    /// Checks the parts of each rule that are the same for all servers, and then evaluates the rules for each row.
     fn validate(&self, faults: &mut Faults) -> Option<RowCounts> {
+        // This scope has the type of each variable, but no values. Its faults were reported when the rules were read.
         let mut scope = self.unknown_scope(&mut Faults::default());
         let names = fleet::with_names(COLLECTIVE, ADMIN, CALLER);
         scope.roots.insert(fleet::ROOT.to_owned(), PartialValue::Known(names));
@@ -136,7 +142,10 @@ impl RuleSet {
         Some(counts)
     }
 
-    /// Tries each rule that may be reached with this row.
+    /// Tries each rule that may be reached with this row. The first rule that matches a server decides.
+    ///
+    /// For example, if the `when` of the first rule reads a fact, that rule may or may not match. The second rule is
+    /// then tried too, but the problems of both are only warnings, and the row is `Undecided`.
     fn validate_row<'r>(
         &'r self,
         name: Option<&Identity>,
@@ -204,6 +213,7 @@ struct RuleProblem {
 impl Rule {
     /// Reports the mistakes that are the same for every server.
     fn validate_constants(&self, scope: &Scope, faults: &mut Faults) {
+        // A policy whose text depends on the server is assumed to allow everything, so that it causes no false problem.
         let known = |template: &StepTemplate| template.evaluate(scope).ok().map(with_permissive_policies);
         let (Some(shared), Some(own)) = (known(&self.shared), known(&self.own)) else { return };
         let written = merge(known_parts(&shared), known_parts(&own));
@@ -241,6 +251,7 @@ impl Rule {
         // True once an earlier ending depends on unknown values, and so may or may not apply.
         let mut may_end = false;
         for (key, template) in &self.endings {
+            // `ending` returns a message if the ending certainly applies, and `None` if it doesn't or that is unknown.
             match ending(key, template, scope) {
                 Ok(Some(_)) if may_end => return Ok(RowResult::Undecided),
                 Ok(Some(_)) if *key == "shutdown" => return Ok(RowResult::ShutDown),
@@ -264,6 +275,8 @@ impl Rule {
         }
     }
 
+    /// The first problem of the rule's output: an expression fails, an inserted value would become syntax, the
+    /// response is invalid, or no server would come into service with it.
     fn configuration_problem(&self, scope: &Scope) -> Option<String> {
         let mut written = Value::Null;
         for (part, template) in [("`all`: ", &self.shared), ("", &self.own)] {
@@ -309,8 +322,10 @@ fn is_known(template: &StepTemplate, name: Option<&Identity>) -> bool {
     !refers_to(template, "machine") && !template.references().into_iter().any(is_unknown)
 }
 
-/// Whether a failure of this value is certain. It is if no single expression mixes a row with unknown values: the
-/// unknown ones alone were checked when the rules were read.
+/// Whether a failure of this template would occur whatever the server reports.
+///
+/// That is so unless one expression reads both the row and unknown values. An expression that doesn't read the row was
+/// checked when the rules were read, so the failure must come from an expression whose values are all known.
 fn is_failure_certain(template: &StepTemplate, name: Option<&Identity>) -> bool {
     match template {
         StepTemplate::Object(_) | StepTemplate::List(_) => {

@@ -5,7 +5,8 @@
 //! response `busy`. Responses are only sent to inbox subjects.
 //!
 //! A *listed* service also answers `PING`, `INFO` and `STATS` of the NATS service protocol, and relies on the
-//! broker's permissions. In an unlisted one, the handler checks each caller.
+//! broker's permissions. In an unlisted one, the handler checks each caller. The control service is listed, and the
+//! service for admins and readers is not.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -96,6 +97,8 @@ pub(super) async fn serve(service: Arc<ServiceShared>) -> Result<(), String> {
 }
 
 impl RequestServer {
+    /// Subscribes to two subjects for each endpoint: `prefix.endpoint.instance` addresses this instance, and
+    /// `prefix.endpoint` addresses all instances.
     async fn subscribe(&self, session: &dyn Session) -> Result<RequestQueues, PublishFault> {
         let mut commands = Requests::new();
         let mut queries = Requests::new();
@@ -137,7 +140,10 @@ impl RequestServer {
         std::future::pending::<()>().await;
     }
 
-    /// Warns if clients without credentials may send commands.
+    /// Warns if clients without credentials may send commands. One command's subject stands for all of them.
+    ///
+    /// The test publishes from an anonymous connection to a random subject below that one, so it runs no command. An
+    /// unlisted service doesn't need the test, because its handler checks each caller.
     async fn check_permissions(&self, session: &dyn Session) {
         if !self.service.is_listed {
             return;

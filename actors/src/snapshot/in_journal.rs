@@ -7,7 +7,11 @@
 //! the details before the snapshot is deleted.
 //!
 //! A cluster's snapshots are encrypted with a deployment key (`keys.rs`). The journal keeps a copy of that key,
-//! encrypted with the journal's own key, so that the journal can be read without the deployment's configuration.
+//! encrypted with the journal's own key, so that the journal can be read without the deployment's configuration. A
+//! single instance encrypts its snapshots with the journal's own key.
+//!
+//! A `Seal` is an encryption key, *sealed* means encrypted, and to *open* a snapshot is to decrypt it. The journal
+//! stores a snapshot as a value whose name is `SNAPSHOT` followed by the server's name, and the facts separately.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,7 +27,7 @@ use crate::journal::{
     StateDirError,
 };
 
-/// Binds the encrypted keys to their purpose. No server's name has a space.
+/// Binds the encrypted keys to their purpose. This label can't be mistaken for a server's name, which has no space.
 const DEPLOYMENT_KEY_LABEL: &str = "site key";
 /// A snapshot gets the latest key soon after a change, so few are in use at once.
 const MAX_DEPLOYMENT_KEYS: usize = 4;
@@ -33,7 +37,7 @@ fn parse_deployment_keys(text: Option<&str>) -> Vec<String> {
     text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
 }
 
-/// The first result of `open`, with the deployment keys and then with `own`, the journal's key.
+/// Calls `open` with each deployment key and then with `own`, the journal's key, and returns the first success.
 fn try_keys<T>(own: &Seal, deployment_keys: &[String], open: impl Fn(&Seal) -> Option<T>) -> Option<T> {
     let with_deployment_key = |text: &String| {
         let encrypted = STANDARD_NO_PAD.decode(text).ok()?;
@@ -43,7 +47,8 @@ fn try_keys<T>(own: &Seal, deployment_keys: &[String], open: impl Fn(&Seal) -> O
     deployment_keys.iter().find_map(with_deployment_key).or_else(|| open(own))
 }
 
-/// Converts a snapshot in the journal of an earlier release. The snapshot keeps its encryption key.
+/// Converts a snapshot that an earlier release has stored with its facts inside. Returns the snapshot without them, as
+/// JSON, and the facts. Both keep the snapshot's encryption key.
 fn split_stored(
     own: &Seal,
     deployment_keys: Option<&str>,
@@ -83,12 +88,14 @@ impl JournalHandle {
 
         let sealed = sealed.with_facts(self.facts(host).ok().flatten());
         let snapshot = self.try_keys(|key| sealed.open(key, host))?;
-        // `at` is when the server made the report in the details, and `sent_at` when it was sent its configuration.
+        // `at` is when the server made the report in the details. If that is later than the snapshot, the snapshot's
+        // facts belong to an earlier report, and must not be shown as part of this one.
         if snapshot.taken < stored.at {
             return None;
         }
 
-        // Another instance may have provisioned the server since.
+        // `sent_at` is when this instance sent the server its configuration. A later snapshot is from another
+        // instance's attempt, so its version and time are shown with its facts, beside what this instance has sent.
         let is_of_later_cycle = stored.sent_at.is_some_and(|sent_at| sent_at < snapshot.taken);
         let details = if is_of_later_cycle {
             let report = ServerDetails::reported(&snapshot.version, snapshot.taken);
@@ -171,6 +178,7 @@ impl JournalHandle {
         snapshot: &SealedSnapshot,
         keys: &SnapshotKeys,
     ) {
+        // Without a key of its own, the journal can't store the deployment key, and could never read the snapshot.
         if self.seal().is_none() {
             return;
         }

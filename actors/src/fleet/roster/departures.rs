@@ -2,9 +2,13 @@
 //! again, `reappearance` decides whether the answer is merely late, the restart has failed, or the machine was
 //! reinstalled.
 //!
-//! The stored records in `rollout` track whether a server came into service. The roster keeps its history for a
-//! day, and keeps its provider steps until the server has had time to come up, because they must be undone if it
-//! returns instead.
+//! Such a server has the state `Left`, whose `Departure` says how we know: the server was `Told` to restart, update,
+//! shut down or reprovision, it `Reported` to an attempt that it is no longer in provisioning mode, or it `Vanished`
+//! after an attempt that may have configured it.
+//!
+//! The stored records in `rollout` track whether a server came into service. The roster keeps the server's history for
+//! a day. It keeps the provider steps for `confirm_within`, the time that a server has to come up, because they must be
+//! undone if the server returns instead.
 //!
 //! An attempt can leave work for the next attempt in the entry's `commitment`: to continue where it was interrupted
 //! (`must_continue`), or only to undo its steps (`must_undo`). `drop_resume` abandons the former and has any steps
@@ -57,6 +61,7 @@ impl Roster {
     /// `began` is the start of its attempt.
     pub(super) fn depart(&mut self, identity: &Identity, how: Departure, began: Instant, now: Instant) {
         if let Some(entry) = self.hosts.get_mut(identity) {
+            // Clear the server's failures, and any response of the helper that was kept for a later attempt.
             entry.succeed();
             entry.decision = None;
             // A startup event or a confirmation from an earlier departure says nothing about this one.
@@ -112,6 +117,7 @@ impl Roster {
         self.schedule(identity, since + KEEP_DEPARTED);
     }
 
+    /// Removes a server that has left, and makes its provider steps final.
     fn release(&mut self, identity: &Identity) {
         self.finish_steps(identity);
         self.remove(identity);
@@ -124,7 +130,8 @@ impl Roster {
     /// this instance explains why the server is in service.
     pub(crate) fn confirm(&mut self, identity: &Identity, now: Instant) -> Option<Duration> {
         let entry = self.hosts.get_mut(identity)?;
-        // The server runs, but the provider steps after `configure` may not have. Another attempt finishes them.
+        // The server is in service, but the provider steps after `configure` may not have run. Another attempt
+        // finishes them.
         if entry.may_have_outstanding_steps() && !matches!(entry.state, ServerState::Provisioning { .. }) {
             self.finish_steps_in_service(identity, now);
             return None;
@@ -172,9 +179,13 @@ impl Roster {
         }
     }
 
-    /// Handles a running server that was sent a reprovision request.
+    /// Handles a running server that was sent a reprovision request, by marking it as expected back.
+    ///
+    /// The server was in service, so the steps of its previous provisioning are final, and no attempt is left to
+    /// continue. An entry that is not `Left` already treats the server as in provisioning mode, and stays as it is.
     pub(crate) fn reprovision_requested(&mut self, identity: &Identity, now: Instant) {
         match self.hosts.get(identity).map(|entry| entry.state) {
+            // Without `answered`, the server would count as known only from a startup event, which anyone can send.
             None => self.insert(identity, RosterEntry { answered: true, ..RosterEntry::new(now) }),
             Some(ServerState::Left { .. }) => {
                 self.finish_steps(identity);
@@ -188,8 +199,9 @@ impl Roster {
 
     /// Handles a reprovisioned server that has arrived in provisioning mode.
     ///
-    /// The server is out of service, so a retry delay that began before the reprovision request is skipped. Later
-    /// delays are short, and are observed.
+    /// Each ping that the server answers there leads to this call, which normally queues it with priority. The server
+    /// is out of service, so a retry delay that began before the reprovision request is skipped. A delay that began
+    /// after the request is at most 30 s, and is not cut short.
     pub(crate) fn returned(&mut self, identity: &Identity, now: Instant) {
         self.reprovision_requested(identity, now);
         let requested_ago = self.reprovisions.requested_ago(identity).unwrap_or_default();
@@ -271,9 +283,12 @@ impl RosterEntry {
     /// Distinguishes a late answer from a failed restart and from a new installation, mostly by the time since the
     /// server left.
     ///
-    /// After its command, a server usually still answers for `RESTART_GRACE` or `UPDATE_GRACE`, and it has
-    /// `confirm_within` to come up. For `UNFINISHED_GRACE`, an unreachable server may be behind a suspended broker,
-    /// and must not be configured again.
+    /// After its command, a server usually still answers for `RESTART_GRACE` (15 s) or `UPDATE_GRACE` (10 s). In the
+    /// usual case, the server was told to restart, is not confirmed, and has sent no startup event. Its answer then
+    /// means `Leaving` during `confirm_within`, `CameBack` for a further `COMES_BACK_WITHIN`, and `New` after that.
+    ///
+    /// A server that may be configured can seem to disappear while its broker is suspended. So if it was unseen for
+    /// less than `UNFINISHED_GRACE` (15 min), its interrupted attempt continues, and it is not configured afresh.
     fn reappearance(
         &self,
         standing: Standing,

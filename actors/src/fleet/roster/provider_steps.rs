@@ -30,7 +30,7 @@ pub struct AbandonedSteps {
 }
 
 impl RosterEntry {
-    /// The next attempt continues where the last one was interrupted.
+    /// The server may be configured, so the next attempt continues with `Resume::Configure` or `Resume::Restart`.
     pub(crate) fn must_continue(&self) -> bool {
         self.commitment.must_continue()
     }
@@ -75,7 +75,7 @@ impl RosterEntry {
         self.steps.as_ref().is_some_and(|log| log.look(|ledger| !ledger.left().is_empty()))
     }
 
-    /// Restores the provider steps of an earlier run of this instance. They are continued, kept until the
+    /// Restores the provider steps that an earlier process has saved in the journal. They are continued, kept until the
     /// server is seen after its restart, or undone. Returns false if they are finished.
     pub(super) fn restore_steps(&mut self, ledger: Ledger, state: &SavedState) -> bool {
         // The ledger has an undo reason once an undo has begun.
@@ -123,7 +123,8 @@ impl Roster {
             .unwrap_or_default()
     }
 
-    /// Returns and clears the servers whose provider steps are finished. Their records can be deleted.
+    /// Returns and clears the servers whose provider steps are finished, so that the `FleetKeeper` can delete their
+    /// ledgers from the journal.
     pub(crate) fn take_finished_steps(&mut self) -> Vec<Identity> {
         std::mem::take(&mut self.finished_steps)
     }
@@ -152,7 +153,13 @@ impl Roster {
     }
 
     /// Decides what happens to the provider steps at the end of an attempt. Must be called before the server's
-    /// state changes. `serves` says that the server has been seen in service since the attempt began.
+    /// state changes.
+    ///
+    /// `serves` says that the server has been seen in service since the attempt began. There are three results:
+    ///
+    /// - The log is dropped, if the server was provisioned and is in service, or nothing is left to undo or continue.
+    /// - The log is kept, if the server is restarting, or the next attempt continues this one.
+    /// - The next attempt undoes the steps, if this one ended without configuring the server, or had begun an undo.
     pub(super) fn update_steps(&mut self, identity: &Identity, outcome: &CycleOutcome, serves: bool) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         let Some(log) = &entry.steps else { return };
@@ -224,12 +231,17 @@ impl Roster {
             return;
         }
 
+        // The server evidently has its configuration, so the next attempt starts at the steps after `configure`.
         entry.commitment.set(Some(Resume::Restart { sent: false }));
         self.enqueue(identity, now, Priority::Unfinished);
     }
 
-    /// Ends the interrupted attempt of a server that another instance may take over. Steps that follow `configure`
-    /// remain due, and nothing is undone while the server may hold its configuration.
+    /// Gives up the interrupted attempt of a server when this instance loses leadership, because the next leader may
+    /// take the server over.
+    ///
+    /// If the server is certainly configured and the steps after `configure` are due, this instance still runs them.
+    /// Otherwise the commitment is cleared. If the server may be configured, it may need what its steps have created,
+    /// so they are abandoned. Any other steps stay in the log, and the caller has them undone.
     pub(super) fn yield_cycle(&mut self, identity: &Identity) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         if entry.has_steps_due() && !entry.must_undo() {

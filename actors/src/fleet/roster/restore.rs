@@ -31,6 +31,7 @@ impl Roster {
                 let since_ms = wall(since);
                 let began_ms = wall(began);
                 match how {
+                    // `Restarting` stands for any last command: restart, update, shutdown or reprovision.
                     Departure::Told(command) => SavedState::Restarting { command, since_ms, began_ms },
                     // The server replied that it is no longer in provisioning mode.
                     Departure::Reported => SavedState::Serving { since_ms, by_event: false },
@@ -57,7 +58,8 @@ impl Roster {
             ServerState::Failed { since } => SavedState::Failed { since_ms: wall(since) },
         };
 
-        // A server that only waits has nothing worth saving: the next discovery broadcast finds it again.
+        // A server that only waits has nothing worth saving: the next discovery broadcast finds it again. `lost` counts
+        // earlier attempts that don't lengthen the backoff, such as interrupted ones, and is not the phase of a record.
         let is_new =
             entry.history.failures == 0 && entry.history.lost == 0 && entry.commitment.resume().is_none();
         if matches!(entry.state, ServerState::Waiting { .. }) && is_new {
@@ -67,7 +69,8 @@ impl Roster {
         Some(SavedServer {
             state,
             history: entry.history.clone().map_times(wall),
-            // `sent` says whether `restart` may have been sent.
+            // `Configure`: that request may have been sent, and must be repeated. `Restart`: the server is configured,
+            // and `restart` was not sent. `Restarted`: `restart` may have been sent, but is not confirmed.
             unfinished: match entry.commitment.resume() {
                 Some(Resume::Configure(_)) => Some(Unfinished::Configure),
                 Some(Resume::Restart { sent: false }) => Some(Unfinished::Restart),
@@ -113,8 +116,11 @@ impl Roster {
         self.restore_state(&host, server.state, unfinished, clocks);
     }
 
-    /// Restores a server whose attempt was interrupted by the end of the instance. `last_change` is the name and
+    /// Restores a server whose attempt was running when the previous process ended. `last_change` is the name and
     /// time of that attempt's last request to change the server.
+    ///
+    /// The server is queued again, unless that request was an update or a shutdown so recent that the server may still
+    /// be carrying it out. `unfinished` says that the entry has a commitment to continue or undo.
     fn restore_interrupted(
         &mut self,
         host: &Identity,
@@ -148,6 +154,7 @@ impl Roster {
         }
     }
 
+    /// Restores a server that had no running attempt. This reverses the conversion in `saved`.
     fn restore_state(&mut self, host: &Identity, state: SavedState, unfinished: bool, clocks: Clocks) {
         // Converts a saved wall-clock time to an instant of this process.
         let past = |wall_ms| clocks.past(wall_ms);

@@ -56,6 +56,7 @@ impl Roster {
             ServerState::Left { how, since, .. } => self.handle_departure_timeout(identity, how, since, now),
             // The server is no longer retried, but stays listed for as long as it is seen.
             ServerState::Failed { .. } => {
+                // `gone_after` is the longest retry delay, but at least two discovery intervals.
                 let when = entry.history.last_seen + self.gone_after();
                 if entry.needs_operator() {
                     // The server's changes on other systems, such as DNS, are half done, so it stays until an
@@ -67,7 +68,8 @@ impl Roster {
                     self.undo_or_age_out(identity, now);
                 }
             }
-            // The server did not answer discovery, or has disappeared.
+            // A queued server only has a timeout if nothing but its startup event is known, and it has not answered
+            // discovery since. In the other two states, the server is no longer there.
             ServerState::Waiting { .. } | ServerState::Retrying { .. } | ServerState::Pending { .. } => {
                 self.handle_vanished(identity, now);
             }
@@ -85,8 +87,11 @@ impl Roster {
 
     /// Handles a server that has disappeared.
     ///
-    /// If an earlier attempt may have configured the server, it is kept for a while, so that it is not configured
-    /// afresh when it becomes reachable. Otherwise it is removed, once its changes on other systems are undone.
+    /// If an earlier attempt may have configured the server (`must_continue`), and the server was seen within
+    /// `UNFINISHED_GRACE`, it is kept, so that it is not configured afresh when it becomes reachable.
+    ///
+    /// Otherwise `undo_or_age_out` removes it, once its changes on other systems are undone. That method keeps both
+    /// the server and those changes if the server may have a configuration that relies on them.
     pub(super) fn handle_vanished(&mut self, identity: &Identity, now: Instant) {
         let Some(entry) = self.hosts.get(identity) else { return };
         if !entry.must_continue() || entry.history.last_seen + UNFINISHED_GRACE <= now {

@@ -2,6 +2,9 @@
 //!
 //! The phase in the server's record tracks such a *change*. It goes from `Expected` (only after a reprovision request
 //! or a Choria upgrade) through `Configuring` and `Restarting` to `Serving`. The first three phases are *under way*.
+//! `Returned` is the phase of a reprovisioned server that is stuck in provisioning mode. A change is *own* (`is_own`)
+//! if this instance has started it, and `confirm_within` is the time that a server has to come up.
+//!
 //! This file has two halves:
 //!
 //! - The methods up to `mark_lost` take news from provisioning attempts (`host/`) and from the fleet actor.
@@ -65,7 +68,8 @@ const MAX_CYCLE: Duration = Duration::from_hours(1);
 enum ServerLocation {
     /// The server is in provisioning mode, under this name.
     Waiting(Identity),
-    /// The server was not found in provisioning mode. This is the result of the ping on the fleet connection.
+    /// The server was not found in provisioning mode. This is the result of the ping on the fleet connection, in which
+    /// `Silent` means no reply, and `Unknown` a failure that says nothing about the server.
     Running(PingResult),
 }
 
@@ -195,9 +199,9 @@ impl FleetScanner {
     /// Nor does a configuration that an emergency renewal has withheld.
     fn slow_down_renewal(&self, state: &mut RolloutState, host: &Identity, error: &CycleError) {
         // `is_reprovisioning`: the server was sent a reprovision request, and has not been configured since.
-        let called = state.records.get(host).filter(|record| record.is_reprovisioning());
-        let is_foreseen = called.is_some_and(|record| record.is_foreseen() || record.is_withheld());
-        let has_returned_with_bad_token = called.is_some() && matches!(error, CycleError::Token(_));
+        let requested = state.records.get(host).filter(|record| record.is_reprovisioning());
+        let is_foreseen = requested.is_some_and(|record| record.is_foreseen() || record.is_withheld());
+        let has_returned_with_bad_token = requested.is_some() && matches!(error, CycleError::Token(_));
 
         // `is_ours`: the cause is the deployment's helper or our own keys.
         if !is_foreseen && (error.is_ours() || has_returned_with_bad_token) {
@@ -211,6 +215,8 @@ impl FleetScanner {
             return;
         };
         let is_deferred = matches!(outcome, CycleOutcome::Deferred { .. });
+        // We have refused to provision the server: our helper or keys have failed, or its provisioning.jwt or its
+        // certificate request was not accepted.
         let is_refused = outcome.error().is_some_and(|error| {
             error.is_ours() || matches!(error, CycleError::Token(_) | CycleError::Csr(_))
         });
@@ -237,7 +243,8 @@ impl FleetScanner {
         }
     }
 
-    /// Handles a server that is still in provisioning mode after its restart.
+    /// Handles a server that is still in provisioning mode after its restart. Despite the name, this is a failure: the
+    /// server has come back to provisioning mode, and not into service.
     pub fn came_back(&self, host: &Identity) {
         let state = &mut *self.records.change();
         if self.records.is_bound(host) {
@@ -384,6 +391,7 @@ impl FleetScanner {
             }
 
             // Drive the open pings until it is time for the next search.
+            // A search is due when the awaited servers change, a ping ends, or the next ping is due.
             let has_ended = Notify::new();
             let changed = async {
                 tokio::select! {
@@ -442,10 +450,12 @@ impl FleetScanner {
     fn deadline(&self, record: &ServerRecord, since: Instant) -> Instant {
         let confirm_within = self.settings.staging.confirm_within;
         let timeout = match record.phase() {
+            // An attempt of this process is running, and reports its own end.
             RecordPhase::Configuring if record.is_in_attempt() => MAX_CYCLE,
             // Another instance is configuring the server, and its provider steps, such as for DNS, may be slow.
             RecordPhase::Configuring if !self.records.is_own(record) => 2 * confirm_within,
             _ if self.records.is_own(record) => confirm_within,
+            // The instance that made the change gets to record the loss first.
             _ => confirm_within + PING_EVERY,
         };
 
@@ -455,8 +465,10 @@ impl FleetScanner {
     /// When to ping a server that has been in its phase since `since`.
     fn next_check(&self, record: &ServerRecord, since: Instant) -> Instant {
         let every = match record.phase() {
+            // Without the fleet connection there is nothing to ping, and only the check at the deadline matters.
             _ if !self.records.sees_servers() => MAX_CYCLE,
             RecordPhase::Expected if self.records.is_own(record) => PING_EXPECTED_EVERY,
+            // The longer a server is stuck or lost, the less often it is pinged.
             RecordPhase::Returned => (since.elapsed() / 8).clamp(PING_EXPECTED_EVERY, MAX_RETURNED_INTERVAL),
             RecordPhase::Lost => (since.elapsed() / 4).clamp(PING_EVERY, MAX_LOST_INTERVAL),
             RecordPhase::Configuring | RecordPhase::Restarting if !self.records.is_own(record) => {
@@ -466,8 +478,9 @@ impl FleetScanner {
             _ => PING_EVERY,
         };
 
-        // One check falls on the deadline, so that a loss is noticed on time. Without pings, an overdue
-        // change is checked at once, because its next regular check would be an hour away.
+        // Before the deadline, one check falls on it, so that a loss is noticed on time. After the deadline, checks
+        // follow at the regular interval (`is_concluded`). The exception is an overdue change without pings, which is
+        // checked at once, because its next regular check would be an hour away.
         let now = Instant::now();
         let deadline = self.deadline(record, since);
         let is_concluded = deadline <= now && (self.records.sees_servers() || !record.phase().is_under_way());
@@ -520,6 +533,7 @@ impl FleetScanner {
                     let failure = RecordFailure::other("it waits in provisioning mode");
                     self.records.apply(state, host, RecordEvent::Returned(failure));
                 }
+                // The fleet actor queues the server for an attempt.
                 self.records.tell_fleet(SeenHost::Returned(name));
             }
             // The ping itself failed, so the deadline restarts. After an outage, the server needs time to reconnect
@@ -574,6 +588,7 @@ impl FleetScanner {
         if may_change && record.is_suspended() != is_network_unreachable {
             self.records.apply(state, host, RecordEvent::Suspended(is_network_unreachable));
         }
+        // Restart the deadline, so that the server has its full time once the network is reachable again.
         if is_network_unreachable {
             state.records.await_from(host, Instant::now());
         }

@@ -6,6 +6,10 @@
 //!
 //! Running servers may be able to forge the records that instances share. So every instance pings these machines
 //! itself, and only its own pings can free a name.
+//!
+//! A silent machine loses its name in two stages. After one fleet scan interval the name is *reclaimable*: another
+//! ephemeral machine may take it, but an answer from the owner still ends that. After `FORGET_AFTER` intervals the
+//! binding is released, and the record is deleted. `records.change()` locks the rollout's state for an update.
 
 use std::collections::HashMap;
 
@@ -70,8 +74,8 @@ impl FleetScanner {
         }
 
         // Lets other ephemeral machines take the name. False if they could already.
-        let is_newly_away = admissions.mark_reclaimable(name, key);
-        if is_newly_away {
+        let is_newly_reclaimable = admissions.mark_reclaimable(name, key);
+        if is_newly_reclaimable {
             let state = &mut *self.records.change();
             if state.records.phase(name) == Some(RecordPhase::Serving) {
                 // This moves the record to `Absent`.
@@ -98,7 +102,8 @@ impl FleetScanner {
 
     /// Pings the machine, and returns whether it is certainly silent. Any other result resets its period of silence.
     async fn stays_silent(&self, name: &Identity) -> bool {
-        // The server's configuration may have renamed it.
+        // A configuration can rename its server. The server answers under its `running_name`, and its record is kept
+        // under its `recorded_name`.
         let running = self.records.read().records.running_name(name);
         let result = self.records.ping(&running).await;
 
@@ -128,8 +133,8 @@ impl FleetScanner {
 
     /// Resets a machine's period of silence, so that it keeps its name.
     pub fn ephemeral_seen(&self, state: &mut RolloutState, name: &Identity) {
-        let was_away = state.fleet_scan.offline_since.remove(name).is_some();
-        if was_away && let Some(admissions) = self.records.admissions() {
+        let was_silent = state.fleet_scan.offline_since.remove(name).is_some();
+        if was_silent && let Some(admissions) = self.records.admissions() {
             admissions.clear_reclaimable(name);
         }
     }

@@ -43,7 +43,7 @@ pub trait RehearsalPort: Send + Sync {
         Box::pin(async { InstanceKeys::default() })
     }
 
-    /// The keys that a server has according to its snapshot.
+    /// Like `own_keys`, for the signing key, root CAs and provisioning token that a server has, by its snapshot.
     fn keys_in(&self, _: &ServerSnapshot) -> KeySet {
         KeySet::default()
     }
@@ -51,8 +51,10 @@ pub trait RehearsalPort: Send + Sync {
     /// Whether the rules or the helper produce configurations, which determines the cost of a check.
     fn decider(&self) -> Decider;
 
-    /// Notes whether a provisioning.jwt with these claims leads to our brokers, for the snapshot of a server
-    /// that has just arrived.
+    /// Probes whether the addresses in a provisioning.jwt with these claims lead to our brokers.
+    ///
+    /// An attempt stores the result in the server's snapshot. The server has just reached us through these addresses,
+    /// so a later preflight check can compare its own probe with one from a time when they worked.
     fn route<'a>(&'a self, claims: &'a ProvisioningClaims) -> BoxFuture<'a, RouteNote>;
 
     /// Whether any server's provisioning.jwt leads to a different broker than at its last preflight check.
@@ -64,7 +66,7 @@ pub trait RehearsalPort: Send + Sync {
     /// then repeated.
     fn edition(&self) -> BoxFuture<'_, String>;
 
-    /// Why the rules in use are not those in the files.
+    /// Why the rules in use are not those in the files. `None` if they are.
     fn unapplied_rules(&self) -> BoxFuture<'_, Option<String>> {
         Box::pin(async { None })
     }

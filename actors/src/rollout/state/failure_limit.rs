@@ -7,6 +7,11 @@
 //!
 //! The tally also lists the *known bad* configuration changes, which an emergency renewal must not send to more
 //! servers.
+//!
+//! Such a change is a `ReplyDiff`: the names of the settings that a renewal alters, and any new brokers. It has no
+//! other values, so many servers share one diff. A diff *has worked* once a server has come back with it in the same
+//! revision. The field `change` of a record is something else: the server's latest provisioning or renewal, which
+//! holds its `diff` and `revision`.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,12 +35,15 @@ pub struct RenewalTally {
     /// When each uncleared failure happened.
     failures: Vec<UnixMillis>,
     pub in_progress: usize,
-    /// Of those in progress, the servers that bulk renewal counts: no preflight check has predicted a diff for them
-    /// that is empty or has worked before.
+    /// Of those in progress, the servers for which no preflight check has predicted a diff that is empty or has worked.
+    ///
+    /// Regular renewal reserves room under the failure limit for every server in progress. Bulk renewal, for an
+    /// operator's request or a long backlog, does so only for these, and can therefore be faster.
     pub in_progress_unproven: usize,
     /// Of those in progress, the servers that slow start counts: they are expected to come back.
     pub in_slow_start: usize,
-    /// The changes that have not worked yet, and that a server in progress has received.
+    /// The changes that have not worked yet, and that a server in progress has received. Emergency renewal uses
+    /// them to try such a change on one server at a time.
     pub changes_on_trial: BTreeSet<ReplyDiff>,
     /// Each known bad change, with a failed server that received it.
     known_bad: BTreeMap<ReplyDiff, Identity>,
@@ -64,7 +72,7 @@ pub struct KnownBadChange {
     failed_server: Identity,
 }
 
-/// The generation of the records, and the time of the last `resume`.
+/// The generation of the records, a number that changes whenever a record does, and the time of the last `resume`.
 type TallyInputs = (u64, UnixMillis);
 
 /// The latest tally, and the inputs from which it was computed.
@@ -114,8 +122,9 @@ impl fmt::Display for RenewalStop {
 impl ServerRecord {
     /// Whether we have reprovisioned the server, and the result is still open.
     ///
-    /// With `sends_checks`, it stays open until the server's first authorization check has a result. A server that
-    /// `--force` has handed over, by sending it out of our reach, or whose network is unreachable, is not waited for.
+    /// `sends_checks` says that authorization checks are enabled. The result then stays open until the server's first
+    /// check has a result. Two kinds of servers can't answer, and are not waited for: those whose network is
+    /// unreachable (*suspended*), and those that `--force` has sent out of our reach (*handed over*).
     fn is_renewal_in_progress(&self, sends_checks: bool) -> bool {
         let is_out_of_service = self.is_in_renewal() && self.phase().is_under_way() && !self.is_suspended();
         (is_out_of_service && !self.is_handed_over()) || (sends_checks && self.awaits_check())
@@ -155,6 +164,7 @@ impl RolloutState {
         let mut tally = RenewalTally::default();
         let mut failed = Vec::new();
 
+        // A renewal is open while it is in progress or has failed.
         for (host, record) in self.records.open_renewals() {
             let change = record.change.as_ref();
             let has_worked = |diff: &ReplyDiff| {
@@ -167,15 +177,19 @@ impl RolloutState {
             if let Some(at) = self.uncleared_failure(record) {
                 tally.failures.push(at);
                 failed.push((host, record.received_change()));
+                // While a failed server is in progress again, its change is on trial and has no result yet.
                 if !is_in_progress && let Some(diff) = new_change {
                     tally.known_bad.entry(diff.clone()).or_insert_with(|| host.clone());
                 }
             } else if is_in_progress {
+                // `has_dry_run`: a preflight check that passed has predicted the diff before the reprovision request.
                 let predicted =
                     change.filter(|change| change.has_dry_run).and_then(|change| change.diff.as_ref());
                 let is_proven = predicted.is_some_and(|diff| diff.is_empty() || has_worked(diff));
                 tally.in_progress += 1;
                 tally.in_progress_unproven += usize::from(!is_proven);
+                // `is_foreseen`: the server is expected to be shut down, to wait in provisioning mode, or to leave our
+                // reach.
                 tally.in_slow_start += usize::from(!record.is_foreseen());
             }
         }
@@ -194,8 +208,8 @@ impl RolloutState {
         tally
     }
 
-    /// The stop of renewal to report. `None` without automatic renewal and without requests, because a stop then has
-    /// no effect.
+    /// The stop of renewal to report. `None` if automatic renewal is off and no operator's request to reprovision a
+    /// server is waiting, because a stop then has no effect.
     pub fn reported_stop(&self) -> Option<RenewalStop> {
         let has_work = self.records.schedule.renews_automatically() || !self.records.requested().is_empty();
         self.renewal_tally().stop.clone().filter(|_| has_work)

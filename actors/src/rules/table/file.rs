@@ -5,6 +5,9 @@
 //! There are three grades of problems. An *error* refuses the whole file. A *defect* concerns one row and
 //! fails only the server of that row. A *remark* fails nothing. Defects and remarks are reported as warnings.
 //!
+//! A row's *key* is the value by which it is found, usually a server's name. The table's index has an *entry* for each
+//! place where a key occurs, and `TableLayout` is what the rules say about the file, such as its format and key column.
+//!
 //! The audit (`audit.rs`) adds warnings about values that the rules may misread, and about columns that no row has.
 
 use std::path::{Path, PathBuf};
@@ -85,6 +88,8 @@ impl TableFile {
         Some(Self { path: path.to_owned(), table, defect })
     }
 
+    /// The row of one server, which may be listed under any of `keys`, such as its full and its short name. The error
+    /// for a defective or duplicate row names the file and line.
     pub fn row(&self, keys: &[&str]) -> Result<Option<Value>, String> {
         self.table.row(keys).map_err(|error| self.located(&error))
     }
@@ -95,7 +100,7 @@ impl TableFile {
         Some(format!("servers with an invalid inventory row cannot be provisioned or renewed: {defect}"))
     }
 
-    /// The keys of the rules that don't apply to this file's format.
+    /// The settings of the rules file that have no effect with this file's format.
     pub const fn unused_keys(&self) -> &'static [&'static str] {
         match self.table.decoder {
             RowDecoder::Json => &[],
@@ -109,6 +114,7 @@ impl TableFile {
     }
 }
 
+/// Detects the format by the file's extension, or else by its content. CSV is the fallback.
 fn format_of(path: &Path, text: &str) -> TableFormat {
     match path.extension().unwrap_or_default().to_ascii_lowercase().to_str() {
         Some("csv" | "tsv") => TableFormat::Csv,
@@ -129,8 +135,9 @@ impl TableError {
 }
 
 impl Table {
-    /// Refuses what a failed export leaves: some of the pages, or JSON that has something else than rows.
+    /// Refuses what a failed export from an API leaves: only some of the pages, or JSON that contains no rows.
     fn require_complete(self) -> Result<Self, TableError> {
+        // `page` is the pagination data of the last page in the file, and `count` is the number of rows that were read.
         if let Some(page) = &self.page
             && (page.next.is_some() || page.total.is_some_and(|total| total > self.count))
         {
@@ -146,6 +153,7 @@ impl Table {
             return Ok(self);
         }
 
+        // A row without a name gets no entry, so an empty index means that no row has a name.
         let (what, help) = if entries.is_empty() { NO_NAME } else { RowDefect::NotAMap.texts() };
         Err(TableError::new(
             self.last_row.line(&self.text),
@@ -159,8 +167,8 @@ impl Table {
         // Inventories also list things such as patch panels, whose names no server can have.
         let may_be_asked =
             |key: &&str| !self.layout.is_by_name || Identity::parse(&normalize_key(key)).is_ok();
-        // A key is doubtful unless the index has exactly one plain row for it. So every Ansible host is, and
-        // `examine` audits its variables.
+        // Only doubtful keys need a closer look: all except those with exactly one valid, plain row. An Ansible host
+        // is never a plain row, so every host is examined, which also audits its variables.
         let keys = self.index.doubtful_keys().filter(may_be_asked);
 
         let mut hosts = match &self.decoder {
@@ -181,7 +189,8 @@ impl Table {
         defects
     }
 
-    /// Fails as a lookup of this key would.
+    /// Fails as a lookup of this key would. `hosts` is only set for an Ansible inventory, and computes the variables
+    /// of a host.
     fn examine(
         &self,
         key: &str,
