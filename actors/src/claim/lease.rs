@@ -8,6 +8,10 @@
 //! A claim is valid for three quarters of the TTL, counted from when its last successful write was sent, so it ends
 //! here before it expires in the bucket. A renewal only replaces a value that this process wrote. Deleting a key
 //! therefore frees its host: the attempt renews its claim before it sends `configure`, and notices the loss then.
+//!
+//! A `ClaimRecord` names its writer by instance (`by`) and process (`life`). A key's *revision* (`seq`) is its sequence
+//! number in the bucket, on which compare-and-set depends. A host's `Commitment` is *made* once `configure` may have
+//! been sent. The claim then says `Committed`, so that a restarted instance doesn't configure the host a second time.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -85,6 +89,7 @@ impl ClaimShared {
         overwrite: Overwrite,
         seq: &mut u64,
     ) -> ClaimWritten {
+        // `limit` is the timeout of one request to the broker.
         let ClaimSettings { link, bucket, identity, limit, .. } = &self.settings;
         // No prefix, because the bucket is in our own NATS account.
         let key = CasKey { prefix: String::new(), bucket: bucket.name.clone(), key };
@@ -129,7 +134,8 @@ pub(super) struct Lease {
     until: LeadingUntil,
     /// Set when a renewal finds that the key is no longer ours.
     lost: AtomicBool,
-    /// False while a loss of the claim would still have to be reported.
+    /// False from when the claim is taken until `note_loss` has reported its loss. It starts as true, because a claim
+    /// that was never held can't be lost.
     is_loss_noted: AtomicBool,
     /// Says whether the latest attempt may have configured the host.
     commitment: parking_lot::Mutex<Commitment>,
@@ -157,6 +163,7 @@ impl Lease {
         commitment: Commitment,
         ttl: Duration,
     ) -> ClaimWritten {
+        // `resumed`: the attempt knows how far an earlier process got with this host.
         let overwrite = if resumed { Overwrite::Resumed } else { Overwrite::Unfinished };
         let mut seq = self.seq.lock().await;
         // The revision of our own last write may be newer than what the watch has delivered.
@@ -205,7 +212,8 @@ impl Lease {
         self.round.fetch_add(1, Ordering::SeqCst) + 1
     }
 
-    /// Writes the result of this attempt to the bucket, unless the next one has started.
+    /// Writes the final `state` of the attempt with the number `round` (see `next_round`), unless the host's next
+    /// attempt has started.
     pub(super) async fn end(&self, shared: &ClaimShared, state: RecordState, round: u64, ttl: Duration) {
         let mut seq = self.seq.lock().await;
         if self.round.load(Ordering::SeqCst) != round {
@@ -226,6 +234,8 @@ impl Lease {
     }
 
     /// Whether the claim is valid, so that no other instance can claim the host.
+    ///
+    /// Unlike `has_expired`, this also notices a key that was deleted or overwritten before its time.
     pub(super) fn holds(&self) -> bool {
         !self.lost.load(Ordering::SeqCst) && !self.has_expired()
     }
@@ -241,7 +251,7 @@ impl Lease {
         self.until.has_passed()
     }
 
-    /// Whether it is time to renew the claim.
+    /// Whether it is time to renew the claim, which it is a quarter of the TTL after the last successful write.
     pub(super) fn is_due(&self, ttl: Duration) -> bool {
         self.until.left() < ttl / 2
     }

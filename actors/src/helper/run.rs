@@ -1,4 +1,5 @@
-//! One run of the helper, and its errors. `runner.rs` calls these functions once a run has a slot.
+//! One run of the helper, and its errors. `runner.rs` calls these functions once a run has a *slot*, one of the limited
+//! number of helpers that may run at once.
 //!
 //! A run is a new process, or a call if the helper is a provider. Every run has a timeout, and dropping its future
 //! stops it. No error contains the helper's standard output, which may have secrets.
@@ -30,6 +31,10 @@ const MAX_PROVIDER_LINE: usize = 512;
 
 /// Runs the helper once with `input` as its standard input. Passes its standard error to `log` in lines of
 /// limited length and number. The timeout starts with this call.
+///
+/// `orphans` kills the processes that the helper leaves behind. A helper that times out gets SIGTERM, and SIGKILL after
+/// `grace`. `pipe_grace` limits the wait for its pipes after it has exited. A failed helper is not an error here:
+/// `reply_of` interprets the result.
 pub async fn execute(
     settings: &HelperSettings,
     orphans: &Orphans,
@@ -109,8 +114,10 @@ pub fn longest(settings: &HelperSettings) -> Duration {
     settings.timeout + settings.grace + settings.pipe_grace + KILL_WAIT
 }
 
-/// Asks the provider for the configuration of one server. The timeout starts when the provider has received the call:
-/// if its process is being restarted, the host waits.
+/// Asks the provider for the configuration of one server, by calling its action `provision`.
+///
+/// The timeout starts when the provider has received the call, so the server waits while the provider's process is
+/// being restarted.
 pub(super) async fn provision(
     settings: &HelperSettings,
     provider: &ProviderHandle,
@@ -131,6 +138,7 @@ pub(super) async fn provision(
     });
     let call = ProviderCall { request, timeout: Some(settings.timeout), about: Some(host.into()) };
 
+    // `executed` is only `None` if the answer belongs to another kind of request.
     let answer = provider.call(call, None).await;
     let done =
         answer.map_err(|error| convert_call_error(settings, error))?.executed().ok_or(HelperError::Lost)?;
@@ -142,12 +150,16 @@ pub(super) async fn provision(
 }
 
 /// Completes when this instance is paused and no process is running that could have received the call.
+///
+/// `runner.rs` runs this beside `provision`. A call that waits for the provider's process has no timeout yet, so this
+/// is how a pause ends it. A call that a process may have received is left to finish.
 pub(super) async fn paused_without_process(provider: &ProviderHandle, mut run_state: RunStateReceiver) {
     loop {
         if run_state.wait_for(|state| !state.starts_helpers()).await.is_err() {
             // The sender is gone because the process is shutting down. The owner will end this task.
             return std::future::pending().await;
         }
+        // The number of the provider's processes that are ready for calls.
         if provider.snapshot().ready == 0 {
             return;
         }
@@ -166,7 +178,7 @@ pub(super) fn convert_call_error(settings: &HelperSettings, mut error: CallError
     }
 
     if error.host_code().is_some() {
-        // The detail may quote standard output, which contains secrets of the host.
+        // The detail may quote the provider's standard output, which contains the server's secrets.
         error.error.detail = None;
     }
     HelperError::Provider { program, source: error, stderr }

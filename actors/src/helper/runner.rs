@@ -4,6 +4,10 @@
 //! runner ends these tasks and kills their process groups. The permits that limit the queue belong to the callers, so
 //! they aren't lost when the actor restarts. Dry runs, which preflight checks request, may only use some of the slots
 //! and yield to real runs.
+//!
+//! A *slot* here is room for one running helper, and is unrelated to the slots of the canary rollout. A caller first
+//! takes one of `queue_permits` or `dry_run_permits` in the handle, and its task then waits here for a slot. `run.rs`
+//! starts the process or calls the provider.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -57,7 +61,7 @@ pub struct HelperParts {
     kind: HelperKind,
     /// One permit for each caller that runs or waits. Callers hold them, so they aren't lost with the runner.
     pub(super) queue_permits: Semaphore,
-    /// The same for dry runs, which may only have some of the slots.
+    /// The same for dry runs. There are at most half as many as there are slots, but at least one.
     pub(super) dry_run_permits: Semaphore,
 }
 
@@ -83,6 +87,8 @@ impl HelperParts {
         }
     }
 
+    /// Fails if this instance is stopping or paused. During a pause, helpers still run while servers that we have
+    /// reprovisioned need a configuration.
     fn check_not_paused(&self) -> Result<(), HelperError> {
         if self.run_state.borrow().starts_helpers() {
             Ok(())
@@ -131,6 +137,7 @@ impl RunInput {
 pub struct QueueRun {
     pub identity: Identity,
     pub input: RunInput,
+    /// When the caller began to wait.
     pub since: Instant,
     /// The tracing span of the caller's attempt to provision the server.
     pub attempt_span: tracing::Span,
@@ -263,6 +270,7 @@ async fn run_and_answer(parts: &HelperParts, mut run: QueueRun, must_panic: bool
     }
     drop(running);
 
+    // Only a process has an exit status to show to operators.
     let exited = matches!(parts.kind, HelperKind::Process);
     let answer = match result {
         Ok((reply, stderr_tail)) => Ok(HelperRun { reply, exited, took, waited, stderr_tail }),
@@ -294,6 +302,7 @@ async fn perform(
             }
         }
         HelperKind::Rules(rules) => {
+            // `verdicts` says for each rule that was tried whether it matched, and why.
             let RulesDecision { verdicts, reply } = match input {
                 RunInput::Json(json) => rules.decide(&json).await,
                 RunInput::Plain(input) => rules.decide_on(&input).await,
@@ -304,6 +313,7 @@ async fn perform(
     }
 }
 
+/// Yields to real runs for up to `DRY_RUN_MAX_YIELD`, takes a slot, and runs the helper without logs or metrics.
 async fn dry_run(
     parts: &HelperParts,
     slots: &Semaphore,
@@ -321,6 +331,8 @@ async fn dry_run(
     let reply = match &parts.kind {
         HelperKind::Process => settings.reply_of(&execute(settings, &parts.orphans, &input, drop).await?)?,
         HelperKind::Provider(provider) => {
+            // A provider only receives the attributes that its schema declares. Without `dry_run` among them, it would
+            // take this run for a real one, so it is not called.
             let schema =
                 declared_schema(provider).await.map_err(|error| convert_call_error(settings, error))?;
             if let Some(why) = dry_run_obstacle(&schema) {

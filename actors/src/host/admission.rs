@@ -8,6 +8,13 @@
 //! `Cycle::provision` has two steps here. A machine that may not have the name becomes *pending* before the helper
 //! runs, and takes no canary slot. With admission, the name is bound to the host key after the helper has returned a
 //! configuration, and before `configure`.
+//!
+//! `admissions` is `None` unless admission is configured. `evidence` is the attestation, and `evidence_within` the time
+//! to wait for it. Three kinds of key occur: the *fresh* key that Choria has just created, the machine's SSH host keys,
+//! which sign it, and `applicant.key`, the one host key by which admission judges the machine.
+//!
+//! `unless_stopped` ends a wait if the attempt is stopped or its claim expires. `report` tells the `FleetKeeper` about
+//! the attempt: after `Silent`, the attempt doesn't count against `in_flight` until it reports `Answered`.
 
 use std::time::Duration;
 
@@ -67,7 +74,8 @@ impl Cycle {
         let mut labels = Labels::new();
         if let Some(admissions) = rollout.admissions() {
             self.choose_key(&mut applicant, &self.identity).await?;
-            // An ephemeral machine loses its name after a long absence, so it gets a last chance to answer.
+            // If the name belongs to an ephemeral machine that has long been silent, the applicant may take it. So that
+            // owner is pinged one last time.
             self.unless_stopped(rollout.fleet_scan.look_for_ephemeral(&self.identity)).await?;
 
             // Returns the labels that the machine would get, and binds nothing. `Removed`: the machine may be one that
@@ -92,7 +100,8 @@ impl Cycle {
             self.report(CycleEvent::Admitted);
         }
 
-        // If the attempt has not waited for an attestation, the machine is not known to lack it.
+        // `machine` without a key tells the rules and the steps that the machine has no attestation. If the attempt has
+        // not waited for one, that is not known, and `machine` stays unset.
         if applicant.key.is_ok() || self.needs_attestation() {
             self.server.machine = Some(VerifiedMachine::new(applicant.key.clone().ok(), labels));
         }
@@ -102,8 +111,9 @@ impl Cycle {
 
     /// Chooses the host key by which admission judges the machine.
     ///
-    /// That is a revoked key, or else the one bound to `name`, a removed one, or one that had the name before. So
-    /// adding a key neither costs a machine its name nor hides its removal.
+    /// A machine can attest several host keys. In order of preference, the choice is a revoked key, the key that is
+    /// bound to `name`, the key of a removed machine, or a key that had the name before. So adding a key neither costs
+    /// a machine its name nor hides its removal.
     async fn choose_key(&self, applicant: &mut Applicant, name: &Identity) -> Result<(), CycleStop> {
         let Some(admissions) = self.context.rollout.admissions() else { return Ok(()) };
 
@@ -199,7 +209,7 @@ impl Cycle {
         };
 
         // The mark is a piece of the attestation. Requests filter on it to exclude earlier machines with this name,
-        // which only works if the running server still has that fact.
+        // which only works if the new configuration keeps the attestation among the server's facts.
         let has_mark = applicant.key.is_ok() && keeps_attestation(decision);
         let mark = if has_mark { self.server.mark.as_ref() } else { None };
         match admissions.admit(applicant, &machine.labels, serves_as.as_ref(), mark).await {
@@ -215,7 +225,8 @@ impl Cycle {
     pub(super) async fn check_name_is_kept(&self) -> Result<(), CycleStop> {
         let Some(admissions) = self.context.rollout.admissions() else { return Ok(()) };
 
-        // Another instance may have changed the name's binding since the earlier attempt.
+        // An attempt that resumes an earlier one has skipped admission, so it has no applicant. Another instance may
+        // have changed the binding since, so it is read again. If that fails, the attempt ends too.
         let is_resumed = self.server.applicant.is_none();
         let is_unknown = is_resumed && admissions.refresh(&self.identity).await.is_err();
         if is_unknown || admissions.is_vacant(&self.identity) {

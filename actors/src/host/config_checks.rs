@@ -4,6 +4,18 @@
 //! that depends on the server: a new one is only protected with `strict`, while one that we have reprovisioned never
 //! gets a configuration that is certain to lock it out, unless an operator has used `--force`. `Cycle::provision`
 //! runs these checks before any credentials are issued; `credentials.rs` and `upgrade.rs` repeat some of them.
+//!
+//! The checks in `settings` differ in what they reject:
+//!
+//! - `require_usable`: the server would certainly not come into service.
+//! - `require_usable_and_renewable`: the same, or the server could not be reprovisioned again.
+//! - `check_reply`: the server would certainly not come into service, and the setting `strict` is on. Otherwise,
+//!   problems are only logged.
+//! - `require_confirmable`: with `strict` and the canary rollout, the server would join none of the collectives in
+//!   which we look for it.
+//!
+//! `decision` and `reply` both mean the response of the rules or the helper, and `recipient()` is what the server has
+//! sent, such as its new key. `is_in_renewal` means that we have reprovisioned the server.
 
 use quartermaster_proto::helper::HelperReply;
 
@@ -40,13 +52,15 @@ impl Cycle {
         }
         self.reject_lockout(decision)?;
         settings.check_reply(decision, self.recipient(), now)?;
-        // A running server has had a preflight check, which `reprovision --force` may overrule.
+        // For a reprovisioned server, the preflight check has covered the collectives, and `reprovision --force` may
+        // have overruled it.
         if self.is_in_renewal() { Ok(()) } else { settings.require_confirmable(decision) }
     }
 
     /// Keeps the server in provisioning mode while we can't reach the network to which the configuration sends it.
     pub(super) async fn defer_if_unreachable(&self, reply: &HelperReply) -> Result<(), CycleStop> {
         let records = &self.context.rollout.records;
+        // `placement_of` finds the network by the configuration's brokers. `refusal_of` says why it is unreachable.
         if records.has_several_networks()
             && let Some(network) = self.context.settings.replies.network.placement_of(reply).network
             && let Some(message) = records.refusal_of(&network).await
@@ -72,8 +86,9 @@ impl Cycle {
     /// Whether this is an emergency renewal that was expected to fail, so that the server should wait in provisioning
     /// mode.
     ///
-    /// It should not wait if we only expected its policy to refuse the reprovision request, because it has accepted
-    /// that request.
+    /// The exception is a server whose action policy, as we last sent it, seemed to deny our reprovision request. That
+    /// was then the expected failure, and it has not happened: the server is in provisioning mode, so it has accepted
+    /// the request.
     fn waits_after_emergency_renewal(&self) -> bool {
         let rollout = &self.context.rollout;
         let network = rollout.records.network_of(&self.identity);

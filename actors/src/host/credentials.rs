@@ -4,6 +4,9 @@
 //! key from the helper, which is encrypted for the server. `Cycle::provision` issues them with their usual lifetime,
 //! and a rollback with the expiry time of the previous ones. The vault does all signing, so an attempt never holds a
 //! signing key.
+//!
+//! `decision` and `reply` both mean the response of the rules or the helper. `enter` begins a step, and fails if the
+//! attempt may not continue. `unless_stopped` ends a wait if the attempt is stopped or its claim expires.
 
 use std::sync::Arc;
 
@@ -31,7 +34,9 @@ pub(super) struct IssuedConfiguration {
 }
 
 impl Cycle {
-    /// Issues all credentials for the helper's response. If the server `upgrades`, the result is not checked.
+    /// Issues all credentials for the helper's response.
+    ///
+    /// If the server `upgrades` Choria first, the configuration is not sent, and so is not checked for a lockout.
     pub(super) async fn issue_credentials(
         &mut self,
         decision: Arc<HelperReply>,
@@ -39,7 +44,8 @@ impl Cycle {
     ) -> Result<IssuedConfiguration, CycleStop> {
         let has_own_roots = !decision.ca.is_empty();
         let reply = self.with_certificate(decision, None).await?;
-        // Only the certificate shows whether the CA bundle in the response trusts the CA that has signed it.
+        // If the response has its own CA bundle and we have signed the certificate (`is_certified`), the bundle may not
+        // trust our CA. The earlier checks of the configuration could not see that without the certificate.
         if has_own_roots && self.server.is_certified && !upgrades {
             // Fails only for a reprovisioned server that this configuration would lock out.
             self.reject_lockout(&reply)?;
@@ -60,6 +66,8 @@ impl Cycle {
         decision: Arc<HelperReply>,
         until: Option<i64>,
     ) -> Result<Arc<HelperReply>, CycleStop> {
+        // False if the response has a certificate or a private key, or no configuration. Fails if this name may not get
+        // a certificate.
         let certifies = self.context.settings.certifies(&self.identity, &decision)?;
         let csr = match &self.server.csr {
             Some(request) if certifies => request.csr.clone(),
@@ -91,6 +99,7 @@ impl Cycle {
         }
 
         self.enter(Step::ServerToken)?;
+        // `proven` is the server's public key, whose possession it has proven in `gen25519`.
         let Some(ServerKey { proven, .. }) = self.server.key else {
             let reason = "the server has not proven possession of a key".to_owned();
             return Err(CycleError::ServerToken(reason).into());
@@ -117,8 +126,9 @@ impl Cycle {
         Ok(sealed.map_err(CycleError::SealKey)?)
     }
 
-    /// Builds the input of `configure`, without the provisioning token. It is built only once, so that all tries send
-    /// the same data, including those of later attempts.
+    /// Builds the input of `configure` as JSON, without the provisioning token, which is added when it is sent.
+    ///
+    /// It is built only once, so that all tries send the same data, including those of later attempts.
     pub(super) fn material(&self, issued: &IssuedConfiguration) -> Material {
         let (decision, server_token, key) = (&issued.reply, issued.token.as_ref(), issued.key.as_ref());
         let csr_directory = self.server.csr.as_ref().map(|csr| csr.ssldir.as_str());

@@ -13,7 +13,8 @@ use quartermaster_proto::helper::HelperReply;
 
 use crate::model::CycleError;
 
-/// Restart splay in seconds. With this value, the server always waits exactly two seconds.
+/// The time over which Choria spreads its restart, in seconds. With 1, the server restarts after exactly two seconds,
+/// whereas 0 would mean the default of 10.
 const RESTART_SPLAY: u32 = 1;
 
 /// What the helper wants for a server.
@@ -40,16 +41,19 @@ impl HelperWish {
     }
 }
 
-/// The server's software, from its inventory.
+/// The server's software, from its reply to Choria's action `inventory`.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ServerSoftware<'a> {
     /// The version of Choria. Empty if it is unknown.
     pub version: &'a str,
+    /// Whether the server's provisioning.jwt allows upgrades.
     pub is_upgradable: bool,
 }
 
 /// The `release_update` request for this reply, or why the update is impossible. `None` if the reply names no
 /// other version; versions are compared by RPM's rules.
+///
+/// `repository` is the setting `upgrades_repository`, and `token` is the provisioning token.
 pub fn update_request<'a>(
     reply: &'a HelperReply,
     server: ServerSoftware<'_>,
@@ -88,8 +92,10 @@ pub struct OwnParts<'a> {
     pub token: &'a str,
 }
 
-/// The `configure` request for this reply. `csr_directory` is set if the server sent a certificate request.
-/// Its private key is then in that directory, so the certificate goes there, whatever the helper says.
+/// The `configure` request for this reply. `config` is the reply's `configuration`, encoded as text.
+///
+/// `csr_directory` is set if the server sent a certificate request. Its private key is then in that directory, so the
+/// certificate goes there, whatever the helper says.
 pub fn configure_request<'a>(
     reply: &'a HelperReply,
     config: &'a str,

@@ -10,6 +10,18 @@
 //!
 //! An attempt whose leadership or claim has expired must do nothing more, not even undo, because another instance may
 //! be working on the server.
+//!
+//! These parts of `Cycle` decide between continuing and undoing:
+//!
+//! - `resume` says where the server's next attempt would continue. `awaits_restart` means that the server is configured
+//!   and its restart was not sent. `is_unfinished` means that the next attempt has to complete this one.
+//! - `has_lost_claim` means that our claim on the server may have expired. `has_lost_authority` is also true if this
+//!   instance's leadership has expired.
+//! - `self.steps` is this server's ledger and progress, `settings.steps` are the configured steps, and `context.steps`
+//!   are the providers that run them.
+//!
+//! The server's *inventory* is its reply to Choria's action of that name, with its facts. The operator's inventory only
+//! appears as `row`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -42,8 +54,9 @@ const KEPT_WHOLE: usize = 1 << 20;
 /// An inventory with up to this many bytes of JSON is saved whole for the steps after `configure`.
 const MAX_SAVED_INVENTORY: usize = 64 << 10;
 
-/// The root that is true unless the server has been in service. The space in its name keeps steps from referring to
-/// it.
+/// The root that is true unless the server has been in service. The space in its name keeps steps from referring to it.
+///
+/// It is saved with the other roots, so that `once.rs` knows whether the steps began for a new server.
 pub(super) const IS_NEW: &str = "new server";
 
 /// Whether provider steps are being executed or undone.
@@ -53,7 +66,7 @@ enum StepDirection {
     Undo,
 }
 
-/// Prepares a step for provisioning, so that it reads the cells of `row` as the rules do.
+/// Prepares a configured step for provisioning, so that it interprets the values in `row` as the rules do.
 pub fn step_of_server(mut step: StepSpec) -> StepSpec {
     interpret_step(&mut step);
     step
@@ -130,6 +143,7 @@ impl Cycle {
     /// Undoes the provider steps, unless the server is provisioned or the next attempt continues this one. Returns
     /// how the attempt ends, or `None` if a newer attempt has replaced it.
     pub(super) async fn undo_unless_done(&mut self, outcome: CycleOutcome) -> Option<CycleOutcome> {
+        // A `gen25519` request that had timed out has reached the server after all, and replaced its key.
         if self.key_is_replaced() {
             // The server was configured with a token for the old key, so a restart alone is not enough in the next
             // attempt.
@@ -138,7 +152,9 @@ impl Cycle {
             self.resume.note_failure_before_restart();
         }
 
-        // Without the claim, no later attempt continues this one. But the server may hold its configuration.
+        // Without the claim, no later attempt continues this one. But the server may hold its configuration, so its
+        // steps are made final. If steps after `configure` are still to run (`has_unfinished_steps`), the ledger is
+        // left as it is.
         if self.has_lost_claim()
             && self.resume.is_unfinished()
             && outcome.error().is_some()
@@ -164,14 +180,15 @@ impl Cycle {
         let why = outcome.message().unwrap_or_else(|| outcome.result().name().to_owned());
         let result = self.undo(&why).await?;
         if result.stopped {
-            // `Undone` is the outcome of an attempt whose only job was this undo, and would claim that it is complete.
-            // The next attempt undoes the rest.
+            // The undo was stopped before its end, and the next attempt undoes the rest. An attempt whose only job was
+            // this undo has the outcome `Undone`, which would wrongly say that it is complete.
             return Some(if outcome == CycleOutcome::Undone { CycleOutcome::Interrupted } else { outcome });
         }
         if result.left.is_empty() {
             return Some(outcome);
         }
 
+        // `left` lists the steps that could not be undone.
         let left: Vec<String> = result.left.iter().map(ToString::to_string).collect();
         let left = escape_bounded(&left.join("; "), MAX_LEFT);
         let error =
@@ -179,7 +196,8 @@ impl Cycle {
         Some(CycleOutcome::Failed(error))
     }
 
-    /// Makes the steps final. Returns false if a newer attempt has replaced this one.
+    /// Makes the steps final, so that no later attempt undoes them. Returns false if a newer attempt has replaced this
+    /// one.
     pub(super) async fn keep_steps(&self) -> bool {
         let context = self.step_context(StepDirection::Undo, Mask::default());
         let Some(context) = context.filter(|_| !self.steps.log().look(Ledger::is_empty)) else { return true };
@@ -255,8 +273,11 @@ impl Cycle {
 
     /// Returns a function that tells whether no further step may start.
     ///
-    /// A pause stops neither the steps after `configure`, nor an undo, nor the steps of a reprovisioned server, which
-    /// is out of service.
+    /// - Expired leadership or an expired claim stops everything.
+    /// - A request to stop the attempt (`self.stop`) stops an undo and the steps before `configure`.
+    /// - A pause only stops the steps before `configure`, and not even those of a reprovisioned server, which is out of
+    ///   service.
+    /// - A claim that was deleted or overwritten before its expiry (`!holds()`) stops the steps before `configure`.
     fn stops(&self, direction: StepDirection) -> StopCheck {
         let run_state = self.context.run_state.clone();
         let claim = self.claim.clone();
@@ -279,7 +300,8 @@ impl Cycle {
         })
     }
 
-    /// The values for an attempt that continues an earlier one. The row may have been corrected since.
+    /// The roots for an attempt that continues an earlier one: those saved in the ledger, with a new lookup of the row,
+    /// which an operator may have corrected since.
     async fn resumed_roots(&mut self) -> Result<Members, CycleStop> {
         let mut roots = self.steps.saved_roots();
         roots.entry(IS_NEW.to_owned()).or_insert_with(|| (!self.is_in_renewal()).into());
@@ -287,7 +309,8 @@ impl Cycle {
         let inventory = roots.get("server").and_then(|server| server.get("inventory"));
         if let Some(inventory) = inventory.filter(|_| self.context.settings.steps.refer_to("row")) {
             let lookup = self.context.helper.look_up(self.server_input(inventory.to_json())?);
-            // The key of the lookup may need more values than were saved.
+            // The key of the lookup may need more values than were saved. So if the lookup fails or finds no row, the
+            // saved row stays.
             let found = self.unless_stopped(lookup).await?.unwrap_or_default();
             roots.extend(found.into_iter().filter(|(_, row)| *row != Value::Null));
         }
@@ -336,6 +359,7 @@ impl Cycle {
 
         let input = self.server_input(String::new())?;
         let inventory = inventory.unwrap_or_default();
+        // Small facts are included whole, so that `roots_to_save` can keep them for a step that is corrected later.
         let is_saved = !steps.after.is_empty() && inventory.len() <= MAX_SAVED_INVENTORY;
         // The empty path selects all of `server`. Otherwise, the facts are only included if a step reads them.
         if is_saved && let Ok(whole) = input.server_value(inventory, [[].as_slice()]) {

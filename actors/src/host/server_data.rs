@@ -1,10 +1,9 @@
 //! What a provisioning attempt has learned about its server: the verified token, the new key, the facts and the
 //! attested host keys.
 //!
-//! `requests.rs` and `admission.rs` fill it in. The helper, the checks of the configuration, the provider steps and
-//! the snapshot read it. A token, key or certificate request is stored here only after it has been checked. An
-//! attempt that resumes an earlier one after `configure` fetches none of this, so readers must allow for missing
-//! values.
+//! `requests.rs` and `admission.rs` fill it in. The helper, the checks of the configuration, the provider steps and the
+//! snapshot read it. A token, key or certificate request is stored here only after it has been checked. An attempt that
+//! resumes an earlier one after `configure` fetches none of this, so any of these values may be missing.
 
 use quartermaster_kit::provider::Members;
 use quartermaster_proto::choria::agents::{CsrReply, Gen25519Reply, InventoryReply};
@@ -22,12 +21,17 @@ use crate::snapshot::SealedFacts;
 /// What the server has sent in this attempt.
 #[derive(Default)]
 pub(super) struct ServerData {
-    /// The verified provisioning token.
+    /// The claims of the server's provisioning.jwt, after its signature was verified.
     pub(super) claims: Option<Box<ProvisioningClaims>>,
+    /// The text of that JWT.
     pub(super) provisioning_jwt: Zeroizing<String>,
-    /// The server has refused `previous_token`, which is tried first during a token rotation.
+    /// The server has refused `previous_token`, which is tried first while the provisioning token is being rotated.
+    /// That token is the shared secret in our requests, and not the JWT.
     pub(super) refuses_previous_token: bool,
-    /// The helper's input is complete, and has not been stored with the server's state.
+    /// The helper's input is complete, and is not in the server's record.
+    ///
+    /// If the attempt ends that way, `snapshot.rs` keeps the input for a while, so that `helper test` also finds the
+    /// input of a server that was not configured.
     pub(super) has_unrecorded_input: bool,
     /// The journal can read the server's facts from the snapshot in its record.
     pub(super) has_facts_in_snapshot: bool,
@@ -61,13 +65,17 @@ pub(super) struct ServerKey {
     pub(super) reply: Gen25519Reply,
     /// The public key, whose possession the server has proven by signing our nonce.
     pub(super) proven: [u8; 32],
-    /// Number of late replies to `gen25519` when the server created this key. Each of them had replaced an
-    /// earlier key.
+    /// How many replies to `gen25519` had arrived after their timeout when the server created this key.
+    ///
+    /// Each `gen25519` request replaces the server's key, even one that timed out and is delivered later. So if the
+    /// attempt's count of late replies grows beyond this number, the server no longer has this key.
     pub(super) late: usize,
 }
 
 impl Cycle {
-    /// What the helper and the provider steps learn about the server.
+    /// What the helper and the provider steps learn about the server. `inventory` is the JSON with its facts.
+    ///
+    /// The host key and labels (`machine`) are only included with admission, or if the rules refer to them.
     pub(super) fn server_input(&self, inventory: String) -> Result<HelperInput, CycleError> {
         let claims = self.server.claims.as_ref().map(|claims| claims.helper_json());
         let shows_machine = self.context.settings.features.admission || self.context.helper.reads_machine();
@@ -82,6 +90,9 @@ impl Cycle {
         })
     }
 
+    /// What the checks of a configuration need to know about the server that would receive it.
+    ///
+    /// `helper_would_sign` is only for preflight checks, whose dry run of the helper returns no certificate.
     pub(super) fn recipient(&self) -> ReplyRecipient<'_> {
         ReplyRecipient {
             identity: &self.identity,

@@ -4,6 +4,9 @@
 //! [`RowChange`]s, and `reader.rs` reads the rows that don't stay in memory. Each batch is one transaction, so a
 //! crash never leaves a part of a batch. A row that can't be parsed is copied and logged, and the other rows are
 //! still used.
+//!
+//! The variants of `RowChange` write the table of the same name, except that `Server` writes `ROSTER`. A `cycle` is the
+//! number of a provisioning attempt, and `sealed` data is encrypted. A value of `None` deletes the row.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -119,7 +122,8 @@ impl JournalFile {
         Ok(stats.allocated_pages().saturating_mul(u64::try_from(stats.page_size()).unwrap_or(u64::MAX)))
     }
 
-    /// Reads all rows into `journal`. Unreadable rows are copied and logged.
+    /// Reads the rows into `journal`, except for the facts, which don't stay in memory. Unreadable rows are copied and
+    /// logged.
     pub(super) fn read(&self, journal: &mut Journal) -> Result<(), redb::Error> {
         let transaction = self.database.begin_read()?;
         let mut unreadable = Vec::new();
@@ -139,6 +143,7 @@ impl JournalFile {
 
         let mut copies = Vec::new();
         for (table, key, text) in &unreadable {
+            // `None` if an earlier start has already made the same copy.
             if let Some(copy) = journal.keep_copy(table, key, text) {
                 copies.push(copy);
             }
@@ -192,8 +197,8 @@ impl JournalFile {
             let write = name(host).map(|host| RowChange::Step { host, number, text: text.to_owned() });
             restore("steps", format!("{host} {number}"), text, write);
 
-            // The journal takes any text as a step, so that a damaged one keeps its place and counts as
-            // unknown. This second call logs it and keeps a copy.
+            // The journal accepts any text as a step, so that a damaged step keeps its position and counts as unknown.
+            // The call above therefore can't fail for the text, and this second call logs the row and keeps a copy.
             // `public_part` parses the record without decrypting its secrets.
             if public_part(text).is_none() {
                 let why = "the row is not a valid record of a provider step".to_owned();
@@ -206,7 +211,7 @@ impl JournalFile {
             restore("pause", String::new(), text, Ok(RowChange::Pause(Some(text.to_owned()))));
         }
 
-        // The last two tables only exist after the first write.
+        // `with` doesn't create `VALUES` and `UNREADABLE`, so they only exist after the first call of `write`.
         if transaction.list_tables()?.any(|table| table.name() == VALUES.name()) {
             for row in transaction.open_table(VALUES)?.iter()? {
                 let (key, text) = row?;
@@ -302,6 +307,9 @@ fn set<K: redb::Key + 'static, V: redb::Value + 'static>(
 
 /// An error of the journal's file. A journal of another format stops the start. Otherwise the old file is
 /// renamed if that helps, and provisioning continues with what discovery finds.
+///
+/// Two formats are involved. `OldStore` and `NewerStore` are about redb's own file format, and `Format` is about our
+/// tables (`FORMAT`).
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("the file is corrupted: {0}")]

@@ -4,6 +4,8 @@
 //! The trait exists because async-nats only works with its own sockets, so the simulation has to replace the broker
 //! at this level. A client belongs to exactly one connection, and callers fetch a new one with [`client_of`] after
 //! a reconnect.
+//!
+//! The streams of watches (`Items`) yield an error when they are interrupted, with the reason as text.
 
 use std::sync::Arc;
 
@@ -23,7 +25,7 @@ pub type ClientFuture<'a, T> = BoxFuture<'a, Result<T, Error>>;
 
 /// The client of one connection. The client's streams end with that connection.
 pub trait BrokerClient: Send + Sync + 'static {
-    /// Whether the broker says that it belongs to a cluster.
+    /// Whether the broker says that it belongs to a cluster of NATS brokers.
     fn reports_cluster(&self) -> bool;
 
     fn new_inbox(&self) -> String;
@@ -39,14 +41,16 @@ pub trait BrokerClient: Send + Sync + 'static {
     /// Sends a request, and returns its first reply.
     fn request(&self, subject: String, request: Request) -> BoxFuture<'_, Result<Message, RequestError>>;
 
-    /// Creates the bucket if it does not exist.
+    /// Creates the bucket with this many `replicas` if it does not exist, and returns its actual TTL and replicas.
+    ///
+    /// The error also says whether the broker has refused the replicas because it is not clustered.
     fn open_bucket<'a>(
         &'a self,
         spec: &'a BucketSpec,
         replicas: usize,
     ) -> BoxFuture<'a, Result<BucketFound, CreateFailure<BucketFault>>>;
 
-    /// The latest entries of these keys, and then every change.
+    /// The latest entries of the keys that match the subject pattern `keys`, and then every change.
     fn watch(&self, bucket: String, keys: String) -> ClientFuture<'_, Items<kv::Entry>>;
 
     /// Like [`Self::watch`], for all keys of a small bucket. Needs fewer broker permissions.
@@ -58,6 +62,7 @@ pub fn client_of(link: &LinkHandle) -> Option<Arc<dyn BrokerClient>> {
     link.shared.session.borrow().clone()?.broker_client()
 }
 
+/// The implementation for a real broker.
 pub(super) struct NatsClient(pub Client);
 
 impl BrokerClient for NatsClient {

@@ -6,6 +6,11 @@
 //! result: from `handle_reply`, from `expire` at the deadline, or from `end` if the actor stops.
 //!
 //! Requests run as futures on the link's own thread. A panic in one of them fails only that request.
+//!
+//! In this file, an *instance* is one life of that actor, and not an instance of the daemon. A *session* is one
+//! connection to a broker. A call's `conflict` is the flag that it shares with its provisioning attempt (`cycle`): the
+//! link sets it if two different replies arrive, and reads the attempt's tracing span and the addressed machine from
+//! it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -94,13 +99,16 @@ pub(super) struct LinkInstance {
     /// Which digest of our caller ID, MD5 or SHA-256, the reply subjects use on each broker.
     pub(super) reply_digests: RefCell<ReplyDigests>,
     pub(super) connection_changed: Notify,
+    /// Wakes `expire`, because the earliest deadline may have changed.
     pub(super) deadlines_changed: Notify,
     /// Limits the rate of repeated log messages.
     pub(super) repeated: RefCell<RepeatedMessages>,
     pending: RefCell<PendingRequests<Waiter>>,
     /// Lets equal requests share one signature.
     shared_requests: RefCell<SharedRequests>,
+    /// The running broadcasts for servers in provisioning mode, by the last token of their reply subjects.
     pub(super) discoveries: RefCell<HashMap<String, DiscoveryRun>>,
+    /// The running fleet scans.
     pub(super) scans: RefCell<Scans>,
     /// When the last message of any kind arrived.
     heard_at: Cell<Instant>,
@@ -177,7 +185,10 @@ impl LinkInstance {
         }
     }
 
-    /// Sends a request to one host and waits for the reply. The host's clock is `clock_offset` seconds ahead.
+    /// Sends a request to one host and waits for the reply.
+    ///
+    /// The host's clock is `clock_offset` seconds ahead of ours. The request is dated by that clock, because a host
+    /// ignores requests whose time to live has passed.
     pub(super) async fn call(
         self: Rc<Self>,
         call: AgentCall,
@@ -204,8 +215,8 @@ impl LinkInstance {
                 .map_err(|error| LinkError::Sign { reason: error.to_string() })?
         };
         let mut filter = Filter::for_agent(call.agent);
-        // If several machines have this name, a filter on a part of the addressee's host key makes the other
-        // machines ignore the request.
+        // A `mark` is a piece of one machine's host key attestation, which is among its facts. If several machines have
+        // this name, the filter makes the others ignore the request.
         if let Some(mark) = &call.conflict.addressee().mark {
             filter.fact.push(mark.filter());
         }
@@ -283,6 +294,7 @@ impl LinkInstance {
             caller: connected.caller.clone(),
             collective: collective.clone(),
             agent: agent.to_owned(),
+            // Servers accept a replayed request until it expires, so actions may have a shorter time to live.
             ttl: if is_ping { *ttl } else { action_ttl.unwrap_or(*ttl) },
             time,
             filter,
@@ -292,7 +304,7 @@ impl LinkInstance {
         let encoded = self.shared_requests.borrow_mut().encode(*generation, request, call);
         let EncodedRequest { body, reply_token, proof } = encoded.map_err(|error| failed(&error))?;
 
-        // Equal requests may share the cell `proof`. Then only the first of them is signed.
+        // `proof` is a cell for the signature, which equal requests may share. Then only the first of them is signed.
         let signing = proof.get_or_try_init(|| self.parts.credentials.sign_request(body.clone()));
         let proof = match tokio::time::timeout(SIGN_TIMEOUT, signing).await {
             Ok(signed) => signed.map_err(|error| failed(&error))?,
@@ -315,7 +327,8 @@ impl LinkInstance {
     pub(super) fn handle_reply(&self, message: &RawMessage, prefix: &str) {
         let id =
             message.subject.strip_prefix(prefix).and_then(|rest| rest.strip_prefix('.')).unwrap_or_default();
-        // With `Inbox::Calls`, the client library's own inboxes are one level deeper under the same prefix.
+        // The NATS library's own inboxes may be one level deeper under the same prefix. It handles those messages
+        // itself.
         if id.contains('.') {
             return;
         }
@@ -418,6 +431,7 @@ impl LinkInstance {
     /// Checks that the broker still delivers messages. A dead connection can go unnoticed for ten seconds;
     /// requests that time out meanwhile must not count as failures of the servers.
     async fn broker_delivers(&self) -> bool {
+        // Without permission to send an echo, nothing can be tested, and the broker is assumed to work.
         let has_just_delivered = self.heard_at.get().elapsed() < ECHO_WITHIN;
         if has_just_delivered || !self.can_echo.get() {
             return true;
@@ -454,7 +468,8 @@ impl LinkInstance {
         }
     }
 
-    /// Handles the loss of the connection: open requests now expire after `lost_grace`.
+    /// Handles the loss of the connection. Replies may still arrive over the next one, so open requests don't fail at
+    /// once, but expire after `lost_grace` at the latest.
     pub(super) fn connection_lost(&self) {
         self.connected.borrow_mut().take();
         self.interrupt_scans();

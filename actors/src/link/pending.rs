@@ -9,6 +9,9 @@
 //! a forgery, and sets the [`ConflictFlag`] of the provisioning attempt that sent the request. A reply that arrives
 //! after its request timed out is recorded in the same flag. The host may have executed that request after later
 //! ones, because a suspended broker can deliver queued messages when it resumes.
+//!
+//! The caller owns the flag, and an ended request only has a weak reference to it, so requests are forgotten early when
+//! their attempt ends. The flag also says which of several machines with the same name is meant (`addressee`).
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -185,6 +188,7 @@ impl<T> PendingRequests<T> {
     pub fn handle(&mut self, id: &str, bytes: &[u8], now: Instant) -> ReplyOutcome<T> {
         if let Some(ended) = self.ended.get_mut(id) {
             let outcome = ended.handle(id, self.generation, bytes, now);
+            // The late reply is noted, or no longer matters. `forget` drops the id from `to_check` later.
             if matches!(outcome, ReplyOutcome::Late) {
                 self.ended.remove(id);
             }
@@ -199,7 +203,8 @@ impl<T> PendingRequests<T> {
 
         let Expected { identity, agent, conflict, .. } = &waiting.expected;
         let reason = match check_reply(bytes, self.generation, id, identity, agent) {
-            // An old token shows that the sender is a replaced machine that still runs under this name.
+            // If the reply is signed with a token from before the addressed machine's, the sender is a replaced machine
+            // that still runs under this name. The call keeps waiting for the right one.
             Ok(open) if conflict.addressee().ignores(open.token.as_deref()) => return ReplyOutcome::Repeated,
             Ok(open) => return self.answer(id, open, now),
             Err(reason) => reason,
@@ -337,6 +342,8 @@ impl EndedCall {
             Ok(open) => open.reply.payload,
             Err(reason) => return ReplyOutcome::Rejected { identity: self.identity.clone(), reason },
         };
+        // The request had timed out, but the host has executed it. A late `gen25519`, for example, replaces the key
+        // that the attempt got from its retry.
         let Some(accepted) = &self.digest else {
             flag.note_late(self.action);
             return ReplyOutcome::Late;
@@ -345,7 +352,8 @@ impl EndedCall {
             return ReplyOutcome::Repeated;
         }
 
-        // A caller that expects several machines to answer collects their replies.
+        // A caller that expects several machines to answer has a flag that collects their replies. For other callers,
+        // `collect` returns false, and the second reply is a conflict.
         let is_collected = flag.collect(payload);
         if is_collected {
             return ReplyOutcome::Repeated;

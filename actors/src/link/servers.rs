@@ -218,6 +218,9 @@ pub struct SrvError {
 }
 
 /// Looks up SRV records and addresses, and reads the greetings of brokers. Tests use a fake.
+///
+/// `addresses` and `greeting` are for `broker_probe.rs`, which tests for preflight checks whether a broker is
+/// reachable.
 pub trait SrvResolver: Send + Sync + 'static {
     /// Returns all records of `name`, in any order; empty if there are none.
     fn srv(&self, name: String) -> BoxFuture<'static, Result<Vec<SrvTarget>, SrvError>>;
@@ -256,7 +259,8 @@ pub async fn candidates(
     candidates_with(servers, resolver, &random).await
 }
 
-/// Like [`candidates`], but generic, so that its future is `Send` if `random` is `Sync`.
+/// Like [`candidates`], but generic, so that its future is `Send` if `random` is `Sync`. `broker_probe.rs` calls this
+/// form directly.
 pub(super) async fn candidates_with(
     servers: &Servers,
     resolver: &dyn SrvResolver,

@@ -2,7 +2,8 @@
 //! constructors of `Admissions` and `Rehearser`, which runs those checks.
 //!
 //! These exist only for programs written against a release, so their fields and signatures must not change. They
-//! convert to the current types (`living`), whose fields are documented, and delegate to them.
+//! convert to the current types, which this file imports as `living`, and delegate to them. The fields are documented
+//! on the current types of the same names.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -35,6 +36,7 @@ pub struct AdmissionSettings {
     pub secret: SecretString,
 }
 
+// Generates the conversion `living()`, which copies the fields listed after `same`.
 internal_released_form! {
     AdmissionSettings for living::AdmissionSettings;
     same: new, machine_keys, evidence_within, max_pending, key_file, secret;
@@ -57,12 +59,15 @@ impl Admissions {
 
 /// The settings, rules and keys of real provisioning attempts. Preflight checks use the same ones.
 pub struct RehearsalSite {
+    /// The settings of provisioning attempts.
     pub cycle: Arc<CycleSettings>,
     pub rules: Option<Arc<Rules>>,
     pub admission: Option<(AdmissionSettings, BindingLookup)>,
     pub network: Arc<KnownNetwork>,
     pub vault: VaultHandle,
+    /// The keys that encrypt snapshots.
     pub keys: SnapshotKeys,
+    /// Whether this instance has a fleet connection, and so can reprovision servers.
     pub calls_back: bool,
 }
 

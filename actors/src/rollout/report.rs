@@ -4,9 +4,17 @@
 //! [`Rollout::view`] has the figures, and `summarize` explains those about credentials. Messages have three levels:
 //! *obstacles* stop provisioning, *warnings* include the obstacles and need a fix, and *advice* can wait.
 //!
-//! The `digest` identifies the helper and our configuration. A *revision* is that digest, followed by the helper's own
-//! `revision` if it returns one. `staging` holds the settings of the canary rollout, `has_brake` says that it is
-//! enforced, and a `brake` is the canary limit of one revision.
+//! The reports use these names from the rollout's settings and state:
+//!
+//! - `digest` identifies the rules or the helper, and our configuration. A *revision* is that digest, followed by the
+//!   helper's own `revision` if it returns one.
+//! - `staging` holds the settings of the canary rollout. `has_brake` says that its limit is enforced, instead of only
+//!   causing warnings, and a `brake` is the canary limit of one revision.
+//! - The *signer* is `jwt_signing_token`, with which we issue server tokens. They expire with it, at `signer_expires`.
+//! - `logins` are this instance's own tokens and certificates, and the CA with which it issues certificates, each under
+//!   its configuration key. In contrast, `schedule.ca` is the CA that the helper has returned last.
+//! - `pki_problem` says why HashiCorp Vault can't sign certificates now.
+//! - `awaited_records` are the records of servers that we have changed and that are not back in service.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -129,7 +137,8 @@ impl Rollout {
             return Some(format!("renewal is suspended, because server tokens cannot be issued: {error}"));
         }
 
-        // A hold stops all but emergency renewals. `false, 0`: as if not paused, and with no server already chosen.
+        // A *hold* is a reason for which only emergency renewals start. `false, 0` asks for the state as if the
+        // instance were not paused, and had taken no due servers from the schedule.
         let holds = state.fleet_state(digest, false, 0, self.records.now_ms()).pace.holds;
         holds.first().map(ToString::to_string)
     }
@@ -155,7 +164,9 @@ impl Rollout {
 
     /// Counts the servers by the state of their credentials, except those in networks that we don't monitor.
     ///
-    /// `known` counts the records with an expiry date. `logins` are this instance's own tokens and certificates.
+    /// `known` counts the records with an expiry date, and `stranded` the servers that are out of service.
+    /// `expiry_unknown` is about a server's token or certificate, whereas `token_unknown` is about its
+    /// provisioning.jwt.
     fn summarize(&self, state: &RolloutState) -> CredentialsView {
         let now = self.records.now();
         let schedule = state.records.schedule();
@@ -212,6 +223,7 @@ impl Rollout {
         let until = now + within;
 
         self.select(|state, record| {
+            // Unlike the record's method of this name, this ignores records that predate a restore from a backup.
             Records::is_stuck_out_of_service(state, record, now)
                 || state.is_locked_out(record, now)
                 || (record.credential.has_expired(until) && record.phase() != RecordPhase::Absent)
@@ -348,6 +360,7 @@ impl Rollout {
                  `quartermaster forget {name} --reason upgraded`"
             ));
         }
+        // An outstanding step only matters while the configuration has steps with `once`.
         warnings.extend(unreadable_steps_warning(&state).filter(|_| self.records.has_once_steps()));
         warnings.extend(self.credential_warnings(&state, &view.credentials));
         warnings
@@ -481,6 +494,7 @@ impl Rollout {
             // An error is kept in the state, where `obstacles` finds it.
             drop(self.renewal.refresh_signer_expiry().await);
             self.renewal.refresh_own_credentials();
+            // The counts depend on the time too, so the summary is recomputed even if no record has changed.
             self.credentials.lock().take_if(|cached| Instant::now() >= cached.fresh_until);
             {
                 // The lock prevents a reprovision request from being recorded between this check and
@@ -492,6 +506,7 @@ impl Rollout {
                 );
             }
 
+            // `can_provision` is false while a broker connection is down, or a cluster's claims can't be used.
             let is_blocked = !self.obstacles().is_empty()
                 || self.has_expired_signer()
                 || self.settings.instance.pki_problem().is_some()

@@ -7,8 +7,9 @@
 //! `file` parses the rules and `check` looks for mistakes in them. `lookup` finds a server's row in a `table` or over
 //! HTTP. `evaluate` finds the matching rule, `inserted` checks the values that it inserts, and `reply` adds defaults.
 //!
-//! In names, a `reply` is a helper's response, `site` is what the default response needs to know about the
-//! deployment, and `Faults` is a list of errors and warnings with their places in the files.
+//! In names, a `reply` is a helper's response, `site` is what the default response needs to know about the deployment,
+//! and `Faults` is a list of errors and warnings with their places in the files. A `RuleSet` is one parsed version of
+//! the rules with its inventory, and `verdicts` say for each rule that was tried whether it matched.
 
 mod cells;
 mod check;
@@ -120,7 +121,8 @@ pub(crate) struct RulesSources {
     pub table: Option<PathBuf>,
     /// The expressions of the provider steps, which may read `row` too.
     pub steps: Vec<StepTemplate>,
-    /// `None` if the configuration doesn't set `operators`.
+    /// The file from which the rules' value `fleet.admins` comes: the caller IDs of the deployment's admins. `None` if
+    /// the configuration doesn't set `operators`.
     pub admins: Option<AdminList>,
     /// The rules are only checked, so the credentials of an HTTP inventory need not exist.
     pub skips_secrets: bool,
@@ -170,6 +172,7 @@ impl Rules {
         }
     }
 
+    /// Like `decide`, for an input that is already parsed. Changed files are reloaded first.
     pub(crate) async fn decide_on(&self, input: &HelperInput) -> RulesDecision {
         self.refresh().await;
 
@@ -219,7 +222,8 @@ impl Rules {
         current.reload_error.clone().or_else(|| current.set.lookup.as_ref()?.warning())
     }
 
-    /// The title and the output of each rule, as far as it doesn't depend on a server.
+    /// The title and the output of each rule that configures servers, for `quartermaster check`. Values that depend on
+    /// the server are assumed to be valid.
     pub(crate) fn known_replies(&self) -> Vec<(String, HelperReply)> {
         self.in_use().known_replies(&self.site)
     }
@@ -247,8 +251,10 @@ impl Rules {
         Arc::clone(&self.current.read().set)
     }
 
-    /// Reads the files again if they have changed. While they are still being written, a later call does
-    /// that.
+    /// Reads the files again if their metadata has changed.
+    ///
+    /// If a file changes again during `SETTLING` or while it is read, this returns without updating `seen`, so the next
+    /// call starts over. A version with errors does update `seen`, and so is only read and reported once.
     async fn refresh(&self) {
         let mut seen = self.seen.lock().await;
         let changed = seen.now();

@@ -3,6 +3,10 @@
 //! A preflight check predicts from stored data which configuration a server would get. A whole batch of servers is
 //! checked against the same version, even if the files change meanwhile. The check also needs to know which inputs
 //! the rules read, because some of them may not be stored.
+//!
+//! Each expression in the rules is a `StepTemplate`, and its *references* are the paths that it reads. For the
+//! reference `server.identity`, `below("server")` returns the rest of the path, `[identity]`. That rest is empty if the
+//! expression reads `server` as a whole.
 
 use std::sync::Arc;
 
@@ -17,6 +21,7 @@ use super::{RulesFailure, RulesSite, needs_inventory_rpc};
 
 pub struct PinnedRules<'a> {
     set: Arc<RuleSet>,
+    /// What the rules' default response needs to know about the deployment.
     site: &'a RulesSite,
     /// Whether the rules refer to `machine`: a server's verified host key, and the labels that an operator gave it.
     pub reads_machine: bool,
@@ -39,6 +44,9 @@ impl<'a> PinnedRules<'a> {
     }
 
     /// Whether a rule that may be tried for this server reads the labels of its machine.
+    ///
+    /// A server's labels are stored with its binding. If they may have been lost, the rules would run as if there were
+    /// none, so the preflight check asks this first and reports that the labels are unknown.
     pub fn reads_labels(&self, name: &Identity) -> bool {
         let refers_to_labels = |template: &StepTemplate| {
             let references = template.references();
@@ -47,6 +55,7 @@ impl<'a> PinnedRules<'a> {
             paths.any(|path| !matches!(path.first(), Some(Segment::Key(member)) if member != "labels"))
         };
 
+        // If the key of the inventory lookup uses labels, a rule that reads `row` depends on them too.
         let is_looked_up_by_labels =
             self.set.lookup.as_ref().is_some_and(|lookup| refers_to_labels(&lookup.key));
         let reads =
@@ -55,7 +64,8 @@ impl<'a> PinnedRules<'a> {
             if rule.templates().any(reads) {
                 return true;
             }
-            // This rule matches for certain, so no later one is tried.
+            // The rule's name patterns allow this server, and it has no `when` condition. So it matches for certain,
+            // and no later rule is tried.
             if rule.when.is_none() {
                 break;
             }
@@ -68,6 +78,7 @@ impl<'a> PinnedRules<'a> {
         self.set.row_roots(input).await
     }
 
+    /// The response of the first rule that matches. The list that explains each rule's result is discarded.
     pub async fn decide(&self, input: &HelperInput) -> Result<HelperReply, RulesFailure> {
         Ok(self.set.first_match(input, self.site, &mut Vec::new()).await?.reply)
     }

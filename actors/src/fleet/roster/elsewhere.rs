@@ -5,8 +5,12 @@
 //! the instance that tried the server last lists and counts it, so that operators see it once. On the other
 //! instances, the server's entry is *hidden*.
 //!
-//! An entry's `commitment.resume()` is what an interrupted attempt has left to finish or undo, and `steps` is its log
-//! of provider steps.
+//! An entry's `commitment.resume()` is what an interrupted attempt has left to do: send `configure` again, send the
+//! restart, or undo provider steps. `steps` is the entry's log of those steps. An attempt is `Talking` once its server
+//! has answered, and `Departure::Vanished` is a server that disappeared after it may have been configured.
+//!
+//! `fleet/reconcile.rs` uses the predicates of `RosterEntry` to find the entries that the shared records have made
+//! obsolete.
 
 use quartermaster_proto::choria::identity::Identity;
 
@@ -16,6 +20,8 @@ use crate::journal::LastCommand;
 
 impl RosterEntry {
     /// Whether the running attempt has had no answer from the server yet, and has nothing to finish or undo.
+    ///
+    /// Such an attempt can be dropped if another instance turns out to have configured the server.
     pub(crate) fn awaits_first_answer(&self) -> bool {
         let is_silent =
             matches!(self.state, ServerState::Provisioning { phase, .. } if phase != ContactPhase::Talking);
@@ -24,6 +30,9 @@ impl RosterEntry {
 
     /// Whether the server was told to restart or to reprovision, and this instance has no work left for it. The
     /// shared record is then more up to date than this entry.
+    ///
+    /// Such a server has had a record. So if the record is gone, an operator has forgotten the server, and the entry
+    /// can be removed too.
     pub(crate) fn is_only_history(&self) -> bool {
         let ServerState::Left { how, .. } = self.state else { return false };
         let was_restarted = matches!(
@@ -65,8 +74,9 @@ impl Roster {
     pub(crate) fn retried_elsewhere(&mut self, identity: &Identity) -> bool {
         let Some(entry) = self.hosts.get_mut(identity) else { return false };
         let has_left = matches!(entry.state, ServerState::Left { .. });
-        // An idle server waits for its next attempt. Only this instance knows of an undo that has failed, so it
-        // has to keep showing that.
+        // Only this instance knows of an undo that has begun, or of steps whose retries have ended (`needs_operator`),
+        // so it has to keep showing such a server. Otherwise, a server is hidden while it waits for its next attempt
+        // (`is_idle`).
         let has_begun_undo =
             entry.steps.as_ref().is_some_and(|log| log.look(|ledger| ledger.undo_reason().is_some()));
         let is_stuck = has_begun_undo || entry.needs_operator();
@@ -79,8 +89,9 @@ impl Roster {
             entry.is_hidden = true;
             *self.hidden.of_mut(state) += 1;
 
-            // `rechecking` counts pending machines whose admission is being checked again. Both counts are
-            // subtracted from that of the state, so an entry must not be in both.
+            // `hidden` and `rechecking` count entries by state, the latter for pending machines whose admission is
+            // being checked again. Both are subtracted from the roster's count for that state, so an entry must not be
+            // in both.
             if entry.is_rechecking {
                 entry.is_rechecking = false;
                 *self.rechecking.of_mut(state) -= 1;

@@ -37,7 +37,8 @@ pub enum ContactPhase {
 /// How a server left provisioning mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Departure {
-    /// The server was sent this command.
+    /// The server was sent this command, which ends its process. `Reprovision` is sent to a running server outside any
+    /// attempt, and the entry then waits for that server to enter provisioning mode.
     Told(LastCommand),
     /// The server replied that it is no longer in provisioning mode.
     Reported,
@@ -55,7 +56,7 @@ pub enum ServerState {
         cycle: u64,
         since: Instant,
         phase: ContactPhase,
-        /// The server has left provisioning mode since the start of the attempt.
+        /// The server has been seen in service since the start of the attempt. This takes effect when the attempt ends.
         serves: bool,
     },
     /// The server has left provisioning mode, or is about to. Its record in `crate::rollout` says whether it came
@@ -73,6 +74,8 @@ pub enum ServerState {
 impl ServerState {
     /// The state's name in the user interface, in queries and in metrics. `None` if only the server's record
     /// knows it.
+    ///
+    /// Operators see a server that was shut down as `deferred`.
     pub const fn name(&self) -> Option<HostState> {
         Some(match self {
             Self::Waiting { .. } => HostState::Waiting,
@@ -87,6 +90,8 @@ impl ServerState {
     }
 
     /// The result of the successful attempt that led to this state.
+    ///
+    /// `None` unless the server has left, and also after a reprovision request, which is not the result of an attempt.
     pub const fn result(&self) -> Option<AttemptResult> {
         let Self::Left { how, .. } = self else { return None };
         match how {
@@ -110,6 +115,9 @@ impl ServerState {
     }
 }
 
+// An `AttemptFailure` says why an attempt did not provision its server. It has the time of that attempt (`at`), and
+// that of the first attempt in a row with the same cause (`since`). Deferrals and refused admissions are stored in the
+// same form, and are told apart by their `cause`.
 impl AttemptFailure<Instant> {
     /// The cause under which the helper's message for a deferral is stored. A deferral is not a failure and
     /// is not shown as one.
@@ -124,6 +132,7 @@ impl AttemptFailure<Instant> {
         }
     }
 
+    /// The explanation and the fix that operators are shown for this failure.
     pub(crate) fn advice(&self, host: &Identity) -> Advice {
         let detail = self.parts.as_ref().map_or_else(|| self.error.clone(), Failure::detail);
         Advice::about(self.reason(), detail, host)
@@ -151,7 +160,8 @@ pub struct RosterEntry {
     pub shown_key: Option<MachineKey>,
     /// Time in the queue before the latest attempt.
     pub waited: Duration,
-    /// The helper's response, kept while another provisioner holds the server's lock.
+    /// The helper's response, kept for the next attempt while another provisioner holds Choria's provisioning lock on
+    /// the server.
     pub(super) decision: Option<Arc<HelperReply>>,
     /// Whether the server may be configured already, and where its next attempt continues.
     pub(super) commitment: Commitment,
@@ -215,8 +225,9 @@ impl RosterEntry {
             && !self.has_unreadable_journal_data()
     }
 
-    /// True if this startup event is the newest one seen, or older than that by the server's clock. `event`
-    /// is the digest of its ID.
+    /// Whether a startup event is a repetition of the newest one seen, or is older than that one.
+    ///
+    /// `event` is the digest of the event's ID, and `stamp` is its time by the server's clock.
     pub(super) fn has_seen(&self, event: u64, stamp: i64) -> bool {
         self.history.newest_event.is_some_and(|(known, newest)| known == event || stamp < newest)
     }
@@ -296,6 +307,7 @@ impl RosterEntry {
         self.history.failing_since = None;
     }
 
+    /// Remembers a startup event for `has_seen`, or that the server has answered a discovery.
     pub(super) const fn note_sighting(&mut self, sighting: Sighting) {
         match sighting {
             Sighting::Started { event, stamp, .. } => self.history.newest_event = Some((event, stamp)),

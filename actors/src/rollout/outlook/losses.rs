@@ -1,9 +1,13 @@
 //! Works out whether the configuration is still to blame for a *lost* new machine (configured, but never came up),
 //! so that an automatic pause of the canary rollout can end without an operator.
 //!
-//! The background loop in `mod.rs` looks for two explanations in the servers' snapshots: the machine would now get
-//! different settings, or another server is in service with the same configuration. The explanation goes into the
-//! machine's record, where all instances see it. Failed renewals are never cleared in this way.
+//! The background loop in `mod.rs` looks for two explanations, and stores them in the machine's record, where all
+//! instances see them. Failed renewals are never cleared in this way.
+//!
+//! - `Corrected`: the machine's preflight check predicts other settings than those that it was sent, for example after
+//!   an operator has fixed its broker in the inventory. The loss then no longer counts against the revision.
+//! - `ReplyWorks`: another server is in service with the same configuration, so the machine itself may be at fault. The
+//!   loss still counts, but if all losses are blameless, single probe servers may test whether the pause can end.
 //!
 //! `records.change()` takes the lock on the rollout's state. A record's `change` is the server's latest provisioning or
 //! renewal, and its `insight` is the explanation. Only the *responsible* instance, which renews servers, adds one.
@@ -20,7 +24,7 @@ use crate::snapshot::SealedSnapshot;
 /// Maximum number of lost servers, and of servers in service, whose snapshots are decrypted in one round.
 const MAX_OPENED: usize = 256;
 
-/// Whether a new machine was configured and has not come up, and still counts against its revision.
+/// Whether a new machine was sent a configuration (a `reply`) and has not come up, and that loss is not corrected.
 fn is_lost_with_reply(record: &ServerRecord) -> bool {
     record.phase() == RecordPhase::Lost
         && record.change.as_ref().is_some_and(|change| !change.is_renewal)
@@ -49,11 +53,13 @@ impl Outlook {
                 return false;
             };
 
+            // `found.changes` are the parts of the configuration that would now differ, each with its new value in
+            // `to`. The displayable settings are a fixed list of Choria's own, if their value holds no secret.
             let is_correction = |part: &PartChange| {
                 is_displayable_setting(&part.name, part.to.as_deref().unwrap_or_default())
             };
-            // Only losses of the current revision are corrected. The others must count again if operators revert to
-            // theirs.
+            // Only losses under the current rules or helper are corrected. Losses of earlier revisions must count again
+            // if operators revert to one of those.
             change.revision.starts_with(&digest) && found.changes.iter().any(is_correction)
         };
 
@@ -67,6 +73,7 @@ impl Outlook {
 
     /// Marks the lost machines whose configuration, apart from name and credentials, works on another server.
     pub(super) fn mark_blameless_losses(&self) {
+        // The `rehearser` runs preflight checks, and has the keys of the snapshots.
         let Some(rehearser) = self.settings.rehearser.as_ref().filter(|_| self.records.is_responsible())
         else {
             return;
@@ -83,6 +90,7 @@ impl Outlook {
         for (host, sealed) in lost {
             let is_blameless = shape(&host, &sealed).is_some_and(|shape| working.contains(&shape));
             let state = &mut *self.records.change();
+            // The lock was released, so the server may have come back or been configured again meanwhile.
             let is_unchanged = |record: &ServerRecord| {
                 is_lost_with_reply(record) && record.snapshot.as_ref() == Some(&sealed)
             };

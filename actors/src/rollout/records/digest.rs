@@ -5,6 +5,14 @@
 //! releases computed the digest differently, and included keys that don't affect servers. So if the records use an
 //! old-style digest of today's files, that digest stays in use. The journal stores this mapping, so that a later
 //! change of such a key doesn't end a pause either.
+//!
+//! For example:
+//!
+//! 1. An earlier release pauses provisioning, and its records name the digest A.
+//! 2. After the upgrade, the same files have the digest B (`own`). `earlier_digests` computes what earlier releases
+//!    would return for them, and finds that A has a canary limit. So A is returned, and B → A is stored.
+//! 3. An operator changes a key that only the old digest included. `earlier_digests` no longer yields A, but `own` is
+//!    still B, and the stored mapping keeps A in use.
 
 use std::collections::HashMap;
 

@@ -5,7 +5,7 @@
 //! bucket. All loops of `rollout`, the provisioning attempts and the fleet actor share one [`Records`], to which each
 //! submodule adds the methods for one topic.
 //!
-//! A change passes three layers, so that it is stored and its slot is freed in one place:
+//! An update of a record passes three layers, so that it is stored and its slot is freed in one place:
 //!
 //! 1. [`Records::apply`] computes the next record from an event.
 //! 2. [`Records::replace`] persists that record, and releases what the old one held.
@@ -13,6 +13,10 @@
 //!
 //! `read()` and `change()` take the lock. `is_shared()` means that the records are in a cluster's bucket, and
 //! `sees_servers()` that there is a fleet connection. An *unmonitored* network is one to which we have no connection.
+//!
+//! Here, *fleet* has two meanings. The *fleet connection* (`settings.servers`) reaches running servers. The *fleet
+//! actor* (`settings.fleet`) is the `FleetKeeper`, which lists the servers in provisioning mode and starts their
+//! attempts.
 
 mod admission;
 pub(super) mod bucket;
@@ -145,11 +149,13 @@ impl Records {
             record.slot = None;
         }
 
+        // A configured server in an unmonitored network can neither be confirmed nor lost, so it is `Unverified`.
         self.replace(state, host, record.map(ServerRecord::unverified_if_unmonitored));
     }
 
     /// Replaces or removes a server's record, stores that, and frees the slot that it no longer holds.
     pub fn replace(&self, state: &mut RolloutState, host: &Identity, mut record: Option<ServerRecord>) {
+        // The server's facts are large, so they are taken out of the snapshot and stored separately below.
         let facts = record.as_mut().and_then(|record| record.snapshot.as_mut()?.take_facts());
         let slot = record.as_ref().and_then(|record| record.slot);
         // `is_out_of_sight`: the server was sent to an unmonitored network, so we will hear no more of it.
@@ -158,8 +164,9 @@ impl Records {
             .is_none_or(|record| record.phase() == RecordPhase::Serving || record.is_out_of_sight());
         let old = self.adopt(state, host, record);
 
-        // While a reprovisioned server is expected, admission may give a machine its name without host key
-        // attestation. That exception ends when the server is in service or is forgotten.
+        // Admission has two exceptions by which a machine gets a name without the host key that is bound to it: our
+        // reprovision request, and an operator's `accept --without-key`. Both end when the server that we were waiting
+        // for is in service, out of sight or forgotten.
         let was_expected = old.as_ref().is_some_and(|old| {
             old.is_reprovisioning()
                 || old.phase() == RecordPhase::Restarting
@@ -195,6 +202,7 @@ impl Records {
         host: &Identity,
         record: Option<ServerRecord>,
     ) -> Option<ServerRecord> {
+        // The record's broker network is brought up to date with this instance's `fleet.networks`.
         let record = record.map(|record| self.with_current_network(host, record));
         if self.is_shared() {
             // Keeps the journal's copy of the snapshot, and the facts in the bucket, in step with the record.
@@ -225,6 +233,7 @@ impl Records {
     /// Without a fleet connection or shared records, we will hear no more of that server. Its record is then only
     /// kept if its credentials have an expiry, and no longer says that it is in service.
     pub fn release(&self, host: &Identity) {
+        // There is a fleet connection, or the records are shared.
         if self.knows_fleet() {
             return;
         }
@@ -267,6 +276,7 @@ impl Records {
 
     /// Whether this is the *responsible* instance: the only one that reprovisions servers.
     pub fn is_responsible(&self) -> bool {
+        // The instance must not be on standby, and must be the one that its cluster has chosen for renewal.
         self.settings.control.state().leading && self.settings.instance.renews()
     }
 

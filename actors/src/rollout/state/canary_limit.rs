@@ -19,6 +19,13 @@
 //!
 //! `canary`, `pause_at`, `confirm_within` and `max_unconfirmed` are keys of the section `staging`. `confirm_within`
 //! is the time that a server has to come into service, and `max_unconfirmed` is the highest limit.
+//!
+//! For example, with a limit of 4 and `pause_at` of 10%, three confirmations raise the limit to 16, and 14 more raise
+//! it to 64. Two lost servers among the first ten results pause provisioning.
+//!
+//! A *change* is one provisioning of a server, and its result is under way, confirmed or lost. `ChangeResults` is a
+//! sliding window with at most one result for each server, ordered by when the changes began. It keeps the latest 200
+//! finished results, and all that are under way. A result's `at` is the time at which it got its outcome.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -67,7 +74,7 @@ pub struct CanaryLimit {
     results: ChangeResults,
     /// How many servers may be unconfirmed.
     pub limit: usize,
-    /// Confirmations that have not yet raised the limit.
+    /// Confirmations that have not yet been spent on raising the limit. `Tally::confirmed` counts all in the window.
     confirmed: usize,
     /// The revision has worked for enough servers to get probes during a pause.
     pub is_proven: bool,
@@ -140,7 +147,8 @@ impl CanaryLimit {
         }
     }
 
-    /// Disregards the changes that began before `from`, and returns to the initial limit.
+    /// Disregards the finished changes that began before `from`, and returns to the initial limit. Does nothing if they
+    /// are disregarded already, so every `advance` may repeat the call.
     fn start_over(&mut self, from: UnixMillis, settings: &StagingSettings) {
         let is_new_start = self.results.start_over(from);
         if is_new_start {
@@ -167,8 +175,8 @@ impl CanaryLimit {
             return if is_due { Clearance::Probe } else { Clearance::Paused };
         }
 
-        // If the slow servers would cause a pause once they are lost, no others take the places of lost ones.
-        // So no further server is harmed between the first bad result and the pause.
+        // A lost server has freed its slot. If the slow servers would cause a pause once they are lost too, the limit
+        // shrinks by those slots, so that no further servers take them while the pause is impending.
         let withheld = if settings.is_too_many(lost + slow, confirmed + lost + slow) { lost } else { 0 };
         Clearance::Open(self.limit.saturating_sub(withheld))
     }
@@ -281,8 +289,11 @@ impl CanaryLimits {
         self.all.iter().any(|canary| canary.results.get(host).is_some_and(ChangeResult::is_lost))
     }
 
-    /// Notes that the cause of this server's loss seems to be gone. The new settings may be just as wrong, so
-    /// they get no higher limit than a new revision.
+    /// Lowers the limit of each revision that counts this server as lost, because the server would now get other
+    /// settings.
+    ///
+    /// The loss is about to be withdrawn (`set`), which can end a pause. The new settings may be just as wrong, so they
+    /// get no higher limit than a new revision.
     pub fn note_correction(&mut self, host: &Identity) {
         for canary in &mut self.all {
             if canary.results.get(host).is_some_and(ChangeResult::is_lost) {
@@ -362,9 +373,11 @@ impl CanaryLimits {
         // the records.
         canary.is_proven |= result.change.is_proven;
 
+        // A record is reported again whenever it changes, but one confirmation must only raise the limit once.
         let is_known =
             canary.results.get(host).is_some_and(|old| old.change.started == result.change.started);
         let is_new_confirmation = result.is_confirmed() && !is_known;
+        // False if the change began before the latest `start_over`.
         let is_counted = canary.results.insert(host, result);
         if is_counted && is_new_confirmation {
             canary.confirmed += 1;

@@ -4,6 +4,10 @@
 //! repeated at renewal. `host/once.rs` updates [`OnceSteps`] as steps run, and the server's record stores it
 //! encrypted. A step is never both done and outstanding. The outputs of finished steps may be secret, so they are
 //! limited in size, and wiped once the server is in service and no step is outstanding.
+//!
+//! Outputs are kept because an outstanding step may read them in a later attempt. For example, `register` returns an
+//! ID, and `announce` fails. When `announce` is retried, `register` is not repeated, and `earlier_run` supplies its ID.
+//! In names, `owed` means outstanding.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -43,7 +47,8 @@ impl OnceSteps {
         &self.done
     }
 
-    /// Whether the step has to run. A step that is neither done nor outstanding only runs for a new server.
+    /// Whether the step has to run. A step that is neither done nor outstanding only runs for a server that has never
+    /// been in service (`is_new`).
     pub fn is_due(&self, step: &str, is_new: bool) -> bool {
         self.owed.contains(step) || (is_new && !self.done.contains(step))
     }
@@ -66,6 +71,7 @@ impl OnceSteps {
     /// keys that lead to one value.
     pub fn finish(&mut self, step: &str, outputs: Option<&Members>, referenced: &BTreeSet<OutputPath>) {
         self.owed.remove(step);
+        // If the step was done already, its outputs were stored or wiped then, and are not stored again.
         let is_news = self.done.insert(step.to_owned());
         let Some(outputs) = outputs.filter(|_| is_news) else { return };
 
@@ -76,13 +82,17 @@ impl OnceSteps {
     }
 
     /// Keeps as many of the referenced values as fit, beginning with the smallest.
+    ///
+    /// `select_outputs` returns the values at the given paths, by step. A step of which nothing is kept has no entry in
+    /// `outputs` or `trimmed` afterwards, and `earlier_run` recognizes it by being done without outputs.
     fn trim(&mut self, referenced: &BTreeSet<OutputPath>) {
         let all = self.stored_outputs();
         let size = |paths: &[&OutputPath]| -> usize {
             let selected = select_outputs(&all, paths.iter().copied());
             selected.values().map(|value| Zeroizing::new(value.to_json()).len()).sum()
         };
-        // A value that an earlier trim has dropped, even in part, can't be kept.
+        // A value that an earlier trim has dropped, even in part, can't be kept. If that trim kept `step.a.x`, for
+        // example, `step.a` is no longer whole.
         let is_whole = |path: &&OutputPath| {
             let Some(step) = path.first().filter(|step| all.contains_key(*step)) else { return false };
             self.trimmed.get(step).is_none_or(|kept| kept.iter().any(|kept| path.starts_with(kept)))

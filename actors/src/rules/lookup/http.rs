@@ -5,6 +5,10 @@
 //!
 //! The token only goes to the configured origin: neither a server's name, a redirect nor a link to the next page can
 //! send it elsewhere. A failed or incomplete response is an error, and never means that the server is unknown.
+//!
+//! Each page is parsed into a `Table`, as an inventory file is. The `TableLayout` says how: `format` and `rows` are the
+//! settings `lookup.format` and `lookup.rows`, the path to the list of rows in a response. `has_key_in_path` tells a
+//! URL for one host (`/hosts/{key}`) from a search (`/hosts?name={key}`).
 
 use std::path::{Path, PathBuf};
 
@@ -145,6 +149,7 @@ impl HttpRows {
             _ => (self.scheme.as_str(), text.trim()),
         };
 
+        // For `Basic`, the file may have `user:password` or its Base64 form, which never contains a colon.
         let needs_encoding = scheme.eq_ignore_ascii_case("basic") && token.contains(':');
         let token = Zeroizing::new(if needs_encoding { STANDARD.encode(token) } else { token.to_owned() });
         Ok(Some(Zeroizing::new([scheme, " ", &token].concat())))
@@ -159,6 +164,7 @@ impl HttpRows {
                 (FoundRow::Row(one), FoundRow::Row(other)) if one != other => {
                     return Err(HttpLookupError::AmbiguousName);
                 }
+                // An earlier row is kept. Otherwise the latest result counts, which may also say that there is no row.
                 (row @ FoundRow::Row(_), _) | (_, row) => row,
             };
         }
@@ -187,8 +193,9 @@ impl HttpRows {
         let mut search = Search::new(key, &self.layout);
         for number in 1..=MAX_PAGES {
             let Some((table, link)) = self.get(&url, key).await? else {
-                // A search answers an unknown key with an empty list. There, status 404 means a wrong address, which
-                // must not make the server count as unknown.
+                // Status 404 only means an unknown server on the first page of a URL for one host. A search answers an
+                // unknown key with an empty list, so there the status means a wrong address, which must not make the
+                // server count as unknown.
                 let is_search = self.layout.rows.is_some() && !self.layout.has_key_in_path;
                 if number > 1 || is_search {
                     return Err(HttpLookupError::ListNotFound);
@@ -273,14 +280,16 @@ fn next_page(
         return Ok(Some(next));
     }
 
-    // Beside an empty first page, a total counts all hosts and not the matches. The exception is
-    // `lacks_counted_rows`: the page is empty although its field `count` is not 0.
+    // Rows are missing if the total exceeds those received. If no row has arrived at all, the total is taken to count
+    // all hosts of the inventory and not the matches, unless the page's own field `count` says that some rows match
+    // (`lacks_counted_rows`).
     let lacks_rows = (count > 0 || page.lacks_counted_rows) && page.total.is_some_and(|total| total > count);
     if !lacks_rows && page.next.is_none() {
         return Ok(None);
     }
 
-    // There are more rows but no address, so the only way on is to count pages.
+    // There are more rows but no address, so the only way on is to count pages. That needs the number of this page, and
+    // rows on it (`table.count`).
     let number = match page.number {
         Some(number) if table.count > 0 => number.saturating_add(1),
         _ => return Err(HttpLookupError::Incomplete),

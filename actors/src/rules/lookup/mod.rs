@@ -4,6 +4,10 @@
 //! step reads `row`, the lookup evaluates a *key*, by default the server's name, and returns the entry with that key.
 //!
 //! `row` is only null if the inventory doesn't list the server. An ambiguous or unreadable entry is an error.
+//!
+//! A `StepTemplate` is an expression such as `${server.identity}`, and a `Scope` has the values that it may read.
+//! `normalize_key` gives a key the form in which keys are compared: lower case, without surrounding blanks or a final
+//! dot. `TableLayout` tells the parsers where the rows are, and which columns the rules read (`wanted`).
 
 mod http;
 mod search;
@@ -71,7 +75,8 @@ enum RowSource {
 enum FoundRow {
     None,
     Row(Value),
-    /// There is no row, but the rules read the response that says so, as in `row.count`.
+    /// An HTTP inventory has no row for the server, but the rules read the response itself, as in `row.count`. This is
+    /// that response, with an empty list of rows.
     EmptyPage(Value),
 }
 
@@ -107,6 +112,7 @@ impl LookupKeys {
             wants_all: audit.reads_whole_row,
             // `HttpRows::open` sets this from the URL.
             has_key_in_path: false,
+            // The key depends on nothing but the name. `RowLookup::is_by_name` is stricter: the key is the name.
             is_by_name: key.references().into_iter().all(is_identity),
         };
         let source = match (&self.file, &self.url) {
@@ -178,6 +184,7 @@ impl RowLookup {
         Some(keys.filter_map(|key| self.name_of(key)))
     }
 
+    /// Whether the key is exactly `${server.identity}`, so that the keys in the inventory are names of servers.
     fn is_by_name(&self) -> bool {
         matches!(&self.key, StepTemplate::Reference(key) if is_identity(key))
     }
@@ -202,8 +209,10 @@ impl RowLookup {
         }))
     }
 
-    /// Looks the server up, and returns the variable `row`, which is null if there is none. The hidden name
-    /// `EMPTY_PAGE` makes `row == null` true even if `row` is a response that lists no match.
+    /// Looks the server up, and returns the variables that this adds to the scope. `row` is null if there is no row.
+    ///
+    /// For `FoundRow::EmptyPage`, `row` is the response, so that `row.count` works. The hidden variable `EMPTY_PAGE` is
+    /// then true, which makes the rules' test `row == null` true all the same.
     pub(super) async fn roots(&self, scope: &Scope) -> Result<Members, RulesFailure> {
         let found = self.find(scope).await?;
         let is_empty_page = matches!(found, FoundRow::EmptyPage(_));
@@ -215,6 +224,8 @@ impl RowLookup {
         Ok(Members::from([("row".to_owned(), row), (EMPTY_PAGE.to_owned(), is_empty_page.into())]))
     }
 
+    /// Evaluates the key, and looks it up. With `lookup.domain: example.net`, the key `db1.example.net` is also looked
+    /// up as `db1`. A key that is null has no row.
     async fn find(&self, scope: &Scope) -> Result<FoundRow, RulesFailure> {
         let failed = |problem| RulesError::Expression { place: "`lookup.key`".to_owned(), problem };
         let key = self.key.evaluate(scope).map_err(|errors| failed(ValidationError::join(&errors)))?;

@@ -1,17 +1,19 @@
 //! Tracks the parts of an inventory that were skipped or may have been misread, such as a row without a name or a
 //! range of hosts with a typing mistake.
 //!
-//! The reader of each format adds them, and `Table` searches them when a key has no row. A server that may be meant
-//! there gets an error instead of counting as unknown, because the rules may shut unknown servers down.
+//! The reader of each format adds them, and `Table` searches them when a lookup key, usually a server's name, has no
+//! row. A server that may be meant there gets an error instead of counting as unknown, because the rules may shut
+//! unknown servers down.
 
 use super::TableError;
 use super::index::{Span, normalize_key};
 
 #[derive(Default)]
 pub(super) struct UnreadParts {
+    /// The positions of skipped parts in the inventory's text. The text at each position is searched, and its line is
+    /// reported.
     spans: Vec<Span>,
-    /// Names or ranges of hosts, each with the place to report. For `spans`, the text at the place itself is
-    /// searched.
+    /// Names or ranges of hosts that are searched instead of the text, each with the position whose line is reported.
     patterns: Vec<(String, Span)>,
 }
 
@@ -24,7 +26,7 @@ impl UnreadParts {
         self.patterns.push((pattern.to_owned(), place));
     }
 
-    /// Fails if one of the parts of `text` may be about one of these keys.
+    /// Fails if one of the unread parts may be about one of these keys. `text` is the whole inventory.
     pub fn confirm_absent(&self, keys: &[&str], text: &str) -> Result<(), TableError> {
         let keys: Vec<_> = keys.iter().map(|key| normalize_key(key)).collect();
 
@@ -41,6 +43,10 @@ impl UnreadParts {
 }
 
 /// Whether a word of the text is one of the keys, or a range that begins like one.
+///
+/// Keys and words are compared in lower case, without a final dot. `[` counts as part of a word, so the broken range
+/// `web[01:2O]` yields the word `web[01`, which may mean any key that begins with `web`. A word that begins with the
+/// bracket, as in `[web1]`, has no such prefix, and only means the key `web1`.
 fn may_name(text: &str, keys: &[String]) -> bool {
     let is_in_word = |letter: char| letter.is_alphanumeric() || matches!(letter, '.' | '-' | '_' | '[');
 

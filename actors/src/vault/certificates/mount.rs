@@ -67,6 +67,10 @@ impl PkiMount {
 
     /// Reads the role and the CAs that may sign. `trusted` is the CA that our own broker connection trusts, in PEM.
     /// Without it, each chain is its own root.
+    ///
+    /// The result has what each possible CA may sign (`issuers`, empty if that is unknown), and the role's
+    /// `allowed_domains`. `remote.rs` also tests by trial what Vault will sign: the domains suggest names for such
+    /// trials, and a change of `config_digest` invalidates their results.
     pub async fn limits(
         &self,
         client: &VaultClient,
@@ -83,6 +87,7 @@ impl PkiMount {
             None => self.issuers_with_key(client).await?,
         };
 
+        // Everything that was read from Vault, for `config_digest`.
         let mut seen = role.to_string();
         let mut issuers = Vec::new();
         for name in names {
@@ -94,13 +99,16 @@ impl PkiMount {
             };
 
             let chain = ca_chain.join("\n");
-            // The role may add an X.509 policy that the chain requires.
+            // `true` is `adds_policies`: the role may add an X.509 certificate policy, so a chain that requires one is
+            // not ruled out.
             issuers.extend(PossibleIssuer::new(&chain, trusted.unwrap_or(&chain), true, now));
             seen.push_str(&chain);
         }
         Ok(CaLimits { config_digest: short_digest(seen.as_bytes()), domains, issuers })
     }
 
+    /// The IDs of the mount's CAs that have a private key, and so can sign. Empty if they can't be listed, or are too
+    /// many.
     async fn issuers_with_key(&self, client: &VaultClient) -> Result<Vec<String>, RequestError> {
         let mut url = client.api_url(&[&self.mount, "issuers"]);
         url.set_query(Some("list=true"));

@@ -4,9 +4,16 @@
 //! `outlook/summary.rs` passes each record to [`OutlookCounts::add`], and then calls [`OutlookCounts::finish`]. Each
 //! server is counted for at most one problem.
 //!
-//! `Rehearsal` is the result of a preflight check. A *gap* is a renewal condition that is false or unknown for a
-//! server that isn't counted for another problem. A result is *superseded* if the rules or other shared inputs have
-//! changed since its check, and a server is *outdated* if a renewal would change its configuration.
+//! An `Assessment` lists the conditions for one server's renewal, each true, false or unknown. A false one has an
+//! `Obstacle`. These terms decide where a server is counted:
+//!
+//! - A `Rehearsal` is the result of a preflight check. It is *stale* (`unrehearsed`) if the server is due for another
+//!   check, and also *superseded* if the rules or other shared inputs have changed since.
+//! - A server is *outdated* if a renewal would change its configuration, and *blocked* if its renewal is due soon and
+//!   would not extend its credentials.
+//! - A *gap* is a condition that is false or unknown for a server that isn't counted for another problem.
+//! - A server is *retired* if the rules or the helper shut it down at a renewal, *locked out* if its credentials
+//!   expired while it was absent, and *silent* if it counts as in service but missed the last fleet scan.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,6 +46,8 @@ impl OutlookCounts {
         self.summary.retired += usize::from(record.is_retired());
         self.summary.locked_out += usize::from(state.is_locked_out(record, now.seconds()));
         self.summary.silent += usize::from(is_serving && state.fleet_scan.silent.contains(host));
+        // The other figures only concern servers that have the configuration that we last sent, in a monitored network.
+        // That excludes those that are being reprovisioned, are lost or are retired.
         if !record.is_configured() {
             return;
         }
@@ -49,22 +58,26 @@ impl OutlookCounts {
         let is_blocked = is_serving && self.count_blocked(&assessment, now);
 
         let Some(found) = assessment.server.rehearsal else { return };
-        // Decrypting every snapshot for each summary would be too slow, so the preflight check notes this.
+        // Rollback is limited if the server has no verified SSH host key. Decrypting every snapshot for each summary
+        // would be too slow, so the preflight check notes this.
         if is_serving && found.checks.has_limited_rollback && state.records.schedule().is_rollback_enabled() {
             self.summary.limited_rollback += 1;
             self.summary.limited_rollback_example.get_or_insert_with(|| host.to_string());
         }
 
-        // An exhausted inventory quota counts as not checked yet. `complete` then adds an obstacle that the preflight
-        // check can't detect, such as a refused request.
+        // `for_renewal_forecast` turns a lookup that the inventory has rate-limited into "not checked yet", because
+        // that recovers by itself. `complete` then turns a result without a failure into one, if the assessment has an
+        // obstacle that the preflight check can't detect, such as a refused reprovision request.
         let found = found.for_renewal_forecast(host.as_str());
         let found = assessment.complete(&found);
+        // A shutdown is no problem if the operator's open reprovision request expects it.
         let is_shutdown_meant = record.request.is_some_and(|request| request.expects_shutdown);
         let would_shut_down = found.shuts_down() && !is_shutdown_meant;
 
         let is_counted = is_blocked || found.would_fail() || would_shut_down;
         if is_serving && !assessment.server.is_silent && !is_counted {
-            // An unknown result is counted with its reason, and a stale one above.
+            // Unknown conditions are no gap if the server is already counted as unknown: in `count_result` if its
+            // result has a reason, or in `unrehearsed` if that is superseded.
             self.count_gap(host, &assessment, found.reason.is_some() || is_superseded);
         }
         self.summary.outdated += usize::from(found.is_outdated());

@@ -4,7 +4,11 @@
 //! from here, so an obstacle reads the same everywhere. The names are part of the JSON interface, and must not
 //! change.
 //!
-//! `RehearsalReason` is the reason why a preflight check fails or has no result.
+//! `RehearsalReason` is the reason why a preflight check fails or has no result. An obstacle that has such a reason
+//! (`as_preflight_reason`) takes its name and its fix from there, so the matches in `name` and `remedy` only see the
+//! other obstacles.
+//!
+//! A server's provisioning.jwt is the token with which it connects in provisioning mode. Renewal doesn't replace it.
 
 use std::fmt;
 
@@ -24,7 +28,8 @@ pub enum Obstacle<'a> {
     },
     /// The expiry of the server's provisioning.jwt is unknown, so only an operator's request renews the server.
     ProvisioningJwtUnknown,
-    /// A new token would not last longer than the present one.
+    /// A new token would not last longer than the present one, for example because `jwt_signing_token` (the signer)
+    /// expires.
     SignerEndsFirst,
     /// A new certificate would not last longer than the present one, because the CA expires.
     CaEndsFirst,
@@ -32,6 +37,7 @@ pub enum Obstacle<'a> {
     NotExtended,
     /// Our own credentials with this configuration key expire before the renewal is due.
     OwnCredentialEnds(&'a str),
+    /// The rules or the helper would shut the server down instead of configuring it.
     WouldShutDown,
     /// Renewal is stopped, and a failed server received the change that this one would get.
     ChangeIsKnownBad,
@@ -39,6 +45,7 @@ pub enum Obstacle<'a> {
     Cloned,
     /// The server's network, which has this name, is not monitored.
     NotMonitored(&'a str),
+    /// We can't reach the server's network, which has this name.
     NetworkUnreachable(&'a str),
     /// The renewal would move the server to this network, which is unreachable.
     DestinationUnreachable(&'a str),
@@ -48,7 +55,7 @@ pub enum Obstacle<'a> {
     Refused(&'a str),
     /// The server's last renewal was rolled back, for this cause.
     RolledBack(&'a str),
-    /// The server's last attempt ended in another way, for example with a shutdown.
+    /// The server's record has a failure that no other variant describes, for example a shutdown, with this message.
     Failed(&'a str),
     /// The server did not come back, or is stuck in provisioning mode, for this reason.
     OutOfService(&'a str),
@@ -77,7 +84,9 @@ impl Obstacle<'_> {
         }
     }
 
-    /// The reason under which `diff` and the metrics list this obstacle. `None` if they have none for it.
+    /// The reason under which `quartermaster diff` and the metrics list this obstacle. `None` if they have none for it.
+    ///
+    /// `CallRefused` is a refused reprovision request, and `PutBack` is a rollback.
     pub const fn as_preflight_reason(self) -> Option<RehearsalReason> {
         match self {
             Self::Preflight(reason, _) => Some(reason),

@@ -5,8 +5,40 @@
 //! function is pure, and every event raises the record's version. It also decides when a server begins and ceases to
 //! count against the failure limit of renewal.
 //!
-//! Two fields of a record recur here. `away` says why we have taken the server out of service, and may hold the
-//! record from `before` that, which is restored if the change has no effect. `put_back` describes a rollback.
+//! # Versions
+//!
+//! Of two copies of a record, the higher version wins. An event that begins a change or makes a request raises the
+//! version to the current time in milliseconds (`max(now.0)`), and most others only add one. So an instance that was
+//! frozen during an old change can't overwrite a newer one.
+//!
+//! # Fields of the record
+//!
+//! - `change` is the latest provisioning or renewal. Its `way_back` is set while the server may be rolled back, and
+//!   `put_back` is set after a rollback.
+//! - `request` is an operator's open request to reprovision the server, and `refusal` the server's refusal of our last
+//!   reprovision request. `answer` is its answer to the latest authorization check.
+//! - `token` is the digest of the token with which the server must answer to confirm the change, and `serves_as` is the
+//!   name that its configuration gives it.
+//! - `failure` says why the server is out of service, and ends with the phase. `failed_at` makes the server count
+//!   against the failure limit, and stays until the server works again.
+//! - `sealed` is the record's encrypted part, which only stays in memory if we can't decrypt it. `sealed_debt` is set
+//!   if that part has an outstanding provider step.
+//! - `lost` repeats the phase for earlier releases. `served_before` remembers that a server has been in service.
+//!
+//! # Out of service
+//!
+//! The field `away` says why we have taken the server out of service. A renewal passes these values:
+//!
+//! 1. `ReprovisionSent`, with the record from `before` the request.
+//! 2. `InCycle` while an attempt configures the server, with the record from `before` that attempt. `in_cycle` builds
+//!    this value, and `before_attempt` returns that record, or else the present one.
+//! 3. `Reconfigured`, until the server is in service. Its `call` is the record as of the request.
+//! 4. `No`.
+//!
+//! `Unchanged` restores `before`. That record is normally only in this process's memory, but is stored, and read back
+//! as `call`, if another process may need it for a rollback. `as_stored` reduces `away` to what is stored.
+//! `in_next_phase` only keeps `ReprovisionSent`, without its `before`. `with_derived_out_of_service` then derives
+//! `Reconfigured` or `Updating` (an upgrade of Choria) from the new phase and the change.
 
 use quartermaster_proto::internal::CallAnswer;
 
@@ -89,7 +121,8 @@ pub enum RecordEvent {
 impl ServerRecord {
     /// The phase and record after an attempt that changed nothing. `None` if the record is to be deleted.
     ///
-    /// `has_steps` means that the record tracks provider steps with `once`. `same` is the base for a new phase.
+    /// `has_steps` means that the record tracks provider steps with `once`, and so is kept even if the server had no
+    /// record before. `same` is the base for a new phase; see `after`.
     fn unchanged(&self, has_steps: bool, same: Self, now: UnixMillis) -> Option<(RecordPhase, Self)> {
         let version = same.version;
         Some(match self.away.before() {
@@ -144,6 +177,8 @@ impl ServerRecord {
             RecordEvent::Configured => {
                 (RecordPhase::Restarting, Self { slot: self.slot, change: self.change_with(None), ..same })
             }
+            // The server was not restarted, so a rollback target stays stored, and a loss is not blamed on the
+            // configuration.
             RecordEvent::ConfigureUnanswered => {
                 let change = self.change_with(Some(LossInsight::NotRestarted));
                 (
@@ -219,9 +254,14 @@ impl ServerRecord {
         self.followed_by(Self { phase: Some(phase), once, failed_at, ..record })
     }
 
-    /// The time of the server's failure after this event. All that counts against the failure limit is decided here.
+    /// The value of `failed_at` after this event. All that counts against the failure limit is decided here.
+    ///
+    /// `earlier` leaves the value as it is, `failed` counts a failure if the latest change is a renewal, and `None`
+    /// clears the failure.
     fn failed_at_after(&self, event: &RecordEvent, now: UnixMillis) -> Option<UnixMillis> {
         let earlier = self.failed_at();
+        // `is_handed_over`: `--force` has let through a configuration that takes the server out of our reach, so its
+        // silence is no failure.
         let renewal = self.change.as_ref().filter(|change| change.is_renewal && !self.is_handed_over());
         // One renewal fails only once, so a failure that `resume` has cleared doesn't return.
         let failed = match renewal {
@@ -238,12 +278,15 @@ impl ServerRecord {
                 // Only the first authorization check after a renewal can fail that renewal.
                 CallAnswer::Refuses if self.awaits_check() => failed,
                 CallAnswer::Allows => None,
+                // An inconclusive answer to that first check lets the renewal succeed, as its timeout does.
                 _ if self.awaits_check() => None,
                 _ => earlier,
             },
             RecordEvent::Answered => {
                 let needs_check = self.change.as_ref().is_some_and(|change| change.needs_check);
-                // A server that refuses requests is not repaired by being switched off and on.
+                // An answer normally clears the failure. It doesn't if the renewal still needs its authorization check,
+                // or if the server was only absent: a server that refuses requests is not repaired by being switched
+                // off and on.
                 let was_switched_off = self.phase() == RecordPhase::Absent && !self.is_retired();
                 earlier.filter(|_| needs_check || was_switched_off)
             }
@@ -300,6 +343,7 @@ impl ServerRecord {
         Self { version, change, slot: None, ..self.clone() }
     }
 
+    /// The latest change, with this explanation for the case that the server does not come back.
     fn change_with(&self, insight: Option<LossInsight>) -> Option<ServerChange> {
         self.change.clone().map(|change| ServerChange { insight, ..change })
     }
@@ -337,6 +381,7 @@ impl ServerRecord {
         let old_expiry = before.credential.expires;
         let has_same_end =
             before.is_reprovisioning() && old_expiry.is_some() && credential.expires == old_expiry;
+        // The renewal was automatic, or an operator has requested it while the flag was already set.
         let was_to_extend = before.request.is_none() || before.credential.not_extended;
         // A certificate that expires with its CA is no fault of the helper, and a new CA fixes that.
         let is_cut_short = credential.ca_expires.is_some_and(|ca| credential.ends_with(ca));
@@ -363,8 +408,8 @@ impl ServerRecord {
         }
     }
 
-    /// The record for a rollback. The new credentials continue the lifetime of the old ones, and an operator's
-    /// request stays open.
+    /// The record for a rollback. The new credentials continue the lifetime of the old ones, and an operator's request
+    /// stays open, because the rollback has not fulfilled it.
     fn rolling_back(
         &self,
         change: ServerChange,
@@ -408,7 +453,10 @@ impl ServerRecord {
         }
     }
 
-    /// A server that upgrades Choria is not configured, so it keeps what it had before this attempt.
+    /// The record for `RecordEvent::Updating`. `next` is the base for a new phase.
+    ///
+    /// `Configuring` has already recorded the planned credentials and snapshot. A server that upgrades Choria is not
+    /// sent these, so those from before this attempt are restored.
     fn updating(&self, next: Self) -> Self {
         // `call` is the change of an open reprovision request, if any, and `way_back` is its rollback target.
         let Self { credential, away, snapshot, request, put_back, placement, change: call, .. } =
@@ -458,6 +506,8 @@ impl ServerRecord {
         Self { failure: Some(failure.text), failure_kind: Some(failure.kind), ..self }
     }
 
+    /// This record without the operator's request. The earlier record inside it loses the request too, or `Unchanged`
+    /// would bring it back.
     fn without_request(&self) -> Self {
         let mut record = Self { request: None, ..self.clone() };
         if let Some(before) = record.away.before_mut() {

@@ -8,6 +8,11 @@
 //!
 //! `layout.keeps` says whether the rules need a variable, by its name or because they use the whole row. A *cell* is
 //! the decoded value of a variable.
+//!
+//! Hosts are not stored here. `add_hosts` passes them to the `TableReader`, the state of the one pass over the
+//! inventory's text. Its index gets an entry for each place that lists a host, with the `Span` (position in the text)
+//! of the variables there. A `Remark` is a warning with its fix, and a `RowDefect` is an error that fails only the
+//! hosts of that row.
 
 mod ini;
 mod literal;
@@ -106,12 +111,14 @@ impl AnsibleInventory {
         number
     }
 
+    /// Makes the group `name` a child of `parent`, and returns the child's number.
     fn add_child(&mut self, parent: u32, name: &str) -> u32 {
         let child = self.intern_group(name);
         self.groups.entry(child).or_default().parents.insert(parent);
         child
     }
 
+    /// Sets a variable of a group, if the rules need it. `ansible_group_priority` sets the group's priority instead.
     fn set_variable(&mut self, group: u32, name: &str, cell: Arc<DecodedCell>, layout: &TableLayout) {
         let group = self.groups.entry(group).or_default();
         if name == PRIORITY {
@@ -122,7 +129,8 @@ impl AnsibleInventory {
         }
     }
 
-    /// Adds the hosts of a pattern to the index. `row` is the slice of the text that has their variables.
+    /// Adds the hosts of a pattern, such as `web[01:20]:2222`, to the index. `row` is the slice of the text that has
+    /// their variables, and `kind` has the group that lists them.
     fn add_hosts<'t>(&mut self, pattern: &str, row: &'t str, kind: EntryKind, reader: &mut TableReader<'t>) {
         let (pattern, port) = patterns::split_port(pattern);
         let Some(hosts) = patterns::expand(pattern, MAX_EXPANDED.saturating_sub(self.expanded)) else {
@@ -131,6 +139,7 @@ impl AnsibleInventory {
             return reader.remark(row, INVALID_HOST);
         };
 
+        // All hosts of a range have the same variables, so these are decoded once, and shared.
         if hosts.len() > 1 {
             let layout = reader.layout;
             let cells = self.host_variables(row, |name| layout.keeps(name), &mut reader.recent);
@@ -147,6 +156,8 @@ impl AnsibleInventory {
     }
 
     /// Decodes the variables that stand with a host in the inventory. Those that `keeps` rejects may be missing.
+    ///
+    /// `recent` caches large values that several hosts repeat, so that each is decoded once.
     fn host_variables<'t>(
         &self,
         text: &'t str,
@@ -161,8 +172,10 @@ impl AnsibleInventory {
         Ok(values.into_iter().map(|(name, value)| (name, variable(value))).collect())
     }
 
-    /// Puts each group one level below its deepest parent, until nothing changes. With a loop, that never
-    /// happens.
+    /// Computes the depth of each group, which decides the precedence of its variables.
+    ///
+    /// Each round puts every group one level below its deepest parent, until nothing changes. If groups contain each
+    /// other, their depths keep growing, so the limit on rounds detects that too.
     fn with_depths(mut self) -> Result<Self, TableError> {
         for _ in 0..MAX_DEPTH {
             let depth_of = |group: &Group| {

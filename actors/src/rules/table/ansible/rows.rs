@@ -3,6 +3,20 @@
 //!
 //! A row shares its *cells* (values) with the groups and files that define them, so a large variable adds nothing to
 //! the work for each host of its group. It is only copied when a server is looked up.
+//!
+//! From the lowest precedence to the highest, a host's variables come from:
+//!
+//! 1. its groups in the inventory file, ordered by depth, priority and name;
+//! 2. the same groups in `group_vars`;
+//! 3. the port in `name:port`, and each place in the inventory file that lists the host;
+//! 4. `host_vars`.
+//!
+//! An `Entry` of the table's index is one such place: it has the host's name as its key, the group that lists the host,
+//! and the position of the variables in the text (`row`).
+//!
+//! `layout.wants` is true for the variables that a rule names, and `layout.keeps` is also true for all others if a rule
+//! uses the row as a whole. `Variables` holds these two kinds as `wanted` and `others`. The audit, which warns about
+//! values that the rules may misread, only needs the first kind.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -23,6 +37,7 @@ const GROUP_NAMES: &str = "group_names";
 #[derive(Clone)]
 struct Inheritance {
     cells: DecodedCells,
+    /// Ansible's variable `group_names`. `None` in an audit, unless a rule names it.
     group_names: Option<Arc<DecodedCell>>,
 }
 
@@ -34,6 +49,7 @@ pub(in crate::rules::table) struct HostRows<'t> {
     are_whole: bool,
     /// A cache, keyed by the set of groups that list a host.
     inherited: HashMap<BTreeSet<u32>, Inheritance>,
+    /// A cache of large values that several hosts repeat, so that each is decoded once.
     recent: RecentCells<'t>,
 }
 
@@ -54,6 +70,8 @@ impl<'t> HostRows<'t> {
         Ok(into_members(cells).into())
     }
 
+    /// The variables of one host, with Ansible's own `group_names` and `inventory_hostname`. The arguments are those of
+    /// `look_up`.
     pub fn cells(&mut self, first: &Entry, entries: &[&Entry]) -> Result<DecodedCells, TableError> {
         let table = self.table;
         let host = table.index.key(first);
@@ -94,6 +112,7 @@ impl<'t> HostRows<'t> {
         inheritance
     }
 
+    /// Adds the variables that are set for the host itself, which replace those of its groups in `cells`.
     fn add_own_variables(
         &mut self,
         cells: &mut DecodedCells,
@@ -107,7 +126,6 @@ impl<'t> HostRows<'t> {
             cells.insert("ansible_port".to_owned(), DecodedCell::plain((*port).into()));
         }
 
-        // `wants` selects the variables that the rules name. `keeps` selects all if the rules use the row as a whole.
         let keeps = |name: &str| if are_whole { table.layout.keeps(name) } else { table.layout.wants(name) };
         for entry in entries {
             let failed = |defect| table.defect(entry, defect);

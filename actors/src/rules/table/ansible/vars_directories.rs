@@ -1,8 +1,11 @@
 //! Reads the directories `group_vars` and `host_vars` beside an Ansible inventory, after `TableFile` has parsed it.
 //!
 //! They have a file or a directory of variables for each group or host, under its name. An error in a host's files
-//! fails only that host. Every path that is read is added to `TrackedFiles`, so that the rules are reloaded when it
-//! changes.
+//! fails only that host, whereas an error in a group's files rejects the inventory. Every path that is read is added to
+//! `seen`, so that the rules are reloaded when it changes.
+//!
+//! `faults` collects errors and warnings for operators. `layout.keeps` says whether the rules need a variable, and
+//! `DecodedCells` maps the names of variables to their values.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -25,6 +28,8 @@ const ENDINGS: [&str; 4] = ["", ".yml", ".yaml", ".json"];
 const MAX_DEPTH: usize = 8;
 
 impl AnsibleInventory {
+    /// Stores the variables of each group and host in `from_vars_files`. `inventory` is the path of the inventory file,
+    /// and the keys of `index` are the names of its hosts.
     pub(in crate::rules::table) fn read_vars_directories(
         &mut self,
         inventory: &Path,
@@ -68,6 +73,7 @@ impl AnsibleInventory {
     }
 }
 
+/// The file or directory with the variables of this group or host.
 fn find<'f>(files: &'f BTreeMap<String, PathBuf>, name: &str) -> Option<&'f PathBuf> {
     ENDINGS.into_iter().find_map(|ending| files.get(&format!("{name}{ending}")))
 }
@@ -96,6 +102,7 @@ fn read(
     faults: &mut Faults,
     seen: &mut TrackedFiles,
 ) -> DecodedCells {
+    // A directory at `MAX_DEPTH` is read like a file, which fails and is reported.
     if !path.is_dir() || depth == MAX_DEPTH {
         seen.add(path);
         return read_file(path, layout, faults).unwrap_or_default();
@@ -105,6 +112,7 @@ fn read(
     for (name, path) in list(path, faults, seen) {
         let ending = name.rfind('.').and_then(|dot| name.get(dot..)).unwrap_or_default();
         let is_hidden = name.starts_with('.') || name.ends_with('~');
+        // Files need no extension or one of `ENDINGS`. Subdirectories are only read if they have no extension.
         let has_valid_ending = ending.is_empty() || (ENDINGS.contains(&ending) && !path.is_dir());
         if !is_hidden && has_valid_ending {
             variables.extend(read(&path, depth + 1, layout, faults, seen));
@@ -113,6 +121,7 @@ fn read(
     variables
 }
 
+/// Reads the variables that the rules need from a YAML or JSON file. With `None`, `faults` has the reason.
 fn read_file(path: &Path, layout: &TableLayout, faults: &mut Faults) -> Option<DecodedCells> {
     let text = read_text(path, MAX_FILE, faults)?;
     if is_encrypted(&text) {
