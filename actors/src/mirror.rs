@@ -134,7 +134,8 @@ impl MirroredBucket<'_> {
         loop {
             self.catch_up(&mut watch, copies).await;
 
-            // Any other item means that the watch was interrupted or has started late, so compare again.
+            // Any other item means that the watch was interrupted (`Rebuilt`) or has started late (an inner `None`).
+            // The copies then have to read all values and compare again.
             while let Some(Some(KvSeen::Entry(entry))) = watch.next().await {
                 for copy in copies {
                     copy.delivered(&entry.key, entry.revision, &entry.value);
@@ -143,7 +144,8 @@ impl MirroredBucket<'_> {
         }
     }
 
-    /// Delivers the values of `keys` once more, and compares.
+    /// Delivers the current values of `keys` through a temporary watch, and lets the copy compare. `admission` calls
+    /// this periodically, in addition to `follow`.
     pub async fn reread(self, keys: &str, copy: &dyn BucketCopy) {
         let mut watch = self.watch(keys);
         self.catch_up(&mut watch, &[copy]).await;
@@ -195,6 +197,7 @@ impl MirroredBucket<'_> {
             }
             keys.insert(entry.key);
 
+            // `delta` is the number of values that the watch has yet to deliver.
             let is_last_value = entry.delta == 0;
             if is_last_value {
                 return Some(keys);
@@ -206,7 +209,8 @@ impl MirroredBucket<'_> {
     async fn quiet_period(self, time_to_start: Duration) {
         sleep(time_to_start).await;
 
-        // The broker has to answer both early in the period and at its end.
+        // A watch is also silent while the broker is unreachable. So the broker has to answer a read both early in
+        // the period and at its end, or the period starts over.
         loop {
             sleep(QUIET / 4).await;
             if self.read(PROBE_KEY).await.is_err() {

@@ -4,8 +4,12 @@
 //! Each value is a JSON object with a version number in the field `format`. Instances that don't know this field
 //! ignore it and leave it out, so a value without it has the current format.
 //!
-//! During an upgrade, instances of different releases read the same values. The number therefore stays, and values
-//! only gain optional fields. A value with a higher number must be neither used nor overwritten.
+//! During an upgrade, instances of different releases read the same values, and an instance neither uses nor
+//! overwrites a value with a higher number than it knows. `FORMAT` therefore never changes, and values only gain
+//! optional fields.
+//!
+//! `admission` makes an exception, through `encode_as` and `decode_up_to`. It gives a higher number to those values
+//! that an earlier release would misread, such as the removal of a machine, so that such a release leaves them alone.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -11,6 +11,15 @@
 //!
 //! A machine has two names if its configuration renames it: the one that it claims in provisioning mode, and the one
 //! under which it runs. Each is the `alias` of the other.
+//!
+//! The store has an entry for each name (`NameEntry`), and one for each host key that was removed. In a name's entry,
+//! `binding.key` is the owner's host key, `vacancy` describes a former owner until the next machine is admitted, and
+//! `successor` then tells the new owner from former ones that may still run. An `Applicant` is a machine that asks for
+//! a name, with the host key that it has attested, if any.
+//!
+//! `store.change` edits an entry atomically, and returns whether it has changed. In a cluster, `refresh` first reads
+//! the entry from the bucket. `refresh_or_replace` does too, but overwrites an entry that can't be read with the given
+//! value, because a removal must not wait for an upgrade of this instance.
 
 use std::collections::BTreeMap;
 
@@ -109,7 +118,8 @@ impl Removal {
     fn apply_to(&self, mut old: NameEntry) -> NameEntry {
         let is_replaced = old.binding.key.is_some() && old.binding.key != self.key;
         if is_replaced {
-            // The name stays with the replacement machine, which may not have enrolled yet.
+            // An operator has given the name to another key, and that binding stays. If the replacement has not
+            // enrolled yet, the vacancy is still that of the removed machine, and records the removal.
             if let Some(vacancy) = &mut old.vacancy
                 && vacancy.key == self.key
             {
@@ -118,7 +128,8 @@ impl Removal {
             return old;
         }
 
-        // A revocation is never weakened, but the plain removal of another machine is replaced.
+        // The name's earlier removal is kept if it is a revocation, which is never weakened, or if it concerns the
+        // same machine. This removal replaces any other.
         let earlier = old.removal().filter(|earlier| earlier.is_revoked || earlier.key == self.key);
         // If an operator has already given the name to this machine, the existing vacancy is that of its
         // predecessor, and keeps the predecessor's key.
@@ -183,8 +194,9 @@ impl Admissions {
         // `removal` is that of the last owner. `earlier_removal` is one after which another machine was admitted.
         let Some(removal) = entry.removal().or_else(|| entry.earlier_removal()) else { return Ok(()) };
 
-        // The name has been assigned again, its current server is being reprovisioned, or the machine has an
-        // invitation that was created after the removal.
+        // The removal is no obstacle if the name is bound again or open after `accept --without-key`
+        // (`is_assigned`), if its current server is being reprovisioned, or if the machine has an invitation that
+        // was created after the removal.
         let is_permitted = entry.is_assigned(self.store.now())
             || self.is_reprovisioning(applicant, entry)
             || removal.precedes(invitation);
@@ -206,7 +218,8 @@ impl Admissions {
         ))
     }
 
-    /// Removes the machine that has this name. Returns false if the name was free.
+    /// Like `remove_machine`, for callers that name no operator and no reason. Does nothing and returns false if the
+    /// name is free.
     pub async fn remove(&self, name: &Identity) -> Result<bool, OrderError> {
         self.refresh(name).await?;
         if self.binding(name) == super::NameBinding::default() {
@@ -223,7 +236,8 @@ impl Admissions {
 
     /// Removes a machine, even if its name is not bound. Returns false if that was done before.
     pub async fn remove_machine(&self, name: &Identity, order: RemovalOrder) -> Result<bool, OrderError> {
-        // An unreadable entry may bind the name, so the value that replaces it must not free the name.
+        // `bound` is only written if the bucket's entry is unreadable. That entry may bind the name, so its
+        // replacement must not free the name either.
         let mut bound = self.entry(name);
         let owner = order.key.clone().or_else(|| self.last_key(name));
         // `unknown` is a key that no machine has.
@@ -258,7 +272,8 @@ impl Admissions {
     async fn bar_key(&self, removal: &Removal) -> Result<bool, BucketError> {
         let Some(key) = &removal.key else { return Ok(false) };
 
-        // An unreadable entry may revoke the key, and no removal ends a revocation.
+        // `revoked` is only written if the bucket's entry is unreadable. That entry may be a revocation, which a plain
+        // removal must not end.
         let revoked = AdmissionValue::Key { removal: Some(Removal { is_revoked: true, ..removal.clone() }) };
         let has_replaced = self.store.refresh_or_replace(&fingerprint_key(key), revoked).await?;
         let is_owner = self.binding(&removal.name).key == removal.key;
@@ -318,7 +333,8 @@ impl Admissions {
         self.entry(name).is_removed(self.store.now())
     }
 
-    /// Whether the last machine that was admitted under the name was removed.
+    /// Whether the last machine that was admitted under the name was removed. Unlike `is_removed`, this stays true
+    /// after `accept`, until the new machine has enrolled.
     pub fn awaits_replacement(&self, name: &Identity) -> bool {
         self.entry(name).removal().is_some()
     }

@@ -5,6 +5,13 @@
 //! The bucket's values expire, so each claim has to be renewed, and so has the *member key* that tells the other
 //! instances that this one takes part. Provisioning attempts only claim hosts once `shared.ttl` is set, which is
 //! delayed so that the watch can read the existing keys first.
+//!
+//! `shared` is the state that the actor shares with the attempts. Its `assignments` say which instance should
+//! provision each server, and its `leases` are our own claims. `fleet` is the handle of this instance's `FleetKeeper`.
+//!
+//! A key's value (`ClaimRecord`) has the instance that wrote it (`by`) and a state. A server's key is `Working` during
+//! an attempt, `Committed` if the server may be configured already, `Resting` if the same instance will retry soon,
+//! and finally `Done` or `Free`. A member key is `Member`, or `Free` while its instance takes no servers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -53,7 +60,7 @@ pub struct ClaimKeeper {
 /// The state that the background loops share. Each restart creates a new one.
 struct ClaimWorker {
     shared: Arc<ClaimShared>,
-    /// The TTL of the bucket, once it is open.
+    /// The TTL of the bucket, once it is open. `shared.ttl` gets the same value `SETTLE_DELAY` later.
     ttl: Cell<Option<Duration>>,
     /// Revision of this instance's own `member` key.
     member_seq: Cell<u64>,
@@ -175,7 +182,7 @@ impl ClaimWorker {
     fn host_changed(&self, host: Identity, record: &ClaimRecord, revision: u64) {
         let ClaimSettings { identity, fleet, .. } = &self.shared.settings;
         let now = Instant::now();
-        // The state `Working` means that an attempt is running, and `Resting` that its instance will retry soon.
+        // True if another instance has finished the host, so that this one should drop it.
         let is_done_elsewhere = self.shared.assignments().update(&host, record, revision, now);
 
         // Ignore a full mailbox: the fleet finds out when it tries to claim the host.
@@ -293,9 +300,11 @@ impl ClaimWorker {
         }
     }
 
-    /// Gives the fleet as many remembered hosts as it has room for. At most `max_foreign` of them may still
-    /// be assigned to others, so that an instance that is slow for a moment doesn't lose all its work. A host
-    /// that doesn't fit into the fleet's mailbox is remembered again.
+    /// Gives the `FleetKeeper` as many remembered hosts as it has room for. A host that doesn't fit into its mailbox
+    /// is remembered again.
+    ///
+    /// Of the hosts that are still assigned to another instance, each call takes at most `max_foreign`, so that an
+    /// instance that is slow for a moment doesn't lose all its work.
     fn fill_free_capacity(&self) {
         let ClaimSettings { in_flight, help: max_foreign, fleet, .. } = &self.shared.settings;
         let counts = fleet.snapshot().counts;
@@ -312,8 +321,8 @@ impl ClaimWorker {
         }
     }
 
-    /// Tells the fleet when the key of another instance has expired. The fleet then shows operators the failing
-    /// servers that the fleet had left to that instance.
+    /// Tells the `FleetKeeper` when the key of another instance has expired. The `FleetKeeper` hides failing servers
+    /// while another instance retries and lists them, and has to show them to operators again.
     fn forget_silent_instances(&self) {
         let is_silent =
             |_: &String, heard: &mut Instant| self.ttl.get().is_none_or(|ttl| heard.elapsed() > ttl);
@@ -409,6 +418,7 @@ impl Handler<ClaimEnded> for ClaimKeeper {
     type Result = ();
 
     fn handle(&mut self, ClaimEnded { lease, round, state }: ClaimEnded, ctx: &mut Self::Context) {
+        // Nothing can be written before the bucket is open, for example just after a restart of this actor.
         let Some(ttl) = self.worker.ttl.get() else { return };
         self.ending.send_modify(|ending| *ending += 1);
 

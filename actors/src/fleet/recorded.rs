@@ -37,12 +37,14 @@ pub(super) struct Recount {
 }
 
 impl Recount {
-    /// Brings this count up to date with the roster's current counts, which are cheap to get.
+    /// Estimates the counts between two recounts, from the last recount and the roster's `current` counts, which are
+    /// cheap to get.
     pub fn with(&self, current: Counts) -> Counts {
-        // The roster counts all servers that have left provisioning mode as restarting. That is only assumed to be
-        // true for those that have left since the recount.
+        // The roster counts all servers that have left provisioning mode as restarting, even those that are in
+        // service. The recount has their real states, so only the increase since the recount is added as restarting.
         let newly_left = current.restarting.saturating_sub(self.roster.restarting);
-        // The roster counts servers that were shut down as deferred, even if their records say absent.
+        // The roster counts servers that were shut down as deferred. The recount has counted those with an absent
+        // record as absent instead (see `shown_state`), so the difference is their number.
         let retired = self.roster.deferred.saturating_sub(self.all.deferred);
 
         Counts {
@@ -66,12 +68,13 @@ pub(super) fn shown_state(entry: &RosterEntry, record: Option<HostState>) -> Hos
     }
 
     match entry.state {
-        // The server is running already, and the attempt to provision it only waits for a lost reply.
+        // `serves`: the server has left provisioning mode during its attempt, which only waits for a lost reply.
         ServerState::Provisioning { serves: true, .. } => match record {
             Some(HostState::Serving) => HostState::Serving,
             _ => HostState::Provisioning,
         },
-        // A server that we took out of service and then shut down is retired, and waits for nothing.
+        // A server that was shut down is shown as deferred. If we had reprovisioned it first, it is *retired* and its
+        // record says absent, which is shown instead.
         ServerState::Left { how: Departure::Told(LastCommand::ShutDown), .. } => match record {
             Some(HostState::Absent) => HostState::Absent,
             _ => HostState::Deferred,
@@ -113,6 +116,8 @@ impl FleetKeeper {
         });
     }
 
+    /// Calls `each` once for every server: first for those that the roster lists, and then for those that only have a
+    /// record.
     pub(super) fn for_each_counted(&self, roster: &Roster, mut each: impl FnMut(CountedHost<'_>)) {
         // An entry is hidden if another instance has tried the server since, and lists it.
         let is_listed = |host: &Identity| roster.get(host).is_some_and(|entry| !entry.is_hidden);

@@ -4,6 +4,10 @@
 //!
 //! In a cluster, each instance knows its own servers in provisioning mode, while all may share the stored records
 //! of configured servers. The `join` methods merge the instances' answers without counting shared records twice.
+//!
+//! A failure has two labels. Its *cause* says where the attempt failed, such as `helper`, and its *reason* says what
+//! happened, such as `no_reply`. `FailureGroup` groups servers by cause, and `Problem` by reason. The filter `cause`
+//! accepts both.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -168,10 +172,10 @@ impl HostQuery {
 
     /// Whether a server passes the filters. `causes` has the cause and the reason for which it is failing.
     ///
-    /// The *cause* says where an attempt failed, such as `helper`. The *reason* says what happened, such as
-    /// `no_reply`. The filters `expires_within` and `outdated` are not applied here.
+    /// The filters `expires_within` and `outdated` are not applied here. The daemon turns them into a set of names
+    /// beforehand (`src/operate/verbs.rs`), and queries only those servers.
     pub(super) fn matches(&self, identity: &Identity, state: HostState, causes: &[&str]) -> bool {
-        // Some states count as a reason by themselves.
+        // The states `deferred`, `pending` and `unconfirmed` match the filter `cause` even without a failure.
         let of_state = match state {
             HostState::Deferred => Some(state.name()),
             _ => FailureReason::of_state(state).map(FailureReason::name),
@@ -182,6 +186,7 @@ impl HostQuery {
                 || self.rehearsed_with_cause.contains(identity)
         };
 
+        // `selected_cause` translates the alias `rules` to `helper`.
         self.state.is_none_or(|wanted| wanted == state)
             && self.any_of.is_none_or(|wanted| wanted.contains(&state))
             && self.cause.as_deref().map(selected_cause).is_none_or(has_cause)
@@ -356,8 +361,9 @@ impl HostView {
 
 /// See [`HostView::rank`]. Instances compare these numbers, so their meaning must not change between releases.
 pub(super) fn rank(state: HostState, has_failure: bool, has_result: bool) -> u8 {
-    // The most important criterion comes first. The last ones let all instances settle a tie alike.
-    // Each criterion becomes one bit. `is_recorded`: the state comes from a stored record, not from a roster.
+    // Each criterion becomes one bit, the first the most significant. So a state from an instance's own roster beats
+    // one from a stored record (`is_recorded`). After that, a running attempt wins, then a view with a failure, and
+    // then one with a result. The last four criteria only make all instances settle a tie in the same way.
     let knows_less = [
         state.is_recorded(),
         state != HostState::Provisioning,
@@ -505,7 +511,8 @@ impl FleetOverview {
             }
         }
 
-        // Instances that share their records report the same hosts, and may not have named them all.
+        // Unconfirmed servers come from the shared records, so several instances may have reported the same ones.
+        // The merged `counts` have each server once, and therefore limit the sum.
         for problem in &mut self.problems {
             if problem.advice.reason == FailureReason::Unconfirmed.name() {
                 problem.hosts = problem.hosts.min(self.counts.unconfirmed);

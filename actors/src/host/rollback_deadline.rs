@@ -5,8 +5,10 @@
 //! out, and `rollback.rs` makes the same checks as after any other failure. A wait is never abandoned for a server
 //! that those checks would refuse, because only the result can bring that server back into service.
 //!
-//! A machine must not bypass the rules by being slow. So the whole time since its return to provisioning mode only
-//! counts if it has attested its host key. For any other machine, only these waits in the current attempt count.
+//! A rollback sends a configuration without asking the rules, so a machine must not be able to cause one by being
+//! slow itself. The whole time since the server's return to provisioning mode therefore only counts if the machine
+//! has attested the host key that its snapshot records. For any other machine, only the time that the current attempt
+//! has spent in these waits counts.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -83,7 +85,8 @@ impl Cycle {
         self.unless_stopped(self.wait_until_overdue(work, failure)).await?
     }
 
-    /// Waits for the provider steps before or after `configure`, unless the server is due for a rollback.
+    /// Waits for the provider steps before or after `configure`, unless the server is due for a rollback. `place` is
+    /// `Step::Before` or `Step::After`.
     pub(super) async fn wait_for_steps<T>(
         &self,
         place: Step,
@@ -91,13 +94,17 @@ impl Cycle {
     ) -> Result<T, CycleStop> {
         let result = self.wait_until_overdue(work, |why| self.unfinished_step(place, why).into()).await;
 
+        // The abandoned step will never report its end, so end it in the progress that operators see.
         if let Err(CycleStop::Failed(error @ CycleError::ProviderStepUnknown { step, .. }, _)) = &result {
             self.progress.note_given_up(step, &error.message(), Instant::now().into_std());
         }
         result
     }
 
-    /// The failure of the latest step. Its outcome is unknown, unless it only waits for its next attempt.
+    /// The error for provider steps that are abandoned, according to the latest entry in their ledger.
+    ///
+    /// If that step was sent to its provider, its outcome is unknown. If it has failed and waits for a retry, it counts
+    /// as failed. Otherwise no single step is to blame, and the error names `place`.
     fn unfinished_step(&self, place: Step, why: Overdue) -> CycleError {
         let latest = self.steps.log().look(|ledger| ledger.entries().last().cloned());
         let error = why.to_string();
@@ -149,12 +156,13 @@ impl Cycle {
         // Count the whole time first. If even that is within the limit, it doesn't matter which machine this is.
         let stop = failure(outage.overdue(false)?);
 
-        // A resumed attempt has not examined the machine, so it can't roll the server back. Failing lets it start
-        // over.
+        // An attempt that continues an interrupted one has not fetched the machine's facts (`inventory`), so it can't
+        // roll the server back. Failing lets the server start over with an attempt that can.
         if self.server.inventory.is_none() {
             return Some(stop);
         }
 
+        // Keep waiting if the server would not be rolled back after this failure.
         let last = self.rollback_snapshot_after(&stop)?;
         let earlier_key = last.input.machine.as_ref().and_then(|machine| machine.key.as_ref());
         let is_attested = earlier_key.is_some_and(|key| self.server.host_keys.contains(key));
@@ -171,7 +179,8 @@ impl Cycle {
         }
     }
 
-    /// The time since this instance's first attempt after the reprovision request.
+    /// The time since this instance's first attempt after the reprovision request: the age of the oldest attempt in
+    /// the journal that is younger than the request, or else the age of the current attempt.
     fn since_return(&self) -> Duration {
         let now_ms = (self.context.wall_ms)();
         let time_since_reprovision =

@@ -54,7 +54,7 @@ impl Cycle {
         snapshot.is_certified = self.server.is_certified;
         // How a server with this configuration decides who may reprovision it.
         snapshot.set_authority(CallAuthority::of(reply));
-        // The configuration for a later rollback.
+        // The configuration for a later rollback. It is only kept if rollback is enabled and we sign the credentials.
         snapshot.reply = self.reply_to_keep(credential);
         // Note whether the server's provisioning.jwt leads to our brokers. That only matters if we can reach running
         // servers, and so can reprovision this one.
@@ -64,6 +64,7 @@ impl Cycle {
             snapshot.route = checker.route(claims).await;
         }
 
+        // The snapshot has the helper's input, so `keep_input` need not keep it.
         self.server.has_unrecorded_input = false;
         let has_facts = snapshot.has_facts();
         let sealed = self.seal(&mut snapshot)?;
@@ -90,15 +91,16 @@ impl Cycle {
         }
     }
 
-    /// Keeps the helper's input for a while, unless the server's record has it. So `helper test` also finds the input
-    /// of a server that was not configured.
+    /// Keeps the helper's input in memory when an attempt has asked the helper, but ends without a snapshot. So
+    /// `helper test` also finds the input of a server that was not configured.
     pub(super) fn keep_input(&self) {
         if self.server.has_unrecorded_input {
             self.context.rollout.outlook.keep_recent(&self.identity, self.reported());
         }
     }
 
-    /// Adds the facts to what operators see of this attempt, unless the journal has them in the snapshot.
+    /// When the attempt ends, adds the server's facts to the attempt's *details*, which operators see. A provisioned
+    /// server needs no such copy if the journal can read the facts from its snapshot.
     pub(super) fn keep_facts(&self, is_provisioned: bool) {
         if is_provisioned && self.server.has_facts_in_snapshot {
             return;
@@ -107,7 +109,8 @@ impl Cycle {
         if let Some(inventory) = &self.server.inventory
             && let Some(details) = self.progress.take_details()
         {
-            // Without a time, the attempt has ended before it accepted the server's report.
+            // `at` is the time at which the attempt accepted the server's report, just before it asked the helper. If
+            // the attempt has ended earlier, the details are put back without facts.
             let is_reported = details.at != 0;
             self.progress.note_details(if is_reported {
                 details.with_facts(inventory.raw.get())

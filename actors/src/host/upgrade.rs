@@ -3,6 +3,9 @@
 //! `Cycle::provision` does this instead of `configure`. The server restarts in provisioning mode with the new
 //! version, and a later attempt configures it. The checks of the configuration are skipped for such a server, so they
 //! are made here if an optional upgrade fails and the configuration is sent after all.
+//!
+//! "Upgrade" and "update" mean the same here: Choria's action is named `release_update` (`UPDATE`). `decision` is the
+//! helper's response, whose field `upgrade` names the version.
 
 use quartermaster_proto::choria::agents::MessageReply;
 use quartermaster_proto::helper::HelperReply;
@@ -24,7 +27,8 @@ impl Cycle {
             return Ok(true);
         }
 
-        // The configuration is sent after all, and needs the check that `check_configuration` has skipped.
+        // The configuration is sent after all, so check that the server would come into service with it.
+        // `check_configuration` has skipped that check.
         self.check_reply(decision)?;
         Ok(false)
     }
@@ -49,7 +53,8 @@ impl Cycle {
         let Some(request) = self.update_request(decision) else { return Ok(false) };
         self.enter(Step::Update)?;
 
-        // The input is built for each try, because a retry may use the other provisioning token.
+        // The input contains our provisioning token. During a token rotation we have two, and `call_with_token`
+        // tries the second if the server refuses the first, so the input is built for each try.
         let input = |cycle: &Self| cycle.update_request(decision).and_then(Result::ok).unwrap_or_default();
         let reason = match request {
             Err(reason) => reason.to_owned(),

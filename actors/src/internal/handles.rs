@@ -1,6 +1,8 @@
-//! Queries that the daemon makes on the handles of the leader election and the journal (our log of provisioning
-//! attempts). They only read memory, and never wait for an actor. They are traits because the handles are released
-//! types.
+//! Queries that the daemon makes on the handles of the leader election and the journal (the instance's database).
+//! They only read memory, and never wait for an actor.
+//!
+//! The handles are released types, so a new public method would have to stay forever. These traits give the daemon
+//! the methods without that promise.
 
 use quartermaster_proto::choria::Identity;
 
@@ -10,7 +12,8 @@ use crate::journal::attempts::ExplainedAttempt;
 
 /// The unreleased methods of [`ElectionHandle`].
 pub trait ElectionExt {
-    /// Whether another instance is the leader, or has just tried to become it.
+    /// Whether another instance is the leader, or has just tried to become it. A draining instance waits for this
+    /// before it leaves the cluster.
     fn has_successor(&self) -> bool;
 }
 

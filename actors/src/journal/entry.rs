@@ -165,7 +165,8 @@ pub enum LastCommand {
     ShutDown,
 }
 
-/// A server's state between its attempts.
+/// A server's state between its attempts. Some variants share their names with states that operators see, but
+/// `Restarting`, `Serving` and `Unconfirmed` only say how the server has left provisioning mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "name", rename_all = "snake_case")]
 pub enum SavedState {

@@ -31,7 +31,8 @@ pub const DEPLOYMENT_KEYS: &str = "site_keys";
 pub type SplitSnapshot = fn(&Seal, Option<&str>, &Identity, &str) -> Option<(Arc<str>, Arc<[u8]>)>;
 
 impl JournalReader {
-    /// Copies the facts of the snapshots in `rows` to a new file, one server at a time.
+    /// Copies facts from the old file, which `self` reads, to the new `file`, one server at a time. `rows` are the
+    /// other contents of the new file, and show which servers still have a snapshot.
     pub(super) fn copy_facts(&self, file: &JournalFile, rows: &[RowChange]) -> Result<(), redb::Error> {
         let hosts = rows.iter().filter_map(|row| match row {
             RowChange::Value { key, .. } => key.strip_prefix(SNAPSHOT),
@@ -62,6 +63,7 @@ impl JournalReader {
 }
 
 impl Journal {
+    /// Queues a write of the facts, or their deletion, and keeps the value in memory for readers until it is written.
     fn set_facts(&mut self, host: &Identity, sealed: Option<Arc<[u8]>>) {
         self.unwritten_facts.insert(host.clone(), sealed.clone());
         self.writes.push(RowChange::Facts { host: host.clone(), sealed });
@@ -90,6 +92,8 @@ impl JournalHandle {
         }
     }
 
+    /// Deletes the server's facts. A journal without a state directory only has them in memory. Any other journal
+    /// queues a deletion, unless the server is known to have no facts.
     pub(crate) fn delete_facts(&self, host: &Identity) {
         if self.directory.is_none() {
             self.lock().journal.unwritten_facts.remove(host);
@@ -99,7 +103,8 @@ impl JournalHandle {
     }
 }
 
-/// Converts the snapshots of format 6, which contain their facts, one server at a time.
+/// Moves the facts out of the snapshots and into their own table, when a journal file of format 6 is converted. Only
+/// one server's facts are in memory at a time.
 pub(super) fn split_snapshots(
     transaction: &WriteTransaction,
     seal: &Seal,

@@ -62,8 +62,9 @@ struct Endpoint {
 /// The provisioning connection, on which we listen for servers in provisioning mode.
 pub struct OwnConnection {
     link: LinkHandle,
-    /// The number of a connection, and the first addresses that were found for its broker. The broker's name may
-    /// resolve to other addresses while the connection stays open.
+    /// The link's count of connections, and the addresses that were first found for the broker of that connection.
+    /// They are kept until the link reconnects, because the broker's name may resolve to other addresses while the
+    /// connection stays open.
     resolved: Mutex<(u64, Vec<SocketAddr>)>,
 }
 
@@ -87,8 +88,13 @@ impl OwnConnection {
     }
 }
 
-/// Where `servers` leads, compared with the brokers in `ours`. We have a connection to one of the addresses in
-/// `connected`.
+/// Where `servers` leads, compared with the brokers in `ours`. The first of these steps that has a result decides:
+///
+/// 1. `servers` includes the broker to which we are connected. We only know that the connection uses one of the
+///    addresses in `connected`, so `servers` has to include all of them.
+/// 2. One of the two lists resolves to no address.
+/// 3. A broker answers at an address that is in both lists.
+/// 4. The greetings from both lists are compared, which recognizes our brokers under other addresses.
 pub async fn destination(
     servers: &Servers,
     ours: &Servers,
@@ -107,8 +113,8 @@ pub async fn destination(
         return Destination::Unclear;
     }
     if their_addresses.is_empty() {
-        // The system doesn't say whether a name is unknown or its lookup has failed. But lookups work if our own
-        // addresses have needed one, and none has timed out.
+        // The system doesn't say whether a name is unknown or its lookup has failed. DNS evidently works if our own
+        // brokers are given by name and were resolved, and no lookup has timed out. Otherwise, ask DNS directly.
         let has_found_a_name = our_names.iter().all(|broker| broker.host().parse::<IpAddr>().is_err());
         let lookups_work = has_found_a_name && !their_names.is_empty() && began.elapsed() < TIMEOUT;
         let is_gone = lookups_work || name_server_answers(servers, resolver).await;
@@ -199,6 +205,7 @@ async fn greeting(endpoint: &Endpoint, resolver: &dyn SrvResolver) -> Option<Gre
     serde_json::from_str(line.ok()??.strip_prefix("INFO ")?).ok()
 }
 
+/// Reads the greeting of a NATS port. This is the default implementation of `SrvResolver::greeting`.
 pub(super) async fn first_line(address: SocketAddr) -> Option<String> {
     let stream = TcpStream::connect(address).await.ok()?;
     let mut line = String::new();

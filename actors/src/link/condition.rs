@@ -117,8 +117,10 @@ impl LinkInstance {
     }
 }
 
-/// The time until the next handshake. The closer a certificate is to its expiry, the sooner its replacement
-/// is noticed. `now` is in Unix seconds.
+/// The time until the next handshake. `now` is in Unix seconds.
+///
+/// Within 30 days of the expiry (`ends_soon`), operators are warned about the certificate. The interval is then
+/// short, and shrinks towards the expiry, so that a replacement is noticed quickly.
 fn check_interval(certificate: &PresentedCertificate, now: i64) -> Duration {
     if certificate.ends_soon(now) {
         let to_expiry = certificate.expires.abs_diff(now);

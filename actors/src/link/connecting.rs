@@ -5,13 +5,15 @@
 //! backoff separates the rounds. The link also gives up a working connection in two cases: the broker denies the
 //! subjects for replies (`reply_digest.rs`), or JetStream on that broker keeps failing (`isolation.rs`).
 //!
-//! A supervisor replaces the actor if it fails or blocks, so an older instance may still be running. Only the
-//! newest instance may stay connected.
+//! A supervisor replaces the actor if it fails or blocks. In this file, an *instance* (`LinkInstance`) is one life of
+//! the actor, and not a member of a cluster. A blocked instance may still be running, but only the newest may stay
+//! connected. A *session* is one connection of the NATS client library.
 //!
 //! Choria brokers allow a client all subjects below the digest of its caller ID. With `Inbox::OwnCalls`, which
 //! clusters use, servers reply on `<collective>.reply.<digest>.<link>.<request>`. `<link>` is random, so that
 //! processes with the same caller ID don't get each other's replies. The inboxes for JetStream have another random
-//! token in place of `<link>`.
+//! token in place of `<link>`. With `Inbox::Calls`, the subjects have no `<link>`. A link with `Inbox::Plain` makes no
+//! calls to servers, and uses the usual `_INBOX` subjects of NATS.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -189,6 +191,8 @@ impl LinkInstance {
         }
     }
 
+    /// Shortens the deadlines of open requests and interrupts running scans (`connection_lost`), withdraws the session
+    /// from the handle, and closes it.
     async fn disconnect(&self, connected: &Connected, end: &ConnectionEnd) {
         self.connection_lost();
 
@@ -210,6 +214,9 @@ impl LinkInstance {
     }
 
     /// Tries every broker once, and the `avoided` one last. Returns the first connection that succeeds.
+    ///
+    /// If all fail, the most relevant fault is returned: refused credentials, then a problem with TLS or our own
+    /// files, and then a network error.
     async fn round(
         &self,
         advertised: &[ServerAddress],
@@ -222,8 +229,8 @@ impl LinkInstance {
         let found =
             candidates(&self.settings.servers, self.parts.resolver.as_ref(), &*self.parts.random_u32).await;
 
-        // No server may get a certificate for the name of a broker. After trouble with DNS, the addresses are
-        // only a guess, and are not reserved until a broker answers there.
+        // No server may get a certificate for the name of a broker, so these names are *reserved*. After trouble
+        // with DNS, the addresses are only a guess, and are not reserved until a broker answers there.
         match &found.trouble {
             Some(trouble) => self.log_limited("resolve", trouble),
             None => self.reserve_names(&found.addresses),
@@ -345,6 +352,7 @@ impl LinkInstance {
 
     /// Handles the next item of the session's streams. Fails if the connection has to end.
     fn dispatch(&self, connected: &Connected, arrived: Option<Arrived>) -> Result<(), ConnectionEnd> {
+        // Any item proves that the connection still works.
         if arrived.is_some() {
             self.note_arrival();
         }
@@ -413,7 +421,8 @@ impl LinkInstance {
         let replies = connected.session.subscribe(subject).await?;
         streams.push(replies.map(Arrived::Reply).chain(futures::stream::iter([Arrived::Ended])).boxed());
 
-        // The exact subject changes with every start, so report the stable pattern that operators have to allow.
+        // The exact subject changes with every start, so report the stable pattern that operators have to allow:
+        // all subjects below the digest of our caller ID.
         let permitted = connected.permitted_replies();
         let refusals = connected.session.refusals().map(move |refusal| match refusal {
             Refusal::Subscription(subject) if subject == own_replies => {

@@ -41,7 +41,8 @@ impl LinkInstance {
         let connected = self.connection(self.settings.reconnect_grace).await?;
         let ping = discovery::PING.to_vec().into();
         let filter = Filter::for_agent("choria_provision");
-        // A broadcast goes to many hosts, so no clock offset applies.
+        // This encodes and signs the request. `None` marks it as a discovery instead of a call to one server. The 0 is
+        // the offset for a server's wrong clock, which doesn't apply to a broadcast. `id` identifies the replies.
         let (id, bytes) = self.request(&connected, None, filter, ping, 0).await?;
 
         let window =
@@ -87,6 +88,7 @@ impl LinkInstance {
             Ok(sender) => sender,
             Err(RejectedReply { host, reason }) => return self.report_rejected(&host, reason),
         };
+        // A server that answers is no longer listed for clock skew.
         self.shared.note_answer(&identity);
 
         let mut runs = self.discoveries.borrow_mut();

@@ -25,6 +25,9 @@ use crate::model::LinkEvent;
 /// The attempt owns the flag and checks it before each step; the link holds only a `WeakConflictFlag`. The flag
 /// also contains the attempt's tracing span, so that the link can log inside that span, and says for which machine
 /// the requests are.
+///
+/// Two different replies mean that several machines have the name, or that a reply is forged. A flag is normally
+/// *raised* by the second reply. A *collecting* flag keeps such replies for the caller instead.
 #[derive(Debug, Clone, Default)]
 pub struct ConflictFlag(Arc<ConflictState>);
 
@@ -34,7 +37,10 @@ struct ConflictState {
     is_raised: AtomicBool,
     /// Actions with late replies, in order of arrival.
     late: Mutex<Vec<&'static str>>,
+    /// The tracing span of the attempt.
     cycle: Option<Span>,
+    /// Which of several machines with the same name the requests are for: only one with a certain mark in its facts,
+    /// or with a recent enough token. The default is any machine.
     addressee: Addressee,
     /// The payloads that differ from the accepted one, if the caller expects several machines to answer.
     others: Option<Mutex<Vec<Vec<u8>>>>,

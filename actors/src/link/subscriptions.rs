@@ -22,7 +22,8 @@ use super::client::BrokerClient;
 /// Wait before subscribing again after an error.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Follows the link across reconnects.
+/// Follows the link across reconnects. A *session* is the link's current connection, from which the client for
+/// requests and subscriptions is obtained. There is none while the link is disconnected.
 pub struct ClientWatch {
     pub(super) sessions: watch::Receiver<Option<Arc<dyn Session>>>,
 }
@@ -52,8 +53,10 @@ impl ClientWatch {
 pub struct ReceivedMessage {
     pub subject: String,
     pub payload: Vec<u8>,
-    /// The expected last sequence number in a compare-and-set write; `None` if the message has no such
-    /// header.
+    /// The expected last sequence number in a compare-and-set write; `None` if the message has no such header.
+    ///
+    /// The election listens to the writes of its key, and tells by this number whether a candidate tries to create
+    /// the key (0) or a leader renews it.
     pub after: Option<u64>,
 }
 

@@ -86,6 +86,7 @@ impl RolloutMetrics {
         set(&self.limit, view.limit.unwrap_or(0));
         set(&self.overdue, credentials.overdue);
         set(&self.stranded, credentials.stranded);
+        // `token_unknown` counts the servers for which the expiry of provisioning.jwt is unknown.
         set(&self.expiry_unknown, credentials.expiry_unknown + credentials.token_unknown);
         self.renewal_held.set(view.renewal_held.is_some().into());
 
@@ -99,9 +100,10 @@ impl RolloutMetrics {
             set(&self.expiring.with_label_values(&[format!("{days}d")]), count);
         }
 
+        // `logins` are Quartermaster's own tokens and certificates, each named by its configuration key.
         if credentials.logins.iter().all(|login| login.key != VAULT_TOKEN) {
-            // Our token for HashiCorp Vault is only listed if renewal can't keep it alive. After such a token
-            // was replaced, its series has to go. Otherwise there is nothing to remove.
+            // Our token for HashiCorp Vault is only listed if we can't keep extending it. When such a token has
+            // been replaced, its series must be removed. The error only means that there is no such series.
             let _ = self.issuer_expires.remove_label_values(&[VAULT_TOKEN]);
         }
         for login in &credentials.logins {
@@ -128,6 +130,7 @@ impl Recorder {
         now: i64,
     ) {
         self.metrics.rollout.blocked.set(is_blocked.into());
+        // The number of reprovisioned servers that wait for admission, which is a gauge of `admission.rs`.
         self.pending_counted(view.pending_after_call);
         self.metrics.rollout.count(view, pause, now);
     }

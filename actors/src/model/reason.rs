@@ -248,7 +248,9 @@ impl FailureReason {
         }
     }
 
-    /// All names by which failures can be selected: reasons and causes.
+    /// The names by which `--cause` selects failures: the reasons, the *causes*, and the alias `rules` for `helper`.
+    ///
+    /// A cause is a value of the metric label `cause`, such as the step in which an attempt failed.
     pub fn selectors() -> impl Iterator<Item = &'static str> {
         Self::ALL.into_iter().map(Self::name).chain(CycleOutcome::labels()).chain([RULES])
     }

@@ -18,7 +18,9 @@ use super::clock_skew::{ClockSkew, ClockSkewSummary};
 const KEEP_FOR: Duration = Duration::from_hours(24);
 /// When the list is full, a new server replaces the oldest.
 const MAX_SERVERS: usize = 256;
+/// How many servers the summary lists by name. It only counts the others.
 const MAX_NAMED: usize = 3;
+/// How many servers are logged within `LOG_WINDOW`.
 const MAX_LOG_LINES: usize = 10;
 const LOG_WINDOW: Duration = Duration::from_mins(1);
 
@@ -30,7 +32,8 @@ pub struct ClockSkews(Mutex<SkewTable>);
 #[derive(Debug, Default)]
 struct SkewTable {
     servers: HashMap<Identity, SkewEntry>,
-    /// The start time of the server that was last evicted from the full table.
+    /// `started` of the entry that was last evicted from the full table. For as long as that entry would still be
+    /// listed, the summary says that its count is incomplete.
     evicted: Option<Instant>,
     /// The times of the log lines within [`LOG_WINDOW`].
     logged: Vec<Instant>,
@@ -38,7 +41,9 @@ struct SkewTable {
 
 #[derive(Debug, Clone, Copy)]
 struct SkewEntry {
+    /// How far the server's clock is ahead of ours. Negative if it is behind.
     ahead_seconds: i64,
+    /// When we received the startup event.
     started: Instant,
 }
 
@@ -69,6 +74,7 @@ impl ClockSkews {
         !is_known && table.take_log_line(now)
     }
 
+    /// Removes a server that has answered a request, because its clock is evidently within the TTL.
     pub(crate) fn note_answer(&self, host: &Identity) {
         self.table().servers.remove(host);
     }

@@ -44,8 +44,9 @@ impl HostState {
     }
 }
 
-/// The names that filters accept for several states at once. No server is `known`, because one that doesn't fit into the queue
-/// is not remembered.
+/// The state names of earlier releases, which filters still accept, each with the states that it stands for.
+///
+/// `known` matches no server, because a server that doesn't fit into the queue is not remembered.
 pub const STATE_GROUPS: [(&str, &[HostState]); 6] = [
     ("known", &[]),
     ("in_flight", &[HostState::Provisioning]),
@@ -101,7 +102,8 @@ impl Counts {
     /// Adds the servers of other instances of a cluster.
     ///
     /// Each pair has the counts of an instance, and the part of them that comes from the records that all instances
-    /// share. That part is in our own counts already. No server may be in the rosters of two of them.
+    /// share. That part is in our own counts already, so it is subtracted. The caller must ensure that no server is
+    /// counted in the rosters of two instances.
     pub fn join(&mut self, others: &[(Self, Self)]) {
         for (counts, _) in others {
             for state in HostState::ALL {

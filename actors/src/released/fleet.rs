@@ -4,6 +4,10 @@
 //! These exist only for programs written against a release, so their fields and signatures must not change. Each
 //! method converts its arguments to the current types (`living`), calls `FleetQueries`, and drops the fields that
 //! were added later from the result.
+//!
+//! The trait `ReleasedForm` makes the conversions: `of` builds the released value from the current one, `apply_to`
+//! copies the released fields into a current value, and `living()` applies them to the current type's default.
+//! `internal_released_form!` implements the trait by cloning the fields after `same`.
 
 use std::collections::BTreeSet;
 
@@ -113,6 +117,7 @@ internal_released_form! {
 }
 
 impl HostView {
+    /// Replaces `living()`, which is not available because the current `HostView` has no default.
     fn to_living(&self) -> living::HostView {
         let mut living = living::HostView::new(self.identity.clone(), self.state);
         self.apply_to(&mut living);

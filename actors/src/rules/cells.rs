@@ -4,7 +4,10 @@
 //! JSON and YAML also have numbers and booleans. So when the rules are read (`file.rs`), a cell that is used as a
 //! condition is wrapped in the function `CellFlag`, and a comparison with a cell becomes `CellEquals`.
 //!
-//! `CellFlag` takes `true`, `yes`, `on`, `y` and `1` as true, and their opposites as false.
+//! `CellFlag` takes `true`, `yes`, `on`, `y` and `1` as true, and their opposites as false. `CellEquals` reads the cell
+//! as the type of the other side, so `row.port == 80` is true for the text `80` too.
+//!
+//! A `StepTemplate` is the syntax tree of a value with `${…}` expressions, in rules as in provider steps.
 
 use quartermaster_kit::provider::{Segment, Value};
 use quartermaster_providers::steps::{BinaryOperator, StepFunction, StepReference, StepSpec, StepTemplate};
@@ -13,8 +16,9 @@ use super::file::Rule;
 
 /// A hidden variable that is true if `row` is the whole response of an HTTP inventory that lists no match.
 ///
-/// Rules that read `row.count` need that response, but `row == null` must still be true. The space in the name keeps
-/// rules from referring to it.
+/// For an unknown server, `row` is normally null. But an API may answer with `{"count": 0, "results": []}`, and rules
+/// that read `row.count` get that response as `row`. `row == null` must still be true for them. The space in the name
+/// keeps rules from referring to the variable.
 pub const EMPTY_PAGE: &str = "empty page";
 
 const NULL: StepTemplate = StepTemplate::Literal(Value::Null);
@@ -104,6 +108,8 @@ fn interpret(template: &mut StepTemplate) {
 
 /// If the value of this expression may be a cell, makes it convert that cell to a boolean.
 fn read_as_flag(template: &mut StepTemplate) {
+    // These expressions yield a cell, or a part or variant of it: `row.a`, `try(row.a, …)`, `… ? row.a : row.b`,
+    // `lower(row.a)` and `split(…, row.a)[0]`.
     let passes_value_on = matches!(
         template,
         StepTemplate::Reference(_)

@@ -4,6 +4,10 @@
 //!
 //! The facts are encrypted with a random key that only their snapshot contains. They can therefore be decrypted
 //! with that snapshot and no other, and need no new encryption when the key of the snapshots changes.
+//!
+//! In a snapshot, the facts are `input.inventory`: the reply to Choria's action `inventory`. `has_facts` says that
+//! this field is filled, and `has_separate_facts` that the snapshot only has their key. A `Seal` is an encryption
+//! key, with which `close_bytes` encrypts and `open_bytes` decrypts.
 
 use std::io::Read as _;
 use std::sync::Arc;
@@ -54,7 +58,7 @@ impl ServerSnapshot {
         Seal::new(&key)?.open_bytes(LABEL, facts)
     }
 
-    /// Moves the facts out of the snapshot. `None` if they are too large.
+    /// Moves the facts out of the snapshot. `None` if they are too large; the snapshot loses them in that case too.
     fn separate_facts(&mut self) -> Option<SealedFacts> {
         let compressed = deflate(self.input.inventory.as_bytes());
         self.drop_facts();
@@ -72,6 +76,10 @@ impl ServerSnapshot {
 
 /// Encrypts the snapshot and its facts separately, and attaches the facts to the result. Both must fit into the
 /// server's record together, because the record contains the facts during a renewal.
+///
+/// Facts that don't fit are dropped, and the snapshot notes that in `has_oversized_facts`. `seal_whole` encrypts
+/// whatever the snapshot still contains. *Attached* facts (`with_facts`) only accompany the result to the place that
+/// stores them.
 pub(super) fn seal_apart(
     key: &Seal,
     host: &Identity,

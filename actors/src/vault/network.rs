@@ -6,6 +6,10 @@
 //! caller ID of our *fleet connection* (the section `fleet`).
 //!
 //! A file that can't be read leaves its part unknown, and is never an error here.
+//!
+//! A `reply` is the configuration that the rules or the helper have produced for a server. A *caller ID* is the name
+//! by which a server's policies know a client. A *login* (`PolicyCaller`) is a caller ID together with the agents
+//! that the client's token allows, if those are known.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -97,8 +101,8 @@ impl KnownNetwork {
         Self { listed_callers, ..self }
     }
 
-    /// Whether this reply sends its server into this network. Without [`Self::with_brokers`], every reply
-    /// does.
+    /// Whether all brokers that this configuration names are ours, so that its server can only join this network.
+    /// Without [`Self::with_brokers`], that is assumed for every configuration.
     pub fn is_destination_of(&self, reply: &HelperReply) -> bool {
         self.brokers.as_ref().is_none_or(|brokers| brokers.are_destination_of(reply))
     }
@@ -114,7 +118,8 @@ impl KnownNetwork {
         std::iter::once(self.login()).chain(others).collect()
     }
 
-    /// A digest of the addresses and the SRV domain of our own brokers.
+    /// A digest of the addresses and the SRV domain of our own brokers. It is stored with a configuration, so that a
+    /// rollback can tell whether our brokers have changed since.
     pub(crate) fn brokers_digest(&self) -> u64 {
         let OwnBrokers { addresses, srv_domain } = self.brokers.clone().unwrap_or_default();
         let addresses = addresses.iter().map(|(host, port)| format!("{host}:{port}"));
@@ -122,7 +127,8 @@ impl KnownNetwork {
         short_digest(Vec::from_iter(names).join(",").as_bytes())
     }
 
-    /// Whether a server with this reply tries at least one of our brokers.
+    /// Whether a server with this configuration tries at least one of our brokers. Unlike `is_destination_of`, this
+    /// allows other brokers in the list, so it tests each listed broker by itself.
     pub(crate) fn is_reached_by(&self, reply: &HelperReply) -> bool {
         let Some(listed) = reply.configuration.get(BROKERS).filter(|listed| listed.contains(',')) else {
             return self.is_destination_of(reply);
@@ -134,7 +140,8 @@ impl KnownNetwork {
         })
     }
 
-    /// Whether the client token in this file is from the same issuer as our own.
+    /// Whether the client token in this file is from the same issuer as our own. The daemon passes the token of the
+    /// fleet connection, to learn whether running servers trust the issuer that choria.cfg shows.
     pub fn shares_issuer_with(&self, token_file: &Path) -> bool {
         let NetworkTrust::Issuer { public_key: Some(ours) } = self.current().trust else { return false };
         let Some(token) = files::try_read(token_file) else { return false };
@@ -215,7 +222,8 @@ impl KnownNetwork {
     }
 }
 
-/// Whether a client's token has its rights as a Rego policy.
+/// Whether a client's token states its permissions as a Rego policy (Open Policy Agent). Its claim `agents` then
+/// doesn't say what the client may do.
 fn has_rego(token: &str) -> bool {
     let payload = token.split('.').nth(1).and_then(|part| URL_SAFE_NO_PAD.decode(part).ok());
     let claims = payload.and_then(|json| serde_json::from_slice::<serde_json::Value>(&json).ok());

@@ -13,7 +13,10 @@ use quartermaster_runtime::internal::spawn_blocking;
 /// Generated once, because a new key for each request would take a hundred times as long.
 static KEY: OnceLock<ThrowawayKey> = OnceLock::new();
 
-/// See [`ThrowawayKey::request`].
+/// What a server would reply to `gencsr`. `names` are the common name, followed by the alternative names. `ssldir` is
+/// the server's directory for certificates, and is only copied into the reply.
+///
+/// The key is an RSA key, which is slow to generate, so the work runs on a blocking thread.
 pub(crate) async fn throwaway_request(
     names: Vec<String>,
     ssldir: String,

@@ -66,7 +66,7 @@ pub struct Queue {
 #[derive(Debug, Default)]
 struct LatestDiscovery {
     began: Option<Instant>,
-    /// All positions since the start of this discovery have this number or a higher one.
+    /// The arrival number at the start of this discovery. A server with a lower number was queued before it.
     first: u64,
     /// The servers that answered, in order.
     answers: VecDeque<QueuePosition>,
@@ -92,8 +92,8 @@ impl Queue {
 
     /// Records a reply to discovery. `position` is the server's position, if it is already waiting.
     pub(crate) fn note_answer(&mut self, position: Option<QueuePosition>, now: Instant) {
-        // Replies don't tell the queue to which discovery they belong. One that is too late for the last
-        // discovery begins the next.
+        // Replies don't tell the queue to which discovery they belong. All replies to one discovery arrive within
+        // `MAX_DISCOVERY_TIME`, so a later reply marks the start of the next discovery.
         let is_new_discovery = self
             .discovery
             .began
@@ -121,8 +121,8 @@ impl Queue {
 
     /// Removes and returns the next server that isn't urgent.
     ///
-    /// Servers known only from a startup event are skipped unless `announced` is true. The caller uses that to
-    /// reserve capacity while many servers don't respond.
+    /// Servers known only from a startup event are skipped unless `announced` is true. Such events are easy to forge,
+    /// so while many attempts get no reply, the roster passes false to keep lanes free for servers that have answered.
     pub fn take(&mut self, announced: bool) -> Option<Identity> {
         self.turn = (self.turn + 1) % RETRY_EVERY;
         // Turn 0 goes to a retry, and turns 1 and 3 to the earliest answers to the latest discovery.
@@ -140,7 +140,7 @@ impl Queue {
         self.waiting.remove(&position)
     }
 
-    /// The server to evict when a server that has answered needs its place.
+    /// The server to evict when the queue is full and a new server has answered discovery.
     ///
     /// That is the last pending server, or else the last one known only from a startup event, or else the last one
     /// that has waited since an earlier discovery.

@@ -4,6 +4,10 @@
 //! Startup events are only hints, because anyone with a provisioning token can publish them in the name of any
 //! server. An event can queue a server, but must not be able to do other harm. For example, a server only counts as
 //! back in provisioning mode when it answers discovery.
+//!
+//! The state `Left` means that the server has left provisioning mode or is about to, and `Departure::Told` has the
+//! command that we sent it. The queue takes servers by `Priority`: `Answered` (it answered discovery) goes before
+//! `Retry`, `Announced` (only a startup event is known) and `Pending` (it was not admitted).
 
 use std::time::{Duration, Instant};
 
@@ -105,7 +109,8 @@ impl Roster {
         outcome.unwrap_or(SightingOutcome::Known)
     }
 
-    /// Queues a server that is not in the roster yet, if there is room.
+    /// Queues a server that is not in the roster yet, if there is room. If the queue is full, a server that has
+    /// answered discovery may evict a less important one. A startup event evicts no server.
     fn notice_new(&mut self, identity: &Identity, sighting: Sighting, now: Instant) -> SightingOutcome {
         let answered = sighting == Sighting::Answered;
         if !self.make_room(answered) {
@@ -121,7 +126,7 @@ impl Roster {
         SightingOutcome::Queued
     }
 
-    /// Handles a startup event of a known server.
+    /// Handles a startup event of a known server. Returns `None` if the event doesn't queue the server.
     fn notice_start(&mut self, identity: &Identity, now: Instant) -> Option<SightingOutcome> {
         let entry = self.hosts.get_mut(identity)?;
         let state_for = now.saturating_duration_since(entry.state.since());
@@ -133,7 +138,7 @@ impl Roster {
                 true
             }
             // The server should be in service. Its return may count as a failure, so discovery has to confirm the
-            // event.
+            // event. Only the time is noted here, for `reappeared` to evaluate when the server answers.
             ServerState::Left { .. } => {
                 entry.announced_return.get_or_insert(now);
                 false
@@ -155,7 +160,8 @@ impl Roster {
             return None;
         }
 
-        // The server has started again in provisioning mode, so what an earlier attempt sent has no effect.
+        // The server has started again in provisioning mode, so what an earlier attempt sent has no effect. The next
+        // attempt therefore doesn't continue that one, and only undoes its provider steps before it starts over.
         entry.drop_resume();
         self.enqueue(identity, now, Priority::Retry);
         Some(SightingOutcome::Queued)

@@ -174,7 +174,8 @@ impl<'a> PreflightBatch<'a> {
             self.helper_failure.clone(),
         ];
 
-        // A helper that is missing fails with any facts.
+        // Note whether the result may depend on the server's facts. It doesn't if the helper is missing, because
+        // that fails with any facts.
         let has_facts = server.snapshot.as_ref().is_some_and(ServerSnapshot::has_facts);
         if has_facts && self.helper_failure.is_none() && self.may_decide_by_facts(server.name) {
             // `Decided` is the condition "the rules or the helper produce a usable configuration".
@@ -189,6 +190,8 @@ impl<'a> PreflightBatch<'a> {
         Rehearsal::of_checks(server.checks, server.changes, server.name.as_str())
     }
 
+    /// Whether the predicted configuration may depend on this server's facts: the rules may read them, or the check
+    /// runs a helper, which may read anything.
     fn may_decide_by_facts(&self, name: &Identity) -> bool {
         self.rules.as_ref().is_none_or(|rules| rules.reads_facts)
             && decision_reads_facts(self.site, self.programs, name)
@@ -260,8 +263,9 @@ impl<'a> PreflightBatch<'a> {
 
     /// Checks that the server would find our brokers in provisioning mode.
     ///
-    /// We may be unable to verify that, for example behind a load balancer. So the snapshot's `route` records what we
-    /// could see when the server last arrived.
+    /// We may be unable to verify that, for example behind a load balancer. So the snapshot's `route` records whether
+    /// a probe of the server's broker addresses reached our brokers when the server last arrived. If it didn't, and
+    /// our brokers are unchanged, the addresses are assumed to work as they did then.
     async fn check_route(&self, server: &CheckedServer<'_>) -> Option<Problem> {
         if !self.site.calls_back {
             return None;
@@ -453,8 +457,8 @@ impl<'a> PreflightBatch<'a> {
     /// Whether the helper would sign a certificate in a real run: it signed the last one, and has only left it out of
     /// this dry run.
     fn helper_would_sign(&self, server: &CheckedServer<'_>, reply: &HelperReply) -> bool {
-        // Without tokens, a recorded signer is the CA of a certificate. `is_certified` means that we signed it, and
-        // `certifies` that we would sign the new one.
+        // `sent.signer()` is the key or CA behind the server's last credentials. If we issue no tokens, it can only be
+        // a CA. `is_certified` means that we signed that certificate, and `certifies` that we would sign the new one.
         let has_signed = |snapshot: &ServerSnapshot| {
             let has_certificate = !self.site.cycle.features.ed25519 && snapshot.sent.signer().is_some();
             has_certificate && !snapshot.is_certified
@@ -506,6 +510,7 @@ impl<'a> PreflightBatch<'a> {
         let binding = binding_of(server.name);
         let shown = server.snapshot.as_ref().and_then(|snapshot| snapshot.input.machine.as_ref());
 
+        // Without a binding, the labels count as lost unless the snapshot shows that the machine had none.
         let is_unbound = binding.key.is_none() && binding.labels.is_empty();
         is_unbound && shown.is_none_or(|machine| !machine.labels.is_empty())
     }
@@ -527,7 +532,8 @@ impl<'a> PreflightBatch<'a> {
                 let jwt = server.claims.as_ref().and_then(|claims| claims.helper_json().ok());
                 HelperInput { jwt, ..snapshot.input.clone() }
             }
-            // This shows whether it would be deferred, although not what it would get.
+            // Without a snapshot, rules that only need the server's name still show whether it would be deferred.
+            // Example data stands in for the rest, so the resulting configuration is not compared with anything.
             None if rules.needs_only_name => HelperInput::example(*self.site.cycle.features),
             None => return None,
         };
@@ -577,12 +583,16 @@ impl<'a> PreflightBatch<'a> {
             }
         }
 
+        // Without tokens this passes `None`, which keeps the signer of the certificate.
         sent.set_signer(self.token_signer().await?);
         Ok(())
     }
 
-    /// For a helper that can't be run, only checks the credentials that Quartermaster itself signs. Always fails,
-    /// with `why` as the reason that the rest is unknown.
+    /// Replaces `check_configuration` if the helper can't be run. Always fails, with `why` as the reason that the
+    /// configuration is unknown.
+    ///
+    /// It assumes that the server would get its last configuration again, and only checks the credentials that
+    /// Quartermaster itself signs. A replaced signing key or CA therefore still shows as a change.
     async fn sign_for_helper(&self, server: &mut CheckedServer<'_>, why: &str) -> Result<(), Problem> {
         if let Some(snapshot) = &server.snapshot {
             let mut sent = snapshot.sent.clone();

@@ -25,7 +25,8 @@ impl Records {
         self.settings.admissions.as_deref()
     }
 
-    /// Whether we have reprovisioned this server, and it is either still unconfigured or did not come back.
+    /// Whether we have reprovisioned this server, and it is either still unconfigured (`expects`) or did not come
+    /// back. An attempt passes this to admission, which then expects a machine in provisioning mode under the name.
     pub fn is_called_back(&self, host: &Identity) -> bool {
         // The server was configured after its reprovision request, but has not come up.
         let has_failed =
@@ -38,8 +39,10 @@ impl Records {
         self.admissions().is_some_and(|admissions| admissions.binding(host).key.is_some())
     }
 
-    /// Replaces the set of names to which several machines answer. Those that no host key binding can tell apart are
-    /// *ambiguous*, and are scheduled for renewal again once that ends.
+    /// Replaces the set of names to which several machines answer (`cloned`).
+    ///
+    /// Such a name is also *ambiguous* if it is not bound, because no host key then says which machine owns it.
+    /// Renewal skips ambiguous names, so a name that is no longer ambiguous is scheduled again.
     pub fn note_clones(&self, state: &mut RolloutState, names: BTreeSet<Identity>) {
         let ambiguous: BTreeSet<_> = names.iter().filter(|name| !self.is_bound(name)).cloned().collect();
         state.fleet_scan.cloned = names;
@@ -64,23 +67,25 @@ impl Records {
         self.note_clones(state, names);
     }
 
-    /// Whether an operator has removed the machine of this name.
+    /// Whether an operator has removed the machine of this name, and the name has not been given to another since.
     pub fn is_removed(&self, name: &Identity) -> bool {
         self.admissions().is_some_and(|admissions| admissions.is_removed(name))
     }
 
-    /// Whether the name was taken from its machine and has no new owner yet. Only a former owner can be running under
-    /// it.
+    /// Whether a machine has lost the name, through `remove` or to another key through `accept`, and no machine was
+    /// admitted since. Only a former owner can be running under such a name.
     pub fn is_vacant(&self, name: &Identity) -> bool {
         self.admissions().is_some_and(|admissions| admissions.is_vacant(name))
     }
 
-    /// How requests distinguish the owner of this name from former owners. `None` if it has had none.
+    /// How requests distinguish the owner of this name from former owners: by a mark in its facts, and by the age of
+    /// its token. `None` if the name has had no former owner.
     pub fn addressee(&self, name: &Identity) -> Option<Addressee> {
         self.admissions()?.addressee(name)
     }
 
-    /// Forgets a server with its history, as the command `forget` does.
+    /// Forgets a server, as the command `forget` does. The three steps tell the roster to drop it, remove its record,
+    /// and delete its history from the journal.
     pub fn erase(&self, host: &Identity) {
         self.change().note_forgotten(host);
         self.forget(host);
@@ -114,6 +119,9 @@ impl Records {
     }
 
     /// Why the server must not be reprovisioned, if a removed machine could return in its place.
+    ///
+    /// That is possible if the name is not bound, and a machine that was removed from it still answers, or was revoked
+    /// and may still have valid credentials. `running` is the name under which the server answers.
     pub fn removal_obstacle(&self, running: &Identity) -> Option<String> {
         // `ousted` has the names under which a removed or replaced machine was found still running.
         let both_answer = self.read().fleet_scan.ousted.contains(running);

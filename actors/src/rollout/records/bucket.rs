@@ -20,7 +20,9 @@
 //! `forget`.
 //!
 //! `read()` and `change()` take the lock on the rollout's state. In that state, `bucket.stored` has the sequence number
-//! and version of each record in the bucket. `adopt` puts a record into memory without writing it back.
+//! and version of each record in the bucket, and `bucket.highest_seen` the highest sequence number of any key so far.
+//! `adopt` puts a record into memory without writing it back. `upgraded` decrypts the private part of a record from
+//! the bucket, and completes a record of an earlier release.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -76,6 +78,9 @@ impl SharedStore {
 
     /// Takes a governor slot, and returns its number. `None` if the governor is full, or `previous` is not its latest
     /// slot.
+    ///
+    /// A caller that has counted the slots passes the latest one as `previous`. It can thus keep to a lower limit than
+    /// the governor's, because the request fails if another instance has taken a slot since.
     pub(in crate::rollout) async fn take_slot(
         &self,
         holder: &str,
@@ -114,7 +119,8 @@ impl BucketCopy for Records {
         self.shared_facts.note_watch_restarted();
         let bucket = &mut self.change().bucket;
 
-        // The last watch may have ended before it delivered our own writes.
+        // Forget what the bucket had, but keep the highest sequence number, by which `delivered` recognizes old
+        // values. `stored` also has our own writes, which the last watch may have ended before delivering.
         for (_, stamp) in bucket.stored.drain() {
             bucket.highest_seen = bucket.highest_seen.max(stamp.sequence);
         }
@@ -136,7 +142,8 @@ impl BucketCopy for Records {
         }
 
         // A broker that has lost its disk serves watches while it replays the bucket's history. It can
-        // deliver the record of a forgotten server, and skip the removal because that was purged.
+        // deliver the record of a forgotten server, and skip the removal because that was purged. A removed record
+        // has no version to compare, so an old value that would add or remove a record is doubted.
         if is_replayed && let Some(host) = state.added_or_removed(key, value) {
             state.mark_for_reread(host, sequence);
             return;
@@ -178,6 +185,7 @@ impl Records {
             if written.is_ok() {
                 written = self.reread_from_stream_leader(shared).await;
             }
+            // After an error, records are normally not written in this round. But the removals of an operator's
             // `forget` must not wait for orders that can't be read.
             if written.is_ok() || self.read().bucket.has_removals() {
                 written = written.and(self.write_records().await);
@@ -221,6 +229,9 @@ impl Records {
 
     /// Applies the stream leader's `value` instead of the doubted one, which had the sequence number `delivered`.
     /// Schedules a write if our record is newer.
+    ///
+    /// `delivered` is 0 if the record was doubted because the watch did not deliver it. `sequence` is that of `value`,
+    /// and is 0 if the bucket lacks the key.
     pub(in crate::rollout) fn note_reread(
         &self,
         host: &Identity,
@@ -238,8 +249,8 @@ impl Records {
             let had_record = state.records.get(host).is_some();
             self.changed_elsewhere(state, &key, sequence, value);
 
-            // A real change with an old sequence number means that the bucket was recreated, and counts from zero
-            // again.
+            // The leader has confirmed the doubted value, and it has added or removed a record. So the value is new
+            // despite its low sequence number, which means that the bucket was recreated and counts from zero again.
             let was_news = had_record != state.records.get(host).is_some();
             if was_news && sequence == delivered {
                 state.bucket.highest_seen = sequence;
@@ -331,11 +342,11 @@ impl Records {
             is_discarded = state.bucket.discarded.contains(host);
         }
 
-        // `sealed` encrypts the record's private part. `upgraded` decrypts it, and completes an earlier release's
-        // record.
+        // `sealed` encrypts the record's private part. `own` is `None` if the unwritten change is a removal.
         let own = own.map(|record| self.sealed(host, record));
 
-        // After a conflict, this runs again with the value that the bucket has then.
+        // After a conflict, this runs again with the value that the bucket has then. The bucket's record wins if
+        // its version is at least ours, or if we are removing the record and have not seen that version.
         let mut newer = None;
         let mut change = |stored: &[u8]| {
             newer = None;
@@ -410,6 +421,7 @@ impl Records {
     /// Applies a new order to pause or resume all instances. An instance that an operator has paused or resumed
     /// individually since then stays that way.
     async fn follow_pause_order(&self) {
+        // `pause_changed` is the time of the latest order, and `followed_pause` that of the last one applied here.
         let OperatorOrders { pause, pause_changed, .. } = self.read().orders().clone();
         if self.read().bucket.followed_pause() >= pause_changed {
             return;
@@ -467,6 +479,8 @@ impl Records {
 
         // Distinguish an operator's `forget` from other removals, because only `forget` takes a server out of our
         // queue. An attempt that ends without a change removes its record too, but that server is still waiting.
+        // Such a record was `Configuring`. If we have no record, the removal only counts as `forget` if the key is
+        // new to us, and we are not removing the record ourselves (`removed`).
         let may_be_forgotten = match own {
             Some(own) => own.phase() != RecordPhase::Configuring,
             None => previous.is_none() && !state.bucket.removed.contains_key(host),

@@ -8,9 +8,13 @@
 //! A server needs a valid provisioning.jwt to connect in provisioning mode. That token is *unknown* if the record
 //! doesn't have its expiry.
 //!
+//! Two kinds of request occur here. An *operator's request* (`record.request`) asks us to reprovision a server. A
+//! *reprovision request* is the RPC that we then send, as we do for a scheduled renewal. From that RPC on, a record
+//! `is_reprovisioning` until the server is configured, and `is_in_renewal` until the server is in service again.
+//!
 //! If its configuration renames a server, the record keeps the original name (`recorded_name`), and `serves_as` has the
-//! new one. `read()` and `change()` take the lock on the rollout's state. The *responsible* instance is the one that
-//! renews servers.
+//! new one. `self.read()` and `self.change()` take the lock on the rollout's state, whereas `record.change` describes
+//! the server's latest provisioning or renewal. `apply` passes an event to a record's state machine.
 
 use quartermaster_proto::choria::Identity;
 
@@ -27,7 +31,9 @@ impl Records {
     pub fn expects(&self, host: &Identity) -> bool {
         let records = &self.read().records;
         let is_expected = |record: &ServerRecord| {
-            // Another process may have started an attempt, and exited before it configured anything.
+            // If an attempt of this process is configuring the server (`is_in_attempt`), the server is no longer
+            // expected. An attempt of another process may have exited before it configured anything, so in that
+            // case the record from before the attempt counts.
             let record = if record.is_in_attempt() { record } else { record.before_attempt() };
             record.is_reprovisioning() && record.phase() != RecordPhase::Serving
         };
@@ -104,6 +110,9 @@ impl Records {
 
     /// Whether the server was reprovisioned although its provisioning was expected to fail, and no operator has
     /// forced that.
+    ///
+    /// That happens in an emergency renewal. The attempt then lets the server wait in provisioning mode instead of
+    /// sending it an unusable configuration (`host/config_checks.rs`).
     pub fn is_failure_foreseen(&self, host: &Identity) -> bool {
         let is_forced =
             |record: &ServerRecord| record.request.is_some_and(|request| request.forces(self.now()));
@@ -113,11 +122,13 @@ impl Records {
             .is_some_and(|record| record.is_reprovisioning() && record.is_foreseen() && !is_forced(record))
     }
 
-    /// Whether we have taken the server out of service, and no operator has forced that.
+    /// Whether we have taken the server out of service, and no operator has forced that. An attempt refuses to send
+    /// such a server a configuration that would lock it out.
     pub fn is_in_unforced_renewal(&self, host: &Identity) -> bool {
-        // The request stays in the record until the server is configured. After that, `change` has the flag.
+        // The operator's request stays in the record until the server is configured. After that, `change` has the
+        // flag. `--force` expires, so it is checked as of the start of the change, and stays in effect for that change.
         let is_forced = |record: &ServerRecord| match (record.request, &record.change) {
-            (Some(request), Some(call)) => request.forces(call.started.seconds()),
+            (Some(request), Some(change)) => request.forces(change.started.seconds()),
             (None, Some(change)) => change.is_forced,
             (_, None) => false,
         };
@@ -158,7 +169,8 @@ impl Records {
         let state = &mut *self.change();
 
         // These servers have already been sent their request. If it has no effect, it must not be repeated. Only the
-        // responsible instance sends requests, so only that instance changes these records.
+        // responsible instance sends requests, so only that instance changes these records. `awaited_records` has
+        // the servers with a change under way, and those that are out of service after one.
         if is_responsible {
             let called: Vec<_> = state
                 .records

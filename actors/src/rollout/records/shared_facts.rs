@@ -11,7 +11,8 @@
 //! beyond three quarters of a bucket's size limit, which leaves room for records.
 //!
 //! A server's *snapshot* is the encrypted copy of its last provisioning, in its record. It has the key of its facts, so
-//! `snapshot.owns(facts)` tells whether they belong together. `ROUND` is one second.
+//! `snapshot.owns(facts)` tells whether they belong together. A snapshot either refers to facts that are stored apart
+//! (`has_separate_facts`), or contains them (`has_facts`), or has none. `ROUND` is one second.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::Bound;
@@ -89,6 +90,7 @@ impl SharedFacts {
         self.changed.notify_one();
     }
 
+    /// Wakes the loop if the server's facts were waiting for its record to reach the bucket.
     pub fn note_record_written(&self, host: &Identity) {
         if self.state.lock().queued.contains(host) {
             self.changed.notify_one();
@@ -147,7 +149,8 @@ impl Records {
         self.shared_facts.stamp(host).digest
     }
 
-    /// Whether more facts can be moved out of records: the watch is current, and no write has failed.
+    /// Whether `outlook/stored_facts.rs` may move more facts out of the records that still contain them. In a cluster,
+    /// the watch must be current, and no write may have failed.
     pub fn accepts_more_facts(&self) -> bool {
         let facts = self.shared_facts.state.lock();
         !self.is_shared() || (facts.is_current && facts.failed.is_empty())
@@ -311,6 +314,8 @@ impl Records {
         if state.records.get(host).is_none_or(|record| record.snapshot.as_ref() != Some(&sealed)) {
             return Ok(());
         }
+        // The journal only keeps facts for the servers whose snapshot it has, which are those that this instance has
+        // configured.
         if !journal.has_snapshot(host) {
             // Without a state directory, the journal would keep these facts in memory.
             journal.delete_facts(host);
@@ -388,7 +393,8 @@ impl Records {
         let change = |stored: &[u8]| {
             let has_read = !std::mem::take(&mut is_first_try);
             let is_there = has_read && stored == value;
-            // Facts that have arrived in the meantime may belong to a record that we have yet to see.
+            // A deletion is not repeated after a conflict, because the facts that have arrived in the meantime may
+            // belong to a record that we have yet to see.
             let is_wanted = self.snapshot_of(host).as_ref() == snapshot && !(has_read && value.is_empty());
             is_stored = is_there || is_wanted;
             Ok::<_, BucketError>((is_wanted && !is_there).then(|| value.to_vec()))

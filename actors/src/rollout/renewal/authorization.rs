@@ -8,9 +8,13 @@
 //! An answer may be forged, so it never blocks the renewal of its server. But the first check after a renewal decides
 //! whether that renewal has succeeded, so a refusal then counts against `renewal.max_failures`.
 //!
-//! `authorization_checks` is that schedule: `open` has the checks in flight, `move_to` sets a server's next time, and
-//! `note` derives it from the record. A record `awaits_check` from the confirmation of its renewal until that first
-//! check has a result. `records.change()` takes the write lock on the rollout's state.
+//! A check (`CallQuestion`) is a reprovision request with invalid data. Choria authorizes a request before it decodes
+//! the data, so the error shows whether the request is allowed (`CallAnswer`). Early releases of Choria decode nothing
+//! and would really enter provisioning mode, so a check is only sent if the server's version is known to be safe.
+//!
+//! `authorization_checks` is the schedule of the checks: `open` has those in flight, `move_to` sets the time of a
+//! server's next check, and `note` derives that time from the record. A record `awaits_check` from the confirmation
+//! of its renewal until the first check has a result. `records.change()` takes the write lock on the rollout's state.
 
 use std::time::Duration;
 
@@ -27,10 +31,11 @@ use crate::rollout::state::authorization::ServerAnswer;
 use crate::rollout::state::record::{RecordEvent, RecordPhase, ServerRecord};
 use crate::rollout::time::DAY;
 
-/// The time between two checks: if an operator or a renewal is waiting, normally, and while servers are being
-/// provisioned.
+/// The time between two checks if an operator or a renewal waits for the answer.
 const URGENT_GAP: Duration = Duration::from_millis(5);
+/// The time between two routine checks.
 const GAP: Duration = Duration::from_millis(50);
+/// The time between two routine checks while any server is being provisioned or renewed.
 const BUSY_GAP: Duration = Duration::from_secs(1);
 /// Maximum number of checks in flight.
 const MAX_OPEN: usize = 64;
@@ -75,7 +80,8 @@ impl Renewal {
         }
     }
 
-    /// Whether checks are enabled, and this is the instance that renews and can reach the servers.
+    /// Whether checks are enabled, this instance may reprovision servers now, and it has a fleet connection
+    /// (`sees_servers`) on which at least one network is reachable (no `fleet_problem`).
     fn can_send_checks(&self) -> bool {
         let is_on = self.records.read().records.authorization_checks.checks_as().is_some();
         is_on
@@ -155,8 +161,8 @@ impl Renewal {
         }
     }
 
-    /// Pings a server, and sends it the check that suits its Choria version. The error is the delay until the next
-    /// try.
+    /// Pings a server, and sends it a check if that is safe with its Choria version. The error is the delay until the
+    /// next try, which is a day if the version is unknown or unsafe.
     async fn send_authorization_check(
         &self,
         host: &Identity,
@@ -176,7 +182,8 @@ impl Renewal {
             return Err(RETRY_AFTER);
         };
 
-        // Another machine with this name may have any version.
+        // The snapshot's version only applies to the machine that we configured. A clone, or a machine with another
+        // token, may run a version that would take the check for a real request.
         let is_known = {
             let state = self.records.read();
             is_still_in_service(&state, host, record)

@@ -3,6 +3,13 @@
 //! [`OutOfService`] is a field of every `ServerRecord`, and `record/events.rs` makes its transitions. Only the part
 //! in `StoredOutOfService` is stored, because earlier releases share the records. In particular, `before` is usually
 //! only known to the process that began the change.
+//!
+//! A renewal passes through these values:
+//!
+//! 1. `ReprovisionSent`: `before` is the record of the server in service, for the case that it refuses the request.
+//! 2. `InCycle`: `before` is the record of step 1, for the case that the attempt sends no configuration. With
+//!    `stores_before`, other processes read this value as `Reconfigured`, with that record in `call`.
+//! 3. `Reconfigured`, while the server restarts, and `No` once it is in service.
 
 use serde::{Deserialize, Serialize};
 
@@ -43,13 +50,13 @@ impl OutOfService {
         }
     }
 
-    /// The value that another process would read from storage.
+    /// The value that another process would read from storage, without what only this process knows.
     pub(super) fn as_stored(&self) -> Self {
         StoredOutOfService::from(self.clone()).into()
     }
 
-    /// The value with which the next phase begins. Only a reprovision request carries over, until the server is
-    /// configured or in service.
+    /// The value with which the record's next phase begins, unless the event sets another. Only the fact that a
+    /// reprovision request was sent carries over, because it holds until the server is configured or in service.
     pub(super) const fn in_next_phase(&self) -> Self {
         if matches!(self, Self::ReprovisionSent { .. }) {
             Self::ReprovisionSent { before: None }

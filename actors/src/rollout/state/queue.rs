@@ -10,6 +10,13 @@
 //!
 //! `digest` identifies the present rules or helper and our settings. A revision is that digest, plus anything that
 //! the helper adds to it. A *probe* is a single server that tests whether a pause can end.
+//!
+//! A revision's clearance is `Open(limit)` if that many servers may be unconfirmed, `Paused`, or `Probe` if it is
+//! paused but one probe may go. A pause typically ends like this:
+//!
+//! 1. While the clearance is `Paused`, all waiting requests become outdated, and one is refreshed at intervals.
+//! 2. The clearance becomes `Probe`. The refreshed attempt returns with a new request, which is granted as the probe.
+//! 3. The clearance becomes `Open`, and all outdated requests are refreshed at once.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::time::Duration;
@@ -61,7 +68,7 @@ pub struct SlotQueue {
     waiting: VecDeque<SlotRequest>,
     /// When an outdated request was last refreshed.
     last_refresh: Option<Instant>,
-    /// The server of that request, until its next attempt asks for a slot.
+    /// The server whose request was refreshed last, until its attempt asks for a slot again.
     refreshing: Option<Identity>,
     /// For each server whose request was refreshed, the digest of the settings in that request.
     earlier_settings: HashMap<Identity, u64>,
@@ -158,12 +165,14 @@ impl RolloutState {
             None => Clearance::Open(staging.canary),
         };
 
+        // Of the revisions with the present digest, the one that was used last.
         let latest = records.canary_limits.latest(digest);
         let is_latest_open = matches!(clearance_of(&latest), Clearance::Open(_));
         let is_refresh_due = last_refresh.is_none_or(|last| last.elapsed() >= PROBE_REFRESH_EVERY);
 
-        // The best probe is the machine that is least like the lost ones: if those had a fault of their own,
-        // it is the least likely to share it.
+        // The first outdated request is refreshed next, and so becomes the probe. Put the server first whose name is
+        // least like the names of those that did not come back: broken machines tend to come in batches, and this
+        // one is the least likely to share their fault.
         if is_refresh_due
             && let Some(brake) = records.canary_limits.get(&latest)
             && clearance_of(&latest) == Clearance::Probe
@@ -189,6 +198,7 @@ impl RolloutState {
                 clearance
             };
 
+            // A request that only becomes outdated now is not refreshed before the next call.
             let was_outdated = request.is_outdated;
             if clearance == Clearance::Paused {
                 request.is_outdated = true;

@@ -32,7 +32,8 @@ pub(in crate::rules) struct CellAudit {
     columns: BTreeMap<String, ColumnAudit>,
     /// The problems found, each with the first row that has it.
     problems: BTreeMap<CellProblem, Span>,
-    /// An expression uses all of `row`, and doesn't only compare it with null.
+    /// An expression uses all of `row`, and doesn't only compare it with null. The readers then have to keep all
+    /// columns, and not only those in `wanted`.
     pub reads_whole_row: bool,
 }
 
@@ -153,7 +154,11 @@ fn reads_whole_row(template: &StepTemplate) -> bool {
     }
 }
 
-/// The parts of a reply that read this column, with a plain word for all other values. `None` if there are none.
+/// Reduces a rule's output to the parts that read this column, so that it can be evaluated with one cell alone.
+/// `None` if no such part can be isolated.
+///
+/// In text and lists, the harmless word `x` replaces whatever reads other values. For the column `site`,
+/// `${row.site}.${server.identity}` becomes `${row.site}.x`.
 fn parts_reading_column(template: &StepTemplate, column: &str) -> Option<StepTemplate> {
     let references = template.references();
     let own = references.iter().filter(|reference| column_of(reference) == Some(column)).count();
@@ -217,7 +222,12 @@ fn is_empty(value: &Value) -> bool {
     value.is_null() || value.as_str() == Some("")
 }
 
-/// Runs a probe on the one cell that `scope` has.
+/// Runs a probe on the one cell that `scope` has, and returns the first of these problems:
+///
+/// 1. The cell is inserted into text, but has no form as text, such as a list.
+/// 2. The cell is empty in `try(row.column, DEFAULT)`, which yields the empty cell and not the default.
+/// 3. The probe can't be evaluated with this cell.
+/// 4. A comparison is false, although the cell looks like another spelling of the expected value.
 fn examine(probe: &StepTemplate, scope: &Scope) -> Option<CellProblem> {
     let reference = *probe.references().first()?;
     let cell = known(&StepTemplate::Reference(reference.clone()), scope)?;
@@ -270,6 +280,7 @@ fn examine(probe: &StepTemplate, scope: &Scope) -> Option<CellProblem> {
 
 /// For the arguments of a comparison that is false, the constant that the cell was probably meant to equal.
 fn near_miss(arguments: &[StepTemplate], scope: &Scope) -> Option<String> {
+    // `CellEquals` has the cell first. `contains(LIST, VALUE)` can have it on either side.
     let (cells, constants) = match arguments {
         [constants, cells] if constants.references().is_empty() => (cells, constants),
         [cells, constants] => (cells, constants),
@@ -308,7 +319,7 @@ fn may_mean(cell: &str, expected: &str) -> bool {
         answer => answer == flag(&expected),
     };
 
-    // Another code page changes only the letters beyond ASCII.
+    // A file in another character encoding garbles only the letters beyond ASCII, so compare the others.
     let is_recoded =
         !expected.is_ascii() && unaccented(&expected).len() > 1 && unaccented(&cell) == unaccented(&expected);
 

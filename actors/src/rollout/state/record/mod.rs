@@ -10,6 +10,16 @@
 //!
 //! A server is *unmonitored* if its configuration sends it to a broker network that this instance is set not to
 //! watch. A step with `once` is a provider step that belongs only to a server's first provisioning.
+//!
+//! While we have a server out of service, the field `away` says how far the change has come:
+//!
+//! - `ReprovisionSent`: the server was sent a reprovision request, and has not been configured since.
+//! - `InCycle`: an attempt of this process is configuring the server.
+//! - `Reconfigured`: a reprovisioned server may have been configured, and is not in service yet.
+//! - `Updating`: the server was told to upgrade Choria, outside of a renewal.
+//!
+//! The first two can contain the preceding record (`before`), which is restored if the step has no effect.
+//! `Reconfigured` can contain the record as of the reprovision request (`call`), whose snapshot a rollback needs.
 
 mod events;
 
@@ -107,7 +117,8 @@ pub struct ServerChange {
     pub is_renewal: bool,
     /// The change tests whether an automatic pause may end.
     pub is_probe: bool,
-    /// The revision had already worked for enough servers when the change began.
+    /// The revision had already worked for enough servers to get probes during a pause when the change began. This is
+    /// stored so that the canary limit can be rebuilt from the records.
     pub is_proven: bool,
     /// The server is not expected to come back into service, so slow start ignores the change. The server is to be
     /// shut down, to wait in provisioning mode, or to leave our reach.
@@ -122,7 +133,8 @@ pub struct ServerChange {
     /// Set if the server was locked out, and has entered provisioning mode without a reprovision request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rescue: Option<ServerRescue>,
-    /// Set if the server may be rolled back: the name under which its previous configuration is encrypted.
+    /// Set if the server may be rolled back: its name when the change began. The snapshot with the previous
+    /// configuration can only be decrypted with that name, and the record may move to another name meanwhile.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub way_back: Option<Identity>,
     /// A digest of the non-secret settings in the new configuration, without the server's own name.
@@ -410,10 +422,11 @@ impl ServerRecord {
         self.change.as_ref()?.way_back.as_ref()
     }
 
-    /// The field `away` of the next record, when an attempt gives the server `snapshot`. `facts` are those of this
-    /// record.
+    /// Builds the field `away` for the record that replaces this one when an attempt begins to configure the server.
     ///
-    /// This record is stored inside the next one if it has a rollback target, and both snapshots fit.
+    /// The result contains this record, with its separately stored `facts`, so that it can be restored. `snapshot` is
+    /// the attempt's new snapshot. This record is also written to storage, so that another process can roll the
+    /// server back, if it has a rollback target and both snapshots fit into one record.
     fn in_cycle(&self, snapshot: Option<&SealedSnapshot>, facts: Option<SealedFacts>) -> OutOfService {
         let has_rollback_target = self.is_reprovisioning() && self.way_back().is_some();
         let has_room = self.snapshot.as_ref().zip(snapshot).is_none_or(|(old, new)| old.fits_beside(new));
@@ -442,8 +455,9 @@ impl ServerRecord {
 
     /// When the server failed its renewal. `None` if it has worked since.
     ///
-    /// Releases up to 0.5.0 don't store that time. Their servers have failed if they are out of service after a
-    /// renewal, unless the loss is marked as corrected.
+    /// Releases up to 0.5.0 don't store that time. Without it, a server counts as failed since the start of its phase
+    /// if it is out of service after a renewal. The exceptions are a server whose settings have been corrected since,
+    /// one that an emergency renewal keeps waiting, and one that an operator has forced out of our reach.
     pub fn failed_at(&self) -> Option<UnixMillis> {
         let is_waiting = self.phase() == RecordPhase::Returned && self.is_withheld();
         let is_lost = self.phase().is_stuck_out_of_service()
@@ -498,6 +512,10 @@ impl ServerRecord {
     }
 
     /// Derives the variants of `away` that have no stored field of their own from the phase and the change.
+    ///
+    /// `ReprovisionSent` is stored, so an unfinished renewal without it must have configured the server. Any other
+    /// server that is expected in provisioning mode, or has not appeared there in time (`NoReturn`), must have been
+    /// told to upgrade.
     fn with_derived_out_of_service(mut self) -> Self {
         if self.away != OutOfService::No {
             return self;
@@ -517,13 +535,16 @@ impl ServerRecord {
     /// Whether a machine has ever been in service under this record's name.
     pub fn has_served(&self) -> bool {
         let is_in_service = matches!(self.phase, Some(RecordPhase::Serving | RecordPhase::Absent));
-        // Without a change, the server was only told to upgrade Choria.
+        // An unverified server is assumed to be in service if we have configured it. Without a change, it was only
+        // told to upgrade Choria.
         let is_assumed = self.phase == Some(RecordPhase::Unverified) && self.change.is_some();
         is_in_service || is_assumed || self.served_before || self.is_in_renewal()
     }
 
-    /// Whether the server has come into service since `old`. A canceled change doesn't count, because it only
-    /// restores an earlier record.
+    /// Whether this record, which replaces `old`, shows that the server has come into service.
+    ///
+    /// A canceled change doesn't count. It restores an earlier record, which has another `change` than `old` and no
+    /// later `since`.
     pub fn confirms(&self, old: &Self) -> bool {
         let was_open = !matches!(old.phase(), RecordPhase::Serving | RecordPhase::Absent);
         was_open
@@ -541,6 +562,9 @@ impl ServerRecord {
 
     /// Takes in a record that another instance wrote just before this process began its change. If the change has no
     /// effect, that record is restored.
+    ///
+    /// For example, we begin a change from version 10, while another instance writes version 11. Our record wins
+    /// because its version is the current time, but `other` (11) must replace version 10 as the record to restore.
     pub fn note_predecessor(&mut self, other: Self) {
         if let Some((own, theirs)) = self.once.as_mut().zip(other.once.as_ref())
             && own.version < theirs.version
@@ -557,6 +581,7 @@ impl ServerRecord {
             return;
         }
 
+        // The facts that were kept with the previous record to restore are only valid for the same snapshot.
         self.away = if self.is_in_attempt() {
             let facts = self.away.before_mut().and_then(|before| before.snapshot.as_mut()?.take_facts());
             let has_same_facts = self.before_attempt().snapshot == other.snapshot;

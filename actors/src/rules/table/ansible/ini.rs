@@ -5,8 +5,9 @@
 //!
 //! `Table::parse` calls this reader. A mistake in a host's line fails only that host, and any other rejects the file.
 //!
-//! `remark` adds a warning. `note_unread` marks text that may name a host without listing it, so that its lookup
-//! fails instead of finding it unknown.
+//! The `TableReader` has the file's text, and collects the results. Its `remark` adds a warning. Its `note_unread`
+//! marks malformed text that may contain a host's name: a lookup of such a host fails with an error, instead of
+//! reporting that the inventory doesn't list it. Groups are identified by the numbers that `intern_group` assigns.
 
 use std::collections::BTreeSet;
 
@@ -27,6 +28,7 @@ enum Section {
     Children,
 }
 
+/// Whether the text has a section header, by which an inventory without a known file extension is recognized as INI.
 pub(in crate::rules::table) fn has_sections(text: &str) -> bool {
     lines(text).any(|line| heading(line).is_some())
 }
@@ -57,7 +59,8 @@ fn heading(line: &str) -> Option<(&str, Section)> {
 }
 
 impl AnsibleInventory {
-    /// A mistake outside of a host's line concerns a whole group, so it is an error of the file.
+    /// Reads the groups with their variables, and indexes the hosts. A mistake outside of a host's line concerns a
+    /// whole group, so it rejects the file.
     pub(in crate::rules::table) fn read_ini(reader: &mut TableReader<'_>) -> Result<Self, TableError> {
         let mut inventory = Self { is_ini: true, ..Self::new() };
         let mut defined = BTreeSet::from([ALL, UNGROUPED]);
@@ -88,9 +91,11 @@ impl AnsibleInventory {
                 Section::Hosts => {
                     let pattern = without_comment(line).split_whitespace().next().unwrap_or_default();
                     let pattern = pattern.trim_matches(['"', '\'']);
+                    // A pattern such as `web[1:3]` stands for several hosts, which share the line's variables.
                     inventory.add_hosts(pattern, line, EntryKind::Member(group), reader);
 
-                    // A line break may be missing.
+                    // In a line such as `web1 web2`, a line break may be missing, and `web2` must not count as
+                    // unlisted. `host_variables` rules out that the word is only a part of a quoted value.
                     let mut words = without_comment(line).split_whitespace().skip(1);
                     if words.any(|word| !word.contains('=')) && host_variables(line).is_none() {
                         reader.note_unread(line);
@@ -126,7 +131,7 @@ impl AnsibleInventory {
         };
         let parsed = literal::python(value.trim());
 
-        // A host with a variable may have been appended to this section.
+        // A line such as `web3 role=db` is probably a host that was appended to a file that ends with this section.
         if name.trim().contains(char::is_whitespace) {
             reader.note_unread(name);
         }
