@@ -349,12 +349,11 @@ fn addresses(brokers: &str) -> impl Iterator<Item = String> {
     brokers.split(',').map(address_of)
 }
 
-/// The addresses without credentials. A password may contain a comma, so a list with credentials loses its other
-/// items.
+/// The addresses without credentials. A password may contain `,` and `@`, so everything up to the last `@` is left
+/// out, even if it has other addresses.
 fn shown_brokers(brokers: &str) -> String {
-    let has_credentials = brokers.contains('@');
-    let items = brokers.split(',').filter(|item| item.contains('@') == has_credentials);
-    escape_bounded(&items.map(address_of).collect::<Vec<_>>().join(","), MAX_BROKERS)
+    let after_credentials = brokers.rsplit('@').next().unwrap_or_default();
+    escape_bounded(&addresses(after_credentials).collect::<Vec<_>>().join(","), MAX_BROKERS)
 }
 
 #[cfg(test)]
@@ -398,6 +397,7 @@ mod tests {
             ("east.example.net:4333", "customer", None),
             ("nats://east.example.net:4223, b:1", "default", Some("east.example.net:4223,b:1")),
             ("nats://user:sec,r/et@other:4222", "default", Some("other:4222")),
+            ("nats://user:se@cr,et@other:4222, b:1", "default", Some("other:4222,b:1")),
         ] {
             assert_eq!(several().place(listing(brokers)), placed(Some(network), undeclared), "{brokers}");
         }
