@@ -18,7 +18,7 @@ w[08:10:2].[a:b].net
 both.net a=later
 [db]
 both.net
-db.net site=own
+db.net site=own hex=0x-1 octal=0o+7 binary=0b+1
 [web:vars]
 tier = web
 b = True # comment
@@ -62,7 +62,7 @@ db:
   hosts:
     both.net: {b: later}
     db.net: {lost: 1}
-    db.net: {site: own, note: !unsafe text}
+    db.net: {site: own, note: !unsafe text, hex: 0x-1, octal: 0-7, binary: 0b+1}
   vars: {tier: db}
 "#;
 

@@ -77,6 +77,11 @@ fn signed(text: &str) -> Option<(i8, String)> {
 }
 
 fn integer(sign: i8, digits: &str, base: u32) -> Option<Value> {
+    // `from_str_radix` accepts a sign, but `0x-1` is text for Ansible.
+    if digits.starts_with(['+', '-']) {
+        return None;
+    }
+
     let number = i128::from_str_radix(digits, base).ok()?.checked_mul(sign.into())?;
     Some(json::number(&number.to_string()))
 }
