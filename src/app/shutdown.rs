@@ -140,7 +140,7 @@ impl Shutdown<'_> {
     /// Gives the running cycles of called servers the time to finish, or else to put them back.
     async fn put_back_called(&self) {
         let rollout = &self.parts.rollout;
-        RolloutOperations(rollout).stop_waiting_for_site();
+        RolloutOperations(rollout).stop_waiting_for_helper();
 
         let is_awaited = |host: &HostView| {
             may_soon_be_configured(host) && RolloutOperations(rollout).has_rollback_target(&host.identity)

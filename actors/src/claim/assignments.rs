@@ -83,9 +83,9 @@ pub struct Assignments {
     hosts: HashMap<Identity, KnownHost>,
     /// The other instances that take part, and when each last wrote its member key.
     members: BTreeMap<String, Instant>,
-    /// The *remembered* hosts, which this instance has discovered and leaves to others for now.
-    kept: HashMap<Identity, Remembered>,
-    /// The hosts in `kept` in a pseudorandom order that differs for each instance, so that two instances
+    /// The hosts that this instance has discovered and leaves to others for now.
+    remembered: HashMap<Identity, Remembered>,
+    /// The hosts in `remembered` in a pseudorandom order that differs for each instance, so that two instances
     /// rarely try to take the same host.
     order: BTreeSet<(u64, Identity)>,
 }
@@ -104,7 +104,7 @@ impl Assignments {
             discovery_interval,
             hosts: HashMap::new(),
             members: BTreeMap::new(),
-            kept: HashMap::new(),
+            remembered: HashMap::new(),
             order: BTreeSet::new(),
         }
     }
@@ -115,8 +115,8 @@ impl Assignments {
     }
 
     /// Number of remembered hosts of other instances.
-    pub fn kept(&self) -> usize {
-        self.kept.len()
+    pub fn remembered(&self) -> usize {
+        self.remembered.len()
     }
 
     /// All running instances, including this one.
@@ -149,29 +149,29 @@ impl Assignments {
 
     /// Remembers a host of another instance.
     pub fn remember(&mut self, host: &Identity, now: Instant) -> ClaimAssignment {
-        if let Some(kept) = self.kept.get_mut(host) {
-            kept.last_seen = now;
+        if let Some(entry) = self.remembered.get_mut(host) {
+            entry.last_seen = now;
             return ClaimAssignment::Theirs;
         }
-        if self.kept.len() >= self.max_remembered {
+        if self.remembered.len() >= self.max_remembered {
             return ClaimAssignment::Full;
         }
 
-        self.kept.insert(host.clone(), Remembered { first_seen: now, last_seen: now });
+        self.remembered.insert(host.clone(), Remembered { first_seen: now, last_seen: now });
         self.order.insert((weight(&self.identity, host.as_str()), host.clone()));
         ClaimAssignment::Theirs
     }
 
     /// Forgets a host of another instance.
     pub(crate) fn forget_remembered(&mut self, host: &Identity) {
-        if self.kept.remove(host).is_some() {
+        if self.remembered.remove(host).is_some() {
             self.order.remove(&(weight(&self.identity, host.as_str()), host.clone()));
         }
     }
 
     /// Forgets the selected hosts of other instances.
     pub(crate) fn forget_all_remembered(&mut self, select: &dyn Fn(&Identity) -> bool) {
-        self.kept.retain(|host, _| !select(host));
+        self.remembered.retain(|host, _| !select(host));
         self.order.retain(|(_, host)| !select(host));
     }
 
@@ -254,7 +254,9 @@ impl Assignments {
 
     /// Forgets the hosts that are no longer discovered, and the values that have expired in the bucket.
     fn drop_expired(&mut self, now: Instant) {
-        for (host, _) in self.kept.extract_if(|_, kept| now >= kept.last_seen + 2 * self.discovery_interval) {
+        for (host, _) in
+            self.remembered.extract_if(|_, entry| now >= entry.last_seen + 2 * self.discovery_interval)
+        {
             self.order.remove(&(weight(&self.identity, host.as_str()), host));
         }
 
@@ -262,7 +264,7 @@ impl Assignments {
     }
 
     fn is_head_start_over(&self, host: &Identity, now: Instant) -> bool {
-        self.kept.get(host).is_some_and(|kept| now >= kept.first_seen + HEAD_START)
+        self.remembered.get(host).is_some_and(|entry| now >= entry.first_seen + HEAD_START)
     }
 
     /// The state of another instance's unexpired claim on the host, and when its value arrived.

@@ -349,7 +349,7 @@ impl ClaimWorker {
     fn publish(&self) {
         let ClaimSettings { link, bucket, identity, recorder, .. } = &self.shared.settings;
         // `kept` counts the remembered hosts of other instances, and `held` our claims with a running attempt.
-        let kept = self.shared.assignments().kept();
+        let kept = self.shared.assignments().remembered();
         let members = self.shared.assignments().members(Instant::now());
         let held = self.shared.leases().values().filter(|held| held.ended.is_none()).count();
         recorder.claims_counted(held, kept, members.len());

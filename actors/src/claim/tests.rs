@@ -210,17 +210,17 @@ fn remembered_hosts_are_dropped_when_not_discovered_again() {
     bench.notice(&theirs);
     bench.pass(119);
     bench.taken(0);
-    assert_eq!(bench.assignments.kept(), 1);
+    assert_eq!(bench.assignments.remembered(), 1);
     bench.pass(1);
     bench.taken(0);
-    assert_eq!(bench.assignments.kept(), 0);
+    assert_eq!(bench.assignments.remembered(), 0);
 }
 
 #[test]
 fn the_number_of_remembered_hosts_is_limited() {
     let mut bench = ClockedAssignments::three();
     let kept = (0..5000).filter(|number| bench.notice(&host(*number)) == ClaimAssignment::Theirs).count();
-    assert_eq!((kept, bench.assignments.kept()), (1000, 1000));
+    assert_eq!((kept, bench.assignments.remembered()), (1000, 1000));
     assert_eq!(bench.assignments.remember(&host(9999), bench.now), ClaimAssignment::Full);
 }
 

@@ -102,9 +102,9 @@ impl FleetHandle {
     pub async fn forget(&self, identity: Identity) -> Result<ForgetOutcome, AskError> {
         self.call(move |keeper, ctx| {
             // In a cluster, this instance may only remember the server, to take it over from the instance that lists
-            // it. `forget_unlisted` drops that memory, which would otherwise bring the server back.
+            // it. `forget_hidden` drops that memory, which would otherwise bring the server back.
             let outcome = keeper.forget(&identity, ctx);
-            keeper.forget_unlisted(&|host| *host == identity, ctx);
+            keeper.forget_hidden(&|host| *host == identity, ctx);
             outcome
         })
         .await
@@ -169,7 +169,7 @@ impl FleetQueries<'_> {
         if !matches!(query.state, Some(HostState::Serving | HostState::Absent)) {
             let named = query.clone();
             let select = move |host: &Identity| named.matches_name(host);
-            self.0.call(move |keeper, ctx| keeper.forget_unlisted(&select, ctx)).await?;
+            self.0.call(move |keeper, ctx| keeper.forget_hidden(&select, ctx)).await?;
         }
 
         let mut forgotten = 0;

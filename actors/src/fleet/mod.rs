@@ -211,9 +211,8 @@ impl FleetKeeper {
         &self.settings.cycles.rollout
     }
 
-    /// The next server whose attempt may start. Here, to *admit* is to take a server from the queue, which has nothing
-    /// to do with the admission of machines.
-    fn admit(&self, now: Instant) -> Option<CycleTurn> {
+    /// Takes the next server whose attempt may start from the queue.
+    fn take_next_turn(&self, now: Instant) -> Option<CycleTurn> {
         let state = self.settings.cycles.run_state.borrow();
         let mut roster = self.roster();
 
@@ -247,7 +246,7 @@ impl FleetKeeper {
     fn roster_changed(&mut self, ctx: &mut Context<Self>) {
         let now = now();
         while *self.room.borrow() {
-            let Some(turn) = self.admit(now) else { break };
+            let Some(turn) = self.take_next_turn(now) else { break };
             self.start_cycle(turn, ctx);
         }
 
@@ -287,7 +286,7 @@ impl FleetKeeper {
 
     fn publish(&self) {
         // The last full count, adjusted by what has changed in the roster since.
-        let counts = self.recount.with(self.roster().counts());
+        let counts = self.recount.adjusted_by_roster(self.roster().counts());
         let sees_restarts = self.recount.sees_restarts;
 
         let changed = self.settings.publish.send_if_modified(|snapshot| {

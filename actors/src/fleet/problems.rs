@@ -111,9 +111,11 @@ impl FleetKeeper {
     /// The problem of the servers that were not seen after their restart. `None` if this instance cannot see
     /// running servers, because it then cannot tell whether they have a problem.
     fn unconfirmed(&self) -> Option<Problem> {
-        // `recount` caches the number of servers in each state, and `with` updates that from the roster's counters.
-        // This saves visiting every server if none is unconfirmed.
-        if !self.recount.sees_restarts || self.recount.with(self.roster().counts()).unconfirmed == 0 {
+        // `recount` caches the number of servers in each state. This saves visiting every server if none is
+        // unconfirmed.
+        if !self.recount.sees_restarts
+            || self.recount.adjusted_by_roster(self.roster().counts()).unconfirmed == 0
+        {
             return None;
         }
 

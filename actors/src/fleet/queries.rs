@@ -306,7 +306,7 @@ impl FleetKeeper {
             listing: self.rollout().records.has_peers().then(|| self.listing(&roster)),
             has_rules: self.settings.cycles.helper.is_rules(),
             // `recount` is the last count of the whole fleet, which is brought up to date with the roster's counts.
-            counts: self.recount.with(roster.counts()),
+            counts: self.recount.adjusted_by_roster(roster.counts()),
             oldest_waiting: roster.oldest_waiting().map(|(identity, since)| OldestWaiting {
                 identity: identity.clone(),
                 waited_ms: whole_ms(now.saturating_duration_since(since)),
@@ -399,7 +399,7 @@ impl FleetKeeper {
     ///
     /// Another instance lists these servers, and this one would take them over as soon as the other has forgotten
     /// them. Discovery finds them again if they are still in provisioning mode.
-    pub(super) fn forget_unlisted(&mut self, select: &dyn Fn(&Identity) -> bool, ctx: &mut Context<Self>) {
+    pub(super) fn forget_hidden(&mut self, select: &dyn Fn(&Identity) -> bool, ctx: &mut Context<Self>) {
         // A claim locks a server against other instances. Only instances that work at the same time have any.
         let Some(claims) = &self.settings.cycles.claims else { return };
         claims.forget(select);
@@ -411,8 +411,7 @@ impl FleetKeeper {
             .map(|(host, _)| host.clone())
             .collect();
         for host in hidden {
-            // Removes the entry, unless an attempt here is already at work on the server.
-            self.provisioned_elsewhere(&host);
+            self.remove_unless_at_work(&host);
         }
         self.roster_changed(ctx);
     }

@@ -87,8 +87,7 @@ impl FleetKeeper {
             .collect();
 
         for host in superseded {
-            // Removes the server, unless an attempt here is already at work on it.
-            self.provisioned_elsewhere(&host);
+            self.remove_unless_at_work(&host);
         }
     }
 
@@ -139,8 +138,7 @@ impl FleetKeeper {
                 .get(host)
                 .is_some_and(|entry| entry.has_no_unfinished_work() || entry.may_have_outstanding_steps());
             if may_go {
-                // Despite its name, this only removes the entry, unless an attempt here is at work on the server.
-                self.provisioned_elsewhere(host);
+                self.remove_unless_at_work(host);
             }
         }
     }

@@ -39,7 +39,7 @@ pub(super) struct Recount {
 impl Recount {
     /// Estimates the counts between two recounts, from the last recount and the roster's `current` counts, which are
     /// cheap to get.
-    pub fn with(&self, current: Counts) -> Counts {
+    pub fn adjusted_by_roster(&self, current: Counts) -> Counts {
         // The roster counts all servers that have left provisioning mode as restarting, even those that are in
         // service. The recount has their real states, so only the increase since the recount is added as restarting.
         let newly_left = current.restarting.saturating_sub(self.roster.restarting);

@@ -31,7 +31,7 @@ impl FleetKeeper {
                 self.seen_waiting(&host, Sighting::Started { event, stamp, now: unix_seconds }, now)
             }
             // A server that was told to reprovision or to update has answered a ping in provisioning mode.
-            SeenHost::Returned(host) if self.is_reprovisioning(&host) => {
+            SeenHost::Returned(host) if self.note_arrival_if_responsible(&host) => {
                 self.roster().returned(&host, now);
                 true
             }
@@ -39,7 +39,7 @@ impl FleetKeeper {
                 self.seen_waiting(&host, Sighting::Answered, now)
             }
             SeenHost::CalledBack(host) => {
-                if self.is_reprovisioning(&host) {
+                if self.note_arrival_if_responsible(&host) {
                     self.roster().reprovision_requested(&host, now);
                 }
                 self.save_server(&host);
@@ -53,7 +53,7 @@ impl FleetKeeper {
                 self.drop_if_serving(&host)
             }
             SeenHost::Confirmed(host) => self.confirmed(&host, now),
-            SeenHost::Elsewhere(host) => self.provisioned_elsewhere(&host),
+            SeenHost::Elsewhere(host) => self.remove_unless_at_work(&host),
             // Another instance is provisioning the server or will retry it, so this one stops listing it.
             SeenHost::RetriedElsewhere(host) => self.roster().retried_elsewhere(&host),
             SeenHost::InstanceGone => {
@@ -68,9 +68,9 @@ impl FleetKeeper {
         }
     }
 
-    /// Whether the server was sent a reprovision request, and this instance has to provision it. Also notes the
-    /// server's arrival in the records.
-    fn is_reprovisioning(&self, host: &Identity) -> bool {
+    /// Notes the server's arrival in the records. Returns whether the server was sent a reprovision request, and this
+    /// instance has to provision it.
+    fn note_arrival_if_responsible(&self, host: &Identity) -> bool {
         // `is_responsible`: no other instance is the leader.
         let is_responsible = self.settings.cycles.run_state.borrow().is_responsible();
         is_responsible && self.rollout().records.note_arrival(host)
@@ -80,7 +80,7 @@ impl FleetKeeper {
     fn seen_waiting(&self, host: &Identity, sighting: Sighting, now: Instant) -> bool {
         let recorder = &self.settings.cycles.recorder;
         // A paused or stopping instance ignores new servers, but not those that we took out of service.
-        if self.is_reprovisioning(host) {
+        if self.note_arrival_if_responsible(host) {
             // An earlier attempt may have configured the server without finishing the provider steps after `configure`.
             // The next attempt completes those steps, so the server's startup must not discard them.
             let has_outstanding_steps =
@@ -124,7 +124,7 @@ impl FleetKeeper {
             SightingOutcome::Known | SightingOutcome::Replayed => return false,
             // The server is still in provisioning mode after its restart, so its last attempt has failed after all.
             SightingOutcome::CameBack { attempt, retry_in } => {
-                self.rollout().fleet_scan.came_back(host);
+                self.rollout().fleet_scan.still_in_provisioning_mode(host);
                 self.save_server(host);
                 self.settings.publish.send_modify(|snapshot| snapshot.failed += 1);
                 let failed = CycleOutcome::Failed(CycleError::CameBack);
@@ -182,12 +182,12 @@ impl FleetKeeper {
             return false;
         }
 
-        self.provisioned_elsewhere(host)
+        self.remove_unless_at_work(host)
     }
 
     /// Removes a server that no longer needs this instance, unless an attempt here is already at work on it.
     /// Returns false if the server is not in the roster.
-    pub(super) fn provisioned_elsewhere(&mut self, host: &Identity) -> bool {
+    pub(super) fn remove_unless_at_work(&mut self, host: &Identity) -> bool {
         if self.roster().get(host).is_none() {
             return false;
         }

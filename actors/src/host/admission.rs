@@ -175,7 +175,7 @@ impl Cycle {
 
                 let key = keys.and_then(|keys| keys.into_iter().next().ok_or(EvidenceError::Missing));
                 // Whether we have reprovisioned the server, and it is still unconfigured or did not come back.
-                let is_called = self.context.rollout.records.is_called_back(&self.identity);
+                let is_called = self.context.rollout.records.is_out_after_reprovision(&self.identity);
                 return Ok(Applicant {
                     name: self.identity.clone(),
                     key,

@@ -114,8 +114,7 @@ impl Cycle {
         change.earlier_facts.clone_from(&self.server.earlier_facts);
         // Whether this version of Choria can safely be sent an authorization check.
         change.accepts_checks = CallQuestion::for_version(version).is_some();
-        // A digest of the settings that hold no secrets.
-        change.settings = Some(SentParts::open_settings(reply, &self.identity));
+        change.settings = Some(SentParts::settings_digest(reply, &self.identity));
         change
     }
 

@@ -262,7 +262,7 @@ impl Cycle {
         let unfinished = if self.has_unfinished_steps() {
             self.resume.is_unfinished() || is_cut_short
         } else {
-            self.resume.is_unfinished() && !self.has_lost_claim()
+            self.resume.is_unfinished() && !self.has_claim_expired()
         };
         if let Some(claim) = self.claim {
             claim.end(claim_end(&outcome));
@@ -341,10 +341,10 @@ impl Cycle {
     /// True if this instance must not even finish what it started, because another one may be working on the
     /// server.
     pub(super) fn has_lost_authority(&self) -> bool {
-        self.context.run_state.borrow().has_lapsed() || self.has_lost_claim()
+        self.context.run_state.borrow().has_lapsed() || self.has_claim_expired()
     }
 
-    pub(super) fn has_lost_claim(&self) -> bool {
+    pub(super) fn has_claim_expired(&self) -> bool {
         self.claim.as_ref().is_some_and(|claim| claim.has_expired())
     }
 
@@ -372,7 +372,7 @@ impl Cycle {
     /// is no longer valid.
     ///
     /// For a reprovisioned server, a pause doesn't count, but the loss of leadership does.
-    fn is_paused(&self) -> bool {
+    fn must_stop(&self) -> bool {
         let is_in_renewal = self.is_in_renewal();
         let may_begin = self.claim.as_ref().is_none_or(|claim| claim.holds());
         self.stop.is_cancelled() || self.context.run_state.borrow().stops_attempt(is_in_renewal) || !may_begin
@@ -392,7 +392,7 @@ impl Cycle {
             if self.conflict.is_raised() {
                 return Err(CycleError::Conflict.into());
             }
-            if self.is_paused() {
+            if self.must_stop() {
                 return Err(CycleOutcome::Interrupted.into());
             }
         }

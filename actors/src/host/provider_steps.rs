@@ -15,7 +15,7 @@
 //!
 //! - `resume` says where the server's next attempt would continue. `awaits_restart` means that the server is configured
 //!   and its restart was not sent. `is_unfinished` means that the next attempt has to complete this one.
-//! - `has_lost_claim` means that our claim on the server may have expired. `has_lost_authority` is also true if this
+//! - `has_claim_expired` means that our claim on the server may have expired. `has_lost_authority` is also true if this
 //!   instance's leadership has expired.
 //! - `self.steps` is this server's ledger and progress, `settings.steps` are the configured steps, and `context.steps`
 //!   are the providers that run them.
@@ -155,7 +155,7 @@ impl Cycle {
         // Without the claim, no later attempt continues this one. But the server may hold its configuration, so its
         // steps are made final. If steps after `configure` are still to run (`has_unfinished_steps`), the ledger is
         // left as it is.
-        if self.has_lost_claim()
+        if self.has_claim_expired()
             && self.resume.is_unfinished()
             && outcome.error().is_some()
             && !self.has_unfinished_steps()

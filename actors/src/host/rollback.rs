@@ -94,8 +94,8 @@ impl ReturnedMachine<'_> {
         // `own_brokers` is a digest of our own list of brokers when the configuration was sent. If that list is
         // unchanged, the configuration is accepted whichever brokers it names, because it has worked until the
         // reprovision request. Otherwise, it must lead to one of our current brokers.
-        let has_our_brokers =
-            kept.own_brokers == network.brokers_digest() || network.of_reply(&reply).is_reached_by(&reply);
+        let has_our_brokers = kept.own_brokers == network.brokers_digest()
+            || network.of_reply(&reply).shares_a_broker_with(&reply);
 
         // Each condition must hold. The first one that doesn't gives the reason.
         let guards = [
@@ -146,19 +146,19 @@ impl Cycle {
         let rollout = &self.context.rollout;
         let settings = &self.context.settings;
         // The rollback target: the encrypted snapshot, and the name to decrypt it with. Its facts may be stored apart.
-        let way_back = rollout.records.way_back(&self.identity)?;
-        let sealed = way_back.snapshot.with_facts(self.server.earlier_facts.clone());
+        let target = rollout.records.rollback_target(&self.identity)?;
+        let sealed = target.snapshot.with_facts(self.server.earlier_facts.clone());
         // The preflight checker has the keys that decrypt snapshots.
-        let last = rollout.outlook.preflight_for_snapshots()?.keys().open(&way_back.name, &sealed)?;
+        let last = rollout.outlook.preflight_for_snapshots()?.keys().open(&target.name, &sealed)?;
 
         let returned = ReturnedMachine {
             name: &self.identity,
-            reprovisioned_as: &way_back.name,
+            reprovisioned_as: &target.name,
             host_keys: &self.server.host_keys,
             machine: self.server.machine.as_ref(),
             has_admission: rollout.admissions().is_some(),
             attestation_need: self.attestation_need(trigger, &last),
-            restored: way_back.restored,
+            restored: target.restored,
             now: rollout.records.now(),
         };
         if let Some(refusal) = returned.refusal(&last, &settings.replies.network) {
@@ -190,7 +190,7 @@ impl Cycle {
         // `original_still_runs` pings the reprovisioned server. If that answers, this is another machine. Read the
         // stored configuration after the ping, because an operator may discard it in those seconds.
         let rollout = &self.context.rollout;
-        let is_duplicate = rollout.records.way_back(&self.identity).is_some()
+        let is_duplicate = rollout.records.rollback_target(&self.identity).is_some()
             && self.unless_stopped(rollout.fleet_scan.original_still_runs(&self.identity)).await?;
         let last = if is_duplicate {
             Some(Err(RollbackRefusal::Duplicate))

@@ -127,7 +127,7 @@ impl Cycle {
         failure: impl Fn(Overdue) -> CycleStop,
     ) -> Result<T, CycleStop> {
         // Without a snapshot to roll back to, there is no deadline.
-        if self.context.rollout.records.way_back(&self.identity).is_none() {
+        if self.context.rollout.records.rollback_target(&self.identity).is_none() {
             return Ok(work.await);
         }
 

@@ -57,9 +57,8 @@ impl Cycle {
     /// Postpones a failure to get the facts if the server may be rolled back after the remaining checks. Any other
     /// failure is returned, and ends the attempt.
     pub(super) fn postpone_for_rollback(&mut self, stop: CycleStop) -> Result<(), CycleStop> {
-        // `way_back` is the snapshot with the server's previous configuration.
         let may_roll_back = recoverable_failure(&stop, self.is_committed()).is_some()
-            && self.context.rollout.records.way_back(&self.identity).is_some();
+            && self.context.rollout.records.rollback_target(&self.identity).is_some();
         if !may_roll_back {
             return Err(stop);
         }
@@ -82,7 +81,7 @@ impl Cycle {
     /// Undoing such a step may need an operator, so the server is rolled back instead. `None` also if the server has
     /// no snapshot to roll back to.
     pub(super) fn interrupted_step(&self) -> Option<CycleError> {
-        self.context.rollout.records.way_back(&self.identity)?;
+        self.context.rollout.records.rollback_target(&self.identity)?;
 
         let step = self.steps.step_without_result()?;
         Some(CycleError::ProviderStepUnknown {

@@ -23,7 +23,7 @@ impl Cycle {
 
     /// Returns true if the server is upgrading, and false if it is to be configured with its current version.
     pub(super) async fn upgrade(&mut self, decision: &HelperReply) -> Result<bool, CycleStop> {
-        if self.update(decision).await? {
+        if self.try_upgrade(decision).await? {
             return Ok(true);
         }
 
@@ -49,7 +49,7 @@ impl Cycle {
 
     /// Updates the server's software. Returns false if the helper wants no other version, or if the update
     /// failed and updates are optional.
-    async fn update(&mut self, decision: &HelperReply) -> Result<bool, CycleStop> {
+    async fn try_upgrade(&mut self, decision: &HelperReply) -> Result<bool, CycleStop> {
         let Some(request) = self.update_request(decision) else { return Ok(false) };
         self.enter(Step::Update)?;
 

@@ -58,19 +58,19 @@ impl RolloutOperations<'_> {
     }
 
     /// Makes running renewals roll their servers back instead of waiting for the helper, because the instance stops.
-    pub fn stop_waiting_for_site(self) {
+    pub fn stop_waiting_for_helper(self) {
         self.0.begin_stop();
     }
 
     /// Whether this server got a reprovision request, and its record allows a rollback.
     pub fn has_rollback_target(self, host: &Identity) -> bool {
-        self.0.records.way_back(host).is_some()
+        self.0.records.rollback_target(host).is_some()
     }
 
     /// The server's stored snapshot with its facts, encrypted again for the operator's command that has asked for it.
     /// The error says why the facts can't be read.
     pub async fn snapshot(self, host: &Identity) -> Result<Option<SealedSnapshot>, String> {
-        self.0.outlook.read_snapshot(host).await.map_err(|error| error.to_string())
+        self.0.outlook.snapshot_for_command(host).await.map_err(|error| error.to_string())
     }
 
     /// Like [`Self::snapshot`], but for the server's latest attempt, even if that has failed.

@@ -49,7 +49,7 @@ struct Changes {
     len: u64,
     /// How many bytes at the start of the real file are still valid. `set_len` only ever lowers this, so a part that
     /// was truncated and then added again reads as zeros.
-    of_file: u64,
+    valid_file_len: u64,
     /// Offsets and data, oldest first.
     writes: Vec<(u64, Vec<u8>)>,
 }
@@ -58,7 +58,7 @@ impl Overlay {
     fn of(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
-        Ok(Self { file, changes: Mutex::new(Changes { len, of_file: len, writes: Vec::new() }) })
+        Ok(Self { file, changes: Mutex::new(Changes { len, valid_file_len: len, writes: Vec::new() }) })
     }
 
     fn changes(&self) -> MutexGuard<'_, Changes> {
@@ -83,7 +83,7 @@ impl StorageBackend for Overlay {
         }
 
         // `stored` comes from the real file, and `added` lies beyond the file's valid bytes.
-        let (stored, added) = out.split_at_mut(distance(offset, changes.of_file).min(out.len()));
+        let (stored, added) = out.split_at_mut(distance(offset, changes.valid_file_len).min(out.len()));
         self.file.read_exact_at(stored, offset)?;
         added.fill(0);
 
@@ -101,7 +101,7 @@ impl StorageBackend for Overlay {
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut changes = self.changes();
         changes.len = len;
-        changes.of_file = changes.of_file.min(len);
+        changes.valid_file_len = changes.valid_file_len.min(len);
 
         for (start, data) in &mut changes.writes {
             data.truncate(distance(*start, len));

@@ -373,7 +373,7 @@ impl LinkInstance {
 
     /// Runs `log` inside the tracing span of the provisioning attempt that sent this request.
     fn in_cycle_span(&self, id: &str, log: impl FnOnce()) {
-        let flag = self.pending.borrow().cycle_of(id);
+        let flag = self.pending.borrow().conflict_flag_of(id);
         let span = flag.and_then(|flag| flag.span()).unwrap_or_else(tracing::Span::none);
         span.in_scope(log);
     }
@@ -405,11 +405,11 @@ impl LinkInstance {
     /// messages either.
     async fn fail_expired(&self, calls: Vec<(Waiter, LinkError)>) {
         let has_timeout = calls.iter().any(|(_, error)| matches!(error, LinkError::TimedOut { .. }));
-        let is_network_unreachable = if has_timeout { !self.broker_delivers().await } else { false };
+        let is_connection_lost = if has_timeout { !self.broker_delivers().await } else { false };
 
         for (waiter, error) in calls {
             let error = match error {
-                LinkError::TimedOut { .. } if is_network_unreachable => LinkError::ConnectionLost,
+                LinkError::TimedOut { .. } if is_connection_lost => LinkError::ConnectionLost,
                 error => error,
             };
             let _ = waiter.send(Err(error));

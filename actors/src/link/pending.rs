@@ -177,7 +177,7 @@ impl<T> PendingRequests<T> {
     }
 
     /// The flag of the attempt that sent this request; `None` if the attempt has ended.
-    pub(crate) fn cycle_of(&self, id: &str) -> Option<ConflictFlag> {
+    pub(crate) fn conflict_flag_of(&self, id: &str) -> Option<ConflictFlag> {
         match self.waiting.get(id) {
             Some(waiting) => Some(waiting.expected.conflict.clone()),
             None => self.ended.get(id)?.conflict.upgrade(),

@@ -61,7 +61,7 @@ pub struct RemoteAction {
 
 impl RemoteAction {
     /// An action after which the server still waits in provisioning mode as before, although it may have a new key.
-    pub(crate) const fn reading(step: Step, agent: &'static str, name: &'static str, tries: u32) -> Self {
+    pub(crate) const fn preparing(step: Step, agent: &'static str, name: &'static str, tries: u32) -> Self {
         Self { step, agent, name, tries, changes_server: false, may_be_gone: false }
     }
 
@@ -73,10 +73,11 @@ impl RemoteAction {
 
 const PROVISION: &str = "choria_provision";
 
-pub(crate) const JWT: RemoteAction = RemoteAction::reading(Step::Jwt, PROVISION, "jwt", 3);
-pub(crate) const GEN25519: RemoteAction = RemoteAction::reading(Step::Gen25519, PROVISION, "gen25519", 5);
-pub(crate) const INVENTORY: RemoteAction = RemoteAction::reading(Step::Inventory, "rpcutil", "inventory", 5);
-pub(crate) const GENCSR: RemoteAction = RemoteAction::reading(Step::Gencsr, PROVISION, "gencsr", 1);
+pub(crate) const JWT: RemoteAction = RemoteAction::preparing(Step::Jwt, PROVISION, "jwt", 3);
+pub(crate) const GEN25519: RemoteAction = RemoteAction::preparing(Step::Gen25519, PROVISION, "gen25519", 5);
+pub(crate) const INVENTORY: RemoteAction =
+    RemoteAction::preparing(Step::Inventory, "rpcutil", "inventory", 5);
+pub(crate) const GENCSR: RemoteAction = RemoteAction::preparing(Step::Gencsr, PROVISION, "gencsr", 1);
 pub(crate) const SHUTDOWN: RemoteAction = RemoteAction::changing(Step::Shutdown, PROVISION, "shutdown", 3);
 pub(crate) const UPDATE: RemoteAction = RemoteAction::changing(Step::Update, PROVISION, "release_update", 3);
 pub(crate) const CONFIGURE: RemoteAction = RemoteAction::changing(Step::Configure, PROVISION, "configure", 5);

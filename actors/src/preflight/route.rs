@@ -59,7 +59,7 @@ pub(super) struct Routes {
     watched: Mutex<HashMap<String, (Servers, Destination)>>,
     /// The addresses at which this process has found our brokers. They count as verified for all servers, because the
     /// probe in one server's note may have failed for a temporary reason.
-    observed: Mutex<HashSet<String>>,
+    verified_addresses: Mutex<HashSet<String>>,
 }
 
 impl Routes {
@@ -72,7 +72,7 @@ impl Routes {
             connection: link.map(OwnConnection::new).map(Arc::new),
             probes: Mutex::default(),
             watched: Mutex::default(),
-            observed: Mutex::default(),
+            verified_addresses: Mutex::default(),
         }
     }
 
@@ -90,7 +90,7 @@ impl Routes {
         // `have_moved`: our own broker addresses have changed since the server arrived. `was_visible`: a probe of the
         // server's addresses has reached our brokers before.
         let have_moved = note.brokers != self.digest;
-        let was_visible = note.was_visible || self.observed().contains(&names);
+        let was_visible = note.was_visible || self.verified_addresses().contains(&names);
         // The route worked although we could not see that, and our brokers are still the same.
         if !have_moved && !was_visible {
             return None;
@@ -154,15 +154,15 @@ impl Routes {
         let names = describe(&brokers);
         let (found, _) = self.shared_probe(brokers, kept_for).await;
 
-        let mut observed = self.observed();
-        if found == Destination::Ours && observed.len() < MAX_PROBES {
-            observed.insert(names);
+        let mut verified_addresses = self.verified_addresses();
+        if found == Destination::Ours && verified_addresses.len() < MAX_PROBES {
+            verified_addresses.insert(names);
         }
         found
     }
 
-    fn observed(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.observed.lock()
+    fn verified_addresses(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.verified_addresses.lock()
     }
 
     /// Returns the running or recent probe of these brokers, or starts one.

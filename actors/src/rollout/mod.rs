@@ -339,7 +339,7 @@ impl Rollout {
             return Ok(());
         }
 
-        self.fleet_scan.count_running(ScanScope::AllNetworks).await?;
+        self.fleet_scan.scan_and_update_records(ScanScope::AllNetworks).await?;
         self.fleet_scan
             .scan_loss()
             .map_or(Ok(()), |loss| Err(format!("the fleet scan is incomplete: {loss}")))

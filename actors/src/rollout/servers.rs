@@ -231,7 +231,7 @@ pub struct AuthorizationChecker {
 
 impl AuthorizationChecker {
     /// A digest of everything in our client identity on which a server bases its answer.
-    pub(super) fn login(&self) -> u64 {
+    pub(super) fn client_identity_digest(&self) -> u64 {
         // For each monitored network: our caller ID, and the agents that our token may call.
         let logins = self.network.monitored().map(KnownNetwork::login);
         let mut words: Vec<Vec<_>> = logins

@@ -128,7 +128,7 @@ impl SentParts {
     ///
     /// The canary rollout compares these digests to notice that a lost server's settings were corrected without a new
     /// revision, for example in the helper's data.
-    pub fn open_settings(reply: &HelperReply, name: &Identity) -> u64 {
+    pub fn settings_digest(reply: &HelperReply, name: &Identity) -> u64 {
         let open =
             reply.configuration.iter().filter(|(setting, value)| is_displayable_setting(setting, value));
         let lines: Vec<_> =

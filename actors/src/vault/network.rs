@@ -129,7 +129,7 @@ impl KnownNetwork {
 
     /// Whether a server with this configuration tries at least one of our brokers. Unlike `is_destination_of`, this
     /// allows other brokers in the list, so it tests each listed broker by itself.
-    pub(crate) fn is_reached_by(&self, reply: &HelperReply) -> bool {
+    pub(crate) fn shares_a_broker_with(&self, reply: &HelperReply) -> bool {
         let Some(listed) = reply.configuration.get(BROKERS).filter(|listed| listed.contains(',')) else {
             return self.is_destination_of(reply);
         };

@@ -75,9 +75,9 @@ pub(super) struct Store {
     signer: RequestSigner,
     nats: Option<WatchedFile<NatsCredentials>>,
     /// The public key against which provisioning.jwt and server tokens are verified.
-    verify: Option<VerifyKeySource>,
+    verify_key_source: Option<VerifyKeySource>,
     /// The provisioning.jwt tokens whose signatures were verified.
-    verified: TokenCache,
+    provisioning_tokens: TokenCache,
     /// The same for the tokens of running servers.
     server_tokens: ServerTokenCache,
     signing_key: Option<WatchedFile<SigningKey>>,
@@ -105,15 +105,16 @@ impl Store {
                 seed: WatchedFile::new("seed", seed_file),
             }),
         };
-        let verify = settings.jwt_verify_cert.as_ref().map(|given| match VerifyKey::from_text(given) {
-            Ok(key) => VerifyKeySource::Given(Arc::new(key)),
-            Err(_) => VerifyKeySource::File(WatchedFile::new("jwt_verify_cert", Path::new(given))),
-        });
+        let verify_key_source =
+            settings.jwt_verify_cert.as_ref().map(|given| match VerifyKey::from_text(given) {
+                Ok(key) => VerifyKeySource::Given(Arc::new(key)),
+                Err(_) => VerifyKeySource::File(WatchedFile::new("jwt_verify_cert", Path::new(given))),
+            });
 
         Self {
             signer,
-            verify,
-            verified: TokenCache::default(),
+            verify_key_source,
+            provisioning_tokens: TokenCache::default(),
             server_tokens: ServerTokenCache::default(),
             nats: WatchedFile::optional("NATS credentials", settings.nats_credentials.as_deref()),
             signing_key: WatchedFile::optional("jwt_signing_key", settings.jwt_signing_key.as_deref()),
@@ -210,7 +211,7 @@ impl Store {
 
     fn verify_key(&self) -> Result<Arc<VerifyKey>, VaultError> {
         let now = self.environment.now();
-        match &self.verify {
+        match &self.verify_key_source {
             None => Err(VaultError::NotConfigured { what: "jwt_verify_cert" }),
             Some(VerifyKeySource::Given(key)) => Ok(Arc::clone(key)),
             Some(VerifyKeySource::File(file)) if !file.path.exists() => Err(VaultError::VerifyKeyUnusable),
@@ -219,7 +220,9 @@ impl Store {
     }
 
     pub(super) fn verify_provisioning(&self, jwt: &str) -> Result<ProvisioningClaims, VaultError> {
-        self.verified.verify(jwt, &self.verify_key()?, self.environment.now()).map_err(VaultError::Verify)
+        self.provisioning_tokens
+            .verify(jwt, &self.verify_key()?, self.environment.now())
+            .map_err(VaultError::Verify)
     }
 
     pub(super) fn verify_server_tokens(

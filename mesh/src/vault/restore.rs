@@ -95,10 +95,10 @@ impl Vault {
             }
         }
 
-        let former_owners_may_answer =
+        let lacks_mark =
             |row: &&String| marks.get(row).is_none_or(|mark| mark.version < self.last_known_change(row));
         let rows = self.store.rows_below("").filter(|row| secret_of(row).is_some()).chain(self.lost.keys());
-        let unmarked: Vec<_> = rows.filter(former_owners_may_answer).cloned().collect();
+        let unmarked: Vec<_> = rows.filter(lacks_mark).cloned().collect();
 
         self.note_lost_marks(&unmarked)?;
         Ok(MarkComparison { outdated, unmarked })

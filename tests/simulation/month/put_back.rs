@@ -65,9 +65,9 @@ pub fn judge(world: &World, accounts: &Accounts, is_steady: bool, tally: &mut Ta
         };
 
         let is_disturbed = !is_steady || world.history.since(call.at_ms).any(has_other_cause);
-        let has_rollback_target = failures.iter().all(|spell| is_possible(spell.kind, world.layout))
+        let can_roll_back = failures.iter().all(|spell| is_possible(spell.kind, world.layout))
             && has_confirmed_reply(world, machine, &call);
-        if has_rollback_target && !is_disturbed {
+        if can_roll_back && !is_disturbed {
             tally.demand(Check::PutBack, name, machine.serves(), || {
                 let listed = accounts.values().find_map(|account| account.host(name));
                 format!("it is out of service during {:?}, and listed as {listed:?}", failures[0].kind)

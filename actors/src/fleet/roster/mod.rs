@@ -106,7 +106,7 @@ pub struct Roster {
     next_cycle: u64,
     /// How many keepers have taken over this roster. The roster outlives a restart of the actor, and `recover` adds one
     /// for each new keeper.
-    keepers: u64,
+    keeper_generation: u64,
     counts: Counts,
     /// The part of `counts` that another instance reports.
     hidden: Counts,
@@ -138,7 +138,7 @@ impl Roster {
             due: BTreeSet::new(),
             cycles: HashMap::new(),
             next_cycle: 1,
-            keepers: 0,
+            keeper_generation: 0,
             counts: Counts::default(),
             hidden: Counts::default(),
             rechecking: Counts::default(),
@@ -154,7 +154,7 @@ impl Roster {
     /// The number of the current keeper. Earlier ones must not start attempts, because nobody would learn how those
     /// end.
     pub const fn keeper(&self) -> u64 {
-        self.keepers
+        self.keeper_generation
     }
 
     /// Number of servers per state. All that have left provisioning mode count as `restarting`.
@@ -272,8 +272,8 @@ impl Roster {
 
         // Half of the room for silent attempts is reserved for servers that have answered before. If there is no room,
         // the attempt keeps its lane.
-        let lanes = if entry.answered { self.settings.silent } else { self.settings.silent.div_ceil(2) };
-        if self.counts.silent < lanes {
+        let max_silent = if entry.answered { self.settings.silent } else { self.settings.silent.div_ceil(2) };
+        if self.counts.silent < max_silent {
             self.change(&identity, |entry| {
                 if let ServerState::Provisioning { phase, .. } = &mut entry.state {
                     *phase = ContactPhase::Silent;
@@ -311,10 +311,10 @@ impl Roster {
 
         let mut gone = Vec::new();
         for identity in idle {
-            // `yield_cycle` drops the interrupted attempt, which the new leader may take over. Only this instance can
-            // finish or undo its provider steps, so the server stays if any are due, or if `resume_with_undo` finds
+            // `give_up_attempt` drops the interrupted attempt, which the new leader may take over. Only this instance
+            // can finish or undo its provider steps, so the server stays if any are due, or if `resume_with_undo` finds
             // steps to undo and assigns them to the next attempt.
-            self.yield_cycle(&identity);
+            self.give_up_attempt(&identity);
             if self.get(&identity).is_some_and(RosterEntry::has_steps_due) || self.resume_with_undo(&identity)
             {
                 self.set_retrying(&identity, now, self.settings.interval, now);

@@ -246,7 +246,7 @@ impl Roster {
     /// that actor completes the restart.
     pub fn recover(&mut self, now: Instant) -> Vec<(u64, Identity)> {
         // Identifies the new keeper. An earlier one that still runs can then start no more attempts.
-        self.keepers += 1;
+        self.keeper_generation += 1;
         let lost: Vec<_> = self.cycles.drain().collect();
 
         for (_, identity) in &lost {

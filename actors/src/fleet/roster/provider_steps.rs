@@ -242,7 +242,7 @@ impl Roster {
     /// If the server is certainly configured and the steps after `configure` are due, this instance still runs them.
     /// Otherwise the commitment is cleared. If the server may be configured, it may need what its steps have created,
     /// so they are abandoned. Any other steps stay in the log, and the caller has them undone.
-    pub(super) fn yield_cycle(&mut self, identity: &Identity) {
+    pub(super) fn give_up_attempt(&mut self, identity: &Identity) {
         let Some(entry) = self.hosts.get_mut(identity) else { return };
         if entry.has_steps_due() && !entry.must_undo() {
             return;

@@ -332,11 +332,11 @@ impl<'a> PreflightBatch<'a> {
             (None, Some(helper)) => match self.ask_helper(server, machine, helper).await? {
                 (input, DryRun::Replied(reply)) => (input, *reply),
                 // The helper was not run, because it would mistake the dry run for a real one.
-                (_, DryRun::Withheld(why)) => return self.sign_for_helper(server, why).await,
+                (_, DryRun::Withheld(why)) => return self.check_without_helper(server, why).await,
             },
             (None, None) => {
                 let why = "the helper is not run in preflight checks, because `helper_dry_run` is not set";
-                return self.sign_for_helper(server, why).await;
+                return self.check_without_helper(server, why).await;
             }
         };
 
@@ -593,7 +593,7 @@ impl<'a> PreflightBatch<'a> {
     ///
     /// It assumes that the server would get its last configuration again, and only checks the credentials that
     /// Quartermaster itself signs. A replaced signing key or CA therefore still shows as a change.
-    async fn sign_for_helper(&self, server: &mut CheckedServer<'_>, why: &str) -> Result<(), Problem> {
+    async fn check_without_helper(&self, server: &mut CheckedServer<'_>, why: &str) -> Result<(), Problem> {
         if let Some(snapshot) = &server.snapshot {
             let mut sent = snapshot.sent.clone();
             // `is_certified` means that its last certificate came from us, and not from the helper.

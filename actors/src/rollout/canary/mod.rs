@@ -443,8 +443,8 @@ impl CanaryRollout {
             self.records.is_shared() && self.records.read().orders().is_pause_ended_by(command);
 
         if !(is_paused || (is_for_all && is_any_paused)) {
-            let was_at_canary_limit = self.is_braked();
-            return (was_at_canary_limit, self.resume(is_for_all).await);
+            let has_anything_to_clear = self.is_braked();
+            return (has_anything_to_clear, self.resume(is_for_all).await);
         }
 
         // Resume first, or `republish_own_pause` would note the pause again.

@@ -243,9 +243,8 @@ impl FleetScanner {
         }
     }
 
-    /// Handles a server that is still in provisioning mode after its restart. Despite the name, this is a failure: the
-    /// server has come back to provisioning mode, and not into service.
-    pub fn came_back(&self, host: &Identity) {
+    /// Handles a server that is still in provisioning mode after its restart, which is a failure.
+    pub fn still_in_provisioning_mode(&self, host: &Identity) {
         let state = &mut *self.records.change();
         if self.records.is_bound(host) {
             // The name is bound to one host key, but any machine can answer under it. So this only counts once the
@@ -256,8 +255,8 @@ impl FleetScanner {
         }
     }
 
-    /// Handles a machine in provisioning mode that has passed admission. Completes what [`Self::came_back`]
-    /// postponed.
+    /// Handles a machine in provisioning mode that has passed admission. Completes what
+    /// [`Self::still_in_provisioning_mode`] postponed.
     pub fn machine_admitted(&self, host: &Identity) {
         let state = &mut *self.records.change();
         let was_doubted = state.fleet_scan.doubted.remove(host);

@@ -264,9 +264,8 @@ impl FleetScanner {
         let (original, duplicate) = tokio::join!(self.records.ping(&running), servers.ping_waiting(host));
 
         // A reprovisioned original is itself in provisioning mode, where the shutdown would reach it too.
-        let is_reprovisioning =
-            self.records.read().records.get(host).is_some_and(ServerRecord::is_in_renewal);
-        if is_reprovisioning {
+        let is_in_renewal = self.records.read().records.get(host).is_some_and(ServerRecord::is_in_renewal);
+        if is_in_renewal {
             return Err(RejectError::CalledBack);
         }
 

@@ -231,7 +231,7 @@ impl FleetScanner {
         scope: ScanScope,
         began: UnixMillis,
     ) -> Result<ScanCoverage, String> {
-        let ScanSummary { missing, coverage, mut quiet } = self.count_running(scope).await?;
+        let ScanSummary { missing, coverage, mut quiet } = self.scan_and_update_records(scope).await?;
 
         let ping = async |server: MissingServer| {
             let result = self.records.ping(&server.running).await;
@@ -263,7 +263,7 @@ impl FleetScanner {
     }
 
     /// Broadcasts a ping, updates the records of the servers that reply, and notes the others as silent.
-    pub async fn count_running(&self, scope: ScanScope) -> Result<ScanSummary, String> {
+    pub async fn scan_and_update_records(&self, scope: ScanScope) -> Result<ScanSummary, String> {
         let began = self.records.now_ms();
         // `incomplete` has the networks whose scan has lost replies: their replies count, but a missing one says
         // nothing. `newly_located` has the network in which each server answered whose network was unknown.

@@ -24,8 +24,8 @@ use crate::snapshot::SealedSnapshot;
 /// Maximum number of lost servers, and of servers in service, whose snapshots are decrypted in one round.
 const MAX_OPENED: usize = 256;
 
-/// Whether a new machine was sent a configuration (a `reply`) and has not come up, and that loss is not corrected.
-fn is_lost_with_reply(record: &ServerRecord) -> bool {
+/// Whether a new machine was sent a configuration and has not come up, and that loss is not corrected.
+fn is_uncorrected_loss_of_new_server(record: &ServerRecord) -> bool {
     record.phase() == RecordPhase::Lost
         && record.change.as_ref().is_some_and(|change| !change.is_renewal)
         && !record.is_reprovisioning()
@@ -63,7 +63,8 @@ impl Outlook {
             change.revision.starts_with(&digest) && found.changes.iter().any(is_correction)
         };
 
-        let lost = state.records.awaited_records().filter(|(_, record)| is_lost_with_reply(record));
+        let lost =
+            state.records.awaited_records().filter(|(_, record)| is_uncorrected_loss_of_new_server(record));
         let corrected: Vec<_> = lost.filter(is_corrected).map(|(host, _)| host.clone()).collect();
         for host in corrected {
             let insight = LossInsight::Corrected(self.records.now_ms());
@@ -92,7 +93,7 @@ impl Outlook {
             let state = &mut *self.records.change();
             // The lock was released, so the server may have come back or been configured again meanwhile.
             let is_unchanged = |record: &ServerRecord| {
-                is_lost_with_reply(record) && record.snapshot.as_ref() == Some(&sealed)
+                is_uncorrected_loss_of_new_server(record) && record.snapshot.as_ref() == Some(&sealed)
             };
 
             if is_blameless && state.records.get(&host).is_some_and(is_unchanged) {
@@ -113,7 +114,7 @@ fn snapshots_to_compare(state: &RolloutState) -> (Snapshots, Snapshots) {
         |(host, record): (&Identity, &ServerRecord)| Some((host.clone(), record.snapshot.clone()?));
 
     let unexplained = state.records.awaited_records().filter(|(host, record)| {
-        is_lost_with_reply(record)
+        is_uncorrected_loss_of_new_server(record)
             && record.insight().is_none()
             && state.records.canary_limits().counts_loss(host)
     });

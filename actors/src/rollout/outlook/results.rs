@@ -126,8 +126,8 @@ impl Outlook {
             if let Some(outage) = found.checks.outage {
                 // `note_failed_lookup` returns when this server's lookups began to fail.
                 let lasted = now.since(preflight_results.note_failed_lookup(&host, now));
-                // `unasked` counts the failed lookups. The background loop sets its pace by the tally.
-                tally.unasked += 1;
+                // The background loop sets its pace by the tally.
+                tally.failed_lookups += 1;
                 tally.is_limited |= outage == InventoryOutage::Limited;
 
                 if batch.trigger == CheckTrigger::Background && lasted < outage_tolerance(outage) {
@@ -143,7 +143,7 @@ impl Outlook {
                 tally.answered += 1;
             }
 
-            impact = impact.max(self.keep(state, &host, found, batch.began));
+            impact = impact.max(self.store_result(state, &host, found, batch.began));
             settled.push(host);
         }
 
@@ -178,7 +178,7 @@ impl Outlook {
     }
 
     /// Stores one result, after correcting it with what the record knows. Reports a new failure.
-    fn keep(
+    fn store_result(
         &self,
         state: &mut RolloutState,
         host: &Identity,

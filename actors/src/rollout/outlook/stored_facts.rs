@@ -86,7 +86,7 @@ impl Outlook {
     /// The server's snapshot with its facts, encrypted again with a key that a CLI command has.
     ///
     /// [`Self::snapshot`] only finds facts in the journal. This also reads those that only a cluster's bucket has.
-    pub(crate) async fn read_snapshot(
+    pub(crate) async fn snapshot_for_command(
         &self,
         host: &Identity,
     ) -> Result<Option<SealedSnapshot>, FactsUnreadable> {

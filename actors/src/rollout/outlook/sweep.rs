@@ -25,7 +25,7 @@ pub(super) struct BatchTally {
     /// Number of servers whose lookup was answered, or that need none.
     pub answered: u32,
     /// Number of servers whose lookup failed, because the inventory is down or rate-limited.
-    pub unasked: u32,
+    pub failed_lookups: u32,
     /// Some of those servers have only been failing for a short time. They keep their earlier preflight result, and
     /// are checked again.
     pub has_postponed: bool,
@@ -101,7 +101,7 @@ impl SweepPace {
 
     /// Adjusts the backoff and the rate after a batch, and sets the time of the next one.
     pub fn note_batch(&mut self, tally: BatchTally, now: Instant) {
-        if tally.answered == 0 && tally.unasked == 0 {
+        if tally.answered == 0 && tally.failed_lookups == 0 {
             return;
         }
 

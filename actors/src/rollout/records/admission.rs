@@ -27,7 +27,7 @@ impl Records {
 
     /// Whether we have reprovisioned this server, and it is either still unconfigured (`expects`) or did not come
     /// back. An attempt passes this to admission, which then expects a machine in provisioning mode under the name.
-    pub fn is_called_back(&self, host: &Identity) -> bool {
+    pub fn is_out_after_reprovision(&self, host: &Identity) -> bool {
         // The server was configured after its reprovision request, but has not come up.
         let has_failed =
             |record: &ServerRecord| record.is_in_renewal() && record.phase().is_stuck_out_of_service();

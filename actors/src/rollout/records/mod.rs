@@ -86,7 +86,7 @@ impl Records {
 
         if let Some(authorization_checker) = &settings.authorization_checker {
             // Answers to authorization checks only count for the client identity that has sent them.
-            table.check_as(authorization_checker.login());
+            table.check_as(authorization_checker.client_identity_digest());
         }
         let mut state = RolloutState::new(table, staging);
         state.networks.directory = Arc::clone(&settings.directory);

@@ -193,10 +193,10 @@ impl Records {
     ///
     /// The lost server may have had no valid token, and then the others probably have none either.
     pub fn cancel_if_unknown(&self, state: &mut RolloutState, lost: &Identity) {
-        if state.has_unknown_token(lost)
+        if state.has_unknown_jwt_expiry(lost)
             && state.records.get(lost).is_some_and(ServerRecord::is_reprovisioning)
         {
-            let others = self.drop_requests(state, RolloutState::has_unknown_token);
+            let others = self.drop_requests(state, RolloutState::has_unknown_jwt_expiry);
             self.settings.recorder.probe_did_not_return(lost.as_str(), others);
         }
     }

@@ -70,7 +70,7 @@ impl Records {
 
     /// The rollback target of a server. `None` unless we have reprovisioned the server, it has not been given another
     /// configuration since, and its old credentials are not about to expire.
-    pub fn way_back(&self, host: &Identity) -> Option<RollbackTarget> {
+    pub fn rollback_target(&self, host: &Identity) -> Option<RollbackTarget> {
         let now = self.now();
         let state = self.read();
         let schedule = state.records.schedule();
@@ -88,7 +88,7 @@ impl Records {
         }
 
         Some(RollbackTarget {
-            // The record's own `way_back` is the name for which its snapshot was encrypted. It is only set while a
+            // The record's `way_back` is the name for which its snapshot was encrypted. It is only set while a
             // rollback is allowed, and `forbid_rollback` clears it.
             name: record.way_back()?.clone(),
             snapshot: record.snapshot.clone()?,

@@ -57,7 +57,7 @@ impl Renewal {
         loop {
             // A digest of our client identity. Answers to another identity don't count, so if it has changed,
             // `check_as` reschedules all checks.
-            let login = authorization_checker.login();
+            let login = authorization_checker.client_identity_digest();
             self.records.change().records.check_as(login);
 
             let next = self.next_authorization_check().filter(|_| open.len() < MAX_OPEN);

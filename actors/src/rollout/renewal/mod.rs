@@ -224,7 +224,7 @@ impl Renewal {
         // Many candidates have stopped responding at once. One fleet scan finds all such servers, instead of one ping
         // for each.
         if may_scan && count_silent() >= silent_before + MANY_SILENT {
-            let counted = self.fleet_scan.count_running(ScanScope::AllNetworks).await;
+            let counted = self.fleet_scan.scan_and_update_records(ScanScope::AllNetworks).await;
             self.records.change().fleet_scan.error = counted.err();
             *last_scan_at() = Some(Instant::now());
         }

@@ -229,7 +229,7 @@ impl Renewal {
             match assessment.request_outcome(request, &fleet, now) {
                 RequestOutcome::Planned => {
                     response.plan.hosts += 1;
-                    response.plan.unknown += usize::from(state.has_unknown_token(host));
+                    response.plan.unknown += usize::from(state.has_unknown_jwt_expiry(host));
                 }
                 // The server is blocked for now, but its request is stored and waits.
                 RequestOutcome::Held(why) => {

@@ -84,7 +84,7 @@ impl RolloutState {
         now: UnixMillis,
     ) -> RenewalSubject<'a> {
         // A backoff that seems to begin in the future is from before the clock was set back.
-        let back_off = self.renewal.backoffs.get(host).filter(|(since, _)| *since <= now.seconds());
+        let backoff = self.renewal.backoffs.get(host).filter(|(since, _)| *since <= now.seconds());
 
         let rehearsal = self.records.preflight_results.get(host);
 
@@ -101,7 +101,7 @@ impl RolloutState {
                 .iter()
                 .chain([host])
                 .any(|name| self.fleet_scan.ambiguous.contains(name)),
-            backoff_until: back_off.map(|(since, back_off)| *since + *back_off),
+            backoff_until: backoff.map(|(since, delay)| *since + *delay),
         }
     }
 
@@ -162,7 +162,7 @@ impl RolloutState {
 
     /// Whether the expiry of the server's provisioning.jwt is unknown. The server needs that file to be provisioned
     /// again.
-    pub fn has_unknown_token(&self, host: &Identity) -> bool {
+    pub fn has_unknown_jwt_expiry(&self, host: &Identity) -> bool {
         self.records.get(host).is_none_or(|known| known.credential.provisioning_expires.is_none())
     }
 

@@ -99,11 +99,10 @@ impl ChangeResult {
         Some(Self { change, outcome, at: record.since, is_configuration_blameless })
     }
 
-    /// The result of a server's first provisioning, which counts for the canary limit. "Admission" means that
-    /// provisioning here, and not the check of host keys.
+    /// The result of a server's first provisioning, which counts for the canary limit.
     ///
     /// The result still counts after a renewal has replaced `record.change`, so the record keeps it in `admitted`.
-    pub fn of_admission(record: &ServerRecord) -> Option<Self> {
+    pub fn of_first_provisioning(record: &ServerRecord) -> Option<Self> {
         if let Some(latest) = Self::of(record)
             && !latest.change.is_renewal
         {

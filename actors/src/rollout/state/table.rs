@@ -330,8 +330,7 @@ impl RecordTable {
 
     /// Passes the result of the server's first provisioning to the canary limits.
     fn update_canary_limits(&mut self, host: &Identity, new: Option<&ServerRecord>) {
-        // "Admission" here means the first provisioning.
-        let result = new.and_then(ChangeResult::of_admission);
+        let result = new.and_then(ChangeResult::of_first_provisioning);
         let result = match new.map(ServerRecord::phase) {
             // No ping can confirm the server, so it counts as confirmed as soon as it restarts.
             Some(RecordPhase::Restarting) if self.lacks_fleet_connection => {

@@ -45,10 +45,10 @@ fn only_the_machine_itself_can_say_that_its_restart_failed() {
         let (rollout, name) = (site.rollout(), host(1));
         let impostor =
             CycleOutcome::Pending(PendingMachine { reason: String::new(), key: None, is_known: true });
-        rollout.fleet_scan.came_back(&name);
+        rollout.fleet_scan.still_in_provisioning_mode(&name);
         rollout.fleet_scan.cycle_ended(&name, &impostor, false);
         assert_eq!(rollout.state(&name), Some(HostState::Restarting));
-        rollout.fleet_scan.came_back(&name);
+        rollout.fleet_scan.still_in_provisioning_mode(&name);
         rollout.fleet_scan.machine_admitted(&name);
         assert_eq!(rollout.state(&name), Some(HostState::Unconfirmed));
     });
@@ -113,16 +113,16 @@ fn a_server_counts_as_reprovisioned_until_it_is_in_service() {
     simulate(async {
         let site = SimulatedRollout::renewing(1);
         let (rollout, name) = (site.rollout(), host(0));
-        assert!(!rollout.records.is_called_back(&name));
+        assert!(!rollout.records.is_out_after_reprovision(&name));
         site.world().broken = Some("web");
         site.world().clock_jump = 364 * DAY;
         sleep(10 * MINUTE).await;
         assert_eq!((site.world().configured.len(), rollout.state(&name)), (1, Some(HostState::Unconfirmed)));
-        assert!(rollout.records.is_called_back(&name));
+        assert!(rollout.records.is_out_after_reprovision(&name));
         site.world().broken = None;
         site.provision(0..1, MINUTE).await;
         assert_eq!(
-            (rollout.state(&name), rollout.records.is_called_back(&name)),
+            (rollout.state(&name), rollout.records.is_out_after_reprovision(&name)),
             (Some(HostState::Serving), false)
         );
     });

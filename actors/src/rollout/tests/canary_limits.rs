@@ -78,7 +78,7 @@ fn without_the_fleet_connection_only_servers_that_come_back_count() {
         site.world().bad = (0..100).collect();
         assert_eq!(site.provision(0..100, 5 * MINUTE).await, 100);
         let come_back = async |hosts: std::ops::Range<usize>| {
-            hosts.for_each(|number| site.rollout().fleet_scan.came_back(&host(number)));
+            hosts.for_each(|number| site.rollout().fleet_scan.still_in_provisioning_mode(&host(number)));
             sleep(MINUTE).await;
             site.is_paused()
         };

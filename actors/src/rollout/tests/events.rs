@@ -74,7 +74,7 @@ fn events_confirm_neither_update_nor_loss() {
 
         let site = configuring().await;
         site.rollout().fleet_scan.cycle_ended(&host(1), &CycleOutcome::Provisioned, false);
-        site.rollout().fleet_scan.came_back(&host(1));
+        site.rollout().fleet_scan.still_in_provisioning_mode(&host(1));
         site.rollout().fleet_scan.announced(&host(1), true);
         assert_eq!(site.rollout().state(&host(1)), Some(HostState::Unconfirmed));
     });

@@ -95,7 +95,7 @@ struct World {
     /// `CallerDenied`, which only concerns the reprovision request.
     findings: HashMap<Identity, RehearsalReason>,
     changes: Vec<crate::model::PartChange>,
-    preflight_results: usize,
+    preflight_count: usize,
     inventory: inventory::Inventory,
     ping_timeout: Duration,
     /// Why fleet scans are incomplete.

@@ -27,7 +27,7 @@ impl RehearsalPort for Predictions {
 
     fn rehearse<'a>(&'a self, cases: &'a [RehearsalCase]) -> BoxFuture<'a, Vec<Rehearsal>> {
         let mut world = self.0.world();
-        world.preflight_results += cases.len();
+        world.preflight_count += cases.len();
         let rehearse = |case: &RehearsalCase| {
             let finding = world.findings.get(&case.host).map(|reason| (*reason, "the cause".to_owned()));
             let found = Rehearsal::new(finding, world.changes.clone());
@@ -246,7 +246,7 @@ fn background_is_bounded_and_daily() {
         // More than the samples of one day reach.
         let site = SimulatedRollout::with_preflight_checks(4000);
         sleep(MINUTE).await;
-        assert!((400..500).contains(&site.world().preflight_results));
+        assert!((400..500).contains(&site.world().preflight_count));
 
         sleep(10 * MINUTE).await;
         site.finds(RehearsalReason::WouldDefer, 999..1000);

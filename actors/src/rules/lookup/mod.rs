@@ -112,8 +112,7 @@ impl LookupKeys {
             wants_all: audit.reads_whole_row,
             // `HttpRows::open` sets this from the URL.
             has_key_in_path: false,
-            // The key depends on nothing but the name. `RowLookup::is_by_name` is stricter: the key is the name.
-            is_by_name: key.references().into_iter().all(is_identity),
+            key_depends_only_on_name: key.references().into_iter().all(is_identity),
         };
         let source = match (&self.file, &self.url) {
             (Some(file), None) => {

@@ -8,8 +8,8 @@
 //! The distinction between an error and an unknown server matters because the rules may shut unknown servers down.
 //!
 //! Each response is parsed into a `Table`. `layout` has what the rules say about the inventory: the `column` with the
-//! keys, whether keys are server names (`is_by_name`), and whether the key is in the URL's path, and not in its query
-//! (`has_key_in_path`).
+//! keys, whether keys are server names (`key_depends_only_on_name`), and whether the key is in the URL's path, and not
+//! in its query (`has_key_in_path`).
 
 use quartermaster_kit::provider::Value;
 
@@ -43,7 +43,7 @@ pub(super) struct Search<'a> {
     pub count: usize,
     found: Option<Value>,
     /// The key of the first row that has one. While it is `None`, no column of keys was found.
-    example: Option<String>,
+    first_row_key: Option<String>,
     /// Only kept if the rules read the page itself.
     first_page: Option<FirstPage>,
     /// What the first response means if no row matches: that the server is unknown, that the response is itself the
@@ -71,7 +71,7 @@ impl<'a> Search<'a> {
             layout,
             count: 0,
             found: None,
-            example: None,
+            first_row_key: None,
             first_page: None,
             without_match: Unmatched::UnknownServer,
             own_row: None,
@@ -119,8 +119,8 @@ impl<'a> Search<'a> {
             self.first_page = Some(FirstPage { page: page.clone(), whole, last_row });
         }
 
-        if self.example.is_none() {
-            self.example = table.keys().next().map(normalize_key);
+        if self.first_row_key.is_none() {
+            self.first_row_key = table.keys().next().map(normalize_key);
         }
         self.count += table.count;
         Ok(())
@@ -145,7 +145,8 @@ impl<'a> Search<'a> {
         // Rows without a match only prove that the server is unknown if the right column was compared. That
         // is so if the rules name the column, or if the key is a host name and the rows have a usual column
         // for that.
-        let knows_column = self.example.is_some() && (self.layout.is_by_name || self.layout.column.is_some());
+        let knows_column = self.first_row_key.is_some()
+            && (self.layout.key_depends_only_on_name || self.layout.column.is_some());
 
         // Rules that read the page rely on the inventory's search, unless it has clearly found another
         // server.
@@ -181,7 +182,7 @@ impl<'a> Search<'a> {
     /// name are the short and the full form of one name, such as `web1` and `web1.example.net`.
     fn resembles(&self, row: &Value) -> bool {
         let key = normalize_key(self.key);
-        let name = self.example.as_deref().unwrap_or_default();
+        let name = self.first_row_key.as_deref().unwrap_or_default();
         let is_short_for = |short: &str, full: &str| full.split('.').next() == Some(short);
 
         is_short_for(name, &key) || is_short_for(&key, name) || mentions(row, &key)

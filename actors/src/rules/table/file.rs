@@ -165,8 +165,9 @@ impl Table {
     /// The rows that fail their servers.
     fn defects(&self, audit: &mut CellAudit) -> Vec<TableError> {
         // Inventories also list things such as patch panels, whose names no server can have.
-        let may_be_asked =
-            |key: &&str| !self.layout.is_by_name || Identity::parse(&normalize_key(key)).is_ok();
+        let may_be_asked = |key: &&str| {
+            !self.layout.key_depends_only_on_name || Identity::parse(&normalize_key(key)).is_ok()
+        };
         // Only doubtful keys need a closer look: all except those with exactly one valid, plain row. An Ansible host
         // is never a plain row, so every host is examined, which also audits its variables.
         let keys = self.index.doubtful_keys().filter(may_be_asked);

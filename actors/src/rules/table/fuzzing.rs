@@ -32,7 +32,7 @@ pub fn fuzz_inventory(bytes: &[u8]) {
         column: None,
         wanted: ["site".to_owned()].into(),
         wants_all: true,
-        is_by_name: true,
+        key_depends_only_on_name: true,
         has_key_in_path: false,
     };
 

@@ -71,7 +71,7 @@ pub(super) struct TableLayout {
     /// Whether the rules also use the row as a whole.
     pub wants_all: bool,
     /// Whether the keys come from the names of servers.
-    pub is_by_name: bool,
+    pub key_depends_only_on_name: bool,
     /// Whether the key is in the path of the URL, as opposed to being a search term in its query.
     pub has_key_in_path: bool,
 }

@@ -184,7 +184,7 @@ impl RemoteCa {
                 (200, body) => return RemoteAnswer::of(&body),
                 // The lifetime may be too long for the CA that signs, so try the next shorter one.
                 (400, _) if !lifetimes.is_empty() => {}
-                (status, body) => return Err(refused(status, &body)),
+                (status, body) => return Err(refusal_error(status, &body)),
             }
         }
     }
@@ -353,7 +353,7 @@ impl RemoteCa {
     }
 }
 
-fn refused(status: u16, body: &[u8]) -> VaultError {
+fn refusal_error(status: u16, body: &[u8]) -> VaultError {
     let mut message = error_text(body);
     if status == 403 {
         message

@@ -23,9 +23,7 @@ pub enum Obstacle<'a> {
     Preflight(RehearsalReason, &'a str),
     /// The server's provisioning.jwt expires before its renewal. With `is_now`, it is already too late to reprovision
     /// the server.
-    ProvisioningJwtEnds {
-        is_now: bool,
-    },
+    ProvisioningJwtEnds { is_now: bool },
     /// The expiry of the server's provisioning.jwt is unknown, so only an operator's request renews the server.
     ProvisioningJwtUnknown,
     /// A new token would not last longer than the present one, for example because `jwt_signing_token` (the signer)
@@ -60,9 +58,7 @@ pub enum Obstacle<'a> {
     /// The server did not come back, or is stuck in provisioning mode, for this reason.
     OutOfService(&'a str),
     /// The server's credentials expired while it was absent: a token with `has_token`, and otherwise a certificate.
-    LockedOut {
-        has_token: bool,
-    },
+    LockedOut { has_token: bool },
 }
 
 impl Obstacle<'_> {

@@ -122,9 +122,9 @@ impl ServerRecord {
     /// The phase and record after an attempt that changed nothing. `None` if the record is to be deleted.
     ///
     /// `has_steps` means that the record tracks provider steps with `once`, and so is kept even if the server had no
-    /// record before. `same` is the base for a new phase; see `after`.
-    fn unchanged(&self, has_steps: bool, same: Self, now: UnixMillis) -> Option<(RecordPhase, Self)> {
-        let version = same.version;
+    /// record before. `base` is the record for a new phase; see `after`.
+    fn unchanged(&self, has_steps: bool, base: Self, now: UnixMillis) -> Option<(RecordPhase, Self)> {
+        let version = base.version;
         Some(match self.away.before() {
             // The server had no record before this change.
             Some(before) if before.phase.is_none() && !has_steps => return None,
@@ -135,7 +135,7 @@ impl ServerRecord {
             Some(before) => (before.phase(), Self { version, slot: None, ..before.clone() }),
             // `before` is not stored, so it is missing if another process sent the reprovision request. The
             // server is still in service.
-            None => (RecordPhase::Serving, Self { away: OutOfService::No, change: None, ..same }),
+            None => (RecordPhase::Serving, Self { away: OutOfService::No, change: None, ..base }),
         })
     }
 
@@ -144,7 +144,7 @@ impl ServerRecord {
     pub fn after(&self, event: RecordEvent, now: UnixMillis) -> Option<Self> {
         let version = self.version.saturating_add(1);
         // The base for an event that begins a phase: this record without what belonged to the previous phase.
-        let same = Self {
+        let base = Self {
             version,
             since: now,
             slot: None,
@@ -164,18 +164,18 @@ impl ServerRecord {
                 (self.phase(), Self { version, ..self.clone() })
             }
             RecordEvent::Reprovisioning(change) => {
-                (RecordPhase::Expected, self.reprovisioning(change, same, now))
+                (RecordPhase::Expected, self.reprovisioning(change, base, now))
             }
             RecordEvent::Configuring(change, planned, slot) if planned.put_back.is_some() => {
-                (RecordPhase::Configuring, self.rolling_back(change, *planned, Self { slot, ..same }, now))
+                (RecordPhase::Configuring, self.rolling_back(change, *planned, Self { slot, ..base }, now))
             }
             RecordEvent::Configuring(change, planned, slot) => {
-                (RecordPhase::Configuring, self.configuring(change, *planned, Self { slot, ..same }, now))
+                (RecordPhase::Configuring, self.configuring(change, *planned, Self { slot, ..base }, now))
             }
-            RecordEvent::Unchanged => self.unchanged(once.is_some(), same, now)?,
-            RecordEvent::Updating => (RecordPhase::Expected, self.updating(same)),
+            RecordEvent::Unchanged => self.unchanged(once.is_some(), base, now)?,
+            RecordEvent::Updating => (RecordPhase::Expected, self.updating(base)),
             RecordEvent::Configured => {
-                (RecordPhase::Restarting, Self { slot: self.slot, change: self.change_with(None), ..same })
+                (RecordPhase::Restarting, Self { slot: self.slot, change: self.change_with(None), ..base })
             }
             // The server was not restarted, so a rollback target stays stored, and a loss is not blamed on the
             // configuration.
@@ -183,29 +183,29 @@ impl ServerRecord {
                 let change = self.change_with(Some(LossInsight::NotRestarted));
                 (
                     RecordPhase::Restarting,
-                    Self { slot: self.slot, change, away: self.away.as_stored(), ..same },
+                    Self { slot: self.slot, change, away: self.away.as_stored(), ..base },
                 )
             }
             RecordEvent::Unseen => {
                 // In `Expected`, the server was only told to upgrade, which says nothing about the revision.
                 let change = if self.phase() == RecordPhase::Expected { None } else { self.change.clone() };
-                (RecordPhase::Unverified, Self { change, ..same })
+                (RecordPhase::Unverified, Self { change, ..base })
             }
-            RecordEvent::Returned(why) => (RecordPhase::Returned, Self { seen: now, ..same }.failed(why)),
+            RecordEvent::Returned(why) => (RecordPhase::Returned, Self { seen: now, ..base }.failed(why)),
             RecordEvent::Answered => {
-                (RecordPhase::Serving, Self { away: OutOfService::No, token: None, seen: now, ..same })
+                (RecordPhase::Serving, Self { away: OutOfService::No, token: None, seen: now, ..base })
             }
             RecordEvent::Discovered(credential) => {
                 (RecordPhase::Serving, self.discovered(credential, version, now))
             }
             RecordEvent::Lost(why) => {
-                (RecordPhase::Lost, Self { away: self.away.as_stored(), ..same }.failed(why))
+                (RecordPhase::Lost, Self { away: self.away.as_stored(), ..base }.failed(why))
             }
-            RecordEvent::Silent => (RecordPhase::Absent, same),
+            RecordEvent::Silent => (RecordPhase::Absent, base),
             RecordEvent::Expired => {
                 // No change of ours is the cause, so the loss must not count against a revision.
                 let failure = RecordFailure::other("no answer since its credentials expired");
-                (RecordPhase::Lost, Self { change: None, ..same }.failed(failure))
+                (RecordPhase::Lost, Self { change: None, ..base }.failed(failure))
             }
             RecordEvent::Retired => {
                 let change = self.change.clone().map(|change| self.meeting_request(change));
@@ -215,7 +215,7 @@ impl ServerRecord {
                     snapshot: None,
                     request: None,
                     put_back: None,
-                    ..same
+                    ..base
                 };
                 (RecordPhase::Absent, record.failed(RecordFailure::retired()))
             }
