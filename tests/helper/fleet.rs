@@ -81,6 +81,30 @@ fn generated_rules_follow_admins_without_an_edit() {
     );
 }
 
+/// Servers keep their old action policy until they are reprovisioned, so a removed admin would keep access.
+#[test]
+fn change_of_operators_tells_to_reprovision() {
+    const REPROVISION: &str = "quartermaster reprovision --outdated";
+
+    for (option, ..) in KINDS {
+        let deployment = Deployment::new(option);
+        for change in [
+            "add admin ann",
+            "rename admin ann anna",
+            "remove admin anna",
+            "set admins=bob",
+            "add reader cat",
+            "remove reader cat",
+        ] {
+            let (code, report) = deployment.run(&format!("site {change}"));
+            assert!(code == 0 && report.contains(REPROVISION), "{change}: {report}");
+        }
+
+        let (code, report) = deployment.run("site apply");
+        assert!(code == 0 && !report.contains(REPROVISION), "{report}");
+    }
+}
+
 #[test]
 fn collective_is_that_of_the_destination() {
     let deployment = Deployment::new("");

@@ -351,7 +351,9 @@ impl Steps<'_> {
     fn servers_and_operators(&mut self) {
         let Site { applied: before, description: after, .. } = self.site;
 
-        if self.changed.contains(&RULES) || before.brokers != after.brokers {
+        // Rules that refer to `fleet.admins` give another result without an edit.
+        let has_other_admins = before.admins != after.admins;
+        if self.changed.contains(&RULES) || has_other_admins || before.brokers != after.brokers {
             let commands = [
                 "quartermaster diff",
                 "quartermaster reprovision --outdated --wait --reason \"the deployment has changed\"",
