@@ -2,8 +2,8 @@
 //! (`config_checks.rs`), rollback and the preflight check all use it, so they agree.
 //!
 //! A configuration with which the server would certainly not start is *unusable*. With the setting `strict`, it fails
-//! the attempt, as it does for a server that was reprovisioned without `--force`. Otherwise it is sent, and
-//! remembered for a warning in `status`.
+//! the attempt, as it does for a server that was reprovisioned without `--force`. Otherwise it is accepted for
+//! sending, and remembered for a warning in `status`.
 //!
 //! Before a running server is reprovisioned, more is required: with renewal on, the configuration must also let us
 //! reprovision the server again.
@@ -50,7 +50,7 @@ pub struct ReplyCheck {
     pub(crate) renews: bool,
     /// `staging.enabled`.
     pub(crate) has_canary: bool,
-    /// Servers whose last reply was sent in spite of a problem.
+    /// Servers whose last reply was accepted in spite of a problem.
     unusable: Mutex<BTreeMap<Identity, SentUnusableReply>>,
 }
 

@@ -184,7 +184,8 @@ pub enum SavedState {
     /// Earlier releases also stored this state if the server was not seen in time. Without `unfinished`, it is
     /// restored like `Restarting`.
     Unconfirmed { command: LastCommand, since_ms: i64, began_ms: i64 },
-    /// Waiting for the next attempt, until `until_ms`. `deferred` says that the last one ended in a deferral.
+    /// Waiting for the next attempt, until `until_ms`. `deferred` says that the last one ended in a deferral, or
+    /// that the machine is `pending`.
     Retrying { since_ms: i64, until_ms: i64, began_ms: i64, deferred: bool },
     /// Not retried automatically.
     Failed { since_ms: i64 },

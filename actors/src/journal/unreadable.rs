@@ -1,10 +1,10 @@
 //! Handles rows of the journal (the instance's local database) that can't be read. `JournalHandle::open` runs this
 //! at startup, so that nothing acts on data that could not be read.
 //!
-//! A copy of each unreadable row is kept permanently. The row's server is *in doubt*: the row may say that the
-//! server uses the results of its provider steps, such as a DNS record. The server is therefore marked as failed,
-//! and its steps are not undone until an operator decides. Rows of finished attempts are only history, and put no
-//! server in doubt.
+//! A copy of each unreadable row is kept permanently. If the row's server has provider steps, it is *in doubt*: the
+//! row may say that the server uses their results, such as a DNS record. Unless the server is saved as in service, it
+//! is therefore marked as failed, and its steps are not undone until an operator decides. Rows of finished attempts
+//! are only history, and put no server in doubt.
 //!
 //! `Journal::unreadable` lists these rows, each as the `RowChange` that would write it: `Server` is a server's saved
 //! state, and `Cycle` is one entry of a running attempt. `Journal::cycles` has the readable running attempts by number,
@@ -101,13 +101,13 @@ impl Journal {
         in_doubt
     }
 
-    /// Marks these hosts as failed, and ends the attempts whose start can't be read, so that they don't count again
+    /// Marks these hosts as failed, and deletes the unreadable entries of attempts, so that they don't count again
     /// at the next start. Must be called after the running attempts are ended.
     pub(super) fn fail_until_operator_decides(&mut self, hosts: &BTreeSet<Identity>, now_ms: i64) {
         for host in hosts {
             let known = self.servers.get(host);
-            // The steps of a host in service are never undone, and an unreadable row of the host itself stays in
-            // place.
+            // The steps of a host in service are never undone. Saving would overwrite a host's own unreadable row, so
+            // `restored` in `mod.rs` marks that host as failed, in memory only.
             let is_serving = known.is_some_and(|server| matches!(server.state, SavedState::Serving { .. }));
             if !is_serving && !self.is_unreadable(host) {
                 let held = server_awaiting_operator(known, now_ms);

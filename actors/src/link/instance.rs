@@ -428,7 +428,7 @@ impl LinkInstance {
         let _ = connected.session.publish(format!("{prefix}.{ECHO}"), Bytes::new()).await;
     }
 
-    /// Checks that the broker still delivers messages. A dead connection can go unnoticed for ten seconds;
+    /// Checks that the broker still delivers messages. A dead connection can go unnoticed for three ping intervals;
     /// requests that time out meanwhile must not count as failures of the servers.
     async fn broker_delivers(&self) -> bool {
         // Without permission to send an echo, nothing can be tested, and the broker is assumed to work.

@@ -43,7 +43,7 @@ metric_group! {
         by_state: IntGaugeVec = gauge_family("quartermaster_hosts", &["state"]),
         /// Time that servers spent in the queue before their provisioning attempt started, in seconds
         queue_wait: Histogram = histogram("quartermaster_queue_wait_seconds"),
-        /// Duration of successful provisioning attempts, in seconds
+        /// Duration of provisioning attempts that configured and restarted a server, in seconds
         cycle_seconds: Histogram = histogram("quartermaster_cycle_seconds"),
         /// Finished provisioning attempts, by outcome or cause of failure. Look here first when provisioning fails
         cycle_ends: IntCounterVec = counters(
@@ -168,8 +168,9 @@ impl Recorder {
         log_event!(self, info, host; "Confirmed {host} as a server after its restart"; took_ms = took.as_millis());
     }
 
-    /// A server was not seen in time after its restart. `others_seen` says that other servers were. If not, this
-    /// instance may lack the permission to see running servers.
+    /// A server was not seen in time after its restart. `others_seen` says that this instance can see restarts: it
+    /// has the fleet connection, or has seen one before. If not, it may lack the permission to see running
+    /// servers.
     pub fn host_unconfirmed(&self, host: &str, others_seen: bool) {
         self.metrics.servers.unconfirmed.inc();
         if others_seen {
@@ -179,7 +180,7 @@ impl Recorder {
         }
     }
 
-    /// A server was removed from the list because it was not seen for two discovery intervals.
+    /// A server was removed from the list because discovery no longer finds it, or because it never answered.
     pub(crate) fn host_aged_out(&self, host: &str) {
         self.metrics.servers.aged_out.inc();
         log_event!(self, info, "hosts", host; "Removed {host} from the list: not seen again"; host);

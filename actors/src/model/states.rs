@@ -22,11 +22,11 @@ named_enum! {
         Restarting = "restarting",
         /// Running outside provisioning mode.
         Serving = "serving",
-        /// Not seen in time after it was told to restart or to update itself.
+        /// Not confirmed in service, for example because it was not seen in time after its restart or update.
         Unconfirmed = "unconfirmed",
         /// Failed, and waiting for the next attempt.
         Retrying = "retrying",
-        /// Deferred or shut down at the helper's request.
+        /// Deferred or shut down by the rules or the helper, or deferred because its network is unreachable, for example.
         Deferred = "deferred",
         /// Failed, and not retried until an operator requests it or the host sends a new startup event.
         Failed = "failed",
@@ -74,11 +74,11 @@ pub struct Counts {
     pub restarting: usize,
     /// Hosts running outside provisioning mode.
     pub serving: usize,
-    /// Hosts that were not seen in time after they were told to restart or to update themselves.
+    /// Hosts that are not confirmed in service, for example because they were not seen in time after a restart.
     pub unconfirmed: usize,
     /// Hosts that failed and are waiting for the next attempt.
     pub retrying: usize,
-    /// Hosts that were deferred or shut down at the helper's request.
+    /// Hosts that were deferred, or shut down by the rules or the helper.
     pub deferred: usize,
     /// Hosts that failed and are not retried until an operator requests it or they send a new startup event.
     pub failed: usize,

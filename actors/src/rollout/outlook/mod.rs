@@ -6,8 +6,8 @@
 //! also gives provisioning attempts and commands access to the snapshots.
 //!
 //! Results are only kept in memory. A *stale* result stays readable until the background loop replaces it. All
-//! results become stale when the *edition* changes: a string that covers the rules, their lookup table, our keys, the
-//! last restore from a backup, and whether this instance renews servers.
+//! results become stale when the *edition* changes: a string that covers the rules, their lookup table, the helper,
+//! our configuration and keys, the last restore from a backup, and whether this instance renews servers.
 //!
 //! A `Rehearsal` is the result of a check, and the `rehearser` runs the checks. `records.read()` and `records.change()`
 //! take the lock on the rollout's state. The *responsible* instance is the one that renews servers. The event
@@ -220,7 +220,7 @@ impl Outlook {
         }
     }
 
-    /// Marks all results as stale if the rules, their table, our keys or our role have changed.
+    /// Marks all results as stale if the edition has changed.
     async fn invalidate_if_inputs_changed(&self) {
         let Some(rehearser) = &self.settings.rehearser else { return };
         // `digest` identifies the current helper and configuration.

@@ -11,7 +11,8 @@
 //! `read()` and `change()` take the lock on the state.
 //!
 //! A ping is `Silent` if no valid reply arrives in time, and `Unknown` if it fails for a reason that says nothing about
-//! the server, such as a connection that is down.
+//! the server, such as a connection that is down. A removed server, or one in an unmonitored network, is `Silent`
+//! without being pinged.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
