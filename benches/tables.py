@@ -100,7 +100,7 @@ def observe(daemon: "subprocess.Popen[str]", broker: str, table: Path) -> Usage:
 
     for _ in range(CHANGES):
         table.touch()
-        wait_for_log(daemon, "read the changed rules")
+        wait_for_log(daemon, "reloaded the rules")
     return Usage(table.stat().st_size, read, at_start, counter(daemon.pid, "status", "VmHWM") * 1024)
 
 
