@@ -6,6 +6,8 @@
 //!
 //! `arrivals` has the last change of each assignment, with its serial number, its cause and its handovers.
 
+use std::collections::BTreeSet;
+
 use super::declaration::{Declaration, Declarations, DeclaredFile};
 use super::disk::FilePath;
 use crate::wire::fill::{FileCode, FileFailure};
@@ -94,17 +96,35 @@ impl Declarations {
 
     /// Whether a file of this module must stay, because some module declares it or is about to.
     pub(super) fn keeps(&self, module: &str, path: &FilePath) -> bool {
-        let mut given = self.arrivals.get(module).into_iter().flat_map(|arrival| &arrival.transition.gives);
-        let is_awaited = given.any(|handover| {
-            // The file stays while it isn't known whether the receiver wants it, and if the receiver was
-            // rolled back, because the move is then being undone.
-            let is_open = !self.has_arrived(handover)
-                || self.is_unreadable(&handover.module)
-                || self.cause(&handover.module) == ChangeCause::Rollback;
-            is_open && handover.covers(self.planned_path(path))
-        });
+        self.is_awaited(module, path) || self.is_unreadable(module) || self.claimants(path).next().is_some()
+    }
 
-        is_awaited || self.is_unreadable(module) || self.claimants(path).next().is_some()
+    /// Whether a handover of the path is still open. A receiver may have passed the path on before it wrote
+    /// the file, so the handovers of receivers count too.
+    fn is_awaited(&self, holder: &str, path: &FilePath) -> bool {
+        let mut givers = vec![holder];
+        let mut visited = BTreeSet::from([holder]);
+
+        while let Some(giver) = givers.pop() {
+            let given = self.arrivals.get(giver).into_iter().flat_map(|arrival| &arrival.transition.gives);
+            for handover in given.filter(|handover| handover.covers(self.planned_path(path))) {
+                if self.is_open(handover) {
+                    return true;
+                }
+                if visited.insert(&handover.module) {
+                    givers.push(&handover.module);
+                }
+            }
+        }
+        false
+    }
+
+    /// A handover is open while it isn't known whether the receiver wants the path, and if the receiver was
+    /// rolled back, because the move is then being undone.
+    fn is_open(&self, handover: &Handover) -> bool {
+        !self.has_arrived(handover)
+            || self.is_unreadable(&handover.module)
+            || self.cause(&handover.module) == ChangeCause::Rollback
     }
 
     /// Whether `taker` was handed the path by `from`, whose own new assignment hasn't arrived yet.

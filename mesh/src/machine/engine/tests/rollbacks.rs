@@ -218,6 +218,25 @@ fn path_moves_in_either_order() {
     }
 }
 
+/// Two changes follow each other so quickly that `hub` never writes the file.
+#[test]
+fn path_that_moves_again_stays() {
+    for last in ["forge", "third"] {
+        let mut machine = owning(WriteMode::Owned);
+        machine.declared.remove("forge");
+        machine.arrive("forge", 10, Transition { gives: handover("hub"), ..Transition::default() });
+
+        let gives = vec![Handover { module: last.to_owned(), serial: 11, paths: None }];
+        machine.arrive("hub", 11, Transition { gives, ..Transition::default() });
+        assert_eq!(machine.remove_undeclared(), [], "{last}");
+        assert_eq!(machine.read("f"), "old\n");
+
+        // The last receiver doesn't want the file either, and its handover leads back to `hub`.
+        machine.arrive(last, 11, Transition { gives: handover("hub"), ..Transition::default() });
+        assert_eq!(machine.remove_undeclared().len(), 1, "{last}");
+    }
+}
+
 #[test]
 fn holder_keeps_its_path() {
     let mut machine = owning(WriteMode::Owned);
