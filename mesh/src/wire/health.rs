@@ -169,7 +169,7 @@ pub(crate) enum Relation {
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Verdict {
     Failed(String),
-    /// Unchecked, because a value of the module itself was never set.
+    /// Unchecked, because a value of the module itself was never set, or was lost in a restore.
     Incomplete(String),
     /// Unchecked so far: the machine is still at work.
     Pending(String),
@@ -191,6 +191,8 @@ pub(crate) enum HealthCause {
     /// Unchecked only because units are stopped, or the machine doesn't run systemd. By default, that doesn't
     /// fail a command.
     Skipped,
+    /// Incomplete, because a restore from a backup has lost a value. An operator may have just set it again.
+    Lost,
     /// Any other reason, and all reasons of clients of version 0.5.
     #[default]
     #[serde(other)]

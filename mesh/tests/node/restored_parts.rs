@@ -3,6 +3,7 @@
 //! web1 runs all the time, web2 restarts after the restore, and web3 is off from the backup until then.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use quartermaster_lab::mesh::fleet::EmulatedMachines;
@@ -221,6 +222,23 @@ async fn broker_and_vault() {
     site.team.fails("config set @web app title staged --wait", SET_AGAIN).await;
     assert_eq!(site.files(), [NEW, NEW, OLD]);
     site.recovers(SET_AGAIN, NEW).await;
+}
+
+/// Otherwise all machines would get the change at once, and apply it unchecked when the secret arrives.
+#[tokio::test]
+async fn rollout_waits_for_a_withheld_secret() {
+    let mut site = Restore::backed_up(json!({"max_parallel": 1, "min_healthy_time": "0s"})).await;
+    site.change_both().await;
+    site.restore(&[VAULT]).await;
+    site.keeps([NEW, NEW, OLD], &["web1", "web2", "web3"], SET_AGAIN).await;
+
+    site.team.ok("config set @web app title staged").await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    site.team.ok("vault set own/app/key --now < new").await;
+
+    let progress = site.team.ok("rollout status app --watch").await;
+    assert!(progress.contains("done; 3 healthy"), "{progress}");
+    site.has(["staged new cert"; 3]).await;
 }
 
 #[tokio::test]

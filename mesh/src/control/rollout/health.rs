@@ -14,6 +14,9 @@ use crate::wire::health::{ChangeHealth, HealthCause, Verdict, check_failure};
 pub(super) const SILENCE_LIMIT: Duration = Duration::from_secs(30);
 /// Time for writing the files and notifying the programs. It doesn't limit a job of systemd.
 const APPLY_LIMIT: Duration = Duration::from_mins(3);
+/// How long a machine keeps its place while it waits for a value that a restore has lost. If it gave the place
+/// up at once, a rollout that begins right after the repair would reach all machines without a health check.
+const LOST_VALUE_LIMIT: Duration = Duration::from_secs(30);
 /// How long a rollback waits for a machine that is silent, or whose unit is not active. It is short, because
 /// only a few machines are restored at once, and the others wait.
 const RESTORE_GRACE: Duration = Duration::from_secs(5);
@@ -153,7 +156,10 @@ impl HealthObserver {
                 return None;
             }
             // It lacked values before too, so the change is not to blame.
-            Verdict::Incomplete(_) if before.was_incomplete => return Some(WatchResult::Incomplete),
+            Verdict::Incomplete(_) if before.was_incomplete => {
+                let may_arrive = cause == HealthCause::Lost && now < LOST_VALUE_LIMIT;
+                return (!may_arrive).then_some(WatchResult::Incomplete);
+            }
             Verdict::Incomplete(reason) | Verdict::Failed(reason) => return failed(reason),
             Verdict::CheckFailed(_) | Verdict::Unchecked(_) | Verdict::Healthy => {}
         }
@@ -234,9 +240,9 @@ mod tests {
     use crate::wire::rollout::{ModuleHealth, ProgramHealth};
 
     /// Judges one reply every ten seconds: a digit is the ID of the active unit, `x` a stopped unit, `!` a
-    /// failed check, `p` pending, `i` incomplete, `f` failed, `j` a job of systemd, `?` a failure
-    /// of `systemctl show`, and `-` silence. A `+` before a reply is a
-    /// restart by the engine. The decision must come with the last reply.
+    /// failed check, `p` pending, `i` incomplete, `l` a lost value, `f` failed, `j` a job of systemd, `?` a
+    /// failure of `systemctl show`, and `-` silence. A `+` before a reply is a restart by the engine.
+    /// The decision must come with the last reply.
     fn judge(before: &MachineProgress, replies: &str) -> String {
         let applied = |id: Option<char>, error: Option<&str>| {
             ModuleHealth::Applied(ProgramHealth {
@@ -251,7 +257,7 @@ mod tests {
             assert_eq!(result, None, "{replies} at {step}");
             let health = (reply != '-').then(|| match reply {
                 'p' | 'j' => ModuleHealth::Pending("pending".to_owned()),
-                'i' => ModuleHealth::Incomplete("incomplete".to_owned()),
+                'i' | 'l' => ModuleHealth::Incomplete("incomplete".to_owned()),
                 'f' => ModuleHealth::Failed("failed".to_owned()),
                 'x' | '?' => applied(None, None),
                 '!' => applied(Some('1'), Some("no")),
@@ -260,6 +266,7 @@ mod tests {
             let actions = replies.contains('+').then(|| replies[..at].matches('+').count() as u64);
             let cause = match reply {
                 'j' => HealthCause::Job,
+                'l' => HealthCause::Lost,
                 '?' => HealthCause::Unreadable,
                 _ => HealthCause::Other,
             };
@@ -298,6 +305,7 @@ mod tests {
             ("11---", "the machine no longer responds"),
             ("1f", "failed"),
             ("i", "incomplete"),
+            ("l", "incomplete"),
             (&"p".repeat(21), "pending"),
             (&("j".repeat(100) + "p111"), "healthy"),
             ("1??1", "healthy"),
@@ -306,7 +314,14 @@ mod tests {
             assert_eq!(judge(&running, replies), verdict, "{replies}");
         }
         let new = MachineProgress { was_incomplete: true, ..MachineProgress::default() };
-        for (replies, verdict) in [("i", "unchecked"), ("xxx", "unchecked"), ("x1x", "a has stopped")] {
+        for (replies, verdict) in [
+            ("i", "unchecked"),
+            ("llll", "unchecked"),
+            ("ll111", "healthy"),
+            ("ll!!!", "the health check failed: no"),
+            ("xxx", "unchecked"),
+            ("x1x", "a has stopped"),
+        ] {
             assert_eq!(judge(&new, replies), verdict, "{replies}");
         }
         let stopped = MachineProgress { active_units: Some([].into()), ..MachineProgress::default() };

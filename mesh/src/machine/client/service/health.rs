@@ -22,7 +22,7 @@ use crate::logged::OrLog as _;
 use crate::machine::client::lookup::{StoredValue, ValueState};
 use crate::machine::client::secret_requests::SecretEvent;
 use crate::machine::client::{ModuleReader, Node, NodeState, OwnAssignment};
-use crate::wire::health::{ChangeHealth, ModuleFacts, Relation};
+use crate::wire::health::{ChangeHealth, HealthCause, ModuleFacts, Relation};
 use crate::wire::message::{decode, encode};
 use crate::wire::plan::Digest;
 use crate::wire::report::{MissingReason, MissingValue, Outcome};
@@ -85,7 +85,10 @@ async fn change_health(
     let files = health(node, request);
     let is_applied = matches!(files, ModuleHealth::Applied(_));
     if !(is_applied || (is_outside_rollout && has_recovered(node, settings, module).await)) {
-        return files.into();
+        let has_lost_value =
+            matches!(files, ModuleHealth::Incomplete(_)) && waits_for_lost_value(node, module);
+        let cause = if has_lost_value { HealthCause::Lost } else { HealthCause::Other };
+        return ChangeHealth { cause, ..files.into() };
     }
 
     let mut affected = {
@@ -114,6 +117,18 @@ async fn change_health(
         affected.retain(|(_, relation, _)| *relation == Relation::Collector);
     }
     ChangeHealth::of(own, &affected)
+}
+
+fn waits_for_lost_value(node: &Node, module: &str) -> bool {
+    node.statuses.report(module).is_some_and(
+        |report| matches!(&report.outcome, Outcome::Waiting { waiting } if waiting.iter().any(is_lost)),
+    )
+}
+
+/// Whether a restore has lost the value, so that an operator has to set it again. `serve` repairs an outdated
+/// config value by itself.
+fn is_lost(value: &MissingValue) -> bool {
+    value.why == MissingReason::Outdated && (value.kind == Kind::Secret.name() || value.kind == DECLARATION)
 }
 
 /// Whether an action that the module's report calls failed has succeeded since, or its unit has been repaired.
@@ -328,10 +343,7 @@ fn judge_waiting(waiting: &[MissingValue]) -> (ModuleHealth, Option<Cause>) {
     let is_unset = waiting
         .iter()
         .any(|one| one.kind != "bound" && matches!(one.why, MissingReason::NoEntry | MissingReason::Absent));
-    // After a restore, these need an operator too. `serve` repairs an outdated config value.
-    let is_lost = waiting.iter().any(|one| {
-        one.why == MissingReason::Outdated && (one.kind == Kind::Secret.name() || one.kind == DECLARATION)
-    });
-    let health = if is_unset || is_lost { ModuleHealth::Incomplete(why) } else { ModuleHealth::Pending(why) };
+    let needs_operator = is_unset || waiting.iter().any(is_lost);
+    let health = if needs_operator { ModuleHealth::Incomplete(why) } else { ModuleHealth::Pending(why) };
     (health, Some(Cause::Missing))
 }
