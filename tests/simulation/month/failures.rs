@@ -10,7 +10,7 @@ use std::ops::Range;
 use quartermaster_lab::emulate::{ReceivedCallBack, ServerPhase};
 use quartermaster_runtime::clock::unix_ms;
 
-use super::account::Accounts;
+use super::account::{Accounts, BRAKED};
 use super::deck::{Kind, Subject};
 use super::files::DUE_FROM;
 use super::hazards::{LAST_CALL, replaced_machine};
@@ -351,7 +351,7 @@ impl FailureJudge {
     }
 
     /// A reprovisioned server that could be configured is left in provisioning mode only if its change is known bad.
-    pub fn judge_waiting(&self, world: &World, operator: &Operator, tally: &mut Tally) {
+    pub fn judge_waiting(&self, world: &World, operator: &Operator, accounts: &Accounts, tally: &mut Tally) {
         let keeps_waiting = |spell: &Spell| {
             let is_edit = matches!(spell.kind, Kind::UnrelatedEdit | Kind::HelperStamps | Kind::Unattended);
             !is_edit && !spell.kind.is_harmful() && spell.kind.subject() != Subject::Machines
@@ -359,11 +359,20 @@ impl FailureJudge {
         let can_configure =
             operator.is_steady && operator.has_resumed() && !world.history.present().any(keeps_waiting);
 
+        // Without a record of the request, the server counts as new, so the canary rollout's pause applies to it.
+        let is_paused = accounts.values().any(|account| account.fires(BRAKED));
+        let is_paused_as_new = |renewal: &Renewal| {
+            let is_lost =
+                |gap: &Range<i64>| (gap.start..gap.end + IN_FLIGHT_MS).contains(&renewal.request.at_ms);
+            is_paused && world.memory.gaps.iter().any(is_lost)
+        };
+
         for (name, machine) in &world.machines.all {
             let is_replaced = operator.real_key.is_some() && *name == replaced_machine();
             let is_contested = is_replaced || world.machines.waiting_clone() == Some(name);
             let waits = machine.record.phase == ServerPhase::Provisioning && can_configure && !is_contested;
-            let Some(renewal) = self.renewals.get(name).filter(|_| waits) else {
+            let Some(renewal) = self.renewals.get(name).filter(|renewal| waits && !is_paused_as_new(renewal))
+            else {
                 tally.dismiss(Check::LeftWaiting, name);
                 continue;
             };

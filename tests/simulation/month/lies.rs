@@ -3,6 +3,8 @@
 //! An instance can't know the state of a machine while the network separates them, and its timeouts begin anew
 //! afterwards. So do those of the checks, except for that of an absent server.
 
+use std::time::Duration;
+
 use quartermaster_lab::emulate::ServerPhase;
 use quartermaster_runtime::clock::unix_ms;
 use serde_json::Value;
@@ -89,10 +91,10 @@ fn judge_instance(world: &World, instance: usize, account: Option<&Account>, tal
 /// While an instance could work, each machine makes progress, or somebody says why it doesn't.
 fn judge_standstill(world: &World, accounts: &Accounts, failures: &FailureJudge, tally: &mut Tally) {
     // Machines that died in a killed leader's cycles hold their canary slots until they count as stranded.
+    // That time begins with the leader's death, and adds to the time that a machine has already waited.
     let held_for = Check::Stranded.patience();
     let may_hold_slots = world.leader_died.is_some_and(|at| at.elapsed() < held_for + timing().visit_every);
-    let extension = may_hold_slots.then(|| held_for.saturating_sub(Check::Standstill.patience()));
-    tally.extend(Check::Standstill, extension.unwrap_or_default());
+    tally.extend(Check::Standstill, if may_hold_slots { held_for } else { Duration::ZERO });
 
     let can_work =
         accounts.iter().any(|(instance, account)| !world.is_cut_off(*instance) && !account.is_unable());

@@ -281,7 +281,7 @@ impl Month {
         lies::judge(world, accounts, operator, failures, tally);
         operator.judge(world, tally, accounts, can_renew);
         owed.judge(world, can_renew, tally);
-        failures.judge_waiting(world, operator, tally);
+        failures.judge_waiting(world, operator, accounts, tally);
         failures.judge_stop(world, operator, accounts, tally);
         hazards::judge_verdicts(world, accounts, tally);
         networks.judge_accounts(world, accounts, operator, tally);
